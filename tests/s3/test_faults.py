@@ -117,7 +117,8 @@ def test_each_transient_answer_is_told_and_then_over(box: S3Mailbox, proxy: Faul
                 proxy.decide = first(tries, Fault("answer", status, code))
                 with pytest.raises(MailboxUnavailable, match=str(status)):
                     await call()
-                assert len(proxy.requests) == before + tries
+                asks_who_won = status == 429 and call is calls[0]
+                assert len(proxy.requests) == before + tries + asks_who_won
                 await call()
             await box.delete(["a"])
 

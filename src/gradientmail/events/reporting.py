@@ -1,19 +1,56 @@
 """How events reach callbacks and the log, and how repeated failures are reported."""
 
 import logging
+import re
+import time
 from collections.abc import Awaitable, Callable, Iterable
 
-from gradientmail.events.base import Callback, Event, OfLearner
+from gradientmail.events.base import Callback, Event, OfLearner, counted
 from gradientmail.events.problems import TaskFailed
 from gradientmail.runtime.daemon_calls import is_main_thread
 
 logger = logging.getLogger("gradientmail")
 
+QUIET_SECONDS = 300.0
+"""Seconds after a warning's last line from which its next repetition is always logged."""
+_DETAILS = re.compile(r"\([^()]*\)|(?<!\S)\S*\d\S*")
+"""The parts of a sentence that vary between repetitions: parentheses, and words with digits."""
+
 
 def log_events(event: Event) -> None:
-    """Log the event as a sentence to the logger ``gradientmail``, at its class's level."""
-    if not (isinstance(event, OfLearner) and event.is_in_another):
-        logger.log(event.level, "%s", event)
+    """Log the event as a sentence to the logger ``gradientmail``, at its class's level.
+
+    As a session's callback, it logs a repeated warning or error at growing intervals.
+    """
+    EventLog()(event)
+
+
+class EventLog:
+    """Logs events. If a warning repeats, it logs the first, second, fourth, … occurrence."""
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._counts: dict[object, tuple[int, int, float]] = {}
+        """By topic: the repetitions so far, and their number and the time at the last line."""
+
+    def __call__(self, event: Event) -> None:
+        """Log ``event``, unless other lines cover it."""
+        if isinstance(event, OfLearner) and event.is_in_another:
+            return
+        topic = None
+        if event.level >= logging.WARNING:
+            topic = getattr(event, "learner", ""), _DETAILS.sub("", str(event))
+        if (note := "" if topic is None else self.admit(topic)) is not None:
+            logger.log(event.level, "%s" + note, event)  # noqa: G003 - the event stays the argument
+
+    def admit(self, topic: object) -> str | None:
+        """Count a repetition. Return None to omit its line, else a note to end the line with."""
+        count, logged, at = self._counts.get(topic, (0, 0, 0.0))
+        if not is_due(count + 1) and self._now() - at < QUIET_SECONDS:
+            self._counts[topic] = count + 1, logged, at
+            return None
+        self._counts[topic] = count + 1, count + 1, self._now()
+        return f" ({counted(count - logged, 'similar line')} omitted)" if count > logged else ""
 
 
 def checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:
@@ -32,7 +69,8 @@ class Announcer:
     """Calls the callbacks; one that raises is logged and the others go on."""
 
     def __init__(self, callbacks: tuple[Callback, ...]) -> None:
-        self._callbacks = callbacks
+        self._log = EventLog()
+        self._callbacks = [self._log if one is log_events else one for one in callbacks]
 
     def __call__(self, event: Event) -> None:
         """Hand ``event`` to every callback, in order."""
@@ -42,7 +80,8 @@ class Announcer:
             except BaseException as error:  # even SystemExit would only end the loop's thread
                 if isinstance(error, KeyboardInterrupt) and is_main_thread():
                     raise
-                logger.exception("the callback %r failed on %r", callback, event)
+                if (note := self._log.admit((id(callback), type(error)))) is not None:
+                    logger.exception("the callback %r failed on %r%s", callback, event, note)
 
 
 def in_words(error: BaseException) -> str:

@@ -3,7 +3,8 @@
 from random import Random
 
 from gradientmail.errors import MailboxUnavailable
-from gradientmail.events import StoreUnavailable, log_events
+from gradientmail.events import StoreUnavailable
+from gradientmail.events.reporting import EventLog
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.runtime.clock import MonotonicClock
@@ -24,6 +25,7 @@ class Store:
         )
         self.last_failure: MailboxUnavailable | None = None
         """The error that caused the most recent retry."""
+        self._log = EventLog()
         self._thread = LoopThread(name)
         self.call = self._thread.call
         self.submit = self._thread.submit
@@ -35,7 +37,7 @@ class Store:
 
     def _on_unavailable(self, operation: str, error: MailboxUnavailable, delay: float) -> None:
         self.last_failure = error
-        log_events(
+        self._log(
             StoreUnavailable(
                 operation=operation,
                 error=str(error),

@@ -30,6 +30,7 @@ from gradientmail.mailbox.s3.client import (
     did_you_mean,
 )
 from gradientmail.mailbox.s3.store import S3Mailbox
+from gradientmail.mailbox.typos import OPTION, OPTION_ADVICE
 from gradientmail.runtime.clock import MonotonicClock
 from gradientmail.runtime.fork_safety import lock_over_forks
 
@@ -250,7 +251,8 @@ def _s3_prefix(path: str, url: str) -> str:
     try:
         return check_key(prefix)
     except ValueError as error:
-        raise ValueError(f"{_shown(url)}: the prefix is not usable: {error}") from None
+        why = OPTION_ADVICE if re.search(OPTION, prefix) else error
+        raise ValueError(f"{_shown(url)}: the prefix is not usable: {why}") from None
 
 
 def _s3_options(query: str, url: str) -> dict[str, Any]:

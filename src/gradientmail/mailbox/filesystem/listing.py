@@ -79,6 +79,9 @@ def _children(root: str, base: str, prefix: str, after: str) -> Sequence[str]:
                     if child > after or after.startswith(child):
                         children.append(child)
     except OSError as error:
-        if error.errno not in NEVER_THERE:
+        is_hidden = "/." in f"/{base}" and not prefix.startswith(base)  # another user's trash, say
+        if error.errno not in NEVER_THERE and not (
+            is_hidden and isinstance(error, PermissionError)
+        ):
             raise
     return sorted(children)

@@ -49,7 +49,9 @@ ADVICE = {
     errno.EDQUOT: "the disk quota is used up: free space, or raise it",
     errno.EFBIG: "a file of this size is not allowed there: raise the limit (ulimit -f)",
     errno.EROFS: "the file system is read-only: mount it for writing",
-    errno.EACCES: "this user may not do that: check the folder's owner and permissions",
+    errno.EACCES: "this user may not do that: check the folder's owner and permissions. For "
+    "several users, the run's files need their common group, and its folders mode 2770: chgrp -R "
+    "GROUP RUN; chmod -R g+rwX RUN; find RUN -type d -exec chmod g+s {} +",
     errno.EPERM: "the file system does not allow it: check the folder's owner and attributes",
     errno.EMFILE: "this process has too many files open: raise the limit (ulimit -n)",
     errno.ENFILE: "this machine has too many files open",
@@ -80,6 +82,8 @@ def translate(error: OSError, doing: str, path: str) -> Exception:
             f"{doing} {path}: an object cannot share its name with a folder or a link; use another "
             "key or remove what is there"
         )
+    if code == errno.EACCES and str(error.filename).startswith(path):
+        path = str(error.filename)  # a listing fails at one folder below
     advice = f"; {ADVICE[code]}" if code in ADVICE else ""
     return OSError(code, f"{reason} while {doing.removesuffix(' in')}{advice}", path)
 

@@ -89,6 +89,18 @@ class Requests:
             f"putting {name!r} in {self.where}: every try conflicted with another write (409)"
         )
 
+    def lost_race(self, name: str, error: MailboxUnavailable) -> bool:
+        """Whether a put was throttled because another writer created the object.
+
+        Cloudflare R2 takes one write a key and second, and answers 429 to the losers of a race.
+        """
+        if code_of(error.__cause__ or error)[1] != 429:
+            return False
+        self._sleep(PAUSES_SECONDS[-1])  # the winner's write may still be under way
+        with suppress(MailboxUnavailable):
+            return self.exists(name)
+        return False
+
     def _in_the_way(self, name: str) -> MailboxRefused:
         """The error for a put that the store rejects as existing, though a read finds nothing."""
         return MailboxRefused(

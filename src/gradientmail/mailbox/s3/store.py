@@ -44,6 +44,7 @@ from gradientmail.mailbox.s3.probe import broken_condition, tidy
 from gradientmail.mailbox.s3.requests import Damaged, Requests
 from gradientmail.mailbox.s3.transfers import Changed, fetch, send, side_by_side
 from gradientmail.mailbox.s3.versions import version_cautions
+from gradientmail.mailbox.typos import warn_of_spelling, warn_of_typos
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.lanes import Lanes
 
@@ -106,6 +107,8 @@ class S3Mailbox:
         """Validate the arguments without connecting. Raises ``MissingExtra`` without boto3."""
         self.bucket = _checked_bucket(bucket)
         self.prefix = _checked_prefix(prefix)
+        warn_of_typos(self.prefix)
+        warn_of_spelling(self.prefix)
         if not isinstance(endpoint_url, str | None):
             raise TypeError(f"endpoint_url must be a string or None, not {endpoint_url!r}")
         if endpoint_url is not None:
@@ -310,7 +313,12 @@ class _Process:
         """Create an object in one request. Without conditional writes, check for it first."""
         if not self.conditions and self.requests.exists(name):
             return False
-        return self.requests.put(name, body, condition=self.conditions)
+        try:
+            return self.requests.put(name, body, condition=self.conditions)
+        except MailboxUnavailable as error:
+            if self.requests.lost_race(name, error):
+                return False
+            raise
 
     def put_view(
         self, name: str, view: memoryview, digest: str | None, abandoned: threading.Event

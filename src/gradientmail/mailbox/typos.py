@@ -1,0 +1,36 @@
+"""Warns of a folder or prefix that looks mistyped. It is not refused: a run may be stored there."""
+
+import re
+from functools import cache
+from unicodedata import is_normalized
+
+from gradientmail.events import MailboxCaution, log_events
+
+OPTION = r"(?i)[&?;](endpoint|region|checksums|addressing|Request|Server|SSE|Expected|Storage)\w*="
+"""Matches an option of an ``s3://`` URL that has become a part of the prefix."""
+OPTION_ADVICE = "put ? before the first option of the URL: s3://bucket/prefix?region=…&endpoint=…"
+VARIABLE = r"\$[A-Za-z_]\w*|\$[{(][^/]*[})]|\{[A-Za-z_][\w.]*\}|%[A-Z_]{3,}%|%[jJ]\b|<[\w-]+>"
+"""Matches the placeholders of shells, format strings, Slurm and manuals."""
+VARIABLE_ADVICE = "expand the variable first, with os.path.expandvars or an f-string"
+PASTED = r"[\u00a0\u200b\u2060\ufeff]|[\"'`\u2019\u201d\\*]$| --[a-z]+|/manifest\.json$"
+"""Matches text that gets copied along with an address, such as quotes and invisible characters."""
+ADVICE = {OPTION: OPTION_ADVICE, VARIABLE: VARIABLE_ADVICE, PASTED: "remove it on every node"}
+
+
+def warn_of_typos(place: str) -> None:
+    """Log a warning for each likely mistake in ``place``, once in a process."""
+    for pattern, advice in ADVICE.items():
+        if found := re.search(pattern, place):
+            _warn(found[0], advice)
+
+
+def warn_of_spelling(prefix: str) -> None:
+    """Log a warning for decomposed accents: a bucket keeps the two spellings of ``ä`` apart."""
+    if not is_normalized("NFC", prefix):
+        _warn(prefix, "use the Unicode form NFC on every node: another spelling is another run")
+
+
+@cache
+def _warn(part: str, advice: str) -> None:
+    detail = f"{part!a} is taken literally, as a part of the name of a folder or prefix"
+    log_events(MailboxCaution(subject="address", detail=detail, advice=advice))
