@@ -148,6 +148,13 @@ SENTENCES: list[tuple[Event, str]] = [
         events.LeaseRenewed(beat=4, live=("a", "b")),
         "lease renewed (beat 4); live learners: a, b",
     ),
+    (
+        events.ParametersStayLocal(tensors=("w",)),
+        (
+            "not exchanged: 1 tensor (w), added or unfrozen since the session began. Change the "
+            "model before the session, or close it and begin another run"
+        ),
+    ),
     (events.LearnerAppeared(learner="b"), "b is in the run"),
     (LearnerLeft(learner="b"), "b left the run"),
     (LearnerLost(learner="b"), "b has not renewed its lease"),

@@ -14,7 +14,7 @@ from gradientmail.mailbox.blocking import Store
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.node.joining import read_newest
 from gradientmail.ranks.membership import connect
-from gradientmail.run import untrained_difference
+from gradientmail.run import probable_statistics, untrained_difference
 from gradientmail.runtime import open_sessions
 
 
@@ -45,15 +45,17 @@ def align(
     def load() -> int:
         store = store_at(mailbox, create=False)
         if leader is not None:
-            return _load(model, store, *leader.bind())
+            return _load(model, store, *leader.bind(), buffers)
         backend = backend_for(model)
-        return _load(model, store, backend, bound(backend, model, buffers))
+        return _load(model, store, backend, bound(backend, model, buffers), buffers)
 
     rank = leader or follower
     return load() if rank is None else rank.meet("align", load)
 
 
-def _load(model: object, mailbox: Mailbox, backend: Backend, parameters: Parameters) -> int:
+def _load(
+    model: object, mailbox: Mailbox, backend: Backend, parameters: Parameters, buffers: str
+) -> int:
     if open_sessions.sessions_with(parameters.identity | {id(model)}):
         raise RuntimeError(
             "this model is in an open session, which keeps it aligned by itself; align a copy of "
@@ -75,9 +77,10 @@ def _load(model: object, mailbox: Mailbox, backend: Backend, parameters: Paramet
         if damage := store.call(exchange.damage_of(newest + 1)):
             detail = f"align loads round {newest}, which may not be the newest"
             log_events(MailboxCaution(subject="damage", detail=detail, advice=damage))
-        if parameters.local_buffers:
-            log_events(BuffersStayLocal(buffers=parameters.local_buffers))
-        if difference := untrained_difference(manifest, parameters.fingerprints()):
+        if local := parameters.local_buffers:
+            log_events(BuffersStayLocal(buffers=local, infinite=buffers == "average"))
+        changing = probable_statistics(manifest) if newest >= 0 else ()
+        if difference := untrained_difference(manifest, parameters.fingerprints(), changing):
             log_events(difference)
         for version in versions:
             parameters.apply(parameters.stage(version.arrays))

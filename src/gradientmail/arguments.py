@@ -12,6 +12,7 @@ from gradientmail.exchange.compression import require_zstandard
 from gradientmail.exchange.layout import check_learner_id, default_learner_id
 from gradientmail.exchange.records import MOST_METRICS, is_metric
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.typos import warn_of_typos
 from gradientmail.mailbox.urls import open_mailbox
 from gradientmail.memory.budget import Where
 from gradientmail.node.node import Settings
@@ -101,6 +102,7 @@ def scratch_of(scratch: object) -> Where:
         raise ValueError(f"scratch must be the path of a local folder, not {name!r}")
     if name.lower() == "none" or name.startswith("$"):
         raise ValueError(f"scratch must be None itself, or a path without variables, not {name!r}")
+    warn_of_typos(name)
     return "auto" if scratch == "auto" else Path(name).expanduser().absolute()
 
 
@@ -154,7 +156,7 @@ def check_finite(parameters: Parameters) -> None:
             f"could never train them: {', '.join(bad[:5])}{', …' if len(bad) > 5 else ''}. "
             "Freeze those that are constants, such as masks: requires_grad_(False) in PyTorch, "
             f"module.freeze(keys={bad[0].rpartition('.')[2]!r}, recurse=False) in MLX. With NumPy, "
-            "leave them out of the dict"
+            "leave them out of the dict. Register such a buffer with persistent=False"
         )
 
 

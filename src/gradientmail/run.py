@@ -1,13 +1,13 @@
 """The constants of a run: schema, plan, options, and the layout of every payload."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.precision import QUANTIZED, delta_specs, outer_specs, update_specs
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend.base import Array, Backend
-from gradientmail.backend.fingerprints import differing
+from gradientmail.backend.fingerprints import BLANK, differing
 from gradientmail.errors import ProtocolError, RunConfigMismatch, SchemaMismatch
 from gradientmail.events import UntrainedPartsDiffer
 from gradientmail.exchange.payload import PayloadLayout
@@ -58,6 +58,10 @@ class Run:
         """The tensors that are buffers. A commit sets them to their weighted mean."""
         self.digest = schema_digest(manifest.schema)
         self.fragments = fragments_of(manifest.schema, manifest.plan, algorithm)
+        self.scalar_fragments = frozenset(
+            one.index for one in self.fragments if sum(spec.count for spec in one.specs) <= 1
+        )
+        """The fragments of one element, whose deltas are parallel or opposite on any data."""
         self.schedule = Schedule(
             algorithm.sync_every, len(self.fragments), algorithm.sync_warmup or 0
         )
@@ -110,11 +114,17 @@ def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:
 
 
 def untrained_difference(
-    manifest: Manifest, untrained: Mapping[str, str]
+    manifest: Manifest, untrained: Mapping[str, str], changing: Collection[str] = ()
 ) -> UntrainedPartsDiffer | None:
-    """The event that names untrained tensors which differ from the creator's; None if none do."""
-    parts = differing(untrained, dict(manifest.untrained))
+    """The event for tensors that differ from the creator's, except ``changing``; None for none."""
+    found = differing(untrained, dict(manifest.untrained))
+    parts = tuple(name for name in found if name not in changing)
     return UntrainedPartsDiffer(parts=parts, created_by=manifest.created_by) if parts else None
+
+
+def probable_statistics(manifest: Manifest) -> set[str]:
+    """The tensors outside the schema that began as zeros or ones: training probably fills them."""
+    return {key.removesuffix(BLANK) for key, _ in manifest.untrained if key.endswith(BLANK)}
 
 
 def matching_run(

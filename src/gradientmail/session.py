@@ -26,6 +26,7 @@ from gradientmail.arguments import (
 )
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend
+from gradientmail.backend.growing import GrowingParameters
 from gradientmail.errors import SessionClosed
 from gradientmail.events import (
     BuffersStayLocal,
@@ -42,12 +43,13 @@ from gradientmail.handoff import Handoff, Version
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.node import Node, Settings, planned
 from gradientmail.ranks.membership import connect, suggest_group
-from gradientmail.run import Run, arrays_over, untrained_difference
+from gradientmail.run import Run, arrays_over
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.clock import MonotonicClock
 from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.training.checkpoint import Checkpoint
 from gradientmail.training.learner import Learner, Outlook
+from gradientmail.training.untrained import UntrainedCheck
 
 if TYPE_CHECKING:
     from gradientmail.ranks.rank import Call
@@ -107,6 +109,7 @@ class Session:
 
     _has_node = False
     """Whether this process runs the node. In a group only the first rank does."""
+    _untrained: UntrainedCheck | None = None
     _closed = False
     _closed_because = "this session is closed; make a new Session to train on"
 
@@ -152,7 +155,7 @@ class Session:
         except BaseException:
             self._end(clean=False, joined=False)
             raise
-        self._begin()
+        self._begin(buffers)
 
     def _together[T](self, call: "Call", work: Callable[[], T]) -> T:
         """Run ``work``; in a node of several ranks on the first one, while the others take part."""
@@ -188,9 +191,10 @@ class Session:
         )
         self._has_node = True
 
-    def _begin(self) -> None:
+    def _begin(self, buffers: str) -> None:
         self._step: Callable[[int], None] = (self._rank or self._learner).step
         self._note = (self._learner if self._rank is None else self._rank.part).note
+        self._own = self._parameters if self._rank is None else self._rank.part.own
         if self._follower is not None:
             self.identity = self._follower.part.own.identity | {id(self._model)}
             open_sessions.give_way_to(self)
@@ -198,10 +202,12 @@ class Session:
         open_sessions.opened(self)
         if not self._has_node:
             return
-        if self._parameters.local_buffers:
-            self._handoff.announce(BuffersStayLocal(buffers=self._parameters.local_buffers))
-        if self._difference:
-            self._handoff.announce(self._difference)
+        if local := self._parameters.local_buffers:
+            self._handoff.announce(BuffersStayLocal(buffers=local, infinite=buffers == "average"))
+        if self._untrained is not None and self._learner.rounds_seen < 0:
+            self._untrained.report()
+        if isinstance(self._parameters, GrowingParameters):
+            self._parameters.announce = self._handoff.announce
 
     def _join(self) -> Learner:
         parameters, wanted, call = self._parameters, self._wanted, self._thread.call
@@ -221,7 +227,9 @@ class Session:
         run, versions = call(self._node.enter(manifest, schema, wanted, self._backend, averaged))
         self._algorithm = run.algorithm
         self._check_formats(run.algorithm)
-        self._difference = untrained_difference(manifest, parameters.fingerprints())
+        self._untrained = UntrainedCheck(
+            manifest, parameters.fingerprints(), self._handoff.announce
+        )
         open_sessions.give_way_to(self)  # only now is it certain that this one can join
         call(self._node.hold_lease())
         for version in versions:
@@ -306,6 +314,8 @@ class Session:
         if loss is not None or metrics is not None:
             self._note(numbers_of(loss, metrics))
         self._step(samples)
+        if self._untrained is not None and self._untrained.is_pending:
+            self._untrained.step(self._own)
 
     @property
     def learner_id(self) -> str:
@@ -354,7 +364,11 @@ class Session:
         """
         self._check_open("take the state_dict before its end")
         state: dict[str, Any] = {}
-        self._together("state_dict", lambda: state.update(self._checkpoint.save()))
+        try:
+            self._own.end_training()  # the model may be frozen, for an evaluation or for good
+            self._together("state_dict", lambda: state.update(self._checkpoint.save()))
+        finally:
+            self._own.resume_training()
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -450,6 +464,8 @@ class Session:
             self._unregister()
             return
         try:
+            if joined and self._untrained is not None:
+                self._untrained.end()
             self._sign_off(LEAVE_SECONDS if clean else ABANDON_SECONDS, finish=clean)
         except (KeyboardInterrupt, SystemExit):  # a signal ends the wait; delete the lease anyway
             self._sign_off(ABANDON_SECONDS, finish=False)

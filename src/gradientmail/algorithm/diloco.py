@@ -33,6 +33,13 @@ an update.
 """
 
 
+class _Default(int):
+    """A default that can be told from an equal number that the user gave."""
+
+
+_SYNC_EVERY = _Default(100)
+
+
 @dataclass(frozen=True, slots=True)
 class Rda:
     """Radial-directional averaging: lengths and directions are averaged separately.
@@ -87,8 +94,10 @@ class Strided:
 class DiLoCo:
     """The algorithm's options, equal on all nodes of a run. A bad value raises ``ValueError``.
 
-    sync_every: local steps in which every fragment is exchanged once (H).
-    fragments: parts that the parameters are cut into (at most this many; P).
+    Defaults adapt to the given options, so that ``in_flight <= fragments <= sync_every``.
+
+    sync_every: local steps in which every fragment is exchanged once (H); 100 by default.
+    fragments: parts that the parameters are cut into (at most this many; P); 8 by default.
     in_flight: rounds that a learner may have published and not yet seen committed; 2 by default, or
         1 with one fragment.
     overlap_steps: steps to train on while a round is under way before waiting; None never waits.
@@ -108,7 +117,7 @@ class DiLoCo:
     flush_on_close: whether a clean close publishes the steps since the last snapshot first.
     """
 
-    sync_every: int = 100
+    sync_every: int = _SYNC_EVERY
     fragments: int = cast("int", None)  # until ``__post_init__``
     in_flight: int = cast("int", None)
     overlap_steps: int | None = None
@@ -127,11 +136,15 @@ class DiLoCo:
 
     def __post_init__(self) -> None:
         """Validate every option, and convert numbers such as NumPy's to Python's types."""
+        has_default_period = self.sync_every is _SYNC_EVERY
         for name, (least, none) in _COUNTS.items():
             if not (none and getattr(self, name) is None):
                 object.__setattr__(self, name, _count(name, getattr(self, name), least, none=none))
+        fragments = self.fragments or max(8, self.in_flight or 0)
+        if has_default_period:
+            object.__setattr__(self, "sync_every", max(self.sync_every, fragments))
         if self.fragments is None:
-            object.__setattr__(self, "fragments", min(8, self.sync_every))
+            object.__setattr__(self, "fragments", min(fragments, self.sync_every))
         if self.in_flight is None:
             object.__setattr__(self, "in_flight", min(2, self.fragments))
         self._check_together()
@@ -151,11 +164,13 @@ class DiLoCo:
         if self.fragments > self.sync_every:
             raise ValueError(
                 f"fragments={self.fragments!r} must be at most sync_every={self.sync_every!r}: "
-                "a step can exchange one fragment"
+                "a step can exchange one fragment. With fragments=None it follows sync_every"
             )
         if self.in_flight > self.fragments:
+            limit = "sync_every" if self.fragments == self.sync_every else "fragments"
             raise ValueError(
-                f"in_flight={self.in_flight!r} must be at most fragments={self.fragments!r}"
+                f"in_flight={self.in_flight!r} must be at most {limit}={self.fragments!r}. "
+                "With in_flight=None it follows fragments"
             )
         if (self.sync_warmup or 0) > LARGEST_SYNC_WARMUP:
             raise ValueError(

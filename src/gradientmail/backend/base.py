@@ -45,6 +45,9 @@ class Parameters(ABC):
     def end_training(self) -> None:  # noqa: B027 - most frameworks have no use for it
         """Note that no step follows, so that the user may freeze the model. Training thread."""
 
+    def resume_training(self) -> None:  # noqa: B027 - as above
+        """Undo ``end_training`` in this process. Training thread."""
+
     def fingerprints(self) -> Mapping[str, str]:
         """Short hashes of the tensors that are not exchanged, by name. Training thread.
 

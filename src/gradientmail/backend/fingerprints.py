@@ -8,7 +8,9 @@ A float16 copy is rounded twice, so it is compared with other precisions by a co
 
 import hashlib
 import math
+import re
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 SAMPLED = 1024
 """A fingerprint covers up to this many evenly spaced elements of a tensor."""
@@ -22,6 +24,22 @@ END = "[+]"
 """The suffix of the second fingerprint's name. Earlier versions ignore unknown names."""
 SKETCH = "[~]"
 """The suffix of a sketch's name. A sketch is the dtype, a hash of the signs and some magnitudes."""
+BLANK = "[=]"
+"""The suffix of the mark on zeros and on vectors of ones, with which statistics begin."""
+SHAPE = "[#]"
+"""The suffix for the shape of a cache, which grows with use: only equal shapes are compared."""
+VALUES, INDICES = "[v]", "[i]"
+"""The suffixes for the parts of sparse tensors. MLX's complex arrays also take ``VALUES``, because
+earlier versions store another hash under their plain names."""
+MOST_HELD = 64
+"""The most items that are read of a plain list or dict, which may hold a whole data set."""
+TRANSIENT = re.compile(
+    r"cache|history|example|running|moving"
+    r"|(?<![a-z])(state|last|prev|best|loss(es)?|step|count(er)?|output|ema|rng)s?(?![a-z])"
+)
+"""Matches the names of unregistered attributes that probably hold caches, counters or results."""
+ONE = 0x3F80
+"""The bfloat16 bit pattern of 1."""
 FLOAT16_RANGE = 0x3880, 0x4780
 """The bfloat16 bit patterns of 2**-14 and 2**16, between which float16 has its full precision."""
 
@@ -35,6 +53,14 @@ def sampled(count: int) -> list[int]:
     return [*spaced, *scattered, *range(count - LAST, count)]
 
 
+def numpy_sample(value: Any) -> Any:
+    """The ``sampled`` elements of a NumPy array of real numbers, in float32; else None."""
+    is_array = (type(value).__module__, type(value).__name__) == ("numpy", "ndarray")
+    if is_array and value.ndim and value.dtype.kind in "iubf":
+        return value.flat[sampled(value.size)].astype("float32")
+    return None
+
+
 def fingerprints(
     name: str, shape: Sequence[int], values: Sequence[int], dtype: object = None
 ) -> dict[str, str]:
@@ -44,6 +70,10 @@ def fingerprints(
         cut = len(values) * SAMPLED // (SAMPLED + SCATTERED + LAST)
         parts = {name: values[:cut], name + END: values[cut:]}
     found = {key: _hashed(shape, part) for key, part in parts.items()}
+    if "cache" in name.rpartition(".")[2]:
+        found[name + SHAPE] = str(list(shape))
+    if not any(values) or (set(values) == {ONE} and math.prod(shape) in shape):
+        found[name + BLANK] = "blank"
     if (kind := str(dtype).rpartition(".")[2]) in ("float16", "bfloat16", "float32", "float64"):
         least, most = FLOAT16_RANGE
         some = (min(max(bits & 0x7FFF, least), most) for bits in values[:: len(values) // 8 + 1])
@@ -54,12 +84,14 @@ def fingerprints(
 
 def differing(ours: Mapping[str, str], theirs: Mapping[str, str]) -> tuple[str, ...]:
     """The sorted names of the tensors that both have, and whose values differ."""
-    keys = (key for key, own in ours.items() if own != theirs.get(key, own))
-    return tuple(
-        name
-        for name in sorted({key.removesuffix(END) for key in keys if not key.endswith(SKETCH)})
+    keys = {key for key, own in ours.items() if own != theirs.get(key, own)}
+    names = {
+        name.removesuffix(VALUES).removesuffix(INDICES)
+        for name in {key.removesuffix(END) for key in keys if not key.endswith((SKETCH, SHAPE))}
+        if name + SHAPE not in keys
         if not _is_float16_copy(*(one.get(name + SKETCH, "").split(" ") for one in (ours, theirs)))
-    )
+    }
+    return tuple(sorted(names))
 
 
 def _is_float16_copy(ours: list[str], theirs: list[str]) -> bool:

@@ -11,10 +11,20 @@ host.
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
 from typing import Any
 
-from gradientmail.backend.base import Array, Parameters
-from gradientmail.backend.fingerprints import fingerprints, sampled
+from gradientmail.backend.base import Array
+from gradientmail.backend.fingerprints import (
+    MOST_HELD,
+    TRANSIENT,
+    VALUES,
+    fingerprints,
+    numpy_sample,
+    sampled,
+)
+from gradientmail.backend.growing import GrowingParameters
 from gradientmail.backend.numpy.backend import HostArithmetic
 from gradientmail.backend.numpy.chunks import np
 from gradientmail.errors import MissingExtra
@@ -48,8 +58,8 @@ class MlxBackend(HostArithmetic):
         return MlxParameters(model)
 
 
-class MlxParameters(Parameters):
-    """The parameters that are trainable now; ``freeze`` and ``unfreeze`` later change nothing."""
+class MlxParameters(GrowingParameters):
+    """The parameters that are trainable now; a later ``freeze`` or ``unfreeze`` keeps the set."""
 
     def __init__(self, model: nn.Module) -> None:
         """Check the parameters; ``ValueError`` naming one that cannot be exchanged."""
@@ -58,7 +68,7 @@ class MlxParameters(Parameters):
         self._specs: dict[str, TensorSpec] = {}
         names: dict[int, str] = {}
         for path, array in _arrays(model.trainable_parameters(), ()):
-            name = ".".join(map(str, path))
+            name = _name(path)
             if name in self._paths:
                 raise ValueError(f"two parameters are both called {name!r}; rename one")
             _refuse_tie(names.setdefault(id(array), name), name)
@@ -71,14 +81,23 @@ class MlxParameters(Parameters):
         self.schema: Schema = tuple(self._specs[name] for name in sorted(self._specs))
         self.local_buffers = tuple(sorted(_statistics(model)))
 
+    def trainable_names(self) -> set[str]:
+        """The names of the arrays that are not frozen, except the statistics of batch norm."""
+        names = {_name(path) for path, _ in _arrays(self._model.trainable_parameters(), ())}
+        return names.difference(self.local_buffers)
+
     def fingerprints(self) -> Mapping[str, str]:
-        """Fingerprints of the frozen arrays, except the statistics of batch norm."""
-        named = {".".join(map(str, path)): x for path, x in _arrays(self._model.parameters(), ())}
+        """Fingerprints of frozen and private arrays, except statistics, caches and counters."""
+        named = {_name(path): x for path, x in _arrays(self._model.parameters(), ())}
+        named |= _unregistered(self._model, (), set(map(id, named.values())))
         known = self._paths.keys() | set(self.local_buffers)
         found: dict[str, str] = {}
         for name, x in named.items():
-            if name not in known and x.ndim:
-                found |= fingerprints(name, x.shape, _patterns(x), x.dtype)
+            may_count = mx.issubdtype(x.dtype, mx.integer) or TRANSIENT.search(name.split(".")[-1])
+            if name not in known and (x.ndim or not may_count):
+                key = name + VALUES if x.dtype == mx.complex64 else name
+                with suppress(RuntimeError, ValueError):  # left by `mx.compile`, or another thread
+                    found |= fingerprints(key, x.shape, _patterns(x), x.dtype)
         return found
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
@@ -181,6 +200,26 @@ def _arrays(tree: Any, path: Path) -> Iterator[tuple[Path, Any]]:
             yield from _arrays(value, (*path, key))
 
 
+def _name(path: Path) -> str:
+    return ".".join(map(str, path))
+
+
+def _unregistered(tree: Any, path: Path, seen: set[int]) -> Iterator[tuple[str, Any]]:
+    """The arrays that are not in ``seen``, also private ones and those in tuples."""
+    if id(tree) in seen:
+        return
+    seen.add(id(tree))
+    if isinstance(tree, mx.array):
+        yield _name(path), tree
+    elif (sample := numpy_sample(tree)) is not None:
+        yield _name(path), mx.array(sample)
+    elif isinstance(tree, (dict, list, tuple)):
+        items = tree.items() if isinstance(tree, dict) else enumerate(tree)
+        for key, value in (*islice(items, MOST_HELD), *getattr(tree, "__dict__", {}).items()):
+            if isinstance(value, nn.Module) or not TRANSIENT.search(str(key)):
+                yield from _unregistered(value, (*path, key), seen)
+
+
 def _statistics(model: nn.Module) -> Iterator[str]:
     """The names of batch norm's running statistics."""
     for name, module in model.named_modules():
@@ -191,6 +230,8 @@ def _statistics(model: nn.Module) -> Iterator[str]:
 
 def _patterns(array: Any) -> list[int]:
     some = array.reshape(-1)[mx.array(sampled(array.size), dtype=mx.uint32)]
+    if some.dtype == mx.complex64:
+        some = some.view(mx.float32)
     if mx.issubdtype(some.dtype, mx.floating):
         some = some.astype(mx.bfloat16).view(mx.int16)
     return some.astype(mx.int64).tolist()

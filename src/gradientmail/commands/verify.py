@@ -52,6 +52,8 @@ REMEDIES = {
 PASSING = {"manifest", "records", "payloads", "snapshots", "leftovers", "leases"}
 """Invariants that a mailbox may seem to break while it is read; a second reading decides."""
 PAUSE_SECONDS = 2.0
+MOST_SHOWN = 10
+"""The most violations of one invariant that the text shows: the first ones and the last."""
 
 
 def add_to(subcommands: Subcommands) -> None:
@@ -171,8 +173,13 @@ def as_text(url: str, backend: str, report: Report) -> str:
     if report.strays:
         shown = ", ".join(map(repr, report.strays[:5])) + (" …" if report.strays[5:] else "")
         lines.append(f"objects that every node ignores: {len(report.strays)}: {shown}")
-    for one in report.violations:
-        lines += [f"WRONG {one}", f"      what to do: {REMEDIES[one.invariant]}"]
+    for invariant in dict.fromkeys(one.invariant for one in report.violations):
+        wrong = [f"WRONG {one}" for one in report.violations if one.invariant == invariant]
+        if len(wrong) > MOST_SHOWN:
+            wrong[MOST_SHOWN - 1 : -1] = [
+                f"      … {len(wrong) - MOST_SHOWN} more; --json lists all"
+            ]
+        lines += [*wrong, f"      what to do: {REMEDIES[invariant]}"]
     count = len(report.violations)
     checked = " that can be checked without numbers" if backend == "none" else ""
     lines.append(f"violations: {count}" if count else f"every invariant{checked} holds")

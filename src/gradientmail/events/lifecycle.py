@@ -58,14 +58,19 @@ class BuffersStayLocal(Event):
     """The model has floating-point buffers, such as batch norm's, that are not exchanged."""
 
     buffers: tuple[str, ...]
+    infinite: bool = False
+    """Whether they stay local despite ``buffers="average"``, since all values are infinite."""
 
     def __str__(self) -> str:
         are, them = ("buffer is", "it") if len(self.buffers) == 1 else ("buffers are", "them")
-        return (
-            f"{len(self.buffers)} floating-point {are} not exchanged "
-            f"({shown_names(self.buffers)}); if training changes {them}, as with batch norm, give "
-            'every node buffers="average" (PyTorch only)'
+        advice = (
+            f"infinite values have no mean. If training changes {them}, begin with finite ones"
+            if self.infinite
+            else f"if training changes {them}, as with batch norm, give every node "
+            'buffers="average" (PyTorch only)'
         )
+        names = shown_names(self.buffers)
+        return f"{len(self.buffers)} floating-point {are} not exchanged ({names}); {advice}"
 
 
 @event_class(INFO)
@@ -288,7 +293,7 @@ class LearnerLost(OfLearner):
 
 @event_class(INFO)
 class LeasesLeftOver(Event):
-    """On joining, this node found old leases of learners that are in none of the last rounds."""
+    """Leases that this node found on joining belong to learners outside the last rounds."""
 
     learners: tuple[str, ...]
 

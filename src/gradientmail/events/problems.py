@@ -41,7 +41,7 @@ class ParametersNotFinite(Event):
 
 
 _LEADS_THERE = (
-    ". It is the second time: the committed values themselves may cause it. If the loop keeps "
+    ". It has happened before: the committed values themselves may cause it. If the loop keeps "
     "parameters within bounds, clamp them after session.step, too: a commit may lie outside"
 )
 
@@ -89,6 +89,19 @@ class UntrainedPartsDiffer(Event):
             "it, had other values there: with equal parameters the two models give other outputs. "
             "Load these from one file on every node, or draw them with one seed. If they are "
             'buffers that training changes, a new run can have buffers="average" (PyTorch only)'
+        )
+
+
+@event_class(WARNING)
+class ParametersStayLocal(Event):
+    """An MLX or NumPy model has gained trainable parameters since the session began."""
+
+    tensors: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return (
+            f"not exchanged: {_shown(self.tensors)}, added or unfrozen since the session began. "
+            "Change the model before the session, or close it and begin another run"
         )
 
 

@@ -115,9 +115,8 @@ class _Commits:
             await self._progress.catch_up()
             newer = self._progress.newest(fragment.index)
             if newer is None or newer.theta == ref:
-                raise PayloadCorrupt(
-                    f"{ref.key} is missing from the mailbox. {self.warning or REPAIR}"
-                )
+                damage = await self._exchange.damage_of(self._progress.next_round)
+                raise PayloadCorrupt(f"{ref.key} is missing from the mailbox. {damage or REPAIR}")
             if self._wanted is not None:
                 raise PayloadCorrupt(
                     f"round {self.round} is gone: parameters are kept for two rounds of each "

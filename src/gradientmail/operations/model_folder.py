@@ -133,7 +133,8 @@ def _stale(
     related |= (
         not rest or bool(frozen & rest.keys()) or sum(sizes.values()) == sum(s.count for s in new)
     )
-    missing = sorted(name for name in frozen - rest.keys() if name.endswith(("weight", "bias")))
+    public = {name for name in frozen if "._" not in f".{name}"}  # MLX saves no private arrays
+    missing = sorted(name for name in public - rest.keys() if name.endswith(("weight", "bias")))
     if related and not missing:
         return set(sizes)
     if related and sizes and all(s.count not in sizes.values() and len(s.shape) < 3 for s in new):

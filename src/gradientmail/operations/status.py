@@ -111,7 +111,9 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
     rated = [one for one in records if any(part.metrics for part in one.participants)]
     training = [one for one in learners if one.state in ("live", "late")]
     rates = [one.tokens_per_second for one in training if one.tokens_per_second is not None]
-    cosines = [one.cosine for one in records if one.cosine is not None]
+    directed = [one for one in records if one.fragment not in run.scalar_fragments]
+    cosines = [one.cosine for one in directed if one.cosine is not None]
+    is_young = 3 <= newest < YOUNG and bool(directed)
     losses = [(one.round, mean_loss([one])) for one in (*older, *records)]
     return Status(
         parameters=sum(spec.count for spec in run.schema),
@@ -129,7 +131,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         learners=learners,
         losses=tuple((number, loss) for number, loss in losses if loss is not None),
         metrics=mean_metrics(rated[-len(run.fragments) :]),
-        first_cosine=await _first_cosine(exchange, learners) if 3 <= newest < YOUNG else None,
+        first_cosine=await _first_cosine(exchange, learners) if is_young else None,
         grace_share=sum(one.grace_seconds for one in records[1:]) / span if span else 0.0,
         stop=next(filter(None, map(layout.parse_stop_key, leases)), None),
         damaged=tuple(sorted(set(recent) - {one.round for one in records})),

@@ -19,7 +19,7 @@ from gradientmail.events import (
     RoundSeen,
     TrainsAlone,
 )
-from gradientmail.events.base import of_each
+from gradientmail.events.base import SEVERAL, of_each
 from gradientmail.events.reporting import Failures
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
@@ -45,6 +45,9 @@ one, it requests the rest, because snapshots tend to arrive together."""
 class Watch:
     """This node's view of the run. Used on the loop's thread."""
 
+    scalar_fragments: frozenset[int] = frozenset()
+    """The run's fragments of one element; set by the node."""
+
     def __init__(
         self,
         exchange: Exchange,
@@ -67,8 +70,7 @@ class Watch:
         self._clock = clock
         self._learner = learner
         self.poll_interval = poll_interval
-        self._lease_every = lease_every
-        self._lease_timeout = lease_timeout
+        self._lease_every, self._lease_timeout = lease_every, lease_timeout
         self._announce = announce
         self._listed = listed
         self._where = where
@@ -83,6 +85,7 @@ class Watch:
         self.live = self.present = frozenset({learner})
         """Rounds wait for ``live``. ``present`` omits learners whose leases are probably stale."""
         self._left_over: dict[str, int] | None = None  # beats by learner; None before a listing
+        self._first_beats: dict[str, int] = {}  # of that listing, until a round has their learner
         self.ordered: tuple[str, ...] = (learner,)  # ``live``, in the order of polling
         self.snapshots: dict[int, dict[str, bytes]] = {}
         """Raw snapshot records found so far, by round and learner."""
@@ -203,10 +206,21 @@ class Watch:
         known = {part.learner for record in records for part in record.participants}
         known |= {who for record in records for who, _ in record.rejected} | {self._learner}
         swept = max((layout.parse_swept_key(key) or 0 for key in keys), default=0)
-        beats = {who: self._book.newest_beat(who) for who in live - known if records}
+        self._first_beats = {who: self._book.newest_beat(who) for who in live - {self._learner}}
+        beats = {who: self._first_beats[who] for who in live - known if records}
         self._left_over = {who: beat for who, beat in beats.items() if beat > swept + 1}
         if self._left_over:
             self._announce(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
+
+    def _add_left_over(self, missing: Iterable[str]) -> None:
+        """Stop counting a crowd of ``missing`` learners without a sign of life since joining."""
+        first, book = self._first_beats, self._book
+        silent = {who: first[who] for who in missing if first.get(who) == book.newest_beat(who)}
+        if len(silent) > SEVERAL:
+            self._left_over = (self._left_over or {}) | silent
+            self.present = self.present.difference(silent)
+            self._announce(LeasesLeftOver(learners=tuple(sorted(silent))))
+            self.changed.set()
 
     def _not_renewed(self) -> frozenset[str]:
         """The learners with leftover leases that have still not renewed them."""
@@ -233,7 +247,7 @@ class Watch:
     async def run(self) -> None:
         """Poll until cancelled. If a poll fails, report it and continue."""
         self.stops.begin(self.progress.latest)
-        self._attendance = Attendance()  # rounds before this node joined say nothing about it
+        self._attendance = Attendance(self.scalar_fragments)  # forgets the rounds before joining
         failures = Failures(self._announce)
         while True:
             poke = self._poke.next
@@ -281,6 +295,7 @@ class Watch:
         if not (self._attendance.suspects or self._attendance.may_be_alone):
             return
         await self.refresh_leases()
+        self._add_left_over(self._attendance.suspects & self.present)
         if self._attendance.is_alone(self.present, self._learner):
             self._announce(TrainsAlone(learner=self._learner, rounds=ALONE, mailbox=self._where))
         for event in self._attendance.missing(self.present, self._learner, self.explain):
@@ -378,6 +393,9 @@ class Watch:
         self._announce(seen(record))
         for part in record.participants:
             (self._left_over or {}).pop(part.learner, None)
+            self._first_beats.pop(part.learner, None)
+        for learner, _ in record.rejected:
+            self._first_beats.pop(learner, None)
         self._attendance.observe(record, self.present)
         parallel = self._attendance.parallel(record)
         if parallel is not None:

@@ -8,8 +8,9 @@ local, like a module's buffers. Arrays are looked up on every use, so both
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Literal
 
-from gradientmail.backend.base import Array, Parameters
+from gradientmail.backend.base import Array
 from gradientmail.backend.fingerprints import fingerprints, sampled
+from gradientmail.backend.growing import GrowingParameters
 from gradientmail.backend.numpy.chunks import CHUNK, Values, np, quiet
 from gradientmail.schema import Schema, TensorSpec
 
@@ -20,7 +21,7 @@ _MOST_WORK = 100_000
 """``max_work`` for ``np.shares_memory``. If it cannot decide, two arrays count as overlapping."""
 
 
-class NumpyParameters(Parameters):
+class NumpyParameters(GrowingParameters):
     """The floating arrays of one mapping."""
 
     def __init__(self, model: object) -> None:
@@ -40,13 +41,19 @@ class NumpyParameters(Parameters):
         self._specs = {n: TensorSpec(n, _DTYPES[x.dtype.name], x.shape) for n, x in found.items()}
         self.schema: Schema = tuple(self._specs[name] for name in sorted(found))
 
+    def trainable_names(self) -> Iterator[str]:
+        """The names of the floating-point arrays."""
+        for name, x in self._model.items():
+            if isinstance(x, np.ndarray | np.generic) and x.dtype.kind in "fcV":  # V: bfloat16
+                yield str(name)
+
     def fingerprints(self) -> Mapping[str, str]:
         """Fingerprints of integer and boolean arrays, except counters without dimensions."""
         found: dict[str, str] = {}
-        for name in self._model:
-            if name not in self._specs and (x := np.asarray(self._model[name])).ndim:
-                values = x.reshape(-1)[sampled(x.size)].astype(np.int64).tolist()
-                found |= fingerprints(name, x.shape, values)
+        for name, x in self._model.items():
+            if isinstance(x, np.ndarray) and x.dtype.kind in "iub" and x.ndim:
+                values = np.asarray(x).reshape(-1)[sampled(x.size)].astype(np.int64).tolist()
+                found |= fingerprints(str(name), x.shape, values)
         return found
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:

@@ -70,6 +70,8 @@ class TorchBackend(Backend):
         buffers = [place for place in places(model, "buffer") if place.tensor.is_floating_point()]
         masks = [place for place in buffers if averaged and _is_mask(local(place.tensor))]
         exchanged = [place for place in buffers if averaged and place not in masks]
+        # A buffer without any finite value is no mask, but the start of a minimum or maximum.
+        named = [one for one in masks if local(one.tensor).isinf().all()] if averaged else buffers
         trained = TrainedSet(model, exchanged)
         if not trained.parameters:
             raise ValueError(
@@ -100,10 +102,10 @@ class TorchBackend(Backend):
             ),
             check=check,
             end_training=trained.end_training,
+            resume_training=trained.resume_training,
         )
         memory = SeparateMemory(tensors)
-        if not averaged:
-            parameters.local_buffers = tuple(sorted(place.name for place in buffers))
+        parameters.local_buffers = tuple(sorted(place.name for place in named))
         if self._pinned is None and any(one.device.type == "cuda" for one in tensors().values()):
             self._pinned = BufferPool(allocate=partial(pinned_memory, torch))
         return parameters

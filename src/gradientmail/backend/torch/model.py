@@ -35,6 +35,7 @@ class TorchParameters(Parameters):
         others: Callable[[], Mapping[str, str]] = dict,
         check: Callable[[], None] = lambda: None,
         end_training: Callable[[], None] = lambda: None,
+        resume_training: Callable[[], None] = lambda: None,
     ) -> None:
         """Check the tensors; ``ValueError`` naming one that cannot be exchanged.
 
@@ -48,7 +49,8 @@ class TorchParameters(Parameters):
         self._torch = torch
         self._parameters = dict(parameters)
         self._buffers = {place.name: place for place in buffers}
-        self.check, self.end_training, self._others = check, end_training, others
+        self.check, self._others = check, others
+        self.end_training, self.resume_training = end_training, resume_training
         self._traced_names, self._masks = dict(traced_names or {}), list(masks)
         self.identity = frozenset(map(id, self._parameters.values()))
         self._describe()

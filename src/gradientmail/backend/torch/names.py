@@ -9,10 +9,11 @@ cannot be part of a model.
 """
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from operator import is_
+from types import SimpleNamespace
 from typing import Any, Literal
 
 from gradientmail.backend.torch.shards import is_sharded
@@ -96,16 +97,10 @@ def places(model: Any, kind: Kind) -> Iterator[Place]:
 def modules(model: Any) -> Iterator[tuple[str, str, Any]]:
     """Each module once, with the prefix of its tensors' names and traced names; parents first.
 
-    Raises ``ValueError`` for a module that is scripted or sharded by FSDP1.
+    Raises ``ValueError`` for a module that is scripted and trainable, or sharded by FSDP1.
     """
-    refused = {
-        _loaded(*_SHARDING): f"is sharded by FullyShardedDataParallel (FSDP1). {_USE_FSDP2}",
-        _loaded(*_SCRIPTED): "is scripted (torch.jit), and its tensors cannot be written in place. "
-        "Train the eager model, and script it afterwards",
-    }
-    refused.pop(None, None)
     wrappers = _loaded_wrappers(_WRAPPERS), _loaded_wrappers(_TRACED_WRAPPERS)
-    return _modules("", "", model, wrappers, refused, set())
+    return _modules("", "", model, wrappers, set())
 
 
 def _loaded(module: str, name: str) -> type | None:
@@ -123,22 +118,41 @@ def _modules(
     traced: str,
     module: Any,
     wrappers: tuple[Wrappers, Wrappers],
-    refused: Mapping[type | None, str],
     seen: set[int],
 ) -> Iterator[tuple[str, str, Any]]:
     if id(module) in seen:
         return
     seen.add(id(module))
-    for kind, why in refused.items():
-        if kind is not None and isinstance(module, kind):
-            raise ValueError(f"the module {prefix.removesuffix('.') or 'itself'} {why}")
+    where = prefix.removesuffix(".") or "itself"
+    if isinstance(module, _loaded(*_SHARDING) or ()):
+        raise ValueError(  # noqa: TRY004 - as for every model that cannot be exchanged
+            f"the module {where} is sharded by FullyShardedDataParallel (FSDP1). {_USE_FSDP2}"
+        )
+    if isinstance(module, _loaded(*_SCRIPTED) or ()):
+        module = _scripted_tables(where, module)
     yield prefix, traced, module
     plain, leaves_trace = (_inner(module, some) for some in wrappers)
     for name, child in module._modules.items():  # noqa: SLF001
         if child is not None:
             below = prefix if name in (plain, leaves_trace) else f"{prefix}{name}."
             traced_below = traced if name == plain else f"{traced}{name}."
-            yield from _modules(below, traced_below, child, wrappers, refused, seen)
+            yield from _modules(below, traced_below, child, wrappers, seen)
+
+
+def _scripted_tables(name: str, module: Any) -> Any:
+    """A stand-in with an eager module's tables for a frozen scripted one. Buffers stay local."""
+    parameters, buffers = dict(module.named_parameters()), dict(module.named_buffers())
+    if any(one.requires_grad for one in parameters.values()):
+        raise ValueError(
+            f"the module {name} is scripted (torch.jit) and has trainable parameters. Train the "
+            "eager model and script it afterwards, or freeze each parameter of this module"
+        )
+    return SimpleNamespace(
+        _parameters=parameters,
+        _buffers=buffers,
+        _non_persistent_buffers_set=set(buffers),
+        _modules={},
+    )
 
 
 def _inner(module: Any, wrappers: Wrappers) -> str | None:
@@ -185,7 +199,8 @@ def tensor_spec(name: str, tensor: Any, kind: Kind = "parameter") -> TensorSpec:
     if str(tensor.layout) != "torch.strided":
         raise ValueError(
             f"the {kind} {name!r} ({of_class.__name__}, {tensor.layout}, {tensor.device}) is "
-            "not one whole dense tensor in memory, and cannot be exchanged"
+            "not one whole dense tensor in memory, and cannot be exchanged. Make it dense, or "
+            f"leave it out with {'persistent' if kind == 'buffer' else 'requires_grad'}=False"
         )
     if tensor.is_neg():
         raise ValueError(
@@ -218,6 +233,10 @@ class TrainedSet:
     def end_training(self) -> None:
         """From now on, ``check`` accepts parameters that were frozen or unfrozen."""
         self._is_training = False
+
+    def resume_training(self) -> None:
+        """Undo ``end_training``."""
+        self._is_training = True
 
     def check(self) -> None:
         """Raise ``ValueError`` naming a parameter that was frozen, unfrozen, replaced or added.

@@ -4,9 +4,18 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain, islice
 from typing import Any
 
-from gradientmail.backend.fingerprints import fingerprints, sampled
+from gradientmail.backend.fingerprints import (
+    INDICES,
+    MOST_HELD,
+    TRANSIENT,
+    VALUES,
+    fingerprints,
+    numpy_sample,
+    sampled,
+)
 from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.names import modules, places
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of
@@ -25,13 +34,19 @@ def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
     Leaves out counters, statistics, sharded tensors, and those that cannot be read.
     """
     found: dict[str, str] = {}
-    for name, tensor in _others(model, set(map(id, known))):
+    for name, tensor in chain(_others(model, set(map(id, known))), _unregistered(model)):
         if not is_sharded(tensor):
             with suppress(*_UNREADABLE):
-                found |= fingerprints(
-                    name, tensor.shape, _patterns(tensor, sampled(tensor.numel())), tensor.dtype
-                )
+                for key, x in _dense_parts(name, tensor).items():
+                    found |= fingerprints(key, x.shape, _patterns(x, sampled(x.numel())), x.dtype)
     return found
+
+
+def _dense_parts(name: str, tensor: Tensor) -> dict[str, Tensor]:
+    if tensor.layout == torch.strided:
+        return {name: tensor.dequantize() if tensor.is_quantized else tensor}
+    sparse = tensor.detach().to_sparse_coo().coalesce()
+    return {name + VALUES: sparse.values(), name + INDICES: sparse.indices()}
 
 
 def sharded_samples(model: object) -> dict[str, Sample]:
@@ -82,6 +97,50 @@ def _others(model: object, seen: set[int]) -> Iterator[tuple[str, Tensor]]:
                 yield prefix + key, tensor
 
 
+def _unregistered(model: object) -> Iterator[tuple[str, Tensor]]:
+    """The tensors that ``_others`` passes over: scalar attributes, and those in lists and dicts."""
+    found = [(prefix, module) for prefix, _, module in modules(model)]
+    seen = {
+        _memory(one): one
+        for _, module in found
+        for table in (module._parameters, module._buffers, _attributes(module, ()))  # noqa: SLF001
+        for one in table.values()
+        if one is not None
+    }
+    usual = vars(torch.nn.Module())
+    for prefix, module in found:
+        for key, value in vars(module).items():
+            if key in usual or TRANSIENT.search(key):
+                continue
+            for name, one in islice(_held(prefix + key, value), MOST_HELD):
+                is_counter = not (one.dim() or one.is_floating_point())
+                if one.is_leaf and not is_counter and _memory(one) not in seen:
+                    seen[_memory(one)] = one  # held, so that no other tensor gets its memory
+                    yield name, one
+
+
+def _held(name: str, value: object, depth: int = 3) -> Iterator[tuple[str, Tensor]]:
+    """The tensors in nested lists, tuples and dicts, and the parameters of modules in them."""
+    if isinstance(value, torch.nn.Module):
+        value = dict(value.named_parameters())
+    if isinstance(value, Tensor) and not torch.nn.parameter.is_lazy(value):
+        yield name, value
+    elif (sample := numpy_sample(value)) is not None:
+        yield name, torch.from_numpy(sample)
+    elif depth and isinstance(value, (dict, list, tuple)):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        for key, item in islice(items, MOST_HELD):
+            if isinstance(key, str | int):
+                yield from _held(f"{name}[{key!r}]", item, depth - 1)
+
+
+def _memory(tensor: Tensor) -> int:
+    """A number that a tensor shares with its views."""
+    with suppress(*_UNREADABLE):
+        return tensor.untyped_storage().data_ptr()
+    return id(tensor)
+
+
 def _changes(module: Any, key: str, buffer: Tensor) -> bool:
     """Whether a buffer looks like a counter or a statistic, which differ after any training."""
     if not buffer.is_floating_point():
@@ -95,10 +154,11 @@ def _changes(module: Any, key: str, buffer: Tensor) -> bool:
 def _attributes(module: object, parameters: Iterable[str]) -> dict[str, Tensor]:
     """Plain tensor attributes, except those computed from parameters (``weight_orig``, say)."""
     derived = {name.rpartition("_")[0] for name in parameters}
+    skipped = derived | {"_example_input_array"}  # Lightning's, often drawn at random
     return {
         key: one
         for key, one in vars(module).items()
-        if isinstance(one, Tensor) and one.dim() and not one.requires_grad and key not in derived
+        if isinstance(one, Tensor) and one.dim() and not one.requires_grad and key not in skipped
     }
 
 

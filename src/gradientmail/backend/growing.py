@@ -1,0 +1,31 @@
+"""Notices parameters that a model gains during a session, and that the run cannot exchange."""
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+
+from gradientmail.backend.base import Array, Parameters, Sums
+from gradientmail.events import Callback, ParametersStayLocal
+
+
+class GrowingParameters(Parameters):
+    """The parameters of a model that may gain others without an error."""
+
+    announce: Callback | None = None
+    """Receives the warning; set by the session."""
+    _reported: frozenset[str] = frozenset()
+
+    @abstractmethod
+    def trainable_names(self) -> Iterable[str]:
+        """The names of the parameters that are trainable now."""
+
+    def check(self) -> None:
+        """Report each trainable parameter outside the schema, once."""
+        added = set(self.trainable_names()) - {spec.name for spec in self.schema} - self._reported
+        if added and self.announce is not None:
+            self._reported |= added
+            self.announce(ParametersStayLocal(tensors=tuple(sorted(added))))
+
+    def snapshot(self, arrays: Mapping[str, Array], sums: Sums) -> tuple[Callable[[], None], Sums]:
+        """``check``, then take the snapshot."""
+        self.check()
+        return super().snapshot(arrays, sums)

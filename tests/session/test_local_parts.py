@@ -1,0 +1,136 @@
+"""Tensors that a run does not carry are named if that matters, and only then."""
+
+import numpy as np
+import pytest
+import torch
+from tests.session.models import QUICK
+
+import gradientmail as gm
+
+EVERY_STEP = gm.DiLoCo(1, overlap_steps=0)
+
+
+def heard_of(kind, model, box=None, steps=0, change=lambda: None):
+    heard = []
+    with gm.Session(
+        model, box or gm.MemoryMailbox(), algorithm=EVERY_STEP, callbacks=[heard.append], **QUICK
+    ) as session:
+        for _ in range(steps):
+            session.step(samples=1)
+            change()
+    return [event for event in heard if type(event).__name__ == kind]
+
+
+def differing(*arguments):
+    return [name for event in heard_of("UntrainedPartsDiffer", *arguments) for name in event.parts]
+
+
+def between_seeds(make):
+    box = gm.MemoryMailbox()
+    assert differing(make(1), box) == differing(make(1), box) == []
+    return differing(make(2), box)
+
+
+def test_an_added_numpy_array_is_reported_once():
+    model = {"w": np.zeros(2, "f")}
+    more = {"head": np.zeros(2), "count": np.zeros(2, int), "note": "text"}
+    (event,) = heard_of("ParametersStayLocal", model, None, 3, lambda: model.update(more))
+    assert event.tensors == ("head",)
+
+
+def test_an_unfrozen_mlx_parameter_is_reported_once():
+    nn = pytest.importorskip("mlx.nn")
+    model = nn.Sequential(nn.Linear(2, 2, bias=False).freeze(), nn.BatchNorm(2))
+    (event,) = heard_of("ParametersStayLocal", model, None, 3, model.unfreeze)
+    assert event.tensors == ("layers.0.weight",)
+
+
+def test_private_scalar_and_complex_mlx_arrays_are_compared():
+    nn, mx = pytest.importorskip("mlx.nn"), pytest.importorskip("mlx.core")
+
+    def make(seed):
+        mx.random.seed(seed)
+        model, draw = nn.Linear(2, 2), mx.random.normal
+        model.scale, model.turn, model.pair = draw(()), 1j * draw((2000,)), (draw((2,)),)
+        model._waves, model._cache, model.seen = draw((3,)), draw((3,)), mx.array(seed)
+        model._tied, model.order = model.weight, np.arange(9)[::-seed]
+        mx.compile(lambda x: model.__setitem__("_traced", x + 1) or x * 2)(mx.ones(2))
+        return model.freeze(keys=["scale", "turn", "seen"], recurse=False)
+
+    assert between_seeds(make) == ["_waves", "order", "pair.0", "scale", "turn"]
+    assert "turn" not in gm.backend.MlxBackend().bind(make(1)).fingerprints()  # the earlier key
+
+
+def test_containers_and_sparse_buffers_of_pytorch_are_compared():
+    def make(seed):
+        torch.manual_seed(seed)
+        model = torch.nn.LSTM(2, 2)
+        model.waves, model.scale = {"low": [torch.randn(3)]}, torch.rand(())
+        model.hidden_layers = [torch.nn.Linear(2, 2, bias=False), model]
+        model.register_buffer("graph", torch.eye(9).roll(seed, 0).to_sparse())
+        model.kv_cache, model.seen = [torch.randn(3)], torch.tensor(seed)
+        model.views = [one.detach()[1:] for one in model.parameters()]
+        model.order, model.words = np.arange(9)[::-seed], np.array(["a"])
+        model.lazy, model.cos_cached = [torch.nn.LazyLinear(2)], torch.arange(8.0 * seed)
+        model._example_input_array = torch.randn(2)
+        return model
+
+    assert between_seeds(make) == [
+        "graph",
+        "hidden_layers[0]['weight']",
+        "order",
+        "scale",
+        "waves['low'][0]",
+    ]
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_scripted_modules_without_trainable_parameters_are_accepted():
+    def make(seed):
+        torch.manual_seed(seed)
+        fixed = torch.nn.Linear(2, 2, bias=False).requires_grad_(requires_grad=False)
+        scripted = map(torch.jit.script, (fixed, torch.nn.GELU()))
+        return torch.nn.Sequential(*scripted, torch.nn.Linear(2, 2))
+
+    assert between_seeds(make) == ["0.weight"]
+    model = make(1)
+    with pytest.raises(ValueError, match="unfrozen"):
+        differing(model, None, 2, model[0].weight.requires_grad_)
+
+
+@pytest.mark.parametrize(("start", "steps"), [(torch.randn, 2), (torch.zeros, 0)])
+def test_a_resumed_node_is_not_warned_of_what_training_changes(start, steps, caplog):
+    box, model = gm.MemoryMailbox(), torch.nn.Linear(2, 2)
+    model.register_buffer("center", start(4))
+    model.register_buffer("waves", torch.randn(4))
+    differing(model, box, 1, lambda: model.center.add_(1))
+    model.waves.neg_()
+    assert differing(model, box, steps, lambda: model.center.add_(1)) == ["waves"]
+    if not steps:
+        gm.align(model, box)
+        assert "1 tensor (waves)" in caplog.text
+
+
+def test_buffers_that_cannot_be_averaged_are_named_with_the_way_out(caplog):
+    def join(buffer):
+        model = torch.nn.Linear(2, 2)
+        model.register_buffer("least", buffer)
+        gm.Session(model, gm.MemoryMailbox(), buffers="average", **QUICK).close()
+
+    for buffer in torch.eye(2).to_sparse(), torch.tensor(torch.nan):
+        with pytest.raises(ValueError, match="persistent=False"):
+            join(buffer)
+    join(torch.tensor([0, -torch.inf]))
+    assert not caplog.text
+    join(torch.tensor(torch.inf))
+    assert "(least); infinite values have no mean" in caplog.text
+
+
+def test_the_state_of_a_frozen_model_can_be_saved():
+    model = torch.nn.Linear(2, 2)
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=gm.DiLoCo(2, 1), **QUICK) as session:
+        session.step(samples=1)
+        model.requires_grad_(requires_grad=False)
+        assert set(session.state_dict()["parameters"]) == {"weight", "bias"}
+        with pytest.raises(ValueError, match="frozen"):
+            session.step(samples=1)

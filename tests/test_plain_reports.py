@@ -1,0 +1,165 @@
+"""Reports stay short, name the way out, and raise no false alarm."""
+
+import asyncio
+import errno
+import os
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from tests.node.worlds import World, happened
+
+import gradientmail as gm
+from gradientmail import events
+from gradientmail.commands import main
+from gradientmail.commands.verify import as_text
+from gradientmail.events import reporting
+from gradientmail.exchange.exchange import REPAIR
+from gradientmail.mailbox.filesystem.os_errors import translate
+from gradientmail.operations.export import _Commits
+from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.verification.report import Report, Violation
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda n: events.ParametersNotFinite(tensors=("w",), round=n, again=True),
+        lambda n: events.ParametersOutOfRange(tensors=("w",), round=n),
+        lambda n: events.SnapshotRejected(round=n, learner="b", reason="stale", detail=f"at {n}"),
+        lambda n: events.StoreUnavailable(operation="get", error=f"'a/{n}'", retry_seconds=n),
+        lambda n: events.TaskFailed(task="sweep", error=f"blobs/{n} is locked", round=n),
+    ],
+)
+def test_repetitions_reach_callbacks_but_do_not_flood_the_log(make, caplog):
+    heard = []
+    announce = reporting.Announcer((events.log_events, heard.append, lambda _: 1 / 0))
+    for number in range(100):
+        announce(make(number))
+    assert (len(heard), len(caplog.records)) == (100, 2 * 7)
+    assert caplog.messages[-2] == f"{make(63)} (31 similar lines omitted)"
+
+
+def test_new_and_rare_warnings_are_always_logged(caplog):
+    log = reporting.EventLog(lambda: now)
+    for turn in range(3):
+        now = turn * reporting.QUIET_SECONDS
+        for learner in ("n1", "n2", "n3"):
+            log(events.LearnerLost(learner=learner))
+    assert len(caplog.records) == 9
+
+
+@pytest.mark.parametrize("name", ["$run_dir", "a/$SLURM_JOB_ID", "a-${x}", "{args.run}", "a-%j"])
+def test_an_unexpanded_variable_is_reported_once(name, tmp_path, caplog):
+    for each in (name, name, "5$ R&D 100% lr=1"):
+        assert gm.open_mailbox(tmp_path / each).path == str(tmp_path / each)
+    (message,) = caplog.messages
+    assert "expand the variable" in message
+
+
+def test_an_option_in_the_prefix_is_reported(caplog):
+    assert gm.open_mailbox("s3://b/r&region=x?endpoint=http://127.0.0.1:9").prefix == "r&region=x"
+    assert "put ? before" in caplog.text
+    with pytest.raises(ValueError, match=r"put \? before"):
+        gm.open_mailbox("s3://b/r&endpoint=http://127.0.0.1:9")
+
+
+@pytest.mark.parametrize(
+    "prefix", ["r\u200b", "r\\", "r'", "r --region x", "r/*", "r/manifest.json", "<run>", "a\u0308"]
+)
+def test_traces_of_pasting_are_reported(prefix, caplog):
+    assert gm.S3Mailbox("b", prefix, endpoint_url="http://127.0.0.1:9").prefix == prefix
+    assert "is taken literally" in caplog.text
+
+
+def test_an_unreadable_folder_is_named_unless_it_is_hidden(tmp_path, monkeypatch):
+    def scandir(path, real=os.scandir):
+        if str(path).endswith("private/"):
+            raise PermissionError(errno.EACCES, "denied", path)
+        return real(path)
+
+    box = gm.open_mailbox(tmp_path)
+    monkeypatch.setattr(os, "scandir", scandir)
+    (tmp_path / ".private").mkdir()
+    assert not asyncio.run(box.list(""))
+    (tmp_path / "private").mkdir()
+    for prefix, named in ("", "/private"), (".private/", "/.private"):
+        with pytest.raises(PermissionError, match=named):
+            asyncio.run(box.list(prefix))
+
+
+def test_defaults_make_room_for_given_options():
+    assert gm.DiLoCo(in_flight=10) == gm.DiLoCo(100, 10, 10)
+    assert gm.DiLoCo(fragments=128) == gm.DiLoCo(128, 128, 2)
+    with pytest.raises(ValueError, match="in_flight=5 must be at most sync_every=3"):
+        gm.DiLoCo(3, in_flight=5)
+    assert type(gm.DiLoCo().sync_every) is int
+    with pytest.raises(ValueError, match="in_flight=None"):
+        replace(gm.DiLoCo(), fragments=1)
+    assert replace(gm.DiLoCo(), fragments=1, in_flight=None) == gm.DiLoCo(fragments=1)
+
+
+def test_verify_sums_up_many_violations():
+    wrong = [Violation("records", f"rounds/{number}", "empty") for number in range(300)]
+    wrong.insert(150, Violation("payloads", "blob", "gone"))
+    text = as_text("memory://a", "none", Report(1, 301, 0, 0, 0, (), tuple(wrong)))
+    assert len(text.splitlines()) < 20
+    assert all(part in text for part in ("rounds/0", "290 more", "rounds/299", "blob: gone"))
+
+
+def test_a_denied_folder_is_told_the_mode_for_groups():
+    assert "2770" in str(translate(OSError(errno.EACCES, ""), "putting", "run"))
+
+
+def test_export_advises_on_a_lost_payload_after_the_run_went_on(tmp_path, monkeypatch, capsys):
+    gm.Session({"w": np.zeros(2, "f")}, tmp_path / "run").close()
+    box = gm.open_mailbox(tmp_path / "run")
+    asyncio.run(box.delete(asyncio.run(box.list("blobs/"))))
+
+    async def find(commits):
+        commits.warning = "the run went on"
+
+    monkeypatch.setattr(_Commits, "find", find)
+    assert main(["export", box.path, str(tmp_path / "out")]) == 1
+    assert REPAIR in capsys.readouterr().err
+
+
+def test_a_crowd_of_silent_leases_stops_counting_after_three_rounds():
+    async def run():
+        world, beat = World(gm.DiLoCo(2, 2)), b'{"after":[],"token":"x"}'
+        for number in range(10):
+            world.archive.plant(f"leases/spot-{number}/0000000001.json", beat)
+        node = world.node("a", lease_timeout=1000.0)
+        await node.join()
+        assert node.handoff.live == 11
+        await node.train(30)
+        assert node.handoff.live == 1
+        world.archive.plant("leases/spot-3/0000000002.json", beat)
+        await node.train(15)
+        assert node.handoff.live == 2
+        assert not happened(node, events.LearnerLost)
+        await node.close()
+
+    run_virtual(run, limit_seconds=2000)
+
+
+def test_deltas_of_one_element_are_not_called_parallel(tmp_path, capsys):
+    heard, models = [], {name: {"w": np.zeros(1, "f")} for name in "ab"}
+    options = {"algorithm": gm.DiLoCo(1, quorum_size=2, overlap_steps=0), "poll_interval": 0.01}
+    sessions = [
+        gm.Session(model, tmp_path, learner_id=name, callbacks=[heard.append], **options)
+        for name, model in models.items()
+    ]
+
+    def train(session):
+        with session:
+            for _ in range(10):
+                models[session.learner_id]["w"] += 1
+                session.step(samples=1)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(train, sessions))
+    main(["status", str(tmp_path)])
+    assert "direction" not in capsys.readouterr().out
+    assert not [event for event in heard if isinstance(event, events.DeltasParallel)]
