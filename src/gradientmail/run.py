@@ -1,5 +1,6 @@
 """The constants of a run: schema, plan, options, and the layout of every payload."""
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
@@ -123,8 +124,12 @@ def untrained_difference(
 
 
 def probable_statistics(manifest: Manifest) -> set[str]:
-    """The tensors outside the schema that began as zeros or ones: training probably fills them."""
-    return {key.removesuffix(BLANK) for key, _ in manifest.untrained if key.endswith(BLANK)}
+    """The tensors outside the schema that training probably changes, by first values or name."""
+    return {
+        key.removesuffix(BLANK)
+        for key, _ in manifest.untrained
+        if key.endswith(BLANK) or re.search(r"(\b|_)ema(\b|_)|\b_?(last|prev)(_\w+)?$", key)
+    }
 
 
 def matching_run(

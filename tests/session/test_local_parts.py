@@ -103,8 +103,11 @@ def test_a_resumed_node_is_not_warned_of_what_training_changes(start, steps, cap
     box, model = gm.MemoryMailbox(), torch.nn.Linear(2, 2)
     model.register_buffer("center", start(4))
     model.register_buffer("waves", torch.randn(4))
+    model.ema = torch.nn.Linear(2, 2).requires_grad_(requires_grad=False)
     differing(model, box, 1, lambda: model.center.add_(1))
     model.waves.neg_()
+    if not steps:
+        model.ema.weight.neg_()
     assert differing(model, box, steps, lambda: model.center.add_(1)) == ["waves"]
     if not steps:
         gm.align(model, box)
