@@ -159,12 +159,14 @@ class Handoff:
 
     @contextlib.contextmanager
     def copying(self) -> Generator[None]:
-        """Throttle work on scratch files during the block, to leave the cores to this thread."""
+        """Leave the cores to this thread: events and heavy background work wait for the block."""
         try:
             self.is_copying = True
             yield
         finally:
             self.is_copying = False
+            if self.events:
+                self.wake()
 
     def post(self, outgoing: Outgoing) -> None:
         """Send a snapshot."""
@@ -174,7 +176,8 @@ class Handoff:
     def announce(self, event: Event) -> None:
         """Send an event to the callbacks, which run on the loop's thread."""
         self.events.append(event)
-        self.wake()
+        if not self.is_copying:
+            self.wake()
 
     def announce_in_step(self, event: Event) -> None:
         """Call the callbacks inside ``step``, so that they act before the next optimizer step."""

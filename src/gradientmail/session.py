@@ -177,7 +177,8 @@ class Session:
         self._settings, self._pool = settings, self._backend.pool()
         self._thread = LoopThread(f"gradientmail-{settings.learner}")
         in_step = self._announce if self._leader is None else self._leader.parameters.announce
-        self._handoff = Handoff(wake=self._wake, tell_here=in_step)
+        self._handoff = handoff = Handoff(wake=self._wake, tell_here=in_step)
+        self._thread.gives_way = lambda: handoff.is_copying
         self._node = Node(
             mailbox,
             settings,

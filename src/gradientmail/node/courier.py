@@ -194,13 +194,17 @@ class Courier:
             while self._handoff.outbox:
                 # A local variable would keep the snapshot's buffers alive until the next one.
                 await self._publish(self._handoff.outbox.popleft())
-            self._release_used()
-            try:
-                await self.blanks.prepare(self._newest_posted())
-            except Exception as error:  # ``step`` then allocates the buffer, or raises
-                self._failures.failed("publish", error)
+            await self._prepare_blank()
             await self._page_in_anchor()
             await wait_any(woken, changed)
+
+    async def _prepare_blank(self) -> None:
+        """Prepare the next snapshot's buffer, or ``step`` would pay for its page faults."""
+        self._release_used()  # so that their memory is reused
+        try:
+            await self.blanks.prepare(self._newest_posted())
+        except Exception as error:  # ``step`` then allocates the buffer, or raises
+            self._failures.failed("publish", error)
 
     async def _page_in_anchor(self) -> None:
         """Page in the next snapshot's anchor before the snapshot is due."""
@@ -218,15 +222,13 @@ class Courier:
         if self.silent or snapshot == self._snapshot:  # after Ctrl-C it may be posted twice
             return
         self._snapshot, self._last_published = snapshot, outgoing.round
+        await self._prepare_blank()  # first, as the next round may become due at any moment
         delta = await self._delta(outgoing)
         sealed: Sealed | None = None
         while delta is not None and self._node.watch.next_round <= outgoing.round:
             try:
                 if sealed is None:
                     sealed = await self._seal(outgoing, delta)
-                    # The next round may become due during the upload. Without a prepared
-                    # buffer, ``step`` would pay for the page faults.
-                    await self.blanks.prepare(self._newest_posted())
                 await self._upload(outgoing, sealed, delta)
             except Exception as error:
                 self._failures.failed("publish", error, outgoing.round)

@@ -18,6 +18,9 @@ logger = logging.getLogger("gradientmail")
 HASHES = 2 if (os.cpu_count() or 1) > 2 else 1
 """The number of hashing threads. On two cores a second one would slow the training."""
 
+GIVE_WAY_SECONDS = 0.1
+"""The longest wait of a hash or of work on tensors while the training needs the cores."""
+
 LAST_CALLS_SECONDS = 0.2
 """Seconds that ``stop`` waits for running calls. A call that hangs in a store is abandoned."""
 
@@ -34,6 +37,8 @@ class LoopThread:
         self._tensors = Lanes(1, f"{name}-tensors", lasting=True)
         self._hashes = Lanes(HASHES, f"{name}-hashes", lasting=True)
         self.loop.set_default_executor(self._blocking)
+        self.gives_way: Callable[[], bool] = lambda: False
+        """Whether the training needs the cores at this moment."""
         self._process = os.getpid()
         self._made_on = threading.get_ident()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -52,11 +57,17 @@ class LoopThread:
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Run ``work`` on the thread for tensor work, on behalf of the loop."""
-        return await self._tensors.run(partial(work, *args, **kwargs))
+        return await self._tensors.run(self._after_training, partial(work, *args, **kwargs))
 
     async def hash[**P, T](self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run ``work`` on a thread for hashing and compressing, on behalf of the loop."""
-        return await self._hashes.run(partial(work, *args, **kwargs))
+        return await self._hashes.run(self._after_training, partial(work, *args, **kwargs))
+
+    def _after_training[T](self, work: Callable[[], T]) -> T:
+        ends = time.monotonic() + GIVE_WAY_SECONDS
+        while self.gives_way() and time.monotonic() < ends:
+            time.sleep(0.002)
+        return work()
 
     def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Begin ``work`` on the loop; cancelling the future cancels it."""

@@ -173,9 +173,10 @@ class Learner:
 
     def _act(self) -> None:
         self._send()
-        self.take_news()
-        if self.local_step >= self._due_at():
-            self._publish(final=False)
+        with self._handoff.copying():
+            self.take_news()
+            if self.local_step >= self._due_at():
+                self._publish(final=False)
         overlap_steps = self._algorithm.overlap_steps
         if overlap_steps is not None:
             self._wait_for_overlap(overlap_steps)
@@ -207,8 +208,7 @@ class Learner:
         while (arrival := next(iter(tuple(handoff.arrivals)), None)) is not None:
             # It stays queued until it is in the model, so that Ctrl-C cannot lose it. If the loop
             # replaces it meanwhile, the newer one comes next.
-            with handoff.copying():
-                self._align(arrival)
+            self._align(arrival)
             with contextlib.suppress(ValueError):
                 handoff.arrivals.remove(arrival)
 
@@ -257,8 +257,7 @@ class Learner:
         started = perf_counter()
         self._handoff.publishing = number  # set first, or the loop would replace the blank
         blank = self._handoff.blanks.pop(fragment, None) or self._make_blank(fragment)
-        with self._handoff.copying():
-            ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
+        ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
         self._sending = Outgoing(
             round=number,
             fragment=fragment,
@@ -434,7 +433,8 @@ class Learner:
                 began = self._now()
                 self._handoff.wait(1.0)
                 self._waited += self._now() - began
-                self.take_news()
+                with self._handoff.copying():
+                    self.take_news()
         finally:  # also after Ctrl-C, or the waiting time would count twice
             waited, self._waited = self._waited, 0.0
             self._entered += waited  # the time between steps excludes waiting

@@ -13,6 +13,10 @@ from gradientmail.backend.torch.names import Kind, Place, tensor_spec
 from gradientmail.backend.torch.shards import Piece, is_sharded, local, piece_of
 from gradientmail.schema import Schema
 
+TWO_PASSES_FROM = 2**16
+"""CPU tensors of this many elements are carried over one by one, which saves a pass. For all others
+fewer calls matter more: each call launches a kernel, or hands over the interpreter's lock."""
+
 
 class TorchParameters(Parameters):
     """Parameters and buffers on any devices. Copies from and to CUDA devices use side streams.
@@ -153,12 +157,15 @@ class TorchParameters(Parameters):
         self.apply({name: staged[name] for name in staged if name not in trained})
         for device, pairs in new.items():
             self._keep_until_read(source for _, source in (*pairs, *old[device]))
-            written, commits = map(list, zip(*starmap(stored_once, pairs), strict=True))
-            _, origins = map(list, zip(*starmap(stored_once, old[device]), strict=True))
-            if device.type == "cpu":
-                for theta, start, commit in zip(written, origins, commits, strict=True):
+            together = []
+            for pair, before in zip(pairs, old[device], strict=True):
+                (theta, commit), (_, start) = stored_once(*pair), stored_once(*before)
+                if device.type == "cpu" and theta.numel() >= TWO_PASSES_FROM:
                     self._torch.add(commit, theta.sub_(start), alpha=share, out=theta)
-            else:  # few kernels matter more than few passes
+                else:
+                    together.append((theta, start, commit))
+            if together:
+                written, origins, commits = map(list, zip(*together, strict=True))
                 self._torch._foreach_sub_(written, origins)
                 self._torch._foreach_mul_(written, share)
                 self._torch._foreach_add_(written, commits)
