@@ -116,8 +116,8 @@ class Handoff:
     """A round and how many other learners' snapshots are in it."""
     live: int = 1
     """Live learners, this one included."""
-    repairs: deque[tuple[int, tuple[str, ...]]] = field(default_factory=deque)
-    """Rounds to be published again, each with the tensors that were not finite in it."""
+    repairs: deque[tuple[int, int, tuple[str, ...]]] = field(default_factory=deque)
+    """Snapshots to be taken again: round, local step, and the tensors that were not finite."""
     failure: BaseException | None = None
     """Why this node cannot go on; ``step`` raises it."""
     tell_here: Callable[[Event], None] | None = None

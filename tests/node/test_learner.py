@@ -191,7 +191,7 @@ def test_a_repair_puts_every_sick_fragment_back_at_once() -> None:
     with torch.no_grad():
         own[names[0][0]].view(-1)[0] = math.nan
         own[names[1][0]].view(-1)[0] = math.inf
-    bench.handoff.repairs.append((0, (names[0][0],)))
+    bench.handoff.repairs.append((0, 5, (names[0][0],)))
     bench.handoff.tell()
     bench.steps(1)
     for value in values(bench.model).values():
@@ -205,13 +205,29 @@ def test_a_repair_puts_every_sick_fragment_back_at_once() -> None:
     assert sent[0][2] <= 3
 
 
+def test_a_late_report_of_a_repaired_nan_drops_no_sound_steps() -> None:
+    bench = Bench(DiLoCo(sync_every=4, fragments=2, in_flight=2))
+    first, second = (fragment.specs[0].name for fragment in bench.fragments)
+    bench.steps(4)
+    bench.handoff.repairs.append((0, 2, (first,)))
+    bench.handoff.tell()
+    bench.steps(6)
+    assert [row[0] for row in bench.sent()] == [0, 1, 0, 1]
+    trained = bench.model.get_parameter(second).data.fill_(7.0)
+    bench.handoff.repairs.append((1, 4, (second,)))
+    bench.handoff.tell()
+    bench.steps(1)
+    assert trained.unique().tolist() == [7.0]
+    assert [event.round for event in bench.handoff.events] == [0]
+
+
 def test_every_round_that_is_asked_for_again_is_published_again() -> None:
     """Of two that are asked for between two steps, the earlier one last."""
     bench = Bench(DiLoCo(sync_every=6, fragments=3, in_flight=3))
     bench.steps(6)
     assert [row[0] for row in bench.sent()] == [0, 1, 2]
     for number in (1, 0):
-        bench.handoff.repairs.append((number, ()))
+        bench.handoff.repairs.append((number, 2 * number + 2, ()))
     bench.handoff.tell()
     bench.steps(6)
     assert [row[0] for row in bench.sent()] == [0, 1, 2]

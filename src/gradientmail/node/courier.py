@@ -247,15 +247,15 @@ class Courier:
         except Exception as error:
             self._failures.failed("publish", error, outgoing.round)
             await self._node.clock.sleep(self._node.watch.poll_interval)
-            self._ask_again(outgoing.round, ())
+            self._ask_again(outgoing, ())
             return None
         if delta.not_finite:
-            self._ask_again(outgoing.round, delta.not_finite)
+            self._ask_again(outgoing, delta.not_finite)
         return delta
 
-    def _ask_again(self, number: int, not_finite: tuple[str, ...]) -> None:
+    def _ask_again(self, outgoing: Outgoing, not_finite: tuple[str, ...]) -> None:
         """Have the learner restore the tensors ``not_finite`` and publish the round again."""
-        self._handoff.repairs.append((number, not_finite))
+        self._handoff.repairs.append((outgoing.round, outgoing.local_step, not_finite))
         self._handoff.tell()
 
     async def _upload(self, outgoing: Outgoing, sealed: Sealed, delta: Delta) -> None:

@@ -350,15 +350,15 @@ class Learner:
             )
         )
 
-    def _repair(self, number: int, found: tuple[str, ...]) -> None:
+    def _repair(self, number: int, at: int, found: tuple[str, ...]) -> None:
         """Restore every fragment that is not finite from its anchor, and publish the round again.
 
         It restores all at once, as the next backward pass would spread a single NaN everywhere.
-        ``found`` names the tensors whose parameters or delta were not finite; it is ignored if
-        the snapshot predates the last repair. If ``found`` is empty, the snapshot was lost, and
+        ``found`` names the tensors that were not finite in the snapshot of step ``at``. It is
+        ignored if that predates the last repair. If it is empty, the snapshot was lost, and
         the next one is due at once. Without a new snapshot the round might never close.
         """
-        fresh = any(number == published for published, _ in self._published)
+        fresh = (number, at) in self._published
         sick = set(self._parameters.not_finite())
         bad = sick | (set(found) if fresh else set())
         for fragment, version in enumerate(self.versions):
