@@ -8,6 +8,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from functools import partial
+from operator import attrgetter
 from typing import Protocol
 
 
@@ -127,6 +128,9 @@ class Signal:
         return self._flag
 
 
+_is_set = attrgetter("_set")
+
+
 def _wake(waiting: asyncio.Future[None]) -> None:
     if not waiting.done():
         waiting.set_result(None)
@@ -134,20 +138,20 @@ def _wake(waiting: asyncio.Future[None]) -> None:
 
 async def wait_any(*flags: Flag) -> None:
     """Return when one of ``flags`` is set."""
-    if not any(flag.is_set() for flag in flags):
+    if not any(map(_is_set, flags)):
         await _wait(asyncio.get_running_loop().create_future(), flags)
 
 
 async def wait_or_sleep(clock: Clock, seconds: float, *flags: Flag) -> bool:
     """Wait until one of ``flags`` is set, at most ``seconds`` on ``clock``; whether one is set."""
-    if not any(flag.is_set() for flag in flags):
+    if not any(map(_is_set, flags)):
         waiting = asyncio.get_running_loop().create_future()
         cancel = clock.call_later(seconds, partial(_wake, waiting))
         try:
             await _wait(waiting, flags)
         finally:
             cancel()
-    return any(flag.is_set() for flag in flags)
+    return any(map(_is_set, flags))
 
 
 async def _wait(waiting: asyncio.Future[None], flags: tuple[Flag, ...]) -> None:

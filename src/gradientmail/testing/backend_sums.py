@@ -11,7 +11,7 @@ from gradientmail.testing.backend_arithmetic import (
     every_shape,
     wide,
 )
-from gradientmail.testing.backend_values import LARGEST, draw
+from gradientmail.testing.backend_values import LARGEST, draw, put_bytes, raw
 
 counts = pytest.mark.parametrize("count", [5, 40_000, 2**20 + 5])
 
@@ -105,9 +105,9 @@ class BackendSums(OverArrays):
         backend, x = self.make_backend(), draw((count,), 1, dtype)
         left = self.put(x, dtype)
         for place in {0, count // 2, count - 1}:
-            y = x.copy()
-            y[place] = bad
-            right, out = self.put(y, dtype), self.blank((count,), dtype)
+            y, element = bytearray(left.memory), raw(np.array([bad], np.float32), dtype)
+            y[place * len(element) : (place + 1) * len(element)] = element
+            right, out = put_bytes(backend, y, dtype, (count,)), self.blank((count,), dtype)
             assert not math.isfinite(backend.sum_of_squares(right.array))
             assert not math.isfinite(backend.dot_squares(left.array, right.array)[1])
             squares = backend.subtract_squares(left.array, right.array, out.array)

@@ -61,10 +61,11 @@ def rounded(x: Doubles, dtype: str) -> Floats:
     if dtype == "F32":
         with np.errstate(over="ignore"):
             return x.astype(np.float32)
-    table = TABLES[dtype].copy()
-    codes = nearest(np.abs(x), table)
-    table[-1] = np.inf
-    return np.copysign(table[codes], x).astype(np.float32)
+    # The same as searching the table, but quicker: round to a multiple of the spacing around x.
+    table, digits = TABLES[dtype], {"F16": 11, "BF16": 8}[dtype]
+    spacing = np.maximum(np.ldexp(1.0, np.frexp(x)[1] - digits), table[1])
+    size = np.rint(np.abs(x) / spacing) * spacing
+    return np.copysign(np.where(size < table[-1], size, np.inf), x).astype(np.float32)
 
 
 def exponents(largest: Doubles, below: int) -> Codes:

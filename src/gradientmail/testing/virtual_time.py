@@ -8,6 +8,7 @@ import asyncio
 import math
 import selectors
 import threading
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import Context
 from heapq import heappop, heappush
@@ -108,20 +109,26 @@ class _Instant(selectors.BaseSelector):
 
 
 def _is_over(timer: _Timer) -> bool:
-    return timer.cancelled() or (isinstance(timer, asyncio.Future) and timer.done())
+    return timer._cancelled if isinstance(timer, asyncio.TimerHandle) else timer.done()
 
 
 def _ring(timer: _Timer) -> None:
-    if _is_over(timer):
-        return
-    if isinstance(timer, asyncio.Future):
+    if isinstance(timer, asyncio.TimerHandle):
+        if not timer._cancelled:
+            timer._run()  # the callback's errors go to the loop's exception handler
+    elif not timer.done():
         timer.set_result(None)
-    else:
-        timer._run()  # the callback's errors go to the loop's exception handler
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """An event loop on virtual seconds, which begin at 0."""
+    """An event loop on virtual seconds, which begin at 0.
+
+    Scheduling is much of a simulation's work, so it skips asyncio's provisions for real I/O.
+    """
+
+    _ready: deque[asyncio.Handle]
+    _stopping: bool
+    _closed: bool
 
     def __init__(self, *, limit_seconds: float = math.inf) -> None:
         """Raise ``TimeLimitReached`` in the program when it would pass ``limit_seconds``."""
@@ -135,6 +142,31 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self._instant.now
 
     @override
+    def set_debug(self, enabled: bool) -> None:
+        """Also make ``get_debug`` a built-in function, since every future and handle calls it."""
+        super().set_debug(enabled)
+        self.get_debug = enabled.__bool__
+
+    def _run_once(self) -> None:
+        ready = self._ready
+        self._instant.select(0 if ready or self._stopping else None)
+        for _ in range(len(ready)):
+            handle = ready.popleft()
+            if not handle._cancelled:
+                handle._run()
+
+    @override
+    def call_soon(
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        """Schedule a call for the next iteration."""
+        if self._closed:
+            raise RuntimeError("the event loop is closed")
+        handle = asyncio.Handle(callback, args, self, context)
+        self._ready.append(handle)
+        return handle
+
+    @override
     def call_at(
         self,
         when: float,
@@ -143,7 +175,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
         """Schedule a call. Calls for the same moment run in the order of scheduling."""
-        if self.is_closed():
+        if self._closed:
             raise RuntimeError("the event loop is closed")
         timer = asyncio.TimerHandle(when, callback, args, self, context)
         self._instant.add(when, timer)
@@ -212,7 +244,8 @@ class VirtualClock:
     def call_later(self, seconds: float, callback: Callable[[], object]) -> Callable[[], None]:
         """Call ``callback`` in ``seconds`` on this clock; return a function that cancels it."""
         timer = _ClockTimer(self, callback)
-        timer.handle = asyncio.get_running_loop().call_later(seconds / self.rate, timer.ring)
+        loop = asyncio.get_running_loop()
+        timer.handle = loop.call_at(loop.time() + seconds / self.rate, timer.ring)
         return timer.cancel
 
 
