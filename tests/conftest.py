@@ -1,16 +1,16 @@
 """Settings of all tests: how many random examples, and that a failure can be repeated."""
 
 import gc
+import logging
 import os
 import signal
+import sys
 from collections import Counter
 from collections.abc import Callable
 
 import pytest
 from hypothesis import HealthCheck, settings
-
-LONG = ("processes/", "ranks/test_torchrun", "benchmarks/", "test_examples", "ranks/", "s3/")
-"""The files and folders that have tests of ten seconds or more."""
+from tests.ordering import ordered
 
 # A shell without job control has what it starts in the background ignore Ctrl-C, and its children.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -18,6 +18,13 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 # Many processes share few cores, so PyTorch's idle threads must sleep instead of spinning.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy's threads spin regardless
+
+# Without cached bytecode each of a hundred interpreters would compile all that it imports.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
+
+gc.set_threshold(10_000)  # the default of 700 costs seconds in simulations and imports
 
 # Speed varies with what else the machine is doing, so no example has a deadline. On failure the
 # example itself and the blob that repeats it are printed.
@@ -49,17 +56,13 @@ def pytest_collection():
     try:
         return (yield)
     finally:
+        gc.freeze()
         gc.enable()
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
-    """Run the long tests first, so that no worker is left alone with one at the end."""
-
-    def place(item):
-        found = (n for n, start in enumerate(LONG) if item.nodeid.startswith(f"tests/{start}"))
-        return next(found, len(LONG))
-
-    items.sort(key=place)
+    items[:] = ordered(items)
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -70,6 +73,14 @@ def _frozen_heap():
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _propagating_loggers():
+    """Three times a test, pytest adds its handlers to each logger that does not propagate."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if name.startswith("torch") and "__" not in name and isinstance(logger, logging.Logger):
+            logger.propagate = True
 
 
 def pytest_sessionfinish():

@@ -7,12 +7,12 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from tests.forked import Forked, script
+from tests.ranks.launch import until
 
 import gradientmail as gm
 
@@ -23,37 +23,19 @@ PATIENCE_SECONDS = 240.0
 pytestmark = pytest.mark.timeout(1000)
 
 
+@pytest.fixture(autouse=True)
+def _one_thread(monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+
+
 def command(*arguments: str) -> list[str]:
     """The command line of the example with a tiny model."""
     return [sys.executable, str(EXAMPLES / "byte_lm.py"), *TINY, *arguments]
 
 
-@contextmanager
-def example(*arguments: str) -> Iterator[subprocess.Popen[str]]:
-    """The example, running in a process group of its own; ended with all its children."""
-    process = subprocess.Popen(
-        command(*arguments), stdout=subprocess.PIPE, text=True, start_new_session=True
-    )
-    try:
-        yield process
-    finally:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
-        if process.stdout is not None:
-            process.stdout.close()
-
-
-def until[T](look: Callable[[], T | None], process: subprocess.Popen[str]) -> T:
-    """What ``look`` finds, asked again until it finds something while ``process`` runs."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while time.monotonic() < deadline:
-        found = look()
-        if found is not None:
-            return found
-        assert process.poll() is None, f"ended with {process.returncode}"
-        time.sleep(0.05)
-    pytest.fail(f"nothing within {PATIENCE_SECONDS} s")
+def example(*arguments: str) -> Forked:
+    """The same, forked."""
+    return script(*command(*arguments)[1:], parent=True)
 
 
 def participants(run: Path, after: int = -1) -> Iterator[tuple[int, set[str]]]:
@@ -131,34 +113,32 @@ def test_others_join_and_go_on_after_a_kill_and_ctrl_c_ends_all(tmp_path: Path) 
     run = tmp_path / "run"
     endless = ["--steps", "1000000", "--mailbox", str(run), "--learners"]
 
-    def committed_by(names: set[str], after: int = -1) -> int | None:
-        return next((number for number, who in participants(run, after) if who == names), None)
+    def committed_by(names: set[str], after: int = -1) -> list[int]:
+        return [number for number, who in participants(run, after) if who == names]
 
     def learners(count: int) -> set[str] | None:
         names = {path.name for path in run.glob("leases/*")}
         return names if len(names) == count else None
 
     with example(*endless, "2") as first:
-        founders = until(lambda: learners(2), first)
-        until(lambda: committed_by(founders), first)
+        founders = first.until(lambda: learners(2))
+        first.until(lambda: committed_by(founders))
         with example(*endless, "1") as second:
-            everyone = until(lambda: learners(3), second)
-            joined = until(lambda: committed_by(everyone), second)
+            everyone = second.until(lambda: learners(3))
+            joined = second.until(lambda: committed_by(everyone))[0]
 
             victim = min(founders)
             os.kill(int(victim.rsplit("-", 1)[1]), signal.SIGKILL)
-            until(lambda: committed_by(everyone - {victim}, after=joined), second)
+            second.until(lambda: committed_by(everyone - {victim}, after=joined))
 
             for process in (first, second):
                 process.send_signal(signal.SIGINT)
-            outputs = [
-                process.communicate(timeout=PATIENCE_SECONDS)[0] for process in (first, second)
-            ]
-            assert [first.returncode, second.returncode] == [130, 130]
+            assert [first.wait(), second.wait()] == [130, 130]
+            outputs = [first.stdout, second.stdout]
+            until(lambda: not any(alive(int(name.rsplit("-", 1)[1])) for name in everyone))
     assert outputs[0].startswith("A new run in")
     assert outputs[1].startswith("Joining the run in")
     assert all(output.endswith("\nStopped.\n") for output in outputs)
-    assert [name for name in everyone if alive(int(name.rsplit("-", 1)[1]))] == []
     parts = {path.read_text() for path in run.glob("units/*")}
     assert parts == everyone
 

@@ -4,7 +4,8 @@ import ast
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -75,9 +76,15 @@ def part_of(path: Path) -> str:
     return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
 
 
-def imported_names(tree: ast.AST) -> Iterator[str]:
+@cache
+def nodes_of(path: Path) -> list[ast.AST]:
+    """All nodes of a file's syntax tree."""
+    return list(ast.walk(ast.parse(path.read_text("utf-8"))))
+
+
+def imported_names(nodes: Iterable[ast.AST]) -> Iterator[str]:
     """Every module, or name in a module, that the code imports; also by ``import_module``."""
-    for node in ast.walk(tree):
+    for node in nodes:
         match node:
             case ast.Import(names=names):
                 yield from (alias.name for alias in names)
@@ -118,8 +125,9 @@ def faults_of_import(path: Path, name: str) -> Iterator[str]:
 @every_file
 def test_imports_point_down(path: Path) -> None:
     assert part_of(path) in LAYERS, f"give {part_of(path)} its place in LAYERS"
-    tree = ast.parse(path.read_text("utf-8"))
-    assert [f for name in imported_names(tree) for f in faults_of_import(path, name)] == []
+    assert [
+        f for name in imported_names(nodes_of(path)) for f in faults_of_import(path, name)
+    ] == []
 
 
 @pytest.mark.parametrize(
@@ -139,7 +147,7 @@ def test_imports_point_down(path: Path) -> None:
     ],
 )
 def test_the_rules_find_what_they_forbid(here: str, code: str, fault: str) -> None:
-    names = list(imported_names(ast.parse(code)))
+    names = list(imported_names(ast.walk(ast.parse(code))))
     found = [f for name in names for f in faults_of_import(PACKAGE / here, name)]
     assert len(found) == 1
     assert fault in found[0]
@@ -147,10 +155,9 @@ def test_the_rules_find_what_they_forbid(here: str, code: str, fault: str) -> No
 
 @every_file
 def test_no_module_reads_the_environment(path: Path) -> None:
-    tree = ast.parse(path.read_text("utf-8"))
     reads = [
         node.lineno
-        for node in ast.walk(tree)
+        for node in nodes_of(path)
         if isinstance(node, ast.Attribute) and node.attr in ("environ", "environb", "getenv")
     ]
     assert reads == [], f"lines {reads}"
@@ -158,9 +165,8 @@ def test_no_module_reads_the_environment(path: Path) -> None:
 
 @every_file
 def test_names_say_what_a_thing_is(path: Path) -> None:
-    tree = ast.parse(path.read_text("utf-8"))
     kinds = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-    names = [path.stem] + [node.name for node in ast.walk(tree) if isinstance(node, kinds)]
+    names = [path.stem] + [node.name for node in nodes_of(path) if isinstance(node, kinds)]
     pieces = {name: set(re.findall(r"[A-Z]?[a-z]+", name)) for name in names}
     assert [name for name in names if VAGUE & {piece.lower() for piece in pieces[name]}] == []
 
@@ -171,7 +177,7 @@ def test_files_and_functions_are_small(path: Path) -> None:
     assert len(source.splitlines()) <= MAX_FILE_LINES
     long = [
         f"{node.name}: {node.end_lineno - node.lineno + 1} lines"
-        for node in ast.walk(ast.parse(source))
+        for node in nodes_of(path)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         and node.end_lineno is not None
         and node.end_lineno - node.lineno >= MAX_FUNCTION_LINES

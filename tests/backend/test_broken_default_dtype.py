@@ -1,26 +1,17 @@
 """The backend's tables do not depend on the default dtype that a user sets before the import."""
 
-import os
-import subprocess
-import sys
 import textwrap
 
 import pytest
+from tests.forked import output_of
 
 PROGRAM = """
-    import os
     import sys
     import torch
 
-    for name in sys.argv[1:]:  # importing torch in each anew would take most of the time
-        child = os.fork()
-        if not child:
-            torch.set_default_dtype(getattr(torch, name))
-            break
-        if os.waitpid(child, 0)[1]:
-            sys.exit(f"with {name}")
-    else:
-        sys.exit()
+    for name in [name for name in sys.modules if name.startswith("gradientmail")]:
+        del sys.modules[name]
+    torch.set_default_dtype(torch.{default})
     from gradientmail.backend.torch import TorchBackend
 
     backend = TorchBackend()
@@ -38,14 +29,10 @@ PROGRAM = """
     backend.combine([(0.5, x), (1.0, x)], out)
     assert out.tolist() == [1.5 * value for value in exact]
     assert backend.sum_of_squares(x) == sum(value**2 for value in exact)
-    os._exit(0)  # unloading torch takes a second
 """
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-def test_tables_are_fp32_whatever_the_default_dtype_is() -> None:
+@pytest.mark.parametrize("default", ["bfloat16", "float16", "float64"])
+def test_tables_are_fp32_whatever_the_default_dtype_is(default) -> None:
     """``torch.set_default_dtype(torch.bfloat16)`` before the first session is common."""
-    kinds = ["bfloat16", "float16", "float64"]
-    program = [sys.executable, "-c", textwrap.dedent(PROGRAM), *kinds]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=110, check=False)
-    assert done.returncode == 0, done.stderr
+    output_of(textwrap.dedent(PROGRAM).format(default=default))

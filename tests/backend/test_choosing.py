@@ -11,6 +11,7 @@ import mlx.nn
 import numpy as np
 import pytest
 import torch
+from tests.forked import output_of
 from torch import nn
 
 import gradientmail.backend
@@ -217,7 +218,8 @@ except MissingExtra as error:
 
 def test_numpy_is_not_needed_and_read_only_buffers_do_not_warn() -> None:
     code = """
-import sys
+import gc, sys
+gc.disable()  # PyTorch loads faster
 sys.modules["numpy"] = None
 import warnings
 with warnings.catch_warnings():
@@ -237,6 +239,7 @@ scale = backend.array(memoryview(bytearray(1)), "F8_E8M0", (1,))
 backend.encode(read_only, "F4", data, scale)
 backend.decode(data, "F4", scale, arrays["weight"])
 print(backend.sum_of_squares(read_only), parameters.not_finite())
+gc.freeze()  # and unloads faster
 """
     assert run_python(code) == "0.0 []\n"
 
@@ -271,4 +274,4 @@ after = threads()
 torch.add(x, y)
 print(after - before, threads() > before, torch.get_num_threads())
 """
-    assert run_python(code) == "0 True 2\n"
+    assert output_of(code) == "0 True 2\n"

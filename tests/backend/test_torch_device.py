@@ -133,8 +133,11 @@ class TestArithmetic(BackendArithmetic, BackendSums, BackendRange):
 
 class TestArithmeticInPieces(BackendArithmetic, BackendSums, BackendRange):
     @pytest.fixture(autouse=True)
-    def small_pieces(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(device, "PIECE", 1000)
+    def small_pieces(self, monkeypatch, request) -> None:
+        """Pieces of 1,000 elements, and of 30,000 in tests of a million elements."""
+        case = getattr(request.node, "callspec", None)
+        is_large = case is not None and case.params.get("count", 0) >= 10**6
+        monkeypatch.setattr(device, "PIECE", 30_000 if is_large else 1000)
 
     def make_backend(self) -> Backend:
         return device_backend()

@@ -3,12 +3,12 @@
 import importlib
 import json
 import re
-import subprocess
-import sys
+import signal
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from tests.forked import script
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 
@@ -18,15 +18,15 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 def test_the_short_form_trains_over_shaped_links(tmp_path):
     results = tmp_path / "link.jsonl"
     options = ["--short", "--steps", "100", "--methods", "gradientmail", "ddp"]
-    command = [sys.executable, BENCHMARKS / "link.py", *options, "--results", results]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+    with script(BENCHMARKS / "link.py", *options, "--results", results) as process:
         try:
-            errors = process.communicate(timeout=900)[1]
+            status = process.wait(900)
         finally:
-            process.terminate()
-    if process.returncode == 77:
-        pytest.skip(errors)
-    assert process.returncode == 0, errors
+            process.send_signal(signal.SIGTERM)  # so that it removes its namespaces
+            process.wait()
+        if status == 77:
+            pytest.skip(process.stderr)
+        assert status == 0
     ours, ddp = map(json.loads, results.read_text().splitlines())
     assert ours["steps"] == ddp["steps"] == [50, 100]
     assert ours["losses"][-1] < 7.5  # an untrained model has 8

@@ -108,7 +108,8 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
         if turn is not None:
             turn.set_result(None)
         for _ in range(4):
-            await asyncio.sleep(0)
+            if life.turn is None and not life.left:
+                await asyncio.sleep(0)
         if life.ended:
             assert life is not lives[-1], seed
 

@@ -79,6 +79,13 @@ def merged(deltas: list[Arrays], weights: list[float], options: Mapping[str, Any
     return result
 
 
+def assert_near(found, expected):
+    """Like ``np.testing.assert_allclose``, which is slow on tiny arrays. NaN is never near."""
+    assert found.shape == expected.shape
+    assert np.isfinite(expected).all()
+    assert (abs(found - expected) <= 1e-6 + 1e-5 * abs(expected)).all()
+
+
 def check_history(archive: Archive) -> list[dict[str, Any]]:
     """Every commit of an F32 run is the outer step from the one before and the snapshots listed.
 
@@ -108,10 +115,8 @@ def check_history(archive: Archive) -> list[dict[str, Any]]:
                 beta, lr = momentum_of(options, record["version"] - 1), options["outer_lr"]
                 m = beta * m + delta[name]
                 expected = old - lr * (delta[name] + beta * m)
-            np.testing.assert_allclose(new_theta[name], expected, rtol=1e-5, atol=1e-6)
-            np.testing.assert_allclose(
-                outer[f"momentum.{name}"], np.broadcast_to(m, old.shape), rtol=1e-5, atol=1e-6
-            )
+            assert_near(new_theta[name], expected)
+            assert_near(outer[f"momentum.{name}"], m + np.zeros(old.shape))
         theta[p] = new_theta
         momentum[p] = {name: outer[f"momentum.{name}"] for name in new_theta}
     return found

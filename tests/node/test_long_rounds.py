@@ -38,9 +38,10 @@ async def beats_late_in_a_round(
             rounds, began = world.archive.rounds(), now()
         counts = {i: len(happened(node, LeaseRenewed)) for i, node in enumerate(nodes)}
         fresh, beats = {i for i in counts if counts[i] != beats[i]}, counts
-        node = by_role(nodes, role)
-        if rounds > 6 and now() - began > 0.75 * ROUND and nodes.index(node) in fresh:
-            return node, began
+        if fresh and rounds > 6 and now() - began > 0.75 * ROUND:
+            node = by_role(nodes, role)
+            if nodes.index(node) in fresh:
+                return node, began
 
 
 async def next_commit(world: World) -> None:

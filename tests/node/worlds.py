@@ -6,7 +6,7 @@ import hashlib
 import json
 from collections.abc import Awaitable, Buffer, Callable, Iterable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from random import Random
 from typing import Any, Literal, override
 
@@ -21,7 +21,7 @@ from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.node import Settings
 from gradientmail.testing.simulated import Connection, SimulatedStore
-from gradientmail.testing.virtual_time import VirtualClock
+from gradientmail.testing.virtual_time import VirtualClock, at_once
 from gradientmail.testing.world import SimulatedNode, Training
 
 SHAPES = {"a.weight": (3, 4), "b.weight": (5,), "c.bias": (2, 2), "embed.weight": (4, 3)}
@@ -52,16 +52,20 @@ def same(left: torch.nn.Module, right: torch.nn.Module) -> bool:
     return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
 
 
+@lru_cache(maxsize=4096)
+def noise(seed, kinds):
+    """A random tensor for each shape and dtype. Most worlds draw the same ones."""
+    draw = torch.Generator().manual_seed(seed)
+    return [torch.randn(shape, generator=draw).to(dtype) for shape, dtype in kinds]
+
+
 def drift(pull: int) -> Callable[[object, int], None]:
     """A change a step that depends on the node and the step, as gradients of other data do."""
 
     def change(model: object, local_step: int) -> None:
-        draw = torch.Generator().manual_seed(1000 * pull + local_step)
-        assert isinstance(model, torch.nn.Module)
-        with torch.no_grad():
-            for parameter in model.parameters():
-                noise = torch.randn(parameter.shape, generator=draw).to(parameter.dtype)
-                parameter.add_(noise, alpha=0.05)
+        parameters = [parameter.detach() for parameter in model.parameters()]
+        kinds = tuple((parameter.shape, parameter.dtype) for parameter in parameters)
+        torch._foreach_add_(parameters, noise(1000 * pull + local_step, kinds), alpha=0.05)
 
     return change
 
@@ -90,7 +94,7 @@ class Archive(MemoryMailbox):
 
     def now(self, prefix: str = "") -> list[str]:
         """The keys that exist."""
-        return [key for key in self._keys if key.startswith(prefix)]
+        return [*at_once(MemoryMailbox.list(self, prefix))]
 
     def rounds(self) -> int:
         """How many records there are."""

@@ -4,38 +4,23 @@ import json
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
+from tests.forked import script
 from tests.processes.fleet import check_folder
 
-ROOT = Path(__file__).parents[2]
+NODE = Path(__file__).with_name("framework_node.py")
 RUNS = ("float32-none-none", "bfloat16-none-none", "float32-F4-F4")
 PATIENCE = 250.0
 
 
-def lines_of(process: subprocess.Popen[str]) -> list[dict[str, Any]]:
-    shown = process.communicate(timeout=PATIENCE)[0]
-    assert process.returncode == 0, shown
-    return [json.loads(line) for line in shown.splitlines()]
-
-
 def test_both_take_part_both_close_rounds_and_end_equal(tmp_path: Path) -> None:
     folders = [str(tmp_path / name) for name in RUNS]
-    processes = [
-        subprocess.Popen(
-            [sys.executable, "-m", "tests.processes.framework_node", framework, *folders],
-            stdout=subprocess.PIPE,
-            text=True,
-            cwd=ROOT,
-        )
-        for framework in ("torch", "mlx")
-    ]
-    try:
-        by_torch, by_mlx = map(lines_of, processes)
-    finally:
-        for process in processes:
-            process.kill()
-            process.communicate()
+    # MLX gets a new interpreter, which has not imported PyTorch.
+    with script(NODE, "torch", *folders) as twin:
+        command = [sys.executable, NODE, "mlx", *folders]
+        shown = subprocess.check_output(command, text=True, timeout=PATIENCE)
+        assert twin.wait() == 0
+        by_torch, by_mlx = ([*map(json.loads, text.splitlines())] for text in (twin.stdout, shown))
     assert [line["run"] for line in by_mlx] == list(RUNS)
     for number, name in enumerate(RUNS):
         before, again, other = *by_torch[2 * number : 2 * number + 2], by_mlx[number]

@@ -22,19 +22,22 @@ pytestmark = [
 ]
 
 
-def workers(agent):
-    files = Path(f"/proc/{agent.pid}/task").glob("*/children")
-    return sorted(int(pid) for file in files for pid in file.read_text().split())
+def descendants(pid):
+    with suppress(OSError):  # it may end meanwhile
+        for file in Path(f"/proc/{pid}/task").glob("*/children"):
+            for child in map(int, file.read_text().split()):
+                yield child
+                yield from descendants(child)
 
 
 @contextmanager
 def torchrun(*arguments):
-    """The agent is forked. It starts its workers as new interpreters."""
-    with Forked(main, [*OPTIONS, *map(str, arguments)]) as agent:
+    """The agent is forked. By default it starts its workers as new interpreters."""
+    with Forked(main, [*OPTIONS, *map(str, arguments)], parent=True) as agent:
         try:
             yield agent
         finally:
-            left = workers(agent) if agent.poll() is None else []
+            left = list(descendants(agent.pid)) if agent.poll() is None else []
             agent.kill()
             for pid in left:
                 with suppress(ProcessLookupError):
@@ -47,30 +50,35 @@ def names(agent):
 
 def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(tmp_path, monkeypatch):
     monkeypatch.chdir(ROOT)
-    run = tmp_path / "run"
-    example = "-m", "tests.ranks.patient", "examples/many_gpus.py", run, "--rounds=100000"
+    run, go = tmp_path / "run", tmp_path / "go"
+    monkeypatch.setenv("GO", str(go))
+    example = "examples/many_gpus.py", run, "--rounds=100000"
+    # The four workers of the node that restarts are forked too.
+    forked = "--start-method=forkserver", "--run-path", "tests/ranks/patient.py"
 
     def wait_for_a_round_of_both():
         start = len(records(run))
+        go.touch()
         until(lambda: any(len(record["participants"]) == 2 for record in records(run)[start:]))
+        go.unlink()
 
     with (
-        torchrun("--max-restarts=1", *example) as ddp,
-        torchrun(*example, "--fsdp") as fsdp,
+        torchrun("--max-restarts=1", *forked, *example) as ddp,
+        torchrun("-m", "tests.ranks.patient", *example, "--fsdp") as fsdp,
     ):
         ddp.until(lambda: names(ddp) and names(fsdp))
         wait_for_a_round_of_both()
-        os.kill(workers(ddp)[0], signal.SIGKILL)
+        os.kill(int(re.search(r"rank 0 is process (\d+)", ddp.stdout)[1]), signal.SIGKILL)
         ddp.until(lambda: len(names(ddp)) == 2)
         before, after = names(ddp)
         assert before == after != names(fsdp)[0]
         wait_for_a_round_of_both()
-        ddp.send_signal(signal.SIGTERM)
-        fsdp.send_signal(signal.SIGINT)
+        ddp.send_signal(signal.SIGINT)
+        fsdp.send_signal(signal.SIGTERM)
         ddp.wait()
         fsdp.wait()
         for agent in (ddp, fsdp):
-            assert "closing signal" in agent.stderr
+            assert re.search("closing signal|via signal", agent.stderr)
             assert "forcefully" not in agent.stderr  # torchrun had to kill nobody
     assert not leases(run)
     losses = [dict(record["participants"][0]["metrics"])["loss"] for record in records(run)]

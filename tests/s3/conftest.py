@@ -12,6 +12,11 @@ BUCKET = "tests"
 _prefixes = count()
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _quick_clients() -> None:
+    servers.share_event_names()
+
+
 @pytest.fixture(scope="session")
 def seaweedfs(tmp_path_factory: pytest.TempPathFactory) -> Generator[str]:
     """The endpoint of a SeaweedFS with the bucket ``tests``."""

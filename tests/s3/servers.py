@@ -1,7 +1,9 @@
 """S3 servers that the tests start and end: SeaweedFS as a process, moto as a thread."""
 
 import contextlib
+import functools
 import json
+import os
 import shutil
 import signal
 import socket
@@ -84,6 +86,7 @@ def start_seaweedfs(folder: Path, ports: dict[str, int]) -> "subprocess.Popen[by
             stdout=log,
             stderr=log,
             cwd=folder,
+            env=os.environ | {"GOGC": "400"},  # collects garbage less often
             preexec_fn=_die_with_parent,  # noqa: PLW1509 - it only asks the kernel for something
         )
 
@@ -148,16 +151,30 @@ def moto() -> Generator[str]:
         server.stop()
 
 
+@functools.cache
+def share_event_names() -> None:
+    """Let all boto3 clients share a table that otherwise takes half the time of making one."""
+    from botocore.hooks import EventAliaser
+
+    lookup = EventAliaser(None)._alias_event_name
+    EventAliaser._alias_event_name = staticmethod(lookup)
+
+
 def make_bucket(endpoint: str, bucket: str) -> None:
     """Create a bucket there."""
     client(endpoint).create_bucket(Bucket=bucket)
 
 
-def client(endpoint: str) -> Any:
-    """A plain boto3 client, for what a mailbox does not do."""
+@functools.cache
+def _session() -> Any:
     import boto3
 
-    return boto3.session.Session().client(
+    return boto3.session.Session()
+
+
+def client(endpoint: str) -> Any:
+    """A plain boto3 client, for what a mailbox does not do."""
+    return _session().client(
         "s3",
         endpoint_url=endpoint,
         region_name=REGION,
