@@ -10,6 +10,7 @@ def check(nodes: int, seconds: int) -> None:
     assert [one.round for one in world.records] == list(range(len(world.records)))
     # A round is due every 125 s; those who joined the last are waited for in the first.
     assert len(world.records) >= seconds // 125 - 2
+    assert len(world.records) >= 3
     # Rounds close with nine in ten and a grace, in which all but a few report.
     present = [len(record.participants) for record in world.records[1:]]
     assert min(present) >= 0.9 * nodes
@@ -25,5 +26,5 @@ def test_a_hundred_nodes() -> None:
 
 @pytest.mark.soak
 def test_a_thousand_nodes() -> None:
-    """Ten minutes of the hour that ``benchmarks/world.py`` runs."""
-    check(1000, 600)
+    """Three rounds of the hour that ``benchmarks/world.py`` runs."""
+    check(1000, 500)

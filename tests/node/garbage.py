@@ -1,6 +1,7 @@
 """A writer that puts whatever it likes under every prefix of a run, again and again."""
 
 import asyncio
+import itertools
 import json
 from random import Random
 from typing import Any
@@ -57,8 +58,7 @@ NAMES = (
 
 def committed(archive: Archive) -> int:
     """How many rounds are committed: what else lies there does not count."""
-    keys = set(archive.now("rounds/"))
-    return next(r for r in range(len(keys) + 1) if f"rounds/{r:010d}.json" not in keys)
+    return next(r for r in itertools.count() if f"rounds/{r:010d}.json" not in archive._objects)
 
 
 async def remove_strays(archive: Archive) -> None:

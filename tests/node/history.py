@@ -188,7 +188,7 @@ def check_settled(archive: Archive, node: SimulatedNode) -> None:
 async def check_tidy(world: World) -> None:
     """One that closes 4·P rounds and more after everything finds all that crashes left behind."""
     goal = world.archive.rounds() + 4 * len(manifest(world.archive)["plan"]) + 1
-    node = world.node("tidy", lease_every=1.0, lease_timeout=3.0)
+    node = world.node("tidy", step_seconds=0.25, lease_every=1.0, lease_timeout=3.0)
     await node.join()
     await train_until(node, lambda: world.archive.rounds() >= goal)
     await node.close()

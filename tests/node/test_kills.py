@@ -4,7 +4,6 @@ import asyncio
 from functools import partial
 from typing import Literal
 
-import pytest
 from tests.node.history import check_history, check_settled, check_tidy
 from tests.node.worlds import (
     MortalMailbox,
@@ -45,17 +44,18 @@ async def history_with_a_kill(at: int, strike: Literal["before", "after"]) -> tu
     return await died, doomed.mailbox.last
 
 
-@pytest.mark.parametrize("strike", ["before", "after"])
-def test_a_kill_at_any_call_leaves_the_run_as_it_should_be(
-    strike: Literal["before", "after"],
-) -> None:
+def test_a_kill_at_any_call_leaves_the_run_as_it_should_be() -> None:
     killed_at = []
     at = 1
     while True:
-        history = partial(history_with_a_kill, at, strike)
+        history = partial(history_with_a_kill, at, "before")
         lived, last = run_virtual(history, limit_seconds=3000)
         if lived:
             break
+        if not last.startswith(("get ", "list ")):  # a read leaves the store as it was before
+            history = partial(history_with_a_kill, at, "after")
+            lived, after = run_virtual(history, limit_seconds=3000)
+            assert (lived, after) == (False, last)
         killed_at.append(last)
         at += 1
     # The calls of a closer were all among them, and enough of them.

@@ -173,7 +173,7 @@ class Chaos:
                 newest, ends = rounds, time.monotonic() + PATIENCE_SECONDS
             assert time.monotonic() < ends, f"{rounds} rounds, expected {count}"
             self.look_after()
-            time.sleep(0.1)
+            time.sleep(0.25)
 
     # What happens
 

@@ -618,7 +618,9 @@ def test_a_model_that_was_never_finite_has_shared_nothing() -> None:
 
 SCRIPT = textwrap.dedent(
     """
-    import os, sys, time
+    import gc, os, sys, time
+    import torch
+    gc.freeze()  # or each child spends a second on collecting PyTorch's modules
     import gradientmail as gm
     import gradientmail.session
     from tests.session.models import ALGORITHM, QUICK, net

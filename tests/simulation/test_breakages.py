@@ -10,11 +10,22 @@ from tests.simulation.breakages_of_formats import FORMAT_BREAKAGES
 
 from gradientmail.testing.plans import Plan
 from gradientmail.testing.recording import WITNESSED
-from gradientmail.testing.schedules import simulate
+from gradientmail.testing.schedules import Simulation, simulate
 
 BREAKAGES = [*breakages.BREAKAGES, *FORMAT_BREAKAGES]
 SEEDS = 12
 """Some breakages matter only where calls interleave in one way."""
+
+
+def end_once_told(monkeypatch, invariant):
+    """Leave out the closing phases of a simulation that has already reported ``invariant``."""
+    next_commits = Simulation._next_commits
+
+    async def unless_told(self, goal):
+        is_told = any(one.invariant == invariant for one in self.recording.violations)
+        return not is_told and await next_commits(self, goal)
+
+    monkeypatch.setattr(Simulation, "_next_commits", unless_told)
 
 
 @pytest.mark.parametrize("breakage", BREAKAGES, ids=lambda one: one.name.replace(" ", "-"))
@@ -23,6 +34,7 @@ def test_a_breakage_is_told(
 ) -> None:
     assert breakage.told_by in WITNESSED
     breakage.patch(monkeypatch)
+    end_once_told(monkeypatch, breakage.told_by)
     told: set[str] = set()
     for seed in range(SEEDS):
         outcome = simulate(replace(breakage.plan, seed=seed))
