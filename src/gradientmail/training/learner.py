@@ -130,7 +130,7 @@ class Learner:
         """Whether ``act`` has work to do. Consumes news that only changes when a round is due."""
         handoff = self._handoff
         if handoff.news:
-            handoff.news = False
+            self._take_notice()
             if handoff.arrivals or handoff.repairs or handoff.failure is not None:
                 handoff.news = True
                 return True
@@ -171,6 +171,11 @@ class Learner:
         """Steps up to and including the next one that acts, unless news comes earlier."""
         return max(self._act_at - self.local_step, 1)
 
+    def _take_notice(self) -> None:
+        """Clear the news. Until ``_plan`` has ended, every step acts: Ctrl-C may come between."""
+        self._act_at = 0
+        self._handoff.news = False
+
     def _act(self) -> None:
         self._send()
         with self._handoff.copying():
@@ -185,15 +190,14 @@ class Learner:
     def _plan(self) -> None:
         """Decide at which step to act next."""
         overlap_steps = self._algorithm.overlap_steps
-        self._act_at = due = self._due_at()
-        if overlap_steps is not None:
-            self._act_at = min(due, self._waits_at(overlap_steps))
+        due = self._due_at()
         self._post_pace(due)
+        self._act_at = due if overlap_steps is None else min(due, self._waits_at(overlap_steps))
 
     def take_news(self) -> None:
         """Raise the loop's failure if it has one; else repair, and apply the arrived commits."""
         try:
-            self._handoff.news = False
+            self._take_notice()
             self._take_all(self._handoff)
         except BaseException:  # also Ctrl-C, after which a notebook may train on
             self._handoff.news = True
