@@ -483,3 +483,10 @@ def test_callbacks_are_called_in_order_and_one_that_raises_hurts_none(
     ]
     assert len(caplog.records) == 2
     assert all("ValueError: mine" in (record.exc_text or "") for record in caplog.records)
+
+
+def test_every_parameter_that_stays_local_is_logged(caplog):
+    announce = Announcer((events.log_events,))
+    for number in range(7):
+        announce(events.ParametersStayLocal(tensors=(f"layers.{number}.weight",)))
+    assert len(caplog.records) == 7

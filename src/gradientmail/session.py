@@ -3,6 +3,7 @@
 import atexit
 import contextlib
 import gc
+import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
@@ -58,6 +59,8 @@ LEAVE_SECONDS = 30.0
 """Seconds that a clean exit waits for the store to finish a commit and delete the lease."""
 ABANDON_SECONDS = 0.8
 """Seconds that an exit by exception waits for the store to delete the lease."""
+EXIT_CALLBACKS_SECONDS = 5.0
+"""Seconds that a program which ends with an open session waits for the callbacks."""
 
 
 class Session:
@@ -517,6 +520,8 @@ class Session:
         """Leave at interpreter exit if the session is open. A forked child does not own it."""
         if self._is_here():
             if self._has_node:
+                ends = time.monotonic() + EXIT_CALLBACKS_SECONDS
+                self._announce.detour = partial(self._thread.call_until, ends)
                 self._announce(NeverClosed(learner=self.learner_id))
             self._drop(None)
             gc.collect()  # cancelled calls hold views of buffers, whose classes are about to go

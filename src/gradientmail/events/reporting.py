@@ -4,9 +4,11 @@ import logging
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
 
 from gradientmail.events.base import Callback, Event, OfLearner, counted
-from gradientmail.events.problems import TaskFailed
+from gradientmail.events.problems import ParametersStayLocal, TaskFailed
 from gradientmail.runtime.daemon_calls import is_main_thread
 
 logger = logging.getLogger("gradientmail")
@@ -38,7 +40,7 @@ class EventLog:
         if isinstance(event, OfLearner) and event.is_in_another:
             return
         topic = None
-        if event.level >= logging.WARNING:
+        if event.level >= logging.WARNING and not isinstance(event, ParametersStayLocal):
             topic = getattr(event, "learner", ""), _DETAILS.sub("", str(event))
         if (note := "" if topic is None else self.admit(topic)) is not None:
             logger.log(event.level, "%s" + note, event)  # noqa: G003 - the event stays the argument
@@ -71,9 +73,17 @@ class Announcer:
     def __init__(self, callbacks: tuple[Callback, ...]) -> None:
         self._log = EventLog()
         self._callbacks = [self._log if one is log_events else one for one in callbacks]
+        self.detour: Callable[[Callable[[], None]], None] | None = None
+        """If set, the main thread hands its deliveries to this function."""
 
     def __call__(self, event: Event) -> None:
         """Hand ``event`` to every callback, in order."""
+        if self.detour is not None and is_main_thread():
+            self.detour(partial(self._deliver, event))
+        else:
+            self._deliver(event)
+
+    def _deliver(self, event: Event) -> None:
         for callback in self._callbacks:
             try:
                 callback(event)
@@ -81,7 +91,8 @@ class Announcer:
                 if isinstance(error, KeyboardInterrupt) and is_main_thread():
                     raise
                 if (note := self._log.admit((id(callback), type(error)))) is not None:
-                    logger.exception("the callback %r failed on %r%s", callback, event, note)
+                    with suppress(Exception):  # the log itself may be what fails
+                        logger.exception("the callback %r failed on %r%s", callback, event, note)
 
 
 def in_words(error: BaseException) -> str:

@@ -84,6 +84,13 @@ class LoopThread:
         finally:
             del future  # its error refers to this frame, which would make a cycle
 
+    def call_until(self, ends: float, work: Callable[[], None]) -> None:
+        """Have the loop call ``work``; wait for that until ``time.monotonic`` reaches ``ends``."""
+        done = threading.Event()
+        self.notify(work)
+        self.notify(done.set)
+        done.wait(max(ends - time.monotonic(), 0.0))
+
     def is_here(self) -> bool:
         """Whether the thread is this process's; in a child made by fork it is not.
 
