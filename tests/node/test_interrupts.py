@@ -1,12 +1,15 @@
-"""After Ctrl-C at any line of a step, the learner goes on without further news from the loop."""
+"""A signal at any point of a step leaves a usable model, and a learner that goes on."""
 
+import sys
 from itertools import count
 
 import pytest
+import torch
 from tests.node.bench import Bench
 from tests.session.test_notebooks import Interrupts
 
 from gradientmail import DiLoCo
+from gradientmail.backend import backend_for
 
 
 def commit(bench):
@@ -61,3 +64,16 @@ def test_the_next_round_is_published(news, step):
         assert {row[0] for row in bench.sent()} == {expected}, line
         assert not bench.handoff.is_copying, line
     assert line > 50
+
+
+@pytest.mark.parametrize("size", [3, 100_000])
+def test_a_signal_handler_finds_usable_weights_while_steps_are_carried_over(size):
+    weight, new, origin = (torch.full((size,), value) for value in (10.0, 20.0, 8.0))
+    model, seen = torch.nn.ParameterList([weight]), set()
+    parameters = backend_for(model).bind(model)
+    sys.setprofile(lambda *_: seen.add(float(weight[0])))  # around calls, as handlers run
+    try:
+        parameters.carry_over({"0": new}, {"0": origin}, 0.5)
+    finally:
+        sys.setprofile(None)
+    assert seen == {10, 21}

@@ -1,9 +1,11 @@
 """A PyTorch model as the exchange reads and writes it."""
 
 import math
+import operator
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from itertools import starmap
 from typing import Any
 
@@ -161,14 +163,19 @@ class TorchParameters(Parameters):
             for pair, before in zip(pairs, old[device], strict=True):
                 (theta, commit), (_, start) = stored_once(*pair), stored_once(*before)
                 if device.type == "cpu" and theta.numel() >= TWO_PASSES_FROM:
-                    self._torch.add(commit, theta.sub_(start), alpha=share, out=theta)
+                    _uninterrupted(
+                        partial(theta.sub_, start),
+                        partial(self._torch.add, commit, theta, alpha=share, out=theta),
+                    )
                 else:
                     together.append((theta, start, commit))
             if together:
                 written, origins, commits = map(list, zip(*together, strict=True))
-                self._torch._foreach_sub_(written, origins)
-                self._torch._foreach_mul_(written, share)
-                self._torch._foreach_add_(written, commits)
+                _uninterrupted(
+                    partial(self._torch._foreach_sub_, written, origins),
+                    partial(self._torch._foreach_mul_, written, share),
+                    partial(self._torch._foreach_add_, written, commits),
+                )
         return True
 
     def add_number(self, total: Any, value: Any) -> Any:
@@ -244,6 +251,14 @@ class TorchParameters(Parameters):
             if device not in self._copies:
                 self._copies[device] = DeviceCopies(self._torch.cuda, device)
             return self._copies[device]
+
+
+def _uninterrupted(*operations: Callable[[], object]) -> None:
+    """Call built-in functions with no bytecode between them, so that no signal handler runs.
+
+    Between them a parameter holds a bare difference, which a handler must not save or leave behind.
+    """
+    list(map(operator.call, operations))
 
 
 def _is_direction(name: str, buffer: Any) -> bool:
