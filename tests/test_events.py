@@ -166,8 +166,9 @@ SENTENCES: list[tuple[Event, str]] = [
         events.UntrainedPartsDiffer(parts=("waves",), created_by="a"),
         (
             "the run does not carry 1 tensor (waves), and a, which created it, had other values "
-            "there: with equal parameters the two models give other outputs. Load these from one "
-            "file on every node, or draw them with one seed. If they are "
+            "there. If these are constants that the model computes with, the nodes train different "
+            "models: load them from one file on every node, or draw them with one seed. Caches and "
+            "results may differ. For "
             'buffers that training changes, a new run can have buffers="average" (PyTorch only)'
         ),
     ),

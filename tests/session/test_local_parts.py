@@ -48,23 +48,49 @@ def test_an_unfrozen_mlx_parameter_is_reported_once():
 def test_private_scalar_and_complex_mlx_arrays_are_compared():
     nn, mx = pytest.importorskip("mlx.nn"), pytest.importorskip("mlx.core")
 
+    class Model(nn.Linear):
+        def __call__(self, x):
+            return self.pair, self._cache
+
     def make(seed):
         mx.random.seed(seed)
-        model, draw = nn.Linear(2, 2), mx.random.normal
+        model, draw = Model(2, 2), mx.random.normal
+        model._preds, model._auc, model._output_proj = [draw((3,))], draw(()), draw((3,))
+        model._wide = mx.broadcast_to(draw((2**16,)), (2**20, 2**16))
         model.scale, model.turn, model.pair = draw(()), 1j * draw((2000,)), (draw((2,)),)
         model._waves, model._cache, model.seen = draw((3,)), draw((3,)), mx.array(seed)
         model._tied, model.order = model.weight, np.arange(9)[::-seed]
         mx.compile(lambda x: model.__setitem__("_traced", x + 1) or x * 2)(mx.ones(2))
         return model.freeze(keys=["scale", "turn", "seen"], recurse=False)
 
-    assert between_seeds(make) == ["_waves", "order", "pair.0", "scale", "turn"]
+    assert between_seeds(make) == [
+        "_output_proj",
+        "_waves",
+        "_wide",
+        "order",
+        "pair.0",
+        "scale",
+        "turn",
+    ]
     assert "turn" not in gm.backend.MlxBackend().bind(make(1)).fingerprints()  # the earlier key
 
 
 def test_containers_and_sparse_buffers_of_pytorch_are_compared():
+    class Model(torch.nn.LSTM):
+        def forward(self, x):
+            return self.helper(), self.scale, self.kv_cache, self.seen, self.views, self.lazy
+
+        @torch.no_grad()
+        def helper(self):
+            return sum(layer(self.waves) for layer in self.hidden_layers)
+
+        def validate(self):
+            self.val_preds, self.auc = [torch.rand(3)], torch.rand(())
+
     def make(seed):
         torch.manual_seed(seed)
-        model = torch.nn.LSTM(2, 2)
+        model = Model(2, 2)
+        model.validate()
         model.waves, model.scale = {"low": [torch.randn(3)]}, torch.rand(())
         model.hidden_layers = [torch.nn.Linear(2, 2, bias=False), model]
         model.register_buffer("graph", torch.eye(9).roll(seed, 0).to_sparse())
@@ -82,6 +108,44 @@ def test_containers_and_sparse_buffers_of_pytorch_are_compared():
         "scale",
         "waves['low'][0]",
     ]
+
+
+def test_metrics_and_recomputed_buffers_are_not_compared():
+    metric = type("Metric", (torch.nn.Module,), {"__module__": "torchmetrics.metric"})
+
+    def make(seed):
+        model, draw = torch.nn.Linear(2, 2), torch.rand
+        model.r2 = type("R2Score", (metric,), {})()  # the real import takes seconds
+        model.r2.residual = draw(2)
+        model.register_buffer("inv_freq", draw(2), persistent=False)
+        model.register_buffer("original_inv_freq", torch.arange(2.0) * seed, persistent=False)
+        return model
+
+    assert between_seeds(make) == ["original_inv_freq"]
+
+
+@pytest.mark.filterwarnings("error")
+def test_unusual_attributes_neither_raise_nor_warn():
+    class Closed(list):
+        def __iter__(self):
+            raise OSError
+
+    class Model(torch.nn.Linear):
+        def forward(self, x):
+            return self.rows
+
+    def make(seed):
+        model = Model(2, 2)
+        model.rows, model.bounds = Closed(), np.array([1e300, 1e-300])
+        model.output_proj = np.arange(3) * seed
+        model.wide = torch.tensor([seed, 0]).expand(2**45, 2)
+        return model
+
+    def arrays(seed):
+        return {"w": np.zeros(2, "f"), "wide": np.broadcast_to([seed, 0], (2**45, 2))}
+
+    assert between_seeds(make) == ["output_proj", "wide"]
+    assert between_seeds(arrays) == ["wide"]
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")

@@ -9,6 +9,7 @@ A float16 copy is rounded twice, so it is compared with other precisions by a co
 import hashlib
 import math
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -34,8 +35,8 @@ earlier versions store another hash under their plain names."""
 MOST_HELD = 64
 """The most items that are read of a plain list or dict, which may hold a whole data set."""
 TRANSIENT = re.compile(
-    r"cache|history|example|running|moving"
-    r"|(?<![a-z])(state|last|prev|best|loss(es)?|step|count(er)?|output|ema|rng)s?(?![a-z])"
+    r"cache|history|example|running|moving|outputs?$"
+    r"|(?<![a-z])(state|last|prev|best|loss(es)?|step|count(er)?|ema|rng)s?(?![a-z])"
 )
 """Matches the names of unregistered attributes that probably hold caches, counters or results."""
 ONE = 0x3F80
@@ -53,11 +54,18 @@ def sampled(count: int) -> list[int]:
     return [*spaced, *scattered, *range(count - LAST, count)]
 
 
+def coordinates(shape: Sequence[int], flat: Sequence[int]) -> list[list[int]]:
+    """Flat indices as one list for each axis. Flattening a broadcast tensor would copy it whole."""
+    axes = [(math.prod(shape[axis + 1 :]), size) for axis, size in enumerate(shape)]
+    return [[index // stride % size for index in flat] for stride, size in axes]
+
+
 def numpy_sample(value: Any) -> Any:
     """The ``sampled`` elements of a NumPy array of real numbers, in float32; else None."""
     is_array = (type(value).__module__, type(value).__name__) == ("numpy", "ndarray")
     if is_array and value.ndim and value.dtype.kind in "iubf":
-        return value.flat[sampled(value.size)].astype("float32")
+        with sys.modules["numpy"].errstate(all="ignore"):
+            return value.flat[sampled(value.size)].astype("float32")
     return None
 
 

@@ -15,11 +15,13 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
+from gradientmail.backend.attributes import named_by
 from gradientmail.backend.base import Array
 from gradientmail.backend.fingerprints import (
     MOST_HELD,
     TRANSIENT,
     VALUES,
+    coordinates,
     fingerprints,
     numpy_sample,
     sampled,
@@ -89,14 +91,15 @@ class MlxParameters(GrowingParameters):
     def fingerprints(self) -> Mapping[str, str]:
         """Fingerprints of frozen and private arrays, except statistics, caches and counters."""
         named = {_name(path): x for path, x in _arrays(self._model.parameters(), ())}
-        named |= _unregistered(self._model, (), set(map(id, named.values())))
+        read = named_by("__call__", self._model.modules())
+        named |= _unregistered(self._model, (), set(map(id, named.values())), read)
         known = self._paths.keys() | set(self.local_buffers)
         found: dict[str, str] = {}
         for name, x in named.items():
             may_count = mx.issubdtype(x.dtype, mx.integer) or TRANSIENT.search(name.split(".")[-1])
             if name not in known and (x.ndim or not may_count):
                 key = name + VALUES if x.dtype == mx.complex64 else name
-                with suppress(RuntimeError, ValueError):  # left by `mx.compile`, or another thread
+                with suppress(Exception):  # left by `mx.compile`, or another thread
                     found |= fingerprints(key, x.shape, _patterns(x), x.dtype)
         return found
 
@@ -204,20 +207,27 @@ def _name(path: Path) -> str:
     return ".".join(map(str, path))
 
 
-def _unregistered(tree: Any, path: Path, seen: set[int]) -> Iterator[tuple[str, Any]]:
-    """The arrays that are not in ``seen``, also private ones and those in tuples."""
+def _unregistered(
+    tree: Any, path: Path, seen: set[int], read: set[str], *, wanted: bool = True
+) -> Iterator[tuple[str, Any]]:
+    """The arrays that are not in ``seen``. Scalars and containers need a name in ``read``."""
     if id(tree) in seen:
         return
-    seen.add(id(tree))
-    if isinstance(tree, mx.array):
-        yield _name(path), tree
-    elif (sample := numpy_sample(tree)) is not None:
-        yield _name(path), mx.array(sample)
-    elif isinstance(tree, (dict, list, tuple)):
+    if isinstance(tree, (dict, list, tuple)):
+        seen.add(id(tree))
         items = tree.items() if isinstance(tree, dict) else enumerate(tree)
         for key, value in (*islice(items, MOST_HELD), *getattr(tree, "__dict__", {}).items()):
-            if isinstance(value, nn.Module) or not TRANSIENT.search(str(key)):
-                yield from _unregistered(value, (*path, key), seen)
+            with suppress(Exception):  # a model may hold anything
+                if isinstance(tree, nn.Module):
+                    wanted = key in read or bool(getattr(value, "ndim", 0))
+                if isinstance(value, nn.Module) or not TRANSIENT.search(str(key)):
+                    yield from _unregistered(value, (*path, key), seen, read, wanted=wanted)
+    elif wanted and _name(path).isprintable():
+        seen.add(id(tree))
+        if isinstance(tree, mx.array):
+            yield _name(path), tree
+        elif (sample := numpy_sample(tree)) is not None:
+            yield _name(path), mx.array(sample)
 
 
 def _statistics(model: nn.Module) -> Iterator[str]:
@@ -229,7 +239,8 @@ def _statistics(model: nn.Module) -> Iterator[str]:
 
 
 def _patterns(array: Any) -> list[int]:
-    some = array.reshape(-1)[mx.array(sampled(array.size), dtype=mx.uint32)]
+    at = coordinates(array.shape, sampled(array.size))
+    some = array[tuple(map(mx.array, at))] if array.size > 1 else array.reshape(-1)
     if some.dtype == mx.complex64:
         some = some.view(mx.float32)
     if mx.issubdtype(some.dtype, mx.floating):

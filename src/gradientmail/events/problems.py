@@ -79,15 +79,16 @@ class UntrainedPartsDiffer(Event):
     """Frozen parameters or buffers differ from those of the model that created the run."""
 
     parts: tuple[str, ...]
-    """Names of frozen parameters and of buffers."""
+    """Names of frozen parameters, buffers and other attributes."""
     created_by: str
     """The learner that created the run."""
 
     def __str__(self) -> str:
         return (
             f"the run does not carry {_shown(self.parts)}, and {self.created_by}, which created "
-            "it, had other values there: with equal parameters the two models give other outputs. "
-            "Load these from one file on every node, or draw them with one seed. If they are "
+            "it, had other values there. If these are constants that the model computes with, the "
+            "nodes train different models: load them from one file on every node, or draw them "
+            "with one seed. Caches and results may differ. For "
             'buffers that training changes, a new run can have buffers="average" (PyTorch only)'
         )
 

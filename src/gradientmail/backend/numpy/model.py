@@ -52,7 +52,7 @@ class NumpyParameters(GrowingParameters):
         found: dict[str, str] = {}
         for name, x in self._model.items():
             if isinstance(x, np.ndarray) and x.dtype.kind in "iub" and x.ndim:
-                values = np.asarray(x).reshape(-1)[sampled(x.size)].astype(np.int64).tolist()
+                values = np.asarray(x).flat[sampled(x.size)].astype(np.int64).tolist()
                 found |= fingerprints(str(name), x.shape, values)
         return found
 

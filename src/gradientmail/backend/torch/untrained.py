@@ -7,11 +7,13 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Any
 
+from gradientmail.backend.attributes import named_by
 from gradientmail.backend.fingerprints import (
     INDICES,
     MOST_HELD,
     TRANSIENT,
     VALUES,
+    coordinates,
     fingerprints,
     numpy_sample,
     sampled,
@@ -23,7 +25,6 @@ from gradientmail.backend.torch.shards import is_sharded, local, piece_of
 type Sample = tuple[tuple[int, ...], dict[int, int], str]
 """A tensor's shape, the bit patterns of some sampled elements by flat index, and its dtype."""
 
-_UNREADABLE = (RuntimeError, NotImplementedError, TypeError, ValueError)
 _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 """Matches the names of buffers that training changes: averages, and spectral norm's vectors."""
 
@@ -31,12 +32,13 @@ _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
     """Fingerprints of the parameters, buffers and tensor attributes that are not in ``known``.
 
-    Leaves out counters, statistics, sharded tensors, and those that cannot be read.
+    Leaves out counters, statistics, sharded tensors, and those that cannot be read. A model may
+    hold anything, and the comparison is only advice, so an error skips the tensor.
     """
     found: dict[str, str] = {}
     for name, tensor in chain(_others(model, set(map(id, known))), _unregistered(model)):
         if not is_sharded(tensor):
-            with suppress(*_UNREADABLE):
+            with suppress(Exception):
                 for key, x in _dense_parts(name, tensor).items():
                     found |= fingerprints(key, x.shape, _patterns(x, sampled(x.numel())), x.dtype)
     return found
@@ -54,7 +56,7 @@ def sharded_samples(model: object) -> dict[str, Sample]:
     found: dict[str, Sample] = {}
     for place in places(model, "parameter"):
         if is_sharded(place.tensor) and not place.tensor.requires_grad:
-            with suppress(*_UNREADABLE):
+            with suppress(Exception):
                 found[place.name] = _sample(place.name, place.tensor)
     return found
 
@@ -83,8 +85,15 @@ def _sample(name: str, tensor: Tensor) -> Sample:
     return tuple(tensor.shape), held, str(tensor.dtype)
 
 
-def _others(model: object, seen: set[int]) -> Iterator[tuple[str, Tensor]]:
+def _compared(model: object) -> Iterator[tuple[str, Any]]:
+    """The modules with their prefixes, except TorchMetrics' metrics, which hold results."""
     for prefix, _, module in modules(model):
+        if all(base.__module__ != "torchmetrics.metric" for base in type(module).__mro__):
+            yield prefix, module
+
+
+def _others(model: object, seen: set[int]) -> Iterator[tuple[str, Tensor]]:
+    for prefix, module in _compared(model):
         frozen = {key: one for key, one in module._parameters.items() if one is not None}  # noqa: SLF001
         buffers = {
             key: one
@@ -99,7 +108,8 @@ def _others(model: object, seen: set[int]) -> Iterator[tuple[str, Tensor]]:
 
 def _unregistered(model: object) -> Iterator[tuple[str, Tensor]]:
     """The tensors that ``_others`` passes over: scalar attributes, and those in lists and dicts."""
-    found = [(prefix, module) for prefix, _, module in modules(model)]
+    found = list(_compared(model))
+    read = named_by("forward", (module for _, module in found))
     seen = {
         _memory(one): one
         for _, module in found
@@ -112,11 +122,14 @@ def _unregistered(model: object) -> Iterator[tuple[str, Tensor]]:
         for key, value in vars(module).items():
             if key in usual or TRANSIENT.search(key):
                 continue
-            for name, one in islice(_held(prefix + key, value), MOST_HELD):
-                is_counter = not (one.dim() or one.is_floating_point())
-                if one.is_leaf and not is_counter and _memory(one) not in seen:
-                    seen[_memory(one)] = one  # held, so that no other tensor gets its memory
-                    yield name, one
+            if key not in read and numpy_sample(value) is None:
+                continue
+            with suppress(Exception):
+                for name, one in islice(_held(prefix + key, value), MOST_HELD):
+                    is_counter = not (one.dim() or one.is_floating_point())
+                    if one.is_leaf and not is_counter and _memory(one) not in seen:
+                        seen[_memory(one)] = one  # held, so that no other tensor gets its memory
+                        yield name, one
 
 
 def _held(name: str, value: object, depth: int = 3) -> Iterator[tuple[str, Tensor]]:
@@ -136,7 +149,7 @@ def _held(name: str, value: object, depth: int = 3) -> Iterator[tuple[str, Tenso
 
 def _memory(tensor: Tensor) -> int:
     """A number that a tensor shares with its views."""
-    with suppress(*_UNREADABLE):
+    with suppress(Exception):
         return tensor.untyped_storage().data_ptr()
     return id(tensor)
 
@@ -146,7 +159,9 @@ def _changes(module: Any, key: str, buffer: Tensor) -> bool:
     if not buffer.is_floating_point():
         return not buffer.dim()
     if key in module._non_persistent_buffers_set:  # noqa: SLF001
-        return False
+        # A module keeps the original of a buffer that it recomputes, as dynamic RoPE does.
+        others = {*module._buffers.keys(), *vars(module)} - {key}  # noqa: SLF001
+        return any(name.replace("original_", "") == key for name in others)
     is_observer = type(module).__module__.startswith("torch.ao.quantization")
     return is_observer or not buffer.dim() or bool(_STATISTIC.search(key))
 
@@ -163,8 +178,9 @@ def _attributes(module: object, parameters: Iterable[str]) -> dict[str, Tensor]:
 
 
 def _patterns(tensor: Tensor, indices: list[int]) -> list[int]:
-    flat = tensor.detach().reshape(-1)
-    some = flat[torch.tensor(indices, dtype=torch.int64, device=flat.device)]
+    x = tensor.detach().reshape(-1) if tensor.is_contiguous() else tensor.detach()
+    at = torch.tensor(coordinates(x.shape, indices), dtype=torch.int64, device=x.device)
+    some = x[tuple(at)]
     if some.is_complex():
         some = torch.view_as_real(some).reshape(-1)
     if some.is_floating_point():
