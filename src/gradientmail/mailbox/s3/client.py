@@ -6,6 +6,7 @@ import hashlib
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import cache
 from typing import Any, Literal
 from urllib.parse import urlsplit
@@ -102,6 +103,7 @@ def make_client(
     botocore.auth.AUTH_TYPE_MAPS.setdefault(SIGNATURE, _signature())
     session = botocore.session.get_session()
     session.register_component("data_loader", _loader())
+    session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_time)
     client = boto3.session.Session(botocore_session=session).client(
         "s3",
         endpoint_url=endpoint_url,
@@ -136,6 +138,16 @@ def _loader() -> Any:
     from botocore.loaders import create_loader
 
     return create_loader()
+
+
+def _time(value: Any) -> datetime:
+    """Parse a timestamp. A listing has one for each key, and botocore's own parser is slow."""
+    from botocore.utils import parse_timestamp
+
+    if isinstance(value, str) and value.endswith("Z"):
+        with suppress(ValueError):
+            return datetime.fromisoformat(value)
+    return parse_timestamp(value)
 
 
 def _signature() -> type[Any]:
