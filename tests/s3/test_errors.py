@@ -226,7 +226,7 @@ def test_a_missing_checksum_is_not_blamed_on_the_kind_of_store() -> None:
     }
     error = botocore.exceptions.ClientError(parsed, "PutObject")
     shown = str(translate(error, "putting 'a'", answered=False))
-    assert shown.endswith('leave request_checksums at "when_supported"')
+    assert shown.endswith("use a bucket without Object Lock")
 
 
 def test_a_server_that_tls_cannot_be_had_with_is_reported() -> None:

@@ -47,6 +47,23 @@ def test_versions_are_noticed_until_a_rule_removes_them(moto: str) -> None:
     assert subjects(moto, bucket) == []
 
 
+def test_a_locked_bucket_takes_writes_and_no_rule_shortens_its_retention(moto: str) -> None:
+    client = servers.client(moto)
+    rule = {"Status": "Enabled", "Prefix": "", "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
+    for unit, count, expected in ("Years", 1, [True]), ("Days", 8, [True]), ("Days", 7, []):
+        bucket = f"locked-{count}"
+        client.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
+        client.put_bucket_lifecycle_configuration(
+            Bucket=bucket, LifecycleConfiguration={"Rules": [rule]}
+        )
+        box = S3Mailbox(bucket, "one", endpoint_url=moto, region="us-east-1")
+        lock = {"DefaultRetention": {"Mode": "COMPLIANCE", unit: count}}
+        client.put_object_lock_configuration(
+            Bucket=bucket, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": lock}
+        )
+        assert ["Object Lock" in one.detail for one in asyncio.run(box.cautions())] == expected
+
+
 @pytest.mark.parametrize("endpoint", ["seaweedfs"], indirect=True)
 def test_a_server_as_it_comes(endpoint: str, prefix: str) -> None:
     assert subjects(endpoint, "tests", prefix) == []

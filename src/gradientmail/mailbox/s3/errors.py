@@ -159,8 +159,8 @@ ADVICE = {
 """Advice on a code that means ``REFUSED`` or ``EXPIRED``."""
 
 ADVICE_BY_WORDS = {
-    "Object Lock": "the bucket has Object Lock, which wants a checksum with each write: leave "
-    'request_checksums at "when_supported"',
+    "Object Lock": "the bucket has Object Lock, which wants a checksum with each write. If you set "
+    'checksums to "when_required", remove that; otherwise use a bucket without Object Lock',
 }
 """Advice by a phrase in the store's message; it takes precedence over the code."""
 

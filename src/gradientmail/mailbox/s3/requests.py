@@ -68,6 +68,8 @@ class Requests:
             params["IfNoneMatch"] = "*"
         if self._checksums:
             sha256 = body.sha256 if isinstance(body, Body) else hashlib.sha256(body).hexdigest()
+            # Some stores see a checksum only if it is named. Given the value, boto3 computes none.
+            params["ChecksumAlgorithm"] = "SHA256"
             params["ChecksumSHA256"] = _base64(bytes.fromhex(sha256 or ""))
         expected = (Meaning.EXISTS, Meaning.CONFLICT, Meaning.DAMAGED)
         for pause in (*PAUSES_SECONDS, 0.0):
@@ -205,6 +207,8 @@ class Requests:
         if self._checksums:
             part["ChecksumCRC32"] = _base64(zlib.crc32(view).to_bytes(4))
         params = {"Key": name, "UploadId": upload, **part}
+        if self._checksums:
+            params["ChecksumAlgorithm"] = "CRC32"
 
         def attempt() -> Any:
             if abandoned.is_set():

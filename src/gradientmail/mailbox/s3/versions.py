@@ -6,7 +6,6 @@ from typing import Any
 
 from gradientmail.errors import GradientMailError
 from gradientmail.mailbox.base import Caution
-from gradientmail.mailbox.s3.errors import Meaning
 from gradientmail.mailbox.s3.requests import Requests
 
 MOST_DAYS = 7
@@ -22,23 +21,29 @@ KEPT = Caution(
 
 
 def version_cautions(requests: Requests, base: str) -> Sequence[Caution]:
-    """``KEPT`` unless the bucket has no versions, or a lifecycle rule removes those below ``base``.
+    """A caution unless the bucket has no versions, or soon removes those below ``base``.
 
-    If the credentials may not read the rules, it warns.
+    If the credentials may not read the lifecycle rules, it warns.
     """
     if not requests.keeps_versions:
         return ()
-    with suppress(GradientMailError):
-        answer = requests.call(
-            "reading the lifecycle rules",
-            "get_bucket_lifecycle_configuration",
-            (Meaning.MISSING, Meaning.UNSUPPORTED),
+    lock = _setting(requests, "get_object_lock_configuration").get("ObjectLockConfiguration", {})
+    retention = lock.get("Rule", {}).get("DefaultRetention", {})
+    if (days := retention.get("Days", 0) + 365 * retention.get("Years", 0)) > MOST_DAYS:
+        detail = (
+            f"Object Lock keeps every object that the run deletes for {days} days, and it is "
+            "billed meanwhile. No lifecycle rule shortens that"
         )
-        if not isinstance(answer, Meaning) and any(
-            _removes_versions(rule, base) for rule in answer.get("Rules", ())
-        ):
-            return ()
-    return (KEPT,)
+        return (Caution("versions", detail, "use a bucket without a default retention"),)
+    rules = _setting(requests, "get_bucket_lifecycle_configuration").get("Rules", ())
+    return () if any(_removes_versions(rule, base) for rule in rules) else (KEPT,)
+
+
+def _setting(requests: Requests, operation: str) -> dict[str, Any]:
+    """A setting of the bucket; empty if there is none or it cannot be read."""
+    with suppress(GradientMailError):
+        return requests.call("reading the bucket's settings", operation)
+    return {}
 
 
 def _removes_versions(rule: dict[str, Any], base: str) -> bool:
