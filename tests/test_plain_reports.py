@@ -3,6 +3,8 @@
 import asyncio
 import errno
 import os
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -163,3 +165,21 @@ def test_deltas_of_one_element_are_not_called_parallel(tmp_path, capsys):
     main(["status", str(tmp_path)])
     assert "direction" not in capsys.readouterr().out
     assert not [event for event in heard if isinstance(event, events.DeltasParallel)]
+
+
+def test_a_folder_opens_though_the_locale_cannot_spell_it(tmp_path):
+    folder = tmp_path / "läuf"
+    program = f"""
+import asyncio, gradientmail as gm
+asyncio.run(gm.open_mailbox({folder.as_uri()!a}).put_if_absent("a", b"1"))
+box = gm.FilesystemMailbox({str(folder)!a})
+print(*asyncio.run(box.list("")))
+asyncio.run(box.put_if_absent(chr(228), b"1"))
+"""
+    env = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    done = subprocess.run(
+        [sys.executable, "-c", program], env=env, capture_output=True, text=True, check=False
+    )
+    assert done.stdout == "a\n", done.stderr
+    assert (folder / "a").exists()
+    assert "PYTHONUTF8=1" in done.stderr or (folder / "ä").exists()  # macOS always has UTF-8

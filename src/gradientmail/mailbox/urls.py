@@ -17,6 +17,7 @@ from typing import Any, get_args
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from gradientmail.mailbox.base import Mailbox, check_key
+from gradientmail.mailbox.filesystem.listing import as_spelled_there
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
@@ -179,7 +180,7 @@ def path_of(url: str) -> str | None:
     """
     scheme, _ = _split_scheme(url)
     if scheme == "file":
-        return parse_file_url(url)
+        return as_spelled_there(parse_file_url(url))
     return _check_path(url) if not scheme else None
 
 

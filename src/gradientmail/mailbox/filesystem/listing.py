@@ -28,7 +28,12 @@ def as_spelled_there(path: str) -> str:
     """``path``, or an existing path that differs from it only in Unicode normalization.
 
     An ``ä`` can be one code point or two, and file systems may treat these as different names.
+    If the locale cannot encode ``path``, its UTF-8 bytes name the folder, as on other machines.
     """
+    try:
+        os.fsencode(path)
+    except UnicodeEncodeError:
+        path = os.fsdecode(path.encode(errors="surrogateescape"))
     above, name = os.path.split(path)
     if not name or os.path.lexists(path):
         return path
