@@ -7,7 +7,7 @@
     │   ├── RunConfigMismatch   the run there was created with other options
     │   ├── SchemaMismatch      the run there trains another model
     │   └── PayloadCorrupt      an object's bytes are not what its record says
-    ├── LearnerReplaced         a newer process joined with this learner's id
+    ├── LearnerReplaced         a newer session joined with this learner's id
     ├── SessionClosed           step() on a session that has been closed, or entering it
     └── MissingExtra            an optional dependency is not installed (also an ImportError)
 
@@ -47,7 +47,7 @@ class PayloadCorrupt(ProtocolError):
 
 
 class LearnerReplaced(GradientMailError):
-    """A newer process joined the run with the same learner id and replaced this one."""
+    """A newer session joined the run with the same learner id and replaced this one."""
 
 
 class SessionClosed(GradientMailError, RuntimeError):

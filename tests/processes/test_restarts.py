@@ -110,7 +110,7 @@ def test_of_two_live_processes_with_one_id_the_newer_goes_on(tmp_path: Path) -> 
             assert older.wait() == 1
             assert "LearnerReplaced" in older.stderr
             assert "'node-1'" in older.stderr
-            assert "learner_id of its own" in older.stderr
+            assert "of its own (the sessions of one process share the default)" in older.stderr
             rounds = tmp_path / "run" / "rounds"
             count = len(list(rounds.glob("*.json")))
             newer.until(lambda: len(list(rounds.glob("*.json"))) >= count + 2)

@@ -458,7 +458,8 @@ class Node:
             LearnerReplaced(
                 "another session, here or in another process, joined this run with the learner id "
                 f"{learner!r} and goes on with it; this one publishes nothing more. Stop this one, "
-                "or give every session a learner_id of its own"
+                "or give every session a learner_id of its own (the sessions of one process share "
+                "the default)"
             )
         )
 
