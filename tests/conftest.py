@@ -1,5 +1,6 @@
 """Settings of all tests: how many random examples, and that a failure can be repeated."""
 
+import atexit
 import gc
 import logging
 import os
@@ -47,6 +48,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--chaos-seed", type=int, default=1, help="the seed of what happens in it")
     parser.addoption("--fault-seconds", type=float, default=8.0, help="of a bucket that breaks")
     parser.addoption("--outage-seconds", type=float, default=2.0, help="of a bucket that is away")
+
+
+def pytest_configure(config):
+    """A worker exits without unloading the frameworks, which takes seconds after all is reported.
+
+    The exit functions that tests and frameworks register later still run before this one.
+    """
+    if hasattr(config, "workerinput"):
+        worker = os.getpid()
+        atexit.register(lambda: os.getpid() == worker and os._exit(0))
 
 
 @pytest.hookimpl(wrapper=True)

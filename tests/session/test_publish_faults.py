@@ -1,8 +1,8 @@
 """Work beside the training that fails, for want of memory say: no snapshot may be made of ruins."""
 
 import contextlib
-import inspect
 import threading
+import traceback
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Literal
@@ -104,7 +104,7 @@ def test_a_snapshot_that_is_posted_twice_is_not_made_of_ruins(
 
     def posting(handoff: Handoff, outgoing: Outgoing) -> None:
         post(handoff, outgoing)
-        in_step = any(frame.function == "_act" for frame in inspect.stack())
+        in_step = any(frame.name == "_act" for frame in traceback.extract_stack())
         if in_step and outgoing.round not in interrupted:
             interrupted.append(outgoing.round)
             raise KeyboardInterrupt
