@@ -60,7 +60,10 @@ def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(tmp_pat
         start = len(records(run))
         go.touch()
         until(lambda: any(len(record["participants"]) == 2 for record in records(run)[start:]))
-        go.unlink()
+
+    def has_learned():
+        losses = [dict(record["participants"][0]["metrics"])["loss"] for record in records(run)]
+        return losses[-1] < losses[0] - 1
 
     with (
         torchrun("--max-restarts=1", *forked, *example) as ddp,
@@ -68,11 +71,13 @@ def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(tmp_pat
     ):
         ddp.until(lambda: names(ddp) and names(fsdp))
         wait_for_a_round_of_both()
+        go.unlink()
         os.kill(int(re.search(r"rank 0 is process (\d+)", ddp.stdout)[1]), signal.SIGKILL)
         ddp.until(lambda: len(names(ddp)) == 2)
         before, after = names(ddp)
         assert before == after != names(fsdp)[0]
         wait_for_a_round_of_both()
+        until(has_learned)
         ddp.send_signal(signal.SIGINT)
         fsdp.send_signal(signal.SIGTERM)
         ddp.wait()
@@ -81,5 +86,3 @@ def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(tmp_pat
             assert re.search("closing signal|via signal", agent.stderr)
             assert "forcefully" not in agent.stderr  # torchrun had to kill nobody
     assert not leases(run)
-    losses = [dict(record["participants"][0]["metrics"])["loss"] for record in records(run)]
-    assert losses[-1] < losses[0] - 1
