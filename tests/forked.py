@@ -129,15 +129,15 @@ def _main(files, environment, work, arguments, parent):
     for stream, file in zip((sys.stdout, sys.stderr), files, strict=True):
         with file.open("ab") as target:
             os.dup2(target.fileno(), stream.fileno())
-    if parent:
-        os.setsid()
-        with patch("multiprocessing.util.spawnv_passfds", _fork_instead):
-            forkserver.ensure_running()
-    threading.Thread(target=_die_with_the_tests, daemon=True).start()
     if threads := os.environ.get("OMP_NUM_THREADS"):  # PyTorch read it at its import
         import torch
 
         torch.set_num_threads(int(threads))
+    if parent:
+        os.setpgid(0, 0)
+        with patch("multiprocessing.util.spawnv_passfds", _fork_instead):
+            forkserver.ensure_running()
+    threading.Thread(target=_die_with_the_tests, daemon=True).start()
     work(*arguments)
 
 

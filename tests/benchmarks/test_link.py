@@ -15,7 +15,8 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 
 @pytest.mark.soak
 @pytest.mark.timeout(1000)
-def test_the_short_form_trains_over_shaped_links(tmp_path):
+def test_the_short_form_trains_over_shaped_links(tmp_path, monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
     results = tmp_path / "link.jsonl"
     options = ["--short", "--steps", "100", "--methods", "gradientmail", "ddp"]
     with script(BENCHMARKS / "link.py", *options, "--results", results) as process:

@@ -52,6 +52,7 @@ def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(tmp_pat
     monkeypatch.chdir(ROOT)
     run, go = tmp_path / "run", tmp_path / "go"
     monkeypatch.setenv("GO", str(go))
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # torchrun sets it too late for forked workers
     example = "examples/many_gpus.py", run, "--rounds=100000"
     # The four workers of the node that restarts are forked too.
     forked = "--start-method=forkserver", "--run-path", "tests/ranks/patient.py"
