@@ -32,9 +32,12 @@ PARAMETERS = (
     "SSECustomerAlgorithm",
     "SSECustomerKey",
     "StorageClass",
+    "ACL",
 )
 """Parameters that a bucket may require with each request, by boto3's names."""
 SECRET_PARAMETERS = ("SSECustomerKey",)
+KEY_BYTES = 32
+"""The length of an ``SSECustomerKey`` in bytes."""
 
 
 def did_you_mean(name: object, known: Sequence[str]) -> str:
@@ -43,14 +46,25 @@ def did_you_mean(name: object, known: Sequence[str]) -> str:
     return (f" (did you mean {near[0]}?)" if near else "") + f"; there are {', '.join(known)}"
 
 
-def check_parameters(parameters: Mapping[str, str]) -> dict[str, str]:
+def check_parameters(parameters: Mapping[str, str | bytes]) -> dict[str, str | bytes]:
     """Return a copy; ``ValueError`` for a name outside ``PARAMETERS`` or an empty value."""
+    checked = dict(parameters)
     for name, value in parameters.items():
         if name not in PARAMETERS:
             raise ValueError(f"unknown {name!r} in parameters{did_you_mean(name, PARAMETERS)}")
-        if not isinstance(value, str) or not value:
+        if name == "SSECustomerKey" and value and isinstance(value, str | bytes):
+            checked[name] = _customer_key(value)
+        elif not isinstance(value, str) or not value:
             raise ValueError(f"{name} in parameters must be a non-empty string")
-    return dict(parameters)
+    return checked
+
+
+def _customer_key(given: str | bytes) -> bytes:
+    """The bytes of a key that may be in base64. boto3 encodes them itself."""
+    with suppress(ValueError):
+        if len(key := base64.b64decode(given.strip(), validate=True)) == KEY_BYTES:
+            return key
+    return given.encode(errors="surrogateescape") if isinstance(given, str) else given
 
 
 def taken_by(client: Any, operation: str) -> frozenset[str]:

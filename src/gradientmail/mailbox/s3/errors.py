@@ -127,7 +127,9 @@ ADVICE = {
     "AccessDenied": "these credentials may not do that. A run needs s3:GetObject, s3:PutObject, "
     "s3:DeleteObject and s3:ListBucket on its prefix; without s3:ListBucket, S3 also says this of "
     "objects that do not exist. If the bucket wants more, such as encryption or that the requester "
-    "pays, pass parameters=…",
+    "pays, pass parameters=… or add them to the URL (?RequestPayer=requester). Encryption with KMS "
+    "also needs kms:GenerateDataKey and kms:Decrypt",
+    "AccessControlListNotSupported": "the bucket has ACLs turned off: remove the parameter ACL",
     "InvalidAccessKeyId": "the store does not know this access key: check which credentials are "
     "in use, and that they are for this endpoint",
     "SignatureDoesNotMatch": "the secret key is not that of the access key, or a proxy changes the "
@@ -153,7 +155,8 @@ ADVICE = {
         "the account or the bucket is disabled: ask the store's provider",
     ),
     "InvalidStorageClass": "the store has no such class: pass another StorageClass, or none",
-    "InvalidObjectState": "the object is archived: restore it, and exempt the run from archiving",
+    "InvalidObjectState": "the object is archived: restore it, and exempt the run from archiving. "
+    "Pass no StorageClass that archives, such as GLACIER",
     "KeyTooLongError": "the store takes no key of this length: use a shorter prefix",
 }
 """Advice on a code that means ``REFUSED`` or ``EXPIRED``."""

@@ -35,8 +35,9 @@ def broken_condition(requests: Requests, folder: str) -> str | None:
         time.sleep(APART_SECONDS)
         second = requests.put(name, b"2")
     except MailboxRefused as error:
-        if not _can_write(requests, f"{name}-without"):  # the condition is not to blame
-            raise
+        was_read = getattr(error.__cause__, "operation_name", "") == "GetObject"
+        if was_read or not _can_write(requests, f"{name}-without"):
+            raise  # the condition is not to blame
         return f"{requests.where} does not take If-None-Match ({error}), so that {NEEDED}"
     finally:
         with suppress(GradientMailError):

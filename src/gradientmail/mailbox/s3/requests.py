@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import Abandoned
 from gradientmail.mailbox.s3.answers import Content, content_of
-from gradientmail.mailbox.s3.client import make_client, taken_by
+from gradientmail.mailbox.s3.client import KEY_BYTES, make_client, taken_by
 from gradientmail.mailbox.s3.errors import CODES, Meaning, code_of, meaning_of, translate
 from gradientmail.mailbox.s3.parts import Body
 
@@ -40,7 +40,7 @@ class Requests:
     outcomes, such as a missing object, are returned as values.
     """
 
-    def __init__(self, bucket: str, parameters: Mapping[str, str], **options: Any) -> None:
+    def __init__(self, bucket: str, parameters: Mapping[str, str | bytes], **options: Any) -> None:
         """``options`` are the arguments of ``make_client``, which is called on first use."""
         self.bucket = bucket
         self._parameters = parameters
@@ -353,7 +353,7 @@ class Requests:
         self._denied_at = now
         return True
 
-    def _wanted(self, client: Any, operation: str) -> dict[str, str]:
+    def _wanted(self, client: Any, operation: str) -> dict[str, str | bytes]:
         """The parameters that the bucket requires and that this operation takes."""
         if not self._parameters:
             return {}
@@ -369,6 +369,12 @@ class Requests:
 
     def _raise(self, doing: str, error: Exception) -> NoReturn:
         """Raise the translation of ``error``."""
+        key = self._parameters.get("SSECustomerKey")
+        if key and len(key) != KEY_BYTES and code_of(error)[0] == "InvalidArgument":
+            raise MailboxRefused(
+                f"{doing} in {self.where}: SSECustomerKey must be {KEY_BYTES} bytes or their "
+                f"base64 text, and this one has {len(key)} bytes"
+            ) from error
         told = translate(error, f"{doing} in {self.where}", answered=self._answered)
         if told is error:
             raise error

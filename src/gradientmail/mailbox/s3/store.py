@@ -82,6 +82,7 @@ class S3Mailbox:
         max_concurrency: the maximum number of parallel requests and open connections.
         parameters: parameters that the bucket requires in each request, by boto3's names:
             ``{"RequestPayer": "requester"}``, ``{"ServerSideEncryption": "aws:kms"}``.
+            ``SSECustomerKey`` is 32 bytes, or their base64 text.
         request_checksums: ``"when_required"`` sends no checksum headers, which Cloudflare R2,
             Hugging Face and older stores do not take. The signature covers the sha256 either way.
         addressing: ``"path"`` (the bucket in the URL's path), ``"virtual"`` (in the host's name),
@@ -102,7 +103,7 @@ class S3Mailbox:
         request_checksums: Checksums = "when_supported",
         addressing: Addressing = "auto",
         allow_overwrites: bool = False,
-        parameters: Mapping[str, str] | None = None,
+        parameters: Mapping[str, str | bytes] | None = None,
     ) -> None:
         """Validate the arguments without connecting. Raises ``MissingExtra`` without boto3."""
         self.bucket = _checked_bucket(bucket)
