@@ -123,12 +123,17 @@ def untrained_difference(
     return UntrainedPartsDiffer(parts=parts, created_by=manifest.created_by) if parts else None
 
 
-def probable_statistics(manifest: Manifest) -> set[str]:
-    """The tensors outside the schema that training probably changes, by first values or name."""
+def probable_statistics(manifest: Manifest, *, averages: bool = True) -> set[str]:
+    """The tensors outside the schema that training probably changes, by first values or name.
+
+    ``averages`` includes those named ``ema``, which may begin as copies of random weights.
+    """
     return {
         key.removesuffix(BLANK)
         for key, _ in manifest.untrained
-        if key.endswith(BLANK) or re.search(r"(\b|_)ema(\b|_)|\b_?(last|prev)(_\w+)?$", key)
+        if key.endswith(BLANK)
+        or re.search(r"\b_?(last|prev)(_\w+)?$", key)
+        or (averages and re.search(r"(\b|_)ema(\b|_)", key))
     }
 
 

@@ -162,7 +162,7 @@ def test_scripted_modules_without_trainable_parameters_are_accepted():
         differing(model, None, 2, model[0].weight.requires_grad_)
 
 
-@pytest.mark.parametrize(("start", "steps"), [(torch.randn, 2), (torch.zeros, 0)])
+@pytest.mark.parametrize(("start", "steps"), [(torch.zeros, 2), (torch.zeros, 0)])
 def test_a_resumed_node_is_not_warned_of_what_training_changes(start, steps, caplog):
     box, model = gm.MemoryMailbox(), torch.nn.Linear(2, 2)
     model.register_buffer("center", start(4))
@@ -201,3 +201,13 @@ def test_the_state_of_a_frozen_model_can_be_saved():
         assert set(session.state_dict()["parameters"]) == {"weight", "bias"}
         with pytest.raises(ValueError, match="frozen"):
             session.step(samples=1)
+
+
+@pytest.mark.parametrize("name", ["target", "ema"])
+def test_a_fresh_joiner_is_warned_of_its_own_random_teacher(name):
+    box, model = gm.MemoryMailbox(), torch.nn.Linear(2, 2)
+    teacher = torch.nn.Parameter(torch.randn(4), requires_grad=False)
+    model.register_parameter(name, teacher)
+    differing(model, box, 1)
+    teacher.normal_()
+    assert differing(model, box, 2, lambda: teacher.add_(1)) == [name]

@@ -1,7 +1,8 @@
 """Decides when to warn that tensors outside the run differ from those of its creator.
 
 A node that resumes from a checkpoint brings buffers that training has changed, and those are no
-fault. So in a run with commits the warning waits for the first steps, and omits what they change.
+fault. So in a run with commits the warning waits for the first steps. It omits what they change
+if the node has resumed. Otherwise it omits only statistics, since a teacher may be newly drawn.
 """
 
 from collections.abc import Collection, Mapping
@@ -25,11 +26,13 @@ class UntrainedCheck:
         self._steps = 0
         self.is_pending = untrained_difference(manifest, joined) is not None
 
-    def step(self, parameters: Parameters) -> None:
+    def step(self, parameters: Parameters, *, resumed: bool = False) -> None:
         """Count a step, and report after the last watched one."""
         self._steps += 1
         if self._steps == WATCHED_STEPS:
-            self.report(differing(parameters.fingerprints(), self._joined))
+            changed = set(differing(parameters.fingerprints(), self._joined))
+            statistics = probable_statistics(self._manifest, averages=False)
+            self.report(changed if resumed else changed & statistics)
 
     def end(self) -> None:
         """Report if the session had too few steps to show what training changes."""
