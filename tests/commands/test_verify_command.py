@@ -321,3 +321,10 @@ def test_only_the_newest_part(copied: Path, capsys: pytest.CaptureFixture[str]) 
     with pytest.raises(SystemExit):
         main(["verify", str(copied), "--since", "-4"])
     assert "not the number of a round" in capsys.readouterr().err
+
+
+def test_options_that_check_less_are_explained(copied, capsys):
+    assert main(["verify", str(copied), "--since", "9999", "--backend", "none"]) == 0
+    shown = capsys.readouterr().out
+    assert "--since 9999 is beyond the newest round" in shown
+    assert "pip install" not in shown

@@ -91,8 +91,10 @@ def run(arguments: argparse.Namespace) -> int:
         report = asyncio.run(
             check(mailbox, backend, since=arguments.since, on_progress=progress.show)
         )
-    show = _as_json if arguments.json else as_text
-    print(show(arguments.url, name, report))
+    if arguments.json:
+        print(_as_json(arguments.url, name, report))
+    else:
+        print(as_text(arguments.url, name, report, arguments.since, arguments.backend))
     return FINE if report.holds else FAULTY
 
 
@@ -157,8 +159,8 @@ def _as_json(url: str, backend: str, report: Report) -> str:
     return json.dumps({**found, "violations": rows}, sort_keys=True)
 
 
-def as_text(url: str, backend: str, report: Report) -> str:
-    """The report as text for a terminal."""
+def as_text(url: str, backend: str, report: Report, since: int = 0, wanted: str = "auto") -> str:
+    """The report as text for a terminal. ``since`` and ``wanted`` are the command's options."""
     near = other_runs(url)
     if report.violations and not report.rounds and report.objects == len(report.strays):
         return (
@@ -168,8 +170,13 @@ def as_text(url: str, backend: str, report: Report) -> str:
     first = f" from round {report.since} on" if report.since else ""
     lines = [f"{url}: {counted(report.rounds, 'round')}{first} in {report.objects} objects"]
     lines += [near] if near else []
+    if since and report.holds and (since >= report.since + report.rounds):
+        lines.append(f"--since {since} is beyond the newest round")
     if report.payloads:
-        lines += [f"payloads read and hashed: {report.payloads}", _computed(backend, report)]
+        lines += [
+            f"payloads read and hashed: {report.payloads}",
+            _computed(backend, wanted, report),
+        ]
     if report.strays:
         shown = ", ".join(map(repr, report.strays[:5])) + (" …" if report.strays[5:] else "")
         lines.append(f"objects that every node ignores: {len(report.strays)}: {shown}")
@@ -186,8 +193,10 @@ def as_text(url: str, backend: str, report: Report) -> str:
     return "\n".join(lines)
 
 
-def _computed(backend: str, report: Report) -> str:
+def _computed(backend: str, wanted: str, report: Report) -> str:
     """A line on how many commits were recomputed, and why the others were not."""
+    if wanted == "none":
+        return "no arithmetic was checked, because of --backend none"
     if backend == "none":
         return "no arithmetic was checked; that needs a --backend: pip install numpy ml-dtypes"
     again, traced = report.recomputed, report.consistent
