@@ -7,9 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from gradientmail import FilesystemMailbox
+from gradientmail import FilesystemMailbox, MemoryMailbox
+from gradientmail.commands import checks, main
+from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.filesystem import store
 from gradientmail.mailbox.filesystem.synchronized import synchronized_by
+from gradientmail.memory import budget
 
 
 def refuse(monkeypatch, code, *calls):
@@ -57,3 +60,58 @@ def test_a_missing_operation(tmp_path, monkeypatch, code, calls):
 )
 def test_drives_without_a_mark(top):
     assert synchronized_by(f"{top}/run")
+
+
+def mount(monkeypatch, folder, entry):
+    device, read = folder.stat().st_dev, Path.read_text
+    table = f"9 1 {os.major(device)}:{os.minor(device)} / /mnt rw - {entry} rw\n"
+    monkeypatch.setattr(
+        Path,
+        "read_text",
+        lambda path, **kw: table if path.name == "mountinfo" else read(path, **kw),
+    )
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        "fuse.s3fs s3fs",
+        "fuse.rclone remote:",
+        "fuse.gcsfuse bucket",
+        "fuse mountpoint-s3",
+        "fuse blobfuse2",
+        "fuse.drive drive",
+        "fuse https://me:secret@dav.example/",
+    ],
+)
+def test_a_mounted_bucket_or_drive_opens_with_a_warning(tmp_path, monkeypatch, entry):
+    mount(monkeypatch, tmp_path, entry)
+    refuse(monkeypatch, errno.EIO, "link")
+    assert creates_once(tmp_path)
+    (caution,) = asyncio.run(FilesystemMailbox(tmp_path).cautions())
+    assert "s3://" in caution.advice
+    assert "secret" not in caution.detail
+
+
+@pytest.mark.parametrize("entry", ["nfs4 s3fs:/x", "fuse.juicefs drive", "zfs drive", "tmpfs "])
+def test_other_mounts_neither_warn_nor_give_up_links(tmp_path, monkeypatch, entry):
+    mount(monkeypatch, tmp_path, entry)
+    assert not asyncio.run(FilesystemMailbox(tmp_path).cautions())
+    refuse(monkeypatch, errno.EIO, "link")
+    with pytest.raises(MailboxUnavailable):
+        FilesystemMailbox(tmp_path)
+
+
+def test_the_doctors_names_suit_a_folder_that_ignores_case():
+    examined = checks.Examination([MemoryMailbox()] * 2)
+    asyncio.run(checks.ordered(examined))
+    names = {key.split("/")[2] for key in examined.written}
+    assert len({name.lower() for name in names}) == len(names)
+    assert sorted(names) != sorted(names, key=str.lower)
+
+
+def test_a_dangling_link_as_scratch_is_named(tmp_path):
+    (tmp_path / "link").symlink_to(tmp_path / "gone")
+    for folder in tmp_path / "link", tmp_path / "link/below":
+        assert "gone, which does not exist" in budget._prepare(folder)
+        assert main(["doctor", "--scratch", str(folder)]) != 0

@@ -229,7 +229,8 @@ async def list_after_write(store: Examination) -> str:
 
 async def ordered(store: Examination) -> str:
     """Listings are complete, in byte order, and begin after a key if asked to."""
-    names = [f"order/{name}" for name in ("a/b", "a-b", "a.b", "a0", "B", "b/1", "b/10", "b/9")]
+    # No two names differ by case alone, which macOS, SMB and exFAT ignore.
+    names = [f"order/{name}" for name in ("a/b", "a-b", "a.b", "a0", "C", "b/1", "b/10", "b/9")]
     for name in names:
         await store.put(name, b"x")
     expected = sorted(names)

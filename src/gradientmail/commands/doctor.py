@@ -19,7 +19,7 @@ from gradientmail.events import MemoryPlanned
 from gradientmail.events.base import counted
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.urls import open_mailbox, path_of
-from gradientmail.memory.budget import Budget, default_folder, estimate
+from gradientmail.memory.budget import Budget, broken_link, default_folder, estimate
 from gradientmail.memory.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.memory.mapped_files import MappedFiles
 from gradientmail.operations import bill
@@ -165,6 +165,8 @@ def _memory(plan: bill.Plan, scratch: str) -> MemoryPlanned:
     available = available_memory()
     where = scratch_of(None if scratch.lower() == "none" else scratch)
     folder = default_folder(budget, available) if where == "auto" else where
+    if folder is not None and (fault := broken_link(folder)):
+        raise ValueError(f"--scratch must be a folder, and {fault}")
     while folder is not None and not folder.exists():  # a session would create it on that disk
         folder = folder.parent
     if folder is not None and not folder.is_dir():

@@ -122,13 +122,21 @@ def default_folder(budget: Budget, available: int | None) -> Path | None:
     return None
 
 
+def broken_link(folder: Path) -> str:
+    """Describes a dangling link at or above ``folder``; empty if there is none."""
+    for path in (folder, *folder.parents):
+        if path.is_symlink() and not path.exists():
+            return f"{path} is a link to {path.readlink()}, which does not exist"
+    return ""
+
+
 def _prepare(folder: Path) -> str:
     """Create the folder. Returns why it is unusable, or an empty string."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=folder).close()
     except FileExistsError:
-        return "it is a file"
+        return broken_link(folder) or "it is a file"
     except OSError as error:
         return error.strerror or repr(error)
     return "its files lie in memory" if file_system(folder) in IN_MEMORY else ""

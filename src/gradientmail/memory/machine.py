@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from gradientmail.runtime.mounts import mount_of
+
 IN_MEMORY = frozenset({"tmpfs", "ramfs"})
 """File systems that keep their files in memory."""
 OVERWRITING = frozenset({"ext4", "xfs", "overlay"})
@@ -52,9 +54,4 @@ def _numbers(path: Path) -> dict[str, int]:
 
 def file_system(folder: Path) -> str:
     """The type of the file system that holds ``folder``, as Linux names it; empty if unknown."""
-    with suppress(OSError):
-        device = folder.stat().st_dev
-        for line in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines():
-            if line.split()[2] == f"{os.major(device)}:{os.minor(device)}":
-                return line.partition(" - ")[2].split()[0]
-    return ""
+    return mount_of(folder)[0]

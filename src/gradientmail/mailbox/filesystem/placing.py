@@ -15,6 +15,7 @@ from contextlib import suppress
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.filesystem.os_errors import NO_HARD_LINKS, UNAVAILABLE
+from gradientmail.mailbox.filesystem.synchronized import cloud_mount
 
 type MakeFolder = Callable[[str], None]
 """Makes a folder that is missing, and those above it."""
@@ -29,7 +30,8 @@ def can_link(source: str) -> bool:
     try:
         os.link(source, source + ".l")
     except OSError as error:
-        if error.errno in NO_HARD_LINKS:
+        # rclone answers EIO. Elsewhere that is an outage, and all writers must choose the same way.
+        if error.errno in NO_HARD_LINKS or (error.errno == errno.EIO and cloud_mount(source)):
             _require_renames(source + ".d")
             return False
         raise

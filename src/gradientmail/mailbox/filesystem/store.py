@@ -146,7 +146,7 @@ class FilesystemMailbox:
         await asyncio.to_thread(self._delete, tuple(keys))
 
     async def cautions(self) -> Sequence[Caution]:
-        """A warning if a program copies the folder between machines."""
+        """A warning if a program copies the folder between machines, or mounts a cloud there."""
         return await asyncio.to_thread(synchronized_cautions, self.path)
 
     # Everything below runs in a thread.

@@ -1,10 +1,11 @@
-"""Detects folders that a sync program copies between machines, where create-once fails."""
+"""Detects synchronized folders and cloud mounts, where create-once fails between machines."""
 
 import re
 from collections.abc import Sequence
 from pathlib import Path
 
 from gradientmail.mailbox.base import Caution
+from gradientmail.runtime.mounts import mount_of
 
 MARKS = {
     ".stfolder": "Syncthing",
@@ -26,6 +27,21 @@ PLACES = {
 }
 """Maps path patterns of synchronized folders to the program; if empty, group 1 names it."""
 
+CLOUD_MOUNTS = re.compile(
+    r"s3fs|rclone|gcsfuse|goofys|geesefs|tigrisfs|mountpoint-s3|blobfuse2?|ossfs2?|cosfs|obsfs"
+    r"|drive(fs)?|google-drive-ocamlfuse|onedriver|davfs2?"
+)
+"""Matches the FUSE programs that mount object stores and cloud drives. Colab's is ``drive``."""
+
+
+def cloud_mount(folder: str) -> str | None:
+    """The program that mounts ``folder`` from a bucket or a cloud drive; None if none is known."""
+    kind, source = mount_of(Path(folder))
+    program = source if kind == "fuse" else kind.removeprefix("fuse.")
+    if program.startswith(("http://", "https://")):
+        return "davfs"
+    return program if CLOUD_MOUNTS.fullmatch(program) else None
+
 
 def synchronized_by(folder: str) -> str | None:
     """The name of the program that synchronizes ``folder``, None if none is known to."""
@@ -42,15 +58,22 @@ def synchronized_by(folder: str) -> str | None:
 
 
 def synchronized_cautions(folder: str) -> Sequence[Caution]:
-    """A warning if a program copies ``folder`` between machines."""
-    program = synchronized_by(folder)
-    if program is None:
+    """A warning if a program copies ``folder`` between machines, or mounts it from a cloud."""
+    if program := synchronized_by(folder):
+        cause = f"{program} copies this folder between machines: nodes on several of them"
+        advice = "use a bucket, or a folder on a network mount"
+    elif program := cloud_mount(folder):
+        cause = (
+            f"{program} mounts this folder from a bucket or a cloud drive: nodes on two machines"
+        )
+        advice = "open a bucket directly (s3://bucket/prefix), or use a folder on NFS or SMB"
+    else:
         return ()
     return (
         Caution(
             "synchronized",
-            f"{program} copies this folder between machines: nodes on several of them can create "
-            "one object at the same time, rounds are committed twice, and work is lost",
-            "use a bucket, or a folder on a network mount; one machine alone may use this folder",
+            f"{cause} can create one object at the same time, rounds are committed twice, and "
+            "work is lost",
+            f"{advice}; one machine alone may use this folder",
         ),
     )
