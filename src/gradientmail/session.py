@@ -319,7 +319,7 @@ class Session:
             self._note(numbers_of(loss, metrics))
         self._step(samples)
         if self._untrained is not None and self._untrained.is_pending:
-            self._untrained.step(self._own)
+            self._untrained.step(self._own, resumed=self._learner.resumed_at > 0)
 
     @property
     def learner_id(self) -> str:

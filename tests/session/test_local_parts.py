@@ -211,3 +211,17 @@ def test_a_fresh_joiner_is_warned_of_its_own_random_teacher(name):
     differing(model, box, 1)
     teacher.normal_()
     assert differing(model, box, 2, lambda: teacher.add_(1)) == [name]
+
+
+def test_a_node_that_loads_its_state_is_not_warned_of_its_teacher(caplog):
+    box, model, state = gm.MemoryMailbox(), torch.nn.Linear(2, 2), None
+    model.register_buffer("target", torch.randn(4))
+    for _ in range(2):
+        with gm.Session(model, box, algorithm=EVERY_STEP, **QUICK) as session:
+            if state:
+                session.load_state_dict(state)
+            for _ in range(2):
+                model.target.add_(1)
+                session.step(samples=1)
+            state = session.state_dict()
+    assert "does not carry" not in caplog.text
