@@ -6,7 +6,6 @@ decides when to publish. If nothing is due, ``step`` only reads a clock and upda
 
 import contextlib
 import math
-from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from time import monotonic, perf_counter
@@ -95,7 +94,8 @@ class Learner:
         self._last_published = self._furthest = -1
         """The last published round, which a repair sets back; and the highest one ever."""
         self._published_at = 0
-        self._published: deque[tuple[int, int]] = deque(maxlen=algorithm.in_flight)
+        self._published: tuple[tuple[int, int], ...] = ()
+        """The round and local step of the last ``in_flight`` snapshots."""
         self._put_back: tuple[int, tuple[str, ...]] | None = None
         """At the last repair: the newest round seen, and the tensors that were not finite."""
         self._sending: Outgoing | None = None
@@ -105,6 +105,9 @@ class Learner:
         self._metrics: dict[str, tuple[object, int]] = {}
         self._late = 0.0
         """The moving average of the steps from a snapshot to its commit."""
+        self._is_acting = self._has_left = False
+        self._settled: list[Version] = []
+        """The versions with which the session closed while a step was under way."""
         self._act_at: float = min(2, self._due_at())
 
     # Every step
@@ -142,7 +145,15 @@ class Learner:
         if not self._tokens:
             raise ValueError("samples was 0 on all ranks; each sample must be counted by one rank")
         entered = self._entered
-        self._act()
+        try:
+            self._is_acting = True
+            if not self._has_left:
+                self._act()
+            self._write(self._settled)  # the rest of the step may have written an older commit
+        finally:
+            self._is_acting = False
+            if self._has_left:
+                self.let_go()
         self._busy += self._now() - entered
 
     def add_samples(self, samples: int) -> None:
@@ -206,9 +217,10 @@ class Learner:
     def _take_all(self, handoff: Handoff) -> None:
         if handoff.failure is not None:
             raise handoff.failure
-        while handoff.repairs:
-            self._repair(*handoff.repairs[0])
-            handoff.repairs.popleft()  # afterwards, so that Ctrl-C cannot lose it
+        while (repair := next(iter(tuple(handoff.repairs)), None)) is not None:
+            self._repair(*repair)
+            with contextlib.suppress(ValueError):  # afterwards, so that Ctrl-C cannot lose it
+                handoff.repairs.remove(repair)
         while (arrival := next(iter(tuple(handoff.arrivals)), None)) is not None:
             # It stays queued until it is in the model, so that Ctrl-C cannot lose it. If the loop
             # replaces it meanwhile, the newer one comes next.
@@ -287,7 +299,7 @@ class Learner:
             return
         pair = (outgoing.round, outgoing.local_step)
         if pair not in self._published:
-            self._published.append(pair)
+            self._published = (*self._published, pair)[-self._algorithm.in_flight :]
         self._last_published, self._published_at = pair
         self._furthest = max(self._furthest, self._last_published)
         self._handoff.post(outgoing)
@@ -374,7 +386,7 @@ class Learner:
                 self._overwritten_at[fragment] = self.local_step
         self._last_published = self._handoff.publishing = min(self._last_published, number - 1)
         for pair in [pair for pair in self._published if pair[0] >= number]:
-            self._published.remove(pair)
+            self._published = tuple(other for other in self._published if other != pair)
             if not found:
                 self._published_at = min(self._published_at, pair[1] - self._schedule.gap(pair[0]))
         if bad:
@@ -433,7 +445,7 @@ class Learner:
     def _wait_for_overlap(self, overlap_steps: int) -> None:
         """Wait while a round published ``overlap_steps`` or more steps ago is in flight."""
         try:
-            while self.is_ahead(overlap_steps):
+            while self.is_ahead(overlap_steps) and not self._has_left:
                 began = self._now()
                 self._handoff.wait(1.0)
                 self._waited += self._now() - began
@@ -454,6 +466,7 @@ class Learner:
 
         If no commit arrives for ``patience()`` seconds, gives up and returns the missing rounds.
         """
+        self._handoff.is_copying = False  # a signal handler may have interrupted a step
         self._send()
         landed, seen = monotonic(), self.rounds_seen
         flush, last = self._algorithm.flush_on_close, self._furthest
@@ -493,12 +506,20 @@ class Learner:
     def let_go(self) -> None:
         """Release all buffers; only ``rounds_seen`` and the counts stay usable.
 
-        Call it on the training thread: a step that is under way needs the buffers.
+        A signal handler or a callback may close the session inside a step. That step still needs
+        the buffers, and releases them at its end.
         """
-        self.versions = list[Version]()
-        self._sending = None
+        self._has_left = True
+        if not self._is_acting:
+            self.versions = self._settled = list[Version]()
+            self._sending = None
 
     def settle(self) -> None:
         """Set the model to the newest committed version that this node holds of each fragment."""
-        for version in self.versions:
+        self._write(self.versions)
+        if self._is_acting:
+            self._settled = list(self.versions)
+
+    def _write(self, versions: list[Version]) -> None:
+        for version in versions:
             self._parameters.apply(self._parameters.stage(version.arrays))

@@ -1,0 +1,43 @@
+"""A signal handler may close the session at any line of ``step``, and return."""
+
+import numpy as np
+import pytest
+from tests.session.test_notebooks import Interrupts
+
+import gradientmail as gm
+
+
+class Handles(Interrupts):
+    """Calls ``handler`` instead of raising."""
+
+    def __init__(self, at, handler):
+        super().__init__(at)
+        self.handler = handler
+
+    def _line(self, frame, event, arg):
+        try:
+            super()._line(frame, event, arg)
+        except KeyboardInterrupt:
+            self.handler()
+        return self._line
+
+
+@pytest.mark.parametrize(("overlap_steps", "stride"), [(0, 17), (1, 19)])
+def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
+    algorithm = gm.DiLoCo(1, 1, overlap_steps=overlap_steps, flush_on_close=True)
+    for line in range(10, 10_000, stride):
+        model, box = {"w": np.zeros(2, np.float32)}, gm.MemoryMailbox()
+        with (
+            gm.Session(model, box, algorithm=algorithm, poll_interval=0.002) as session,
+            Handles(line, session.close) as signal,
+        ):
+            while signal.left > 0 and session._learner.rounds_seen < 0:
+                model["w"] += 1
+                session._learner.step(1)
+        newest = {"w": np.zeros(2, np.float32)}
+        gm.align(newest, box)
+        assert model["w"].tolist() == newest["w"].tolist(), line
+        assert session._learner.versions == [], line
+        if signal.left > 0:
+            break
+    assert line > 200
