@@ -6,7 +6,6 @@ import asyncio
 import errno
 import os
 import threading
-import time
 import unicodedata
 from collections.abc import Buffer, Callable, Coroutine, Generator, Sequence
 from pathlib import Path
@@ -465,18 +464,12 @@ def test_a_folder_that_a_program_synchronizes_is_known(
     assert [one.subject for one in cautions] == ["synchronized"] * (program is not None)
     assert all(one.detail.startswith(f"{program} copies this folder") for one in cautions)
     heard: list[gm.events.Event] = []
-    with gm.Session(
+    gm.Session(
         {"w": np.zeros(2, np.float32)},
         algorithm=gm.DiLoCo(sync_every=1, fragments=1),
         mailbox=box,
         callbacks=[heard.append],
-    ) as session:
-        # The node asks in the background, and closing cancels that.
-        for _ in range(3000 * len(cautions)):
-            if any(isinstance(event, gm.events.MailboxCaution) for event in heard):
-                break
-            session.step(samples=1)
-            time.sleep(0.01)
+    ).close()
     told = [event for event in heard if isinstance(event, gm.events.MailboxCaution)]
     assert len(told) == len(cautions)
 

@@ -60,6 +60,9 @@ from gradientmail.runtime.daemon_calls import uncancelled
 from gradientmail.schema import Schema
 from gradientmail.watching.watch import Watch
 
+CAUTIONS_SECONDS = 2.0
+"""Seconds that a clean exit waits for the mailbox's cautions, if they have not come yet."""
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -119,6 +122,7 @@ class Node:
         self._serving: list[asyncio.Task[None]] = []
         self._closing: asyncio.Task[None] | None = None
         self._keeping: asyncio.Task[None] | None = None
+        self._cautioning: asyncio.Task[None] | None = None
         self._lease_due = Flag()
         self._created: list[Payload] = []
         """The initial payloads, held until the model's versions refer to them."""
@@ -318,7 +322,7 @@ class Node:
         learner, seen = self.settings.learner, self.rounds_seen
         self._announce(Joined(learner=learner, rounds_seen=seen, mailbox=self._where))
         if isinstance(self._mailbox, Cautious):
-            self._start(self._tell_cautions(self._mailbox))
+            self._cautioning = self._start(self._tell_cautions(self._mailbox))
         self._serving = [self._start(self.watch.run()), self._start(self.courier.run())]
         self._closing = self._start(self.syncer.run())
         return self.courier
@@ -350,6 +354,8 @@ class Node:
                 if finish and self.syncer is not None and self._closing is not None:
                     self.syncer.stop()
                     await asyncio.wait([self._closing], timeout=patience / 2)
+                if finish and self._cautioning is not None:
+                    await asyncio.wait([self._cautioning], timeout=CAUTIONS_SECONDS)
                 await self._stop(task for task in self._tasks if task is not self._keeping)
                 if self._holds_lease:
                     await self._lease.release()
