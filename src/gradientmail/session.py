@@ -1,7 +1,6 @@
 """The user's object: a node around a model and a mailbox, with the thread of its loop half."""
 
 import atexit
-import contextlib
 import gc
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -60,7 +59,7 @@ LEAVE_SECONDS = 30.0
 ABANDON_SECONDS = 0.8
 """Seconds that an exit by exception waits for the store to delete the lease."""
 EXIT_CALLBACKS_SECONDS = 5.0
-"""Seconds that a program which ends with an open session waits for the callbacks."""
+"""Seconds that an exit waits for callbacks that may be blocked."""
 
 
 class Session:
@@ -513,15 +512,23 @@ class Session:
 
     def _sign_off(self, patience: float, *, finish: bool) -> None:
         self._unregister()
-        with contextlib.suppress(TimeoutError):  # the store hangs; the lease will run out
+        try:
             self._thread.call(self._node.leave(patience=patience, finish=finish), patience + 0.3)
+        except TimeoutError:  # the store or a callback hangs; the lease will run out
+            if self._announce.running:
+                self._limit_callbacks()
+
+    def _limit_callbacks(self) -> None:
+        """Deliver the last events on the background thread, where they cannot block the exit."""
+        if self._announce.detour is None:
+            ends = time.monotonic() + EXIT_CALLBACKS_SECONDS
+            self._announce.detour = partial(self._thread.call_until, ends)
 
     def _abandon(self) -> None:
         """Leave at interpreter exit if the session is open. A forked child does not own it."""
         if self._is_here():
             if self._has_node:
-                ends = time.monotonic() + EXIT_CALLBACKS_SECONDS
-                self._announce.detour = partial(self._thread.call_until, ends)
+                self._limit_callbacks()
                 self._announce(NeverClosed(learner=self.learner_id))
             self._drop(None)
             gc.collect()  # cancelled calls hold views of buffers, whose classes are about to go

@@ -1,7 +1,12 @@
-"""No callback keeps a program alive that ends with an open session."""
+"""No callback keeps a program alive that ends with an error or an open session."""
 
 import subprocess
 import sys
+import threading
+
+import numpy as np
+
+import gradientmail as gm
 
 PROGRAM = """
 import logging, sys, threading, numpy, gradientmail as gm
@@ -28,3 +33,25 @@ def test_a_callback_that_blocks(tmp_path):
 def test_a_log_that_is_closed_leaves_no_lease(tmp_path):
     assert exit_code(tmp_path, reaction="sys.stderr.close()", patience=30) == 7
     assert not [path for path in tmp_path.glob("leases/**/*") if path.is_file()]
+
+
+def test_an_error_leaves_the_block_although_a_callback_blocks(monkeypatch):
+    monkeypatch.setattr(gm.session, "EXIT_CALLBACKS_SECONDS", 0.1)
+    monkeypatch.setattr(gm.session, "ABANDON_SECONDS", 0.01)
+    blocked, released, on_main = threading.Event(), threading.Event(), []
+
+    def callback(event):
+        if threading.current_thread() is threading.main_thread():
+            on_main.append(event)  # a real callback would block here too
+        elif isinstance(event, gm.events.SnapshotPublished):
+            blocked.set()
+            released.wait(60)
+
+    model, algorithm = {"w": np.ones(2, "f")}, gm.DiLoCo(1, 1)
+    session = gm.Session(model, gm.MemoryMailbox(), algorithm=algorithm, callbacks=[callback])
+    while not blocked.wait(0.01):
+        session.step(samples=1)
+    session.__exit__(KeyError, KeyError(), None)
+    released.set()
+    session._thread.stop(60)
+    assert on_main == []

@@ -75,13 +75,19 @@ class Announcer:
         self._callbacks = [self._log if one is log_events else one for one in callbacks]
         self.detour: Callable[[Callable[[], None]], None] | None = None
         """If set, the main thread hands its deliveries to this function."""
+        self.running: list[Event] = []
+        """The events whose callbacks have not returned yet."""
 
     def __call__(self, event: Event) -> None:
         """Hand ``event`` to every callback, in order."""
         if self.detour is not None and is_main_thread():
             self.detour(partial(self._deliver, event))
-        else:
+            return
+        self.running.append(event)
+        try:
             self._deliver(event)
+        finally:
+            self.running.remove(event)
 
     def _deliver(self, event: Event) -> None:
         for callback in self._callbacks:
