@@ -6,7 +6,7 @@ decides when to publish. If nothing is due, ``step`` only reads a clock and upda
 
 import contextlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from time import monotonic, perf_counter
 from typing import NamedTuple
@@ -55,6 +55,10 @@ class Outlook(NamedTuple):
 class Learner:
     """The training thread's state. Made and used by that thread alone."""
 
+    _is_acting = _has_left = False
+    _settled: tuple[Version, ...] = ()
+    """The versions with which the session closed while a step was under way."""
+
     def __init__(
         self,
         parameters: Parameters,
@@ -72,13 +76,12 @@ class Learner:
     ) -> None:
         """``versions`` are the model's anchors; ``carry`` is the share of steps to keep."""
         fragments = len(versions)
-        self._parameters = parameters
+        self._parameters, self._handoff = parameters, handoff
         self.versions = versions
         """The anchors: for each fragment, the commit last written into the model."""
         self._learner = learner
         self._algorithm = algorithm
         self._schedule = schedule
-        self._handoff = handoff
         self._make_blank = make_blank
         self._carry = carry
         self._poll_interval = poll_interval
@@ -105,9 +108,6 @@ class Learner:
         self._metrics: dict[str, tuple[object, int]] = {}
         self._late = 0.0
         """The moving average of the steps from a snapshot to its commit."""
-        self._is_acting = self._has_left = False
-        self._settled: list[Version] = []
-        """The versions with which the session closed while a step was under way."""
         self._act_at: float = min(2, self._due_at())
 
     # Every step
@@ -511,15 +511,15 @@ class Learner:
         """
         self._has_left = True
         if not self._is_acting:
-            self.versions = self._settled = list[Version]()
-            self._sending = None
+            self.versions = list[Version]()
+            self._sending, self._settled = None, ()
 
     def settle(self) -> None:
         """Set the model to the newest committed version that this node holds of each fragment."""
         self._write(self.versions)
         if self._is_acting:
-            self._settled = list(self.versions)
+            self._settled = tuple(self.versions)
 
-    def _write(self, versions: list[Version]) -> None:
+    def _write(self, versions: Iterable[Version]) -> None:
         for version in versions:
             self._parameters.apply(self._parameters.stage(version.arrays))
