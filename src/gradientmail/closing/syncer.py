@@ -1,8 +1,8 @@
 """The half of a node that closes rounds: collects, merges, commits, recovers, sweeps.
 
-It imports no framework: the backend has the tensors, the exchange the bytes, the watch the state
-of the mailbox. It holds only payloads that the newest records name, so that any node can take its
-place after any record.
+It imports no framework: the backend handles tensors, the exchange handles bytes, and the watch
+tracks the mailbox. The syncer holds only payloads that the newest records name, so that any node
+can take its place after any record.
 """
 
 import asyncio
@@ -63,7 +63,7 @@ class Syncer:
         """The seconds from close to record of the last rounds."""
         self._commits_in_a_row = 0
         self._collectors: dict[int, Collector] = {}
-        """Collectors of open rounds, by round; the next round's fills while this one commits."""
+        """The collector of each open round. During a commit, the next round already collects."""
         self._sweeping: asyncio.Future[bool] | None = None
 
     def stop(self) -> None:
@@ -189,7 +189,7 @@ class Syncer:
     def _is_beginning(self, number: int) -> bool:
         """Whether the run has too few timing estimates to compute the regular grace."""
         known = self._watch.estimates
-        # The recent rounds must not include round 0, whose time for the quorum includes the start.
+        # Round 0 must not be among the recent rounds: its quorum time includes the nodes' startup.
         return number <= RECENT or None in (known.step, known.quorum, known.sync)
 
     def _grace(self, collector: Collector) -> float:
@@ -262,7 +262,7 @@ class Syncer:
             await asyncio.gather(early, return_exceptions=True)
 
     async def _fill(self, number: int, merged: Flag, enough: Flag) -> None:
-        """Collect the next round's snapshots from when ``merged`` is set until ``enough`` is."""
+        """Wait for ``merged``, then collect the next round's snapshots until ``enough`` is set."""
         await wait_any(merged, enough)
         collector = self._collector(number)
         self._watch.seek("syncer, next round", number)

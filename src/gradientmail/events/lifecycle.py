@@ -212,7 +212,7 @@ class RoundSeen(Event):
 
 @event_class(INFO)
 class TrainingProgress(Event):
-    """A summary of the run, reported at growing intervals and at most once a minute."""
+    """A summary of the run, reported at growing intervals of up to a minute."""
 
     round: int
     """The newest committed round."""
@@ -293,7 +293,7 @@ class LearnerLost(OfLearner):
 
 @event_class(INFO)
 class LeasesLeftOver(Event):
-    """Leases that this node found on joining belong to learners outside the last rounds."""
+    """On joining, this node found leases of learners that are in none of the last rounds."""
 
     learners: tuple[str, ...]
 

@@ -40,7 +40,7 @@ class GradientMailCallback(TrainerCallback):
     """Makes a ``Trainer``, with all its processes, a node of the run in ``mailbox``.
 
     It leaves the run after the last step, before the trainer evaluates and saves: the last
-    checkpoint holds the newest commit, and competes for the best with its own metrics.
+    checkpoint holds the newest commit, and its own metrics decide whether it is the best.
 
     Args:
         mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
@@ -132,7 +132,8 @@ class GradientMailCallback(TrainerCallback):
     def _attach(self, trainer: Any) -> None:
         self._trainer, self._loss, self._saved_at = trainer, None, -1
         self._uncounted = self._stop_postponed = False
-        # The last callback sees the others' requests to stop. The trainer iterates the old list.
+        # Put this callback last, so that it sees the others' requests to stop.
+        # Make a new list, because the trainer is iterating over the old one.
         others = [each for each in trainer.callback_handler.callbacks if each is not self]
         trainer.callback_handler.callbacks = [*others, self]
         wrappers: dict[str, Method] = {
@@ -193,7 +194,8 @@ class GradientMailCallback(TrainerCallback):
             _write(Path(trainer.args.output_dir, f"checkpoint-{self._saved_at}", STATE_FILE), state)
         result = method(*a, **kw)
         if trainer.control.should_training_stop:
-            # An open session means ``enable_jit_checkpoint`` and SIGTERM: no time to await rounds.
+            # If the session is still open, ``enable_jit_checkpoint`` is saving after SIGTERM.
+            # There is no time to wait for rounds.
             self._member.abandon()
         return result
 

@@ -26,7 +26,7 @@ from gradientmail.memory.machine import OVERWRITING, file_system
 from gradientmail.runtime.pages import libc, populate
 
 RESERVE_BYTES = 2**30
-"""Bytes of the disk that are left to other programs, or a twentieth of a disk under 20 GiB."""
+"""This many bytes of disk stay free for other programs; 5 % if the disk is under 20 GiB."""
 PIECE_BYTES = 2**23
 """Bytes written or paged in by one call. Paging in delays other threads that allocate memory."""
 GIVE_WAY_SECONDS = 0.05
@@ -59,7 +59,7 @@ class MappedFiles:
             return _mapped(file, nbytes, mmap.PROT_READ | mmap.PROT_WRITE)
 
     def page_in(self, buffer: memoryview, *, write: bool) -> None:
-        """Bring the file of ``buffer`` into memory, so that using it waits for no disk."""
+        """Bring the file of ``buffer`` into memory, so that later access does not wait for it."""
         memory: Any = buffer.obj
         address, nbytes = ctypes.addressof(memory), len(memory)
         for start in range(0, nbytes, PIECE_BYTES):

@@ -1,4 +1,4 @@
-"""The part of the backend contract about arithmetic, against float64."""
+"""The backend contract's arithmetic tests, which compare results with float64."""
 
 import itertools
 import threading
@@ -48,7 +48,7 @@ def assert_near(found: Floats, expected: Doubles, *, rtol: float, atol: float) -
 
 
 class OverArrays(ABC):
-    """A test of a backend, and arrays for it."""
+    """Base class of backend tests, with methods that make the backend's arrays."""
 
     @abstractmethod
     def make_backend(self) -> Backend:
@@ -96,7 +96,7 @@ class BackendArithmetic(OverArrays):
     def test_accumulate(
         self, shape: tuple[int, ...], dtype: str, keep: float, scale: float
     ) -> None:
-        """Coefficient, product and sum each rounded to fp32; without ``keep`` out is not read."""
+        """Coefficient, product and sum each round to fp32. With ``keep=0``, ``out`` is not read."""
         x, start = draw(shape, 10, dtype), draw(shape, 11)
         out = self.blank(shape) if keep == 0.0 else self.put(start)
         self.make_backend().accumulate(out.array, self.put(x, dtype).array, keep=keep, scale=scale)

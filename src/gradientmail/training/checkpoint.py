@@ -96,8 +96,8 @@ class Checkpoint:
     def unshared(self, *, unseen: bool, reached: bool) -> NothingShared | None:
         """The event for fragments whose local steps reached no round; None if there are none.
 
-        ``unseen`` is ``has_moved_unseen`` from before the last commits were applied. ``reached``
-        is whether any snapshot of this node was in time for its round.
+        ``unseen`` is the result of ``has_moved_unseen`` before the last commits were applied.
+        ``reached`` is whether any snapshot of this node was in time for its round.
         """
         counts, fragments = self.learner.counts(), len(self.run.fragments)
         steps = counts.local_step - self.learner.resumed_at
@@ -145,7 +145,7 @@ class Checkpoint:
                 steps, tokens = _unmerged(rows[p], record, state["learner"])
                 rows[p] = {"steps": int(share * steps), "tokens": int(share * tokens), "trained": 0}
                 replaced[p] = steps
-            # The commit comes first: the user may have loaded a checkpoint over it.
+            # Write the commit again first: the user may have loaded a checkpoint into the model.
             self.parameters.apply(self.parameters.stage(version.arrays))
             if saved[p] and share:
                 self.parameters.apply(self.parameters.stage(saved[p]), mixing=1.0 - share)

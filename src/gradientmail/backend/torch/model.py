@@ -16,8 +16,8 @@ from gradientmail.backend.torch.shards import Piece, is_sharded, local, piece_of
 from gradientmail.schema import Schema
 
 TWO_PASSES_FROM = 2**16
-"""CPU tensors of this many elements are carried over one by one, which saves a pass. For all others
-fewer calls matter more: each call launches a kernel, or hands over the interpreter's lock."""
+"""``carry_over`` handles CPU tensors of at least this many elements one by one, which saves a pass.
+It batches all others, because each call launches a kernel or releases the interpreter's lock."""
 
 
 class TorchParameters(Parameters):
@@ -27,7 +27,7 @@ class TorchParameters(Parameters):
     replaces it. A write through it leaves the version counters of autograd alone, so a commit
     between a forward and a backward pass does not make the backward pass fail.
 
-    For a ``DTensor`` the schema has the whole shape, and arrays have that of this process's piece.
+    For a ``DTensor`` the schema has the whole shape, and arrays have the local piece's shape.
     """
 
     def __init__(
@@ -262,7 +262,7 @@ def _uninterrupted(*operations: Callable[[], object]) -> None:
 
 
 def _is_direction(name: str, buffer: Any) -> bool:
-    """Whether name and norm mark a spectral norm's unit vector, whose mean needs rescaling."""
+    """Whether the buffer looks like a spectral norm's unit vector, whose mean needs rescaling."""
     is_named = name.endswith(("_u", "_v")) and buffer.dim() == 1 and len(buffer) > 1
     return is_named and abs(float(buffer.float().norm()) - 1) < 0.01
 
