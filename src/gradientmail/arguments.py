@@ -100,8 +100,10 @@ def scratch_of(scratch: object) -> Where:
     name = str(scratch)
     if not name or "://" in name or "\0" in name:
         raise ValueError(f"scratch must be the path of a local folder, not {name!r}")
-    if name.lower() == "none" or name.startswith("$"):
-        raise ValueError(f"scratch must be None itself, or a path without variables, not {name!r}")
+    if name.lower() == "none":
+        raise ValueError(f"scratch must be None without quotes to use no folder, not {name!r}")
+    if name.startswith("$"):
+        raise ValueError(f"scratch must be a path without variables: os.path.expandvars({name!r})")
     warn_of_typos(name)
     return "auto" if scratch == "auto" else Path(name).expanduser().absolute()
 
@@ -128,7 +130,8 @@ def store_at(mailbox: Mailbox | str | Path, *, create: bool = True) -> Mailbox:
 def check_arguments(algorithm: object, compression: object, backend: object) -> None:
     """Raise ``TypeError`` or ``ValueError`` if one of these arguments is unusable."""
     if algorithm is not None and not isinstance(algorithm, DiLoCo):
-        raise TypeError(f"algorithm must be a DiLoCo, not {type(algorithm).__name__}")
+        given = "the class: write DiLoCo()" if algorithm is DiLoCo else type(algorithm).__name__
+        raise TypeError(f"algorithm must be a DiLoCo, not {given}")
     if not isinstance(compression, str) or compression not in ("off", "zstd"):
         raise ValueError(f'compression must be "off" or "zstd", not {compression!r}')
     if compression == "zstd":

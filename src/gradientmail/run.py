@@ -143,6 +143,10 @@ def matching_run(
     """The run of a manifest; ``SchemaMismatch`` or ``RunConfigMismatch`` listing what differs."""
     run = read_run(manifest)
     check_schema(run, schema, averaged)
+    tensors = len(schema)
+    if algorithm is not None and algorithm.fragments > tensors == run.algorithm.fragments:
+        in_flight = min(algorithm.in_flight, tensors)  # both ask for one fragment per tensor
+        algorithm = replace(algorithm, fragments=tensors, in_flight=in_flight)
     if algorithm is not None and (lines := algorithm.differences(run.algorithm)):
         shown = "\n  ".join(lines)
         raise RunConfigMismatch(

@@ -234,10 +234,10 @@ class Syncer:
                 self._estimates(closing),
                 merged=merged,
             )
-            counts = await self._node.exchange.commit(record)
+            stored = await self._node.exchange.commit(record)
             if self._watch.next_round == number:
-                self._watch.progress.advance(counts)
-            if _payload_keys(counts) != _payload_keys(record):
+                self._watch.progress.advance(stored)
+            if _payload_keys(stored) != _payload_keys(record):
                 self._holding.clear()
                 self._node.announce(RoundSuperseded(round=number))
                 return
@@ -246,7 +246,7 @@ class Syncer:
             self._syncs.append(sync_seconds)
             self._holding.put(record.fragment, held)
             # Report the stored record: another closer may have got equal bytes from more snapshots.
-            self._node.announce(_committed(counts, sync_seconds))
+            self._node.announce(_committed(stored, sync_seconds))
             self._claim = None
             if await self._election.claim_next(number + 1):
                 self._claim = (number + 1, 1)

@@ -237,8 +237,8 @@ def _print_estimates(plan: bill.Plan, costs: dict[str, float], memory: MemoryPla
     one = bill.requests_of(plan)
     print(
         f"\n{counted(plan.nodes, 'node')}, {plan.parameters:,} parameters, a round every "
-        f"{plan.round_seconds:g} s. A round is {one.puts:.0f} PUT, {one.lists:.1f} LIST and "
-        f"{one.gets:.0f} GET, {one.received_bytes / 1e6:,.0f} MB read; "
+        f"{round(plan.round_seconds, 2):g} s. A round is {one.puts:.0f} PUT, {one.lists:.1f} LIST "
+        f"and {one.gets:.0f} GET, {one.received_bytes / 1e6:,.0f} MB read; "
         f"{one.stored_bytes / 1e9:.2f} GB are kept."
     )
     parts = ", ".join(f"{name} {dollars:.2f}" for name, dollars in costs.items())
@@ -247,6 +247,8 @@ def _print_estimates(plan: bill.Plan, costs: dict[str, float], memory: MemoryPla
     if not costs["egress"]:
         outside = bill.monthly_dollars(plan, bill.Prices(egress=bill.EGRESS))["egress"]
         print(f"That assumes free downloads. AWS would add ${outside:,.0f} for nodes outside it.")
+    if plan == bill.Plan():
+        print("This run is an example. Describe yours with --params, --nodes and --step-seconds.")
     fragments = counted(plan.fragments, "fragment")
     print(f"\nOn this machine, with {fragments} of {plan.dtype}: {memory}.")
 

@@ -249,9 +249,9 @@ class NothingShared(Event):
         return (
             f"{some}no round includes the {counted(self.steps, 'step')} of {self.learner}: that "
             "training is dropped, and the model is reset to the run's parameters. A round "
-            f"exchanges one fragment, is due every {self.every} steps and takes some tenths of a "
-            "second; train longer, or pass flush_on_close=True to DiLoCo. If its snapshots came "
-            "too late for the rounds, raise quorum_size"
+            f"exchanges one fragment, is due every {counted(self.every, 'step')} and takes some "
+            "tenths of a second; train longer, or pass flush_on_close=True to DiLoCo. If its "
+            "snapshots came too late for the rounds, raise quorum_size"
         )
 
 

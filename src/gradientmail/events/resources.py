@@ -26,7 +26,10 @@ class MemoryPlanned(Event):
         if self.scratch is not None:
             text += f", and up to {shown_bytes(self.scratch_bytes)} of disk in {self.scratch}"
         if self.scratch_lacks_bytes:
-            text += f", which lacks {shown_bytes(self.scratch_lacks_bytes)} of that"
+            text += (
+                f". That disk lacks {shown_bytes(self.scratch_lacks_bytes)}, which raises the "
+                "memory needed"
+            )
         return text
 
 

@@ -115,11 +115,11 @@ async def create_run(
         key_of = partial(layout.init_blob_key, fragment.index)
         sealed = await exchange.seal(Sealing(buffer, fragment.theta), key_of)
         payloads.append(await exchange.store(sealed))
-    counts = await exchange.create_manifest(manifest(tuple(payload.ref for payload in payloads)))
-    used = {ref.key for ref in counts.init}
+    stored = await exchange.create_manifest(manifest(tuple(payload.ref for payload in payloads)))
+    used = {ref.key for ref in stored.init}
     there = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))
     await exchange.delete(key for key in there if key not in used)
-    return counts, payloads
+    return stored, payloads
 
 
 async def report_downloads(

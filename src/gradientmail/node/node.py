@@ -226,10 +226,10 @@ class Node:
                 created_at=self._clock.wall(),
             )
 
-        counts, self._created = await create_run(
+        stored, self._created = await create_run(
             self.exchange, manifest=manifest, fragments=fragments, buffers=buffers
         )
-        if counts.created_by == self.settings.learner:
+        if stored.created_by == self.settings.learner:
             parameters = sum(spec.count for spec in schema)
             made, asked = len(fragments), algorithm.fragments
             self._announce(
@@ -240,7 +240,7 @@ class Node:
                     mailbox=self._where,
                 )
             )
-        return counts
+        return stored
 
     async def enter(
         self,

@@ -113,7 +113,7 @@ def _of_training(status: Status) -> Iterator[str]:
         yield (
             f"All learners move in the same direction (cosine {cosine}): they probably "
             "read the same data in the same order, and learn no more than one would. Give each its "
-            "own part of the data, or its own seed"
+            "own part of the data, or its own seed. On a very simple task this can be harmless"
         )
     if (risen := rise([loss for _, loss in status.losses])) is not None:
         yield (
