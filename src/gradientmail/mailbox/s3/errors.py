@@ -6,6 +6,7 @@ at once with the store's message. Classes are listed by name, so that nothing ha
 """
 
 from enum import Enum
+from traceback import walk_tb
 from typing import Any
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
@@ -133,7 +134,7 @@ ADVICE = {
     "InvalidAccessKeyId": "the store does not know this access key: check which credentials are "
     "in use, and that they are for this endpoint",
     "SignatureDoesNotMatch": "the secret key is not that of the access key, or a proxy changes the "
-    "request: check the credentials and the endpoint",
+    "request: check the endpoint, and that the secret is right and ends in no line break",
     "AuthorizationHeaderMalformed": "the bucket is in another region: pass region=… as the store "
     "names it",
     "PermanentRedirect": "the bucket is elsewhere: pass the region=… or endpoint_url=… that it is "
@@ -187,7 +188,7 @@ UNSUPPORTED_ADVICE = (
 )
 EXPIRED_ADVICE = (
     "no valid credentials: put them, or renew them, where boto3 looks for them (environment, "
-    "~/.aws, instance role; for single sign-on: aws sso login)"
+    "~/.aws, credential_process, instance role; for single sign-on: aws sso login)"
 )
 CLOCK_ADVICE = "this machine's clock is wrong: set it (the store's says {time})"
 TLS_ADVICE = {
@@ -218,7 +219,20 @@ def meaning_of(error: BaseException) -> Meaning | None:
     names = [kind.__name__ for kind in type(error).__mro__]
     if "SSLError" in names and _by_phrase(TLS_ADVICE, error):
         return Meaning.REFUSED
+    if quotes_header(error) or ("BotoCoreError" not in names and _is_from_credentials(error)):
+        return Meaning.EXPIRED
     return next((CLASSES[name] for name in names if name in CLASSES), None)
+
+
+def quotes_header(error: BaseException) -> bool:
+    """Whether a header had a line break. The error then quotes its value, which may be a secret."""
+    return type(error).__name__ == "HTTPClientError" and "Invalid header value" in str(error)
+
+
+def _is_from_credentials(error: BaseException) -> bool:
+    """Whether it arose in botocore's lookup of credentials, which raises errors of any class."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__))
+    return "botocore.credentials" in modules
 
 
 def translate(error: Exception, doing: str, *, answered: bool) -> Exception:
@@ -243,6 +257,8 @@ def translate(error: Exception, doing: str, *, answered: bool) -> Exception:
 
 
 def _said(error: BaseException) -> str:
+    if quotes_header(error):
+        return "the access key, the session token or a parameter contains a line break"
     code, status = code_of(error)
     if not code and not status:
         return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__

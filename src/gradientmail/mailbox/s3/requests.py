@@ -14,7 +14,14 @@ from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import Abandoned
 from gradientmail.mailbox.s3.answers import Content, content_of
 from gradientmail.mailbox.s3.client import KEY_BYTES, make_client, taken_by
-from gradientmail.mailbox.s3.errors import CODES, Meaning, code_of, meaning_of, translate
+from gradientmail.mailbox.s3.errors import (
+    CODES,
+    Meaning,
+    code_of,
+    meaning_of,
+    quotes_header,
+    translate,
+)
 from gradientmail.mailbox.s3.parts import Body
 
 PAUSES_SECONDS = (0.2, 0.4)
@@ -378,7 +385,7 @@ class Requests:
         told = translate(error, f"{doing} in {self.where}", answered=self._answered)
         if told is error:
             raise error
-        raise told from error
+        raise told from (None if quotes_header(error) else error)
 
     def _persist[T](self, attempt: Callable[[], T], pauses: Sequence[float] | None = None) -> T:
         """Retry one part of a transfer a few times, before the whole transfer fails."""

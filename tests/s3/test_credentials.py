@@ -1,0 +1,37 @@
+"""Credentials that fail locally are named as the cause, kept secret, and looked up again."""
+
+import traceback
+
+import pytest
+from tests.s3.conftest import BUCKET
+
+import gradientmail as gm
+from gradientmail.mailbox.s3.requests import Requests
+
+FAULTS = [
+    ("AWS_CREDENTIAL_EXPIRATION", "2020-01-01T00:00:00Z", "no valid credentials"),
+    ("AWS_CREDENTIAL_EXPIRATION", "soon", "no valid credentials"),
+    ("AWS_SESSION_TOKEN", "TOPSECRET\r", "line break"),
+    ("AWS_ACCESS_KEY_ID", "TOPSECRET\n", "line break"),
+    ("credential_process", "echo please log in", "no valid credentials"),
+    ("credential_process", "/no/such/vault", "no valid credentials"),
+]
+
+
+@pytest.mark.parametrize(("name", "value", "advice"), FAULTS)
+def test_refused_at_first_and_retried_in_a_run(moto, tmp_path, name, value, advice):
+    options = {"region": None, "connections": 1, "addressing": "auto", "checksums": "when_required"}
+    requests = Requests(BUCKET, {}, endpoint_url=moto, **options)
+    for expected in (gm.MailboxRefused, gm.MailboxUnavailable):
+        with pytest.MonkeyPatch.context() as patch:
+            if name.isupper():
+                patch.setenv(name, value)
+            else:
+                (tmp_path / "config").write_text(f"[default]\n{name}={value}\n")
+                patch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+                patch.delenv("AWS_ACCESS_KEY_ID")
+            with pytest.raises(expected, match=advice) as raised:
+                requests.exists("no-key")
+        assert "TOPSECRET" not in "".join(traceback.format_exception(raised.value))
+        assert not requests.exists("no-key")
+        requests._client = None  # as when the store rejects the old key
