@@ -490,3 +490,12 @@ def test_either_merge_of_one_element_holds(version: str, monkeypatch: pytest.Mon
     report = asyncio.run(verify(objects, backend=TorchBackend(), swept=False))
     assert report.violations == ()
     assert report.recomputed == report.rounds >= 5
+
+
+def test_every_missing_record_is_reported():
+    objects = long_run(200)
+    for number in (*range(1, 101), *range(110, 170, 2)):
+        del objects[f"rounds/{number:010d}.json"]
+    found = [str(one) for one in checked(objects).violations if one.invariant == "records"]
+    assert len(found) == 31
+    assert "missing, like the next 99, though round 101 is there" in found[0]

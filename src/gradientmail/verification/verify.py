@@ -27,9 +27,6 @@ from gradientmail.verification.structure import (
     record_violations,
 )
 
-MOST_GAPS = 20
-"""The most missing rounds that are reported."""
-
 
 async def verify(
     source: Mailbox | Mapping[str, Buffer],
@@ -75,19 +72,17 @@ class _Verification:
         first = max(min(since, kept + 1) if self._swept else since, 0)
         wanted = numbers[bisect_left(numbers, first) :]
         records: dict[int, RoundRecord] = {}  # only those after ``kept``: a run may have millions
-        listed, previous, count, gaps = set(wanted), first - 1, 0, 0
+        previous, count, gaps = first - 1, 0, list[range]()
         async with aclosing(each(wanted, self._read_record)) as found:
             async for number, record in found:
                 count += 1
                 on_progress(count, len(wanted))
-                if record is None:
-                    continue
-                for gap in range(previous + 1, number)[:MOST_GAPS]:
-                    if gap not in listed and gaps < MOST_GAPS:
-                        gaps += 1
-                        text = f"missing, though round {number} is there"
-                        self._violations.append(Violation("records", layout.round_key(gap), text))
+                gaps.append(range(previous + 1, number))
                 previous = number
+                if record is None:  # only a readable record proves that earlier ones are missing
+                    continue
+                self._violations += [_missing(gap, number) for gap in gaps if gap]
+                gaps.clear()
                 if run is not None:
                     self._violations += record_violations(run, number, record)
                     if number > kept:
@@ -171,3 +166,10 @@ class _Verification:
                 await commits.payload(record.payload, delta, "snapshots")
             elif await self._exchange.snapshot(number, learner) is not None:
                 self._strays.append(layout.snapshot_key(number, learner))
+
+
+def _missing(gap: range, later: int) -> Violation:
+    """One violation for consecutive rounds without a record."""
+    more = f", like the next {len(gap) - 1}" if len(gap) > 1 else ""
+    text = f"missing{more}, though round {later} is there"
+    return Violation("records", layout.round_key(gap.start), text)
