@@ -55,6 +55,7 @@ class Rank(ABC):
         self.outlook = Outlook()
         """The run as of the last meeting, the same on all ranks."""
         self._steps_left = 0
+        self._is_meeting = False
 
     @abstractmethod
     def step(self, samples: int) -> None:
@@ -65,11 +66,19 @@ class Rank(ABC):
 
         Every rank returns its result or raises its error. ``SessionClosed`` if a rank has left.
         """
+        if self._is_meeting:
+            raise RuntimeError(
+                f"{call} interrupted another call of this session. In a group, a signal handler or "
+                "a callback cannot use the session: let it set a flag, or call sys.exit"
+            )
         try:
+            self._is_meeting = True
             ending = self._attend(call, work)
         except BaseException as error:  # such as Ctrl-C, which leaves the ranks out of sync
             self.leave(error)
             raise
+        finally:
+            self._is_meeting = False
         self.outlook, self._steps_left = ending.outlook, ending.steps
         if ending.is_last:
             self.leave()
