@@ -302,6 +302,14 @@ SENTENCES: list[tuple[Event, str]] = [
         "round 3 has waited 30 s: accepted a, of 2 needed; rejected b",
     ),
     (
+        events.AdaptersMerged(modules=("q_proj",)),
+        (
+            "the adapters in 1 module (q_proj) are merged into the frozen weights, "
+            "so the model does not "
+            "compute with the commit. Build the model anew, call gm.align, and merge after that"
+        ),
+    ),
+    (
         events.NothingShared(learner="a", steps=0, every=13, fragments=4, of=4),
         (
             "a never called session.step, and its model was changed: that is dropped, and "

@@ -6,7 +6,7 @@ from typing import Literal
 from gradientmail.arguments import bound, in_the_runs_names, store_at
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend, Parameters
-from gradientmail.events import BuffersStayLocal, MailboxCaution, log_events
+from gradientmail.events import AdaptersMerged, BuffersStayLocal, MailboxCaution, log_events
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
@@ -84,6 +84,8 @@ def _load(
             log_events(difference)
         for version in versions:
             parameters.apply(parameters.stage(version.arrays))
+        if merged := parameters.merged_adapters():
+            log_events(AdaptersMerged(modules=merged))
         return newest
     finally:
         store.stop()

@@ -2,6 +2,7 @@
 
 import atexit
 import gc
+import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -29,6 +30,7 @@ from gradientmail.backend.base import Backend
 from gradientmail.backend.growing import GrowingParameters
 from gradientmail.errors import SessionClosed
 from gradientmail.events import (
+    AdaptersMerged,
     BuffersStayLocal,
     Callback,
     Closed,
@@ -113,6 +115,7 @@ class Session:
     """Whether this process runs the node. In a group only the first rank does."""
     _untrained: UntrainedCheck | None = None
     _closed = False
+    _closing_thread: int | None = None
     _closed_because = "this session is closed; make a new Session to train on"
 
     def __init__(
@@ -418,13 +421,14 @@ class Session:
             MailboxRefused, OSError: the store will not give the newest commits.
 
         """
-        if self._closed:
+        if self._closed or self._closing_thread == threading.get_ident():  # a signal handler's call
             return
         if self._has_node:
             self._thread.check_waitable()
         elif not self._is_here():
             self._refuse(0)
         try:
+            self._closing_thread = threading.get_ident()
             self._together("close", self._close)
         finally:
             self._end(clean=False)  # on a follower, or if the ranks could not meet
@@ -444,19 +448,26 @@ class Session:
         missed = self._learner.leave(self._node.patience)
         courier, failed, patience = self._node.courier, None, self._node.patience()
         if missed:
-            self._announce(GaveUp(rounds=missed, waited_seconds=patience))
+            self._report_timeout(GaveUp(rounds=missed, waited_seconds=patience))
         elif courier is not None:
             try:
                 failed = self._thread.call(courier.bring_newest(), patience)
             except TimeoutError:
                 error = f"they could not be looked for or fetched within {patience:g} s"
-                self._announce(TaskFailed(task="fetch", error=error, repeated=False))
+                self._report_timeout(TaskFailed(task="fetch", error=error, repeated=False))
             self._learner.take_news()
             if event := self._checkpoint.unshared(unseen=unseen, reached=courier.in_time >= 0):
                 self._announce(event)
         self._learner.settle()
+        if merged := self._parameters.merged_adapters():
+            self._announce(AdaptersMerged(modules=merged))
         if failed is not None:
             raise failed
+
+    def _report_timeout(self, event: GaveUp | TaskFailed) -> None:
+        if self._announce.running:  # a blocked callback may be the cause
+            self._limit_callbacks()
+        self._announce(event)
 
     def _end(self, *, clean: bool, joined: bool = True) -> None:
         """Stop the node and its thread. Waits little unless ``clean``."""

@@ -5,6 +5,7 @@ import sys
 import threading
 
 import numpy as np
+import pytest
 
 import gradientmail as gm
 
@@ -35,7 +36,10 @@ def test_a_log_that_is_closed_leaves_no_lease(tmp_path):
     assert not [path for path in tmp_path.glob("leases/**/*") if path.is_file()]
 
 
-def test_an_error_leaves_the_block_although_a_callback_blocks(monkeypatch):
+@pytest.mark.parametrize("error", [KeyError, None])
+def test_the_block_ends_although_a_callback_blocks(error, monkeypatch):
+    monkeypatch.setattr(gm.session, "LEAVE_SECONDS", 0.01)
+    monkeypatch.setattr(gm.session.Node, "patience", lambda _: 0.01)
     monkeypatch.setattr(gm.session, "EXIT_CALLBACKS_SECONDS", 0.1)
     monkeypatch.setattr(gm.session, "ABANDON_SECONDS", 0.01)
     blocked, released, on_main = threading.Event(), threading.Event(), []
@@ -51,7 +55,7 @@ def test_an_error_leaves_the_block_although_a_callback_blocks(monkeypatch):
     session = gm.Session(model, gm.MemoryMailbox(), algorithm=algorithm, callbacks=[callback])
     while not blocked.wait(0.01):
         session.step(samples=1)
-    session.__exit__(KeyError, KeyError(), None)
+    session.__exit__(error, None, None)
     released.set()
     session._thread.stop(60)
     assert on_main == []

@@ -41,3 +41,16 @@ def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
         if signal.left > 0:
             break
     assert line > 200
+
+
+@pytest.mark.parametrize("line", range(1, 400, 57))
+def test_closing_inside_close(line):
+    model, heard = {"w": np.zeros(2, np.float32)}, []
+    options = {"algorithm": gm.DiLoCo(1, 1, outer_lr=1), "callbacks": [heard.append]}
+    session = gm.Session(model, gm.MemoryMailbox(), poll_interval=0.002, **options)
+    model["w"] += 1
+    session.step(samples=1)
+    with Handles(line, session.close):
+        session.close()
+    assert model["w"].tolist() == [1, 1]
+    assert [one.clean for one in heard if isinstance(one, gm.events.Closed)] == [True]

@@ -48,6 +48,10 @@ class Parameters(ABC):
     def resume_training(self) -> None:  # noqa: B027 - as above
         """Undo ``end_training`` in this process. Training thread."""
 
+    def merged_adapters(self) -> tuple[str, ...]:
+        """The modules whose exchanged adapters are merged into frozen weights. Training thread."""
+        return ()
+
     def fingerprints(self) -> Mapping[str, str]:
         """Short hashes of the tensors that are not exchanged, by name. Training thread.
 

@@ -36,6 +36,7 @@ from gradientmail.events.lifecycle import (
 )
 from gradientmail.events.metrics import to_json_lines, to_tensorboard, to_wandb
 from gradientmail.events.problems import (
+    AdaptersMerged,
     DeltasParallel,
     LearnerMissing,
     MailboxCaution,
@@ -56,6 +57,7 @@ from gradientmail.events.reporting import log_events
 from gradientmail.events.resources import Downloading, MemoryPlanned, MemoryShort, ScratchFailed
 
 __all__ = [
+    "AdaptersMerged",
     "Aligned",
     "BuffersStayLocal",
     "Callback",

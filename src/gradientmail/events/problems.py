@@ -42,7 +42,8 @@ class ParametersNotFinite(Event):
 
 _LEADS_THERE = (
     ". It has happened before: the committed values themselves may cause it. If the loop keeps "
-    "parameters within bounds, clamp them after session.step, too: a commit may lie outside"
+    "parameters within bounds, clamp them after session.step, too, and before the first forward "
+    "pass: a commit may lie outside"
 )
 
 
@@ -221,6 +222,21 @@ class RoundWaits(Event):
             f"round {self.round} has waited {self.seconds:.0f} s: accepted "
             f"{listed(self.accepted)}, of {self.quorum_size} needed; rejected "
             f"{listed(self.rejected)}{missing if self.missing else ''}"
+        )
+
+
+@event_class(WARNING)
+class AdaptersMerged(Event):
+    """``close`` or ``align`` wrote the commit into adapters that are merged into frozen weights."""
+
+    modules: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return (
+            f"the adapters in {counted(len(self.modules), 'module')} ({self.modules[0]}"
+            f"{', …' if self.modules[1:] else ''}) are merged into the frozen weights, so the "
+            "model does not compute with the commit. Build the model anew, call gm.align, and "
+            "merge after that"
         )
 
 

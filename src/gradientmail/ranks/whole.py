@@ -64,6 +64,10 @@ class WholeParameters(Parameters):
         """Let every rank's model be frozen."""
         self._order(Part.end_training)
 
+    def merged_adapters(self) -> tuple[str, ...]:
+        """Those of the first rank's model."""
+        return self._part.own.merged_adapters()
+
     def fingerprints(self) -> Mapping[str, str]:
         """The fingerprints that one process with the whole model would have."""
         return {**self._part.own.fingerprints(), **joined_fingerprints(self._order(Part.samples))}

@@ -103,6 +103,7 @@ class TorchBackend(Backend):
             check=check,
             end_training=trained.end_training,
             resume_training=trained.resume_training,
+            merged_adapters=trained.merged_adapters,
         )
         memory = SeparateMemory(tensors)
         parameters.local_buffers = tuple(sorted(place.name for place in named))

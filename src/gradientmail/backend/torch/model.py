@@ -42,6 +42,7 @@ class TorchParameters(Parameters):
         check: Callable[[], None] = lambda: None,
         end_training: Callable[[], None] = lambda: None,
         resume_training: Callable[[], None] = lambda: None,
+        merged_adapters: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         """Check the tensors; ``ValueError`` naming one that cannot be exchanged.
 
@@ -55,7 +56,7 @@ class TorchParameters(Parameters):
         self._torch = torch
         self._parameters = dict(parameters)
         self._buffers = {place.name: place for place in buffers}
-        self.check, self._others = check, others
+        self.check, self._others, self.merged_adapters = check, others, merged_adapters
         self.end_training, self.resume_training = end_training, resume_training
         self._traced_names, self._masks = dict(traced_names or {}), list(masks)
         self.identity = frozenset(map(id, self._parameters.values()))

@@ -258,6 +258,16 @@ class TrainedSet:
         ):
             self._check_modules()
 
+    def merged_adapters(self) -> tuple[str, ...]:
+        """The trained modules that PEFT, loralib or LitGPT has marked as merged."""
+        trained = set(map(id, self.parameters.values()))
+        return tuple(
+            prefix.removesuffix(".") or "the model"
+            for prefix, _, module in modules(self._model)
+            if (vars(module).get("merged_adapters") or vars(module).get("merged") is True)
+            and not trained.isdisjoint(map(id, module.parameters()))
+        )
+
     def _check_modules(self) -> None:
         """Walk the model again. Wrapping or regrouping modules is fine if the tensors stay."""
         known = {id(parameter) for _, _, _, parameter, _ in self._places}

@@ -1,0 +1,23 @@
+"""A commit cannot reach an adapter that is merged into the frozen weights."""
+
+import pytest
+from torch import nn
+
+import gradientmail as gm
+
+
+@pytest.mark.parametrize(
+    ("layer", "mark", "value", "warnings"),
+    [
+        (1, "merged_adapters", ["default"], 2),  # PEFT
+        (1, "merged", True, 2),  # loralib, LitGPT
+        (1, "merged_adapters", [], 0),
+        (0, "merged", True, 0),  # not trained in this run
+    ],
+)
+def test_close_and_align_warn(layer, mark, value, warnings, caplog):
+    model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 2))
+    with gm.Session(model, box := gm.MemoryMailbox()):
+        setattr(model[layer], mark, value)
+    gm.align(model, box)
+    assert caplog.text.count("the adapters in 1 module (1) are merged") == warnings
