@@ -3,6 +3,8 @@
 import pytest
 from benchmarks.world import FRAGMENTS, run_world
 
+from gradientmail.events import LeaseRenewed
+
 
 def check(nodes: int, seconds: int) -> None:
     """Nearly everybody is in every round, one round follows the other, and little is left."""
@@ -20,8 +22,12 @@ def check(nodes: int, seconds: int) -> None:
     assert world.objects <= len(world.records) + 2 * (2 * FRAGMENTS + 2) + 16 + 4 * nodes
 
 
-def test_a_hundred_nodes() -> None:
+def test_a_hundred_nodes(monkeypatch) -> None:
+    """Each node renews its lease twice, and knows all the others then."""
+    heard = []
+    monkeypatch.setattr("benchmarks.world._ignore", heard.append)
     check(100, 1500)
+    assert [len(one.live) for one in heard if isinstance(one, LeaseRenewed)] == [100] * 200
 
 
 @pytest.mark.soak

@@ -52,7 +52,9 @@ def test_a_kill_at_any_call_leaves_the_run_as_it_should_be() -> None:
         lived, last = run_virtual(history, limit_seconds=3000)
         if lived:
             break
-        if not last.startswith(("get ", "list ")):  # a read leaves the store as it was before
+        # A read leaves the store as it was, so one kill after each kind of read is enough.
+        is_new = not any(one.startswith(last.partition("/")[0]) for one in killed_at)
+        if is_new or not last.startswith(("get ", "list ")):
             history = partial(history_with_a_kill, at, "after")
             lived, after = run_virtual(history, limit_seconds=3000)
             assert (lived, after) == (False, last)
