@@ -1,6 +1,8 @@
 """Settings of all tests: how many random examples, and that a failure can be repeated."""
 
+import atexit
 import gc
+import logging
 import os
 import signal
 import sys
@@ -10,10 +12,6 @@ from collections.abc import Callable
 import pytest
 from hypothesis import HealthCheck, settings
 from tests.ordering import ordered
-
-pytest_plugins = ["tests.overhead"]
-
-FLUSHES = {name: getattr(os, name) for name in ("fsync", "fdatasync") if hasattr(os, name)}
 
 # A shell without job control has what it starts in the background ignore Ctrl-C, and its children.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -52,15 +50,52 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--outage-seconds", type=float, default=2.0, help="of a bucket that is away")
 
 
+def pytest_configure(config):
+    """A worker exits without unloading the frameworks, which takes seconds after all is reported.
+
+    The exit functions that tests and frameworks register later still run before this one.
+    """
+    if hasattr(config, "workerinput"):
+        worker = os.getpid()
+        atexit.register(lambda: os.getpid() == worker and os._exit(0))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Importing the tests makes a million objects and little garbage."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
     items[:] = ordered(items)
 
 
-def pytest_runtest_setup(item):
-    """Only the tests of the stores flush to the disk: a flush matters only if the power fails."""
-    for name, flush in FLUSHES.items():
-        setattr(os, name, flush if item.nodeid.startswith("tests/mailbox/") else os.fstat)
+@pytest.fixture(autouse=True, scope="module")
+def _frozen_heap():
+    """Hide older objects from the garbage collector, which every simulation runs.
+
+    Each collection would otherwise walk the frameworks and all collected tests.
+    """
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _propagating_loggers():
+    """Three times a test, pytest adds its handlers to each logger that does not propagate."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if name.startswith("torch") and "__" not in name and isinstance(logger, logging.Logger):
+            logger.propagate = True
+
+
+def pytest_sessionfinish():
+    gc.unfreeze()
 
 
 @pytest.fixture

@@ -1,15 +1,12 @@
 """The imports that all processes of ``forked.py`` share. Only the fork server imports this file."""
 
 import atexit
-import ctypes
 import gc
 import importlib
 import os
-import sys
-from pathlib import Path
 from unittest.mock import patch
 
-from tests.s3.servers import share_client_tables
+from tests.s3.servers import share_event_names
 
 MODULES = (
     "boto3",
@@ -33,7 +30,7 @@ def load_s3_descriptions():
     """Make one client. With these credentials, boto3 looks for no others."""
     from gradientmail.mailbox.s3.client import make_client
 
-    share_client_tables()
+    share_event_names()
     credentials = {"AWS_ACCESS_KEY_ID": "unused", "AWS_SECRET_ACCESS_KEY": "unused"}
     with patch.dict(os.environ, credentials, clear=True, AWS_CONFIG_FILE=os.devnull):
         make_client(
@@ -45,23 +42,11 @@ def load_s3_descriptions():
         )
 
 
-def use_huge_pages():
-    """A fork then copies hundreds of page table entries instead of 100,000. Linux may refuse."""
-    madvise, collapse = ctypes.CDLL(None).madvise, 25  # MADV_COLLAPSE
-    for line in Path("/proc/self/maps").read_bytes().splitlines():
-        addresses, access, _, _, _, *name = line.split()
-        if access == b"rw-p" and name in ([], [b"[heap]"]):
-            start, stop = (int(one, 16) for one in addresses.split(b"-"))
-            madvise(ctypes.c_void_p(start), ctypes.c_size_t(stop - start), collapse)
-
-
 gc.disable()
 try:
     for module in MODULES:
         importlib.import_module(module)
     load_s3_descriptions()
-    if sys.platform == "linux":
-        use_huge_pages()
 finally:
     gc.freeze()  # a collection in a child would copy every page that holds an object
     gc.enable()

@@ -41,7 +41,7 @@ def wrapped_by_ddp(module: nn.Module) -> nn.Module:
 
 def compiled(module: nn.Module) -> nn.Module:
     """Wrapped for compilation; nothing is compiled before it runs."""
-    wrapper = torch.compile(module, backend="eager")  # the default imports for seconds
+    wrapper = torch.compile(module)
     assert isinstance(wrapper, nn.Module)
     return wrapper
 

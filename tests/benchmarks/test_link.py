@@ -2,57 +2,15 @@
 
 import importlib
 import json
-import os
 import re
 import signal
-import sys
-import traceback
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.forked import Forked, run_script
-from tests.ranks.launch import until
+from tests.forked import script
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
-
-
-def link_with_forked_nodes(*options):
-    """Run ``link.py``. Only its first node is a new interpreter, which has to import PyTorch."""
-    sys.path.insert(0, str(BENCHMARKS))
-    network = importlib.import_module("link_network").Network
-    start, jobs = network.start, []
-
-    def start_or_fork(net, place, command, environment, log):
-        if command[-2].endswith("link_node.py"):
-            jobs.append(command[-1])
-        if command[-1] not in jobs[1:]:
-            return start(net, place, command, environment, log)
-        holder = start(net, place, ["sh", "-c", "echo ready; exec sleep 900"], environment, log)
-        until(log.read_bytes)
-        if not os.fork():
-            run_beside(holder.pid, command[-2:], environment, log)
-        return holder
-
-    network.start = start_or_fork
-    run_script(str(BENCHMARKS / "link.py"), *options)
-
-
-def run_beside(pid, script, environment, log):
-    """Run a script in the namespaces and the process group of ``pid``. The two end together."""
-    try:
-        os.setpgid(0, pid)
-        for kind in ("net", "mnt"):
-            os.setns(os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY))
-        os.chdir(log.parent)
-        os.environ.clear()
-        os.environ.update(environment, HOME=str(log.parent))
-        run_script(*script)
-    except BaseException:
-        log.write_text(traceback.format_exc())
-    finally:
-        os.killpg(pid, signal.SIGKILL)
-        os._exit(1)
 
 
 @pytest.mark.soak
@@ -61,7 +19,7 @@ def test_the_short_form_trains_over_shaped_links(tmp_path, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     results = tmp_path / "link.jsonl"
     options = ["--short", "--steps", "100", "--methods", "gradientmail", "ddp"]
-    with Forked(link_with_forked_nodes, *options, "--results", str(results)) as process:
+    with script(BENCHMARKS / "link.py", *options, "--results", results) as process:
         try:
             status = process.wait(900)
         finally:

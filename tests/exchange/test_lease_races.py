@@ -11,7 +11,6 @@ delete a beat of its own and doing so deletes the newest one's, of the same numb
 import asyncio
 import random
 from collections.abc import Awaitable, Buffer, Callable, Iterable, Sequence
-from functools import partial
 
 import pytest
 
@@ -19,7 +18,6 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.lease import Lease
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.testing.virtual_time import run_virtual
 
 PROCESSES = 4
 STEPS = 120
@@ -146,7 +144,7 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
 @pytest.mark.parametrize("first", range(0, 800, 100))
 def test_the_newest_goes_on_and_all_others_end(first: int) -> None:
     for seed in range(first, first + 100):
-        lives, left = run_virtual(partial(history, seed))
+        lives, left = asyncio.run(history(seed))
         going = [one for one in lives if not one.done]
         newest = lives[-1]
         assert not newest.ended, seed

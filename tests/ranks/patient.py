@@ -4,7 +4,6 @@ The worker prints its process id and has time to leave the run. It trains slowly
 that the variable ``GO`` names exists, which leaves the cores to workers that are starting.
 """
 
-import gc
 import os
 import sys
 import time
@@ -27,5 +26,4 @@ if __name__ == "__main__":
     os.write(1, f"rank {os.environ['RANK']} is process {os.getpid()}\n".encode())
     session.ABANDON_SECONDS = 20.0  # torchrun kills its workers after 30 s
     session.Session.step = held_step
-    gc.set_threshold(100_000)  # PyTorch loads faster
     run_script(*sys.argv[1:])

@@ -14,7 +14,7 @@ _prefixes = count()
 
 @pytest.fixture(autouse=True, scope="session")
 def _quick_clients() -> None:
-    servers.share_client_tables()
+    servers.share_event_names()
 
 
 @pytest.fixture(scope="session")

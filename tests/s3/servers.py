@@ -152,21 +152,12 @@ def moto() -> Generator[str]:
 
 
 @functools.cache
-def share_client_tables() -> None:
-    """Let all boto3 clients share the tables that take most of the time of making one."""
-    from botocore import endpoint_provider, hooks
+def share_event_names() -> None:
+    """Let all boto3 clients share a table that otherwise takes half the time of making one."""
+    from botocore.hooks import EventAliaser
 
-    rule_set, parsed = endpoint_provider.RuleSet, {}
-
-    def shared_rule_set(**data):
-        if id(data["rules"]) not in parsed:  # keeping the data keeps its id unique
-            parsed[id(data["rules"])] = rule_set(**data), data
-        return parsed[id(data["rules"])][0]
-
-    endpoint_provider.RuleSet = shared_rule_set
-    hooks.accepts_kwargs = lambda _: True  # would inspect hundreds of botocore's own functions
-    lookup = hooks.EventAliaser(None)._alias_event_name
-    hooks.EventAliaser._alias_event_name = staticmethod(lookup)
+    lookup = EventAliaser(None)._alias_event_name
+    EventAliaser._alias_event_name = staticmethod(lookup)
 
 
 def make_bucket(endpoint: str, bucket: str) -> None:
