@@ -1,11 +1,14 @@
 """Credentials that fail locally are named as the cause, kept secret, and looked up again."""
 
 import traceback
+from unittest.mock import Mock
 
 import pytest
+from botocore.exceptions import ClientError
 from tests.s3.conftest import BUCKET
 
 import gradientmail as gm
+from gradientmail.mailbox.s3.errors import translate
 from gradientmail.mailbox.s3.requests import Requests
 
 FAULTS = [
@@ -35,3 +38,33 @@ def test_refused_at_first_and_retried_in_a_run(moto, tmp_path, name, value, advi
         assert "TOPSECRET" not in "".join(traceback.format_exception(raised.value))
         assert not requests.exists("no-key")
         requests._client = None  # as when the store rejects the old key
+
+
+def answer(status, code, message=""):
+    fields = {"Error": {"Code": code, "Message": message}}
+    return ClientError(fields | {"ResponseMetadata": {"HTTPStatusCode": status}}, "PutObject")
+
+
+@pytest.mark.parametrize("code", ["InvalidTokenId", "UserSuspended"])
+def test_any_denial_looks_for_new_keys(code, monkeypatch):
+    old = Mock(**{"head_object.side_effect": ["first", answer(403, code)]})
+    new = Mock(**{"head_object.return_value": "second"})
+    monkeypatch.setattr(
+        "gradientmail.mailbox.s3.requests.make_client", Mock(side_effect=[old, new])
+    )
+    requests = Requests(BUCKET, {}, endpoint_url=None, checksums="when_required")
+    assert [requests.call("looking", "head_object") for _ in range(2)] == ["first", "second"]
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        (answer(403, "InvalidTokenId"), "no valid credentials"),
+        (answer(501, "NotImplemented", "but KMS is not configured"), "ServerSideEncryption"),
+        (answer(400, "InvalidArgument", "requires x-amz-server-side-encryption"), "SSEKMSKeyId"),
+        (answer(400, "InvalidArgument", "Credential access key has length 3"), "is malformed"),
+        (answer(400, "AuthorizationHeaderMalformed", "a non-empty Access Key"), "is malformed"),
+    ],
+)
+def test_the_advice_follows_the_stores_words(error, advice):
+    assert advice in str(translate(error, "putting", answered=False))

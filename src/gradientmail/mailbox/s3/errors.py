@@ -47,7 +47,8 @@ NAMES = {
     ),
     Meaning.EXPIRED: (
         "ExpiredToken ExpiredTokenException RequestExpired TokenRefreshRequired AuthFailureExpired "
-        "InvalidAccessKeyId SignatureDoesNotMatch InvalidToken InvalidSecurity Unauthorized"
+        "InvalidAccessKeyId SignatureDoesNotMatch InvalidToken InvalidSecurity Unauthorized "
+        "InvalidTokenId"
     ),
     Meaning.CLOCK: "RequestTimeTooSkewed RequestInTheFuture",
     Meaning.UNSUPPORTED: (
@@ -165,6 +166,14 @@ ADVICE = {
 ADVICE_BY_WORDS = {
     "Object Lock": "the bucket has Object Lock, which wants a checksum with each write. If you set "
     'checksums to "when_required", remove that; otherwise use a bucket without Object Lock',
+    **dict.fromkeys(
+        ("KMS is not configured", "x-amz-server-side-encryption"),
+        "the parameters ServerSideEncryption and SSEKMSKeyId must match the bucket's encryption",
+    ),
+    **dict.fromkeys(
+        ("access key has length", "non-empty Access Key", "Credential is mal-formed"),
+        "the access key is malformed: check it, and that it is for this endpoint",
+    ),
 }
 """Advice by a phrase in the store's message; it takes precedence over the code."""
 
@@ -263,7 +272,7 @@ def _said(error: BaseException) -> str:
     if not code and not status:
         return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
     answer: Any = getattr(error, "response", {})
-    words = str(answer.get("Error", {}).get("Message", ""))[:300]
+    words = str(answer.get("Error", {}).get("Message") or "")[:300]
     return f"the store answered {status} {code}" + (f" ({words})" if words else "")
 
 

@@ -354,7 +354,7 @@ class Requests:
 
     def _may_be_revoked(self, error: Exception) -> bool:
         """Whether credentials that worked before are denied, and it is time to look for others."""
-        now, denied = time.monotonic(), code_of(error)[0] in ("AccessDenied", "Forbidden", "403")
+        now, denied = time.monotonic(), code_of(error)[1] == 403
         if not (denied and self._answered) or now - self._denied_at < DENIED_SECONDS:
             return False
         self._denied_at = now
