@@ -5,6 +5,7 @@ import pytest
 from tests.session.test_notebooks import Interrupts
 
 import gradientmail as gm
+from gradientmail.runtime.buffers import BufferPool
 
 
 class Handles(Interrupts):
@@ -54,3 +55,12 @@ def test_closing_inside_close(line):
         session.close()
     assert model["w"].tolist() == [1, 1]
     assert [one.clean for one in heard if isinstance(one, gm.events.Closed)] == [True]
+
+
+def test_closing_while_the_pool_is_locked_is_refused(monkeypatch):
+    model = {"w": np.zeros(2**16, np.float32)}
+    with gm.Session(model, gm.MemoryMailbox()) as session:
+        pool = BufferPool()  # with the session's own pool, a failure would be a deadlock
+        monkeypatch.setattr(pool, "_mend", session.close)
+        with pytest.raises(RuntimeError, match="set a flag"):
+            pool.take(2**16)

@@ -13,7 +13,9 @@ import sys
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable
+from inspect import currentframe
 from itertools import count
+from traceback import walk_stack
 from weakref import ref
 
 from gradientmail.runtime.fork_safety import lock_over_forks
@@ -244,6 +246,11 @@ class BufferPool:
             if block.mapping is None and block.gaps.count() == block.memory.nbytes <= nbytes:
                 nbytes -= block.memory.nbytes
                 self._blocks.remove(block)
+
+
+def is_inside_take() -> bool:
+    """Whether the caller has interrupted a pool's ``take``, and so may hold its lock."""
+    return any(frame.f_code is BufferPool.take.__code__ for frame, _ in walk_stack(currentframe()))
 
 
 def _reserve(size: int) -> _Block:

@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
+from gradientmail.runtime.buffers import is_inside_take
 from gradientmail.runtime.lanes import Lanes
 
 logger = logging.getLogger("gradientmail")
@@ -108,6 +109,11 @@ class LoopThread:
             raise RuntimeError(
                 "a session cannot be closed from a callback, which runs on its background thread; "
                 "set a flag there and close it from the thread that trains"
+            )
+        if is_inside_take():
+            raise RuntimeError(
+                "the signal interrupted the session while it allocated memory, so it cannot close "
+                "now; set a flag in the handler, and close the session after the step"
             )
         if not self.is_here():
             raise RuntimeError(
