@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 import gradientmail as gm
+from gradientmail.commands import main
 
 
 @pytest.mark.parametrize("names", ["a", "ab"])
@@ -25,3 +26,8 @@ def test_the_documented_defaults_join_a_default_run_of_few_tensors(names):
 def test_the_error_shows_the_spelling(given, advice):
     with pytest.raises((TypeError, ValueError), match=advice):
         gm.Session({"w": np.ones(2, "f")}, gm.MemoryMailbox(), **given)
+
+
+def test_the_doctors_period_follows_its_fragments(capsys):
+    assert main(["doctor", "--fragments", "200", "--json"]) == 0
+    assert '"sync_every": 200' in capsys.readouterr().out

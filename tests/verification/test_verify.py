@@ -498,4 +498,4 @@ def test_every_missing_record_is_reported():
         del objects[f"rounds/{number:010d}.json"]
     found = [str(one) for one in checked(objects).violations if one.invariant == "records"]
     assert len(found) == 31
-    assert "missing, like the next 99, though round 101 is there" in found[0]
+    assert "missing up to round 100, though round 101 is there" in found[0]

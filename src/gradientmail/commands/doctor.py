@@ -59,14 +59,14 @@ def add_to(subcommands: Subcommands) -> None:
         default = getattr(bill.Prices(), name)
         text = f"{what} (default: {default:g})"
         prices.add_argument(f"--price-{name}", type=float, default=default, help=text)
-    parser.set_defaults(run=run, misused=parser.error, describes_run=False)
+    parser.set_defaults(run=run, misused=parser.error, given=())
 
 
 class _DescribesRun(argparse.Action):
     """Stores an option of the run and notes that it was given, even if it equals the default."""
 
     def __call__(self, _: object, into: argparse.Namespace, value: object, *__: object) -> None:
-        vars(into).update({self.dest: value, "describes_run": True})
+        vars(into).update({self.dest: value, "given": (*into.given, self.dest)})
 
 
 def _add_run_options(run_options: argparse._ArgumentGroup) -> None:
@@ -106,11 +106,14 @@ def _add_run_options(run_options: argparse._ArgumentGroup) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Check the store and print the report; the exit status."""
+    period = arguments.sync_every
+    if "sync_every" not in arguments.given:
+        period = max(period, arguments.fragments or 0)
     plan = bill.Plan(
         nodes=arguments.nodes,
         parameters=arguments.params,
-        sync_every=arguments.sync_every,
-        fragments=arguments.fragments or min(bill.Plan().fragments, arguments.sync_every),
+        sync_every=period,
+        fragments=arguments.fragments or min(bill.Plan().fragments, period),
         step_seconds=arguments.step_seconds,
         poll=arguments.poll,
         dtype=arguments.dtype or "F32",
@@ -127,7 +130,7 @@ def run(arguments: argparse.Namespace) -> int:
     costs, memory = bill.monthly_dollars(plan, prices), _memory(plan, arguments.scratch)
     estimates = {"plan": asdict(plan), "monthly_dollars": costs, "memory": asdict(memory)}
     if arguments.url is None:
-        if not arguments.describes_run:  # a script with an empty variable must not pass
+        if not arguments.given:  # a script with an empty variable must not pass
             arguments.misused("pass the url of a store, or describe a run, such as --params 7B")
         if arguments.json:
             print(json.dumps(estimates))

@@ -170,6 +170,6 @@ class _Verification:
 
 def _missing(gap: range, later: int) -> Violation:
     """One violation for consecutive rounds without a record."""
-    more = f", like the next {len(gap) - 1}" if len(gap) > 1 else ""
+    more = f" up to round {gap[-1]}" if len(gap) > 1 else ""
     text = f"missing{more}, though round {later} is there"
     return Violation("records", layout.round_key(gap.start), text)
