@@ -306,7 +306,24 @@ SENTENCES: list[tuple[Event, str]] = [
         (
             "the adapters in 1 module (q_proj) are merged into the frozen weights, "
             "so the model does not "
-            "compute with the commit. Build the model anew, call gm.align, and merge after that"
+            "compute with the commit. Build the model anew, and merge only after "
+            "the session or gm.align"
+        ),
+    ),
+    (
+        events.BuffersQuantized(buffers=("var",)),
+        (
+            "the run rounds averaged buffers to 8 or 4 bits: 1 tensor (var). A small running "
+            "variance can become negative, and evaluation then gives NaN. Create the run without "
+            'delta_dtype and commit_dtype, or with buffers="local"'
+        ),
+    ),
+    (
+        events.LayersNotInitialized(flags=("initted",)),
+        (
+            "flags that the run does not carry mark layers as not initialized: 1 tensor (initted). "
+            "The next forward pass may overwrite the trained values. Set each flag first, with "
+            "model.get_buffer(name).fill_(1)"
         ),
     ),
     (

@@ -6,7 +6,7 @@ from typing import Literal
 from gradientmail.arguments import bound, in_the_runs_names, store_at
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend, Parameters
-from gradientmail.events import AdaptersMerged, BuffersStayLocal, MailboxCaution, log_events
+from gradientmail.events import MailboxCaution, log_events
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
@@ -14,8 +14,9 @@ from gradientmail.mailbox.blocking import Store
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.node.joining import read_newest
 from gradientmail.ranks.membership import connect
-from gradientmail.run import probable_statistics, untrained_difference
+from gradientmail.run import probable_statistics, read_run, untrained_difference
 from gradientmail.runtime import open_sessions
+from gradientmail.training.model_warnings import model_warnings
 
 
 def align(
@@ -77,15 +78,13 @@ def _load(
         if damage := store.call(exchange.damage_of(newest + 1)):
             detail = f"align loads round {newest}, which may not be the newest"
             log_events(MailboxCaution(subject="damage", detail=detail, advice=damage))
-        if local := parameters.local_buffers:
-            log_events(BuffersStayLocal(buffers=local, infinite=buffers == "average"))
+        for event in model_warnings(parameters, read_run(manifest).algorithm, buffers, newest):
+            log_events(event)
         changing = probable_statistics(manifest) if newest >= 0 else ()
         if difference := untrained_difference(manifest, parameters.fingerprints(), changing):
             log_events(difference)
         for version in versions:
             parameters.apply(parameters.stage(version.arrays))
-        if merged := parameters.merged_adapters():
-            log_events(AdaptersMerged(modules=merged))
         return newest
     finally:
         store.stop()

@@ -31,7 +31,6 @@ from gradientmail.backend.growing import GrowingParameters
 from gradientmail.errors import SessionClosed
 from gradientmail.events import (
     AdaptersMerged,
-    BuffersStayLocal,
     Callback,
     Closed,
     GaveUp,
@@ -51,6 +50,7 @@ from gradientmail.runtime.clock import MonotonicClock
 from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.training.checkpoint import Checkpoint
 from gradientmail.training.learner import Learner, Outlook
+from gradientmail.training.model_warnings import model_warnings
 from gradientmail.training.untrained import UntrainedCheck
 
 if TYPE_CHECKING:
@@ -208,9 +208,10 @@ class Session:
         open_sessions.opened(self)
         if not self._has_node:
             return
-        if local := self._parameters.local_buffers:
-            self._handoff.announce(BuffersStayLocal(buffers=local, infinite=buffers == "average"))
-        if self._untrained is not None and self._learner.rounds_seen < 0:
+        seen = self._learner.rounds_seen
+        for event in model_warnings(self._parameters, self._algorithm, buffers, seen):
+            self._handoff.announce(event)
+        if self._untrained is not None and seen < 0:
             self._untrained.report()
         if isinstance(self._parameters, GrowingParameters):
             self._parameters.announce = self._handoff.announce

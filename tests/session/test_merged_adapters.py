@@ -21,3 +21,11 @@ def test_close_and_align_warn(layer, mark, value, warnings, caplog):
         setattr(model[layer], mark, value)
     gm.align(model, box)
     assert caplog.text.count("the adapters in 1 module (1) are merged") == warnings
+
+
+def test_joining_warns(caplog):
+    model = nn.Linear(2, 2)
+    model.merged = True
+    with gm.Session(model, gm.MemoryMailbox()):
+        model.merged = False
+    assert caplog.text.count("are merged") == 1

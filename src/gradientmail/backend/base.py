@@ -36,6 +36,8 @@ class Parameters(ABC):
     """Ids of objects that identify the model under any wrapper. This object keeps them alive."""
     averaged: frozenset[str] = frozenset()
     """Names in ``schema`` of buffers, which are averaged and not trained."""
+    unset_flags: tuple[str, ...] = ()
+    """Integer or boolean buffers that said "not initialized yet" when the model was bound."""
     local_buffers: tuple[str, ...] = ()
     """Names of floating-point buffers that a checkpoint holds and the exchange does not."""
 

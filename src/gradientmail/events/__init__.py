@@ -37,7 +37,9 @@ from gradientmail.events.lifecycle import (
 from gradientmail.events.metrics import to_json_lines, to_tensorboard, to_wandb
 from gradientmail.events.problems import (
     AdaptersMerged,
+    BuffersQuantized,
     DeltasParallel,
+    LayersNotInitialized,
     LearnerMissing,
     MailboxCaution,
     MomentumLost,
@@ -59,6 +61,7 @@ from gradientmail.events.resources import Downloading, MemoryPlanned, MemoryShor
 __all__ = [
     "AdaptersMerged",
     "Aligned",
+    "BuffersQuantized",
     "BuffersStayLocal",
     "Callback",
     "Closed",
@@ -69,6 +72,7 @@ __all__ = [
     "Event",
     "GaveUp",
     "Joined",
+    "LayersNotInitialized",
     "LearnerAppeared",
     "LearnerLeft",
     "LearnerLost",

@@ -227,7 +227,7 @@ class RoundWaits(Event):
 
 @event_class(WARNING)
 class AdaptersMerged(Event):
-    """``close`` or ``align`` wrote the commit into adapters that are merged into frozen weights."""
+    """A commit was written into adapters that are merged into frozen weights."""
 
     modules: tuple[str, ...]
 
@@ -235,8 +235,36 @@ class AdaptersMerged(Event):
         return (
             f"the adapters in {counted(len(self.modules), 'module')} ({self.modules[0]}"
             f"{', …' if self.modules[1:] else ''}) are merged into the frozen weights, so the "
-            "model does not compute with the commit. Build the model anew, call gm.align, and "
-            "merge after that"
+            "model does not compute with the commit. Build the model anew, and merge only after "
+            "the session or gm.align"
+        )
+
+
+@event_class(WARNING)
+class BuffersQuantized(Event):
+    """The run averages buffers, and rounds their changes to 8 or 4 bits."""
+
+    buffers: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return (
+            f"the run rounds averaged buffers to 8 or 4 bits: {_shown(self.buffers)}. A small "
+            "running variance can become negative, and evaluation then gives NaN. Create the run "
+            'without delta_dtype and commit_dtype, or with buffers="local"'
+        )
+
+
+@event_class(WARNING)
+class LayersNotInitialized(Event):
+    """Layers got trained values, but their local flags say that they have yet to initialize."""
+
+    flags: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return (
+            f"flags that the run does not carry mark layers as not initialized: "
+            f"{_shown(self.flags)}. The next forward pass may overwrite the trained values. "
+            "Set each flag first, with model.get_buffer(name).fill_(1)"
         )
 
 

@@ -49,6 +49,7 @@ class WholeParameters(Parameters):
         own = self._part.own
         self.schema, self.identity = own.schema, own.identity
         self.averaged, self.local_buffers = own.averaged, own.local_buffers
+        self.unset_flags = own.unset_flags
 
     def bind_as_before(self) -> bool:
         """Switch all ranks to the tensors and names of version 0.1.0."""

@@ -22,7 +22,7 @@ from gradientmail.backend.torch.cuda_copies import pinned_memory
 from gradientmail.backend.torch.formats import DECODERS, ENCODERS, convert
 from gradientmail.backend.torch.memory import SeparateMemory
 from gradientmail.backend.torch.model import TorchParameters
-from gradientmail.backend.torch.names import TrainedSet, places
+from gradientmail.backend.torch.names import TrainedSet, places, unset_flags
 from gradientmail.backend.torch.shards import local
 from gradientmail.backend.torch.sums import ROWS_FROM, RowSums, exact_dot
 from gradientmail.backend.torch.untrained import fingerprints_of
@@ -107,6 +107,7 @@ class TorchBackend(Backend):
         )
         memory = SeparateMemory(tensors)
         parameters.local_buffers = tuple(sorted(place.name for place in named))
+        parameters.unset_flags = unset_flags(model)
         if self._pinned is None and any(one.device.type == "cuda" for one in tensors().values()):
             self._pinned = BufferPool(allocate=partial(pinned_memory, torch))
         return parameters

@@ -8,6 +8,7 @@ Works on the modules' own tables and imports no framework: a wrapper whose class
 cannot be part of a model.
 """
 
+import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -208,6 +209,18 @@ def tensor_spec(name: str, tensor: Any, kind: Kind = "parameter") -> TensorSpec:
             "and cannot be exchanged. Give the model a copy: tensor.resolve_neg()"
         )
     return TensorSpec(name, dtype, tuple(tensor.shape))
+
+
+def unset_flags(model: Any) -> tuple[str, ...]:
+    """The zero flags of layers that initialize themselves from their first batch, like ActNorm."""
+    return tuple(
+        place.name
+        for place in places(model, "buffer")
+        if re.search(r"(^|_)init(t?ed|iali[sz]ed)?(_|$)", place.key)
+        and not (place.tensor.is_floating_point() or place.tensor.is_meta)
+        and place.tensor.numel() == 1
+        and not place.tensor.item()
+    )
 
 
 class TrainedSet:
