@@ -354,7 +354,8 @@ class Requests:
 
     def _may_be_revoked(self, error: Exception) -> bool:
         """Whether credentials that worked before are denied, and it is time to look for others."""
-        now, denied = time.monotonic(), code_of(error)[1] == 403
+        now = time.monotonic()
+        denied = code_of(error)[1] == 403 and meaning_of(error) is Meaning.REFUSED
         if not (denied and self._answered) or now - self._denied_at < DENIED_SECONDS:
             return False
         self._denied_at = now
