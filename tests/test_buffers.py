@@ -400,8 +400,11 @@ def test_without_populate_touching_writes_only_a_byte_of_each_page(nbytes, monke
     assert buffer == expected
 
 
+MADV_FREE = getattr(mmap, "MADV_FREE", 8)  # conda's Python for Linux lacks the name
+
+
 @pytest.mark.parametrize(
-    ("platform", "advice"), [("linux", mmap.MADV_DONTNEED), ("darwin", mmap.MADV_FREE)]
+    ("platform", "advice"), [("linux", mmap.MADV_DONTNEED), ("darwin", MADV_FREE)]
 )
 def test_memory_is_given_back_in_the_way_that_the_system_knows(
     platform: str, advice: int, monkeypatch: pytest.MonkeyPatch
@@ -415,6 +418,7 @@ def test_memory_is_given_back_in_the_way_that_the_system_knows(
             super().madvise(option, *where)
 
     monkeypatch.setattr(sys, "platform", platform)
+    monkeypatch.setattr(mmap, "MADV_FREE", MADV_FREE, raising=False)
     monkeypatch.setattr(mmap, "mmap", Mapping)
     pool = runpy.run_path(buffers.__file__)["BufferPool"]()
     pool.take(BIG)
