@@ -306,7 +306,7 @@ SENTENCES: list[tuple[Event, str]] = [
         (
             "the adapters in 1 module (q_proj) are merged into the frozen weights, "
             "so the model does not "
-            "compute with the commit. Build the model anew, and merge only after "
+            "use the committed values. Reload the model, and merge only after "
             "the session or gm.align"
         ),
     ),

@@ -235,7 +235,7 @@ class AdaptersMerged(Event):
         return (
             f"the adapters in {counted(len(self.modules), 'module')} ({self.modules[0]}"
             f"{', …' if self.modules[1:] else ''}) are merged into the frozen weights, so the "
-            "model does not compute with the commit. Build the model anew, and merge only after "
+            "model does not use the committed values. Reload the model, and merge only after "
             "the session or gm.align"
         )
 
