@@ -147,6 +147,10 @@ class FaultProxy:
 
     async def _close(self) -> None:
         if self._server is not None:
+            # asyncio leaks a connection that it has accepted but not set up when the server closes.
+            self._loop.remove_reader(self._server.sockets[0])
+            while asyncio.all_tasks() - self._tasks - {asyncio.current_task()}:  # noqa: ASYNC110
+                await asyncio.sleep(0)
             self._server.close()
             self._server = None
         for task in tuple(self._tasks):
