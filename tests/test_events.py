@@ -314,8 +314,8 @@ SENTENCES: list[tuple[Event, str]] = [
         events.BuffersQuantized(buffers=("var",)),
         (
             "the run rounds averaged buffers to 8 or 4 bits: 1 tensor (var). A small running "
-            "variance can become negative, and evaluation then gives NaN. Create the run without "
-            'delta_dtype and commit_dtype, or with buffers="local"'
+            "variance can become negative, and evaluation then gives NaN. An older version "
+            "created this run; a new run exchanges buffers in F32"
         ),
     ),
     (

@@ -78,7 +78,7 @@ def _load(
         if damage := store.call(exchange.damage_of(newest + 1)):
             detail = f"align loads round {newest}, which may not be the newest"
             log_events(MailboxCaution(subject="damage", detail=detail, advice=damage))
-        for event in model_warnings(parameters, read_run(manifest).algorithm, buffers, newest):
+        for event in model_warnings(parameters, read_run(manifest), buffers, newest):
             log_events(event)
         changing = probable_statistics(manifest) if newest >= 0 else ()
         if difference := untrained_difference(manifest, parameters.fingerprints(), changing):

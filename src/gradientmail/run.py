@@ -4,8 +4,14 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.precision import QUANTIZED, delta_specs, outer_specs, update_specs
+from gradientmail.algorithm.diloco import DiLoCo, has_exact_buffers
+from gradientmail.algorithm.precision import (
+    QUANTIZED,
+    ExactSpec,
+    delta_specs,
+    outer_specs,
+    update_specs,
+)
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend.base import Array, Backend
 from gradientmail.backend.fingerprints import BLANK, differing
@@ -58,7 +64,13 @@ class Run:
         self.averaged = frozenset(manifest.averaged)
         """The tensors that are buffers. A commit sets them to their weighted mean."""
         self.digest = schema_digest(manifest.schema)
-        self.fragments = fragments_of(manifest.schema, manifest.plan, algorithm)
+        self.exact = self.averaged if has_exact_buffers(manifest.algorithm) else frozenset[str]()
+        """The buffers that ``delta_dtype`` and ``commit_dtype`` do not apply to."""
+        specs = tuple(
+            ExactSpec(one.name, one.dtype, one.shape) if one.name in self.exact else one
+            for one in manifest.schema
+        )
+        self.fragments = fragments_of(specs, manifest.plan, algorithm)
         self.scalar_fragments = frozenset(
             one.index for one in self.fragments if sum(spec.count for spec in one.specs) <= 1
         )

@@ -209,7 +209,7 @@ class Session:
         if not self._has_node:
             return
         seen = self._learner.rounds_seen
-        for event in model_warnings(self._parameters, self._algorithm, buffers, seen):
+        for event in model_warnings(self._parameters, self._checkpoint.run, buffers, seen):
             self._handoff.announce(event)
         if self._untrained is not None and seen < 0:
             self._untrained.report()

@@ -152,7 +152,7 @@ class DiLoCo:
             object.__setattr__(self, name, _fraction(name, getattr(self, name), *bounds))
         _check_kind("merge", self.merge, (Rda, WeightedMean))
         _check_kind("partition", self.partition, (ByBytes, Strided))
-        for name in ("delta_dtype", "commit_dtype"):
+        for name in _DTYPES:
             value = getattr(self, name)
             if not (value is None or isinstance(value, str)) or value not in PAYLOAD_DTYPES:
                 allowed = ", ".join(map(repr, PAYLOAD_DTYPES))
@@ -188,16 +188,20 @@ class DiLoCo:
         value = getattr(self, name)
         return default if value is None else value
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self, *, has_buffers: bool = False) -> dict[str, Any]:
         """The options as the manifest of a new run holds them; ``from_json`` reads them back.
 
-        An option that has a warmup is an object, which versions without warmups refuse.
+        An option that has a warmup is an object, which versions without warmups refuse. If the run
+        averages buffers, a dtype that would round them is an object too: see ``has_exact_buffers``.
         """
         row = {option.name: getattr(self, option.name) for option in fields(self)}
         for name, warmup in _WARMUPS.items():
             del row[warmup]
             if (steps := self._of_new_run(warmup)) and row[name]:
                 row[name] = {"limit": row[name], "warmup": steps}
+        for name in _DTYPES:
+            if has_buffers and row[name] not in (None, "F32"):
+                row[name] = {"parameters": row[name], "buffers": "F32"}
         return row | {"merge": _choice_json(self.merge), "partition": _choice_json(self.partition)}
 
     @classmethod
@@ -223,6 +227,10 @@ class DiLoCo:
                 _check_known(value, {"limit", "warmup"}, f"{name}.")
                 known[name] = value.get("limit")
                 known[warmup] = _count(f"{name}.warmup", value.get("warmup"), 1, none=False)
+        for name in _DTYPES:
+            if isinstance(value := known.get(name), Mapping) and value.get("buffers") == "F32":
+                _check_known(value, {"parameters", "buffers"}, f"{name}.")
+                known[name] = value.get("parameters", value)
         return cls(**known)
 
     def differences(self, other: "DiLoCo") -> list[str]:
@@ -235,6 +243,13 @@ class DiLoCo:
             if (ours := getattr(self, name)) != (theirs := getattr(other, name))
         ]
 
+
+def has_exact_buffers(row: Mapping[str, Any]) -> bool:
+    """Whether a manifest's ``algorithm`` exempts averaged buffers from both of its dtypes."""
+    return any(isinstance(row.get(name), Mapping) for name in _DTYPES)
+
+
+_DTYPES = ("delta_dtype", "commit_dtype")
 
 _COUNTS = {
     "sync_every": (1, False),

@@ -18,6 +18,7 @@ from gradientmail.algorithm.precision import (
     Take,
     encode_difference,
     encode_tensors,
+    format_of,
     fp32_array,
     largest,
     scale_name,
@@ -160,7 +161,7 @@ class OuterStep:
         if self.commit_dtype is not None:
             difference = fp32_array(backend, spec, take)
             backend.subtract(new.master(spec.name), old.theta[spec.name], difference)
-            backend.clamp(difference, largest(self.commit_dtype))
+            backend.clamp(difference, largest(format_of(spec, self.commit_dtype)))
             named = {spec.name: difference}
             encode_tensors(backend, named, [spec], self.commit_dtype, change.update)
             self._apply(backend, spec, change, take)
@@ -232,8 +233,8 @@ def apply_update(
     """``Θ_new = Θ_old + decoded update`` in the parameters' dtypes, equal bytes on every node."""
     for spec in specs:
         old, data, new = theta[spec.name], update[spec.name], out[spec.name]
-        if commit_dtype in QUANTIZED:
+        if (form := format_of(spec, commit_dtype)) in QUANTIZED:
             scale, blank = update[scale_name(spec.name)], partial(fp32_array, backend, spec, take)
-            backend.add_decoded(old, data, commit_dtype, scale, new, blank)
+            backend.add_decoded(old, data, form, scale, new, blank)
         else:
             backend.add(old, data, new)

@@ -21,6 +21,20 @@ LARGEST = {"F32": 3.4028234663852886e38, "F16": 65504.0, "BF16": 3.3895313892515
 """The largest finite value of each plain format."""
 
 
+class ExactSpec(TensorSpec):
+    """A tensor whose deltas and updates are F32 where the run rounds those of the others.
+
+    Rounding the change of a running variance could make the variance negative.
+    """
+
+
+def format_of(spec: TensorSpec, dtype: str | None) -> str:
+    """The format of one tensor in a payload at ``dtype``; None means the tensor's own dtype."""
+    if dtype is None:
+        return spec.dtype
+    return "F32" if isinstance(spec, ExactSpec) else dtype
+
+
 def largest(dtype: str) -> float:
     """The largest magnitude that is finite once it is encoded at ``dtype`` and decoded."""
     return LARGEST.get(dtype, LARGEST_QUANTIZED)
@@ -36,7 +50,7 @@ def delta_specs(specs: Iterable[TensorSpec], dtype: str | None) -> tuple[TensorS
 
     Raises ``ValueError`` when a parameter has the name that another one's scales need.
     """
-    found = [part for spec in specs for part in _encoded_specs(spec, dtype)]
+    found = [part for spec in specs for part in _encoded_specs(spec, format_of(spec, dtype))]
     names = [spec.name for spec in found]
     if len(set(names)) != len(names):
         taken = sorted({name for name in names if names.count(name) > 1})
@@ -76,8 +90,9 @@ def encode_tensors(
 ) -> None:
     """Write F32 ``arrays`` at ``dtype`` into ``out``, the arrays of ``delta_specs``."""
     for spec in specs:
-        scale = out[scale_name(spec.name)] if dtype in QUANTIZED else None
-        backend.encode(arrays[spec.name], dtype or spec.dtype, out[spec.name], scale)
+        form = format_of(spec, dtype)
+        scale = out[scale_name(spec.name)] if form in QUANTIZED else None
+        backend.encode(arrays[spec.name], form, out[spec.name], scale)
 
 
 def encode_difference(
@@ -101,8 +116,13 @@ def encode_difference(
         if dtype not in QUANTIZED:
             backend.subtract(x, y, data)
             continue
-        scale, blank = out[scale_name(spec.name)], partial(fp32_array, backend, spec, take)
-        if not backend.encode_difference(x, y, dtype, data, scale, blank):
+        if isinstance(spec, ExactSpec):
+            backend.subtract(x, y, data)
+            is_finite = backend.is_finite(data)
+        else:
+            scale, blank = out[scale_name(spec.name)], partial(fp32_array, backend, spec, take)
+            is_finite = backend.encode_difference(x, y, dtype, data, scale, blank)
+        if not is_finite:
             bad.append(spec.name)
     return bad
 
@@ -116,16 +136,19 @@ def decode_tensors(
 ) -> dict[str, Array]:
     """The tensors of a payload of ``delta_specs``, as arrays that the arithmetic takes.
 
-    F32, F16 and BF16 arrays are returned without a copy. Quantized ones are decoded into F32 arrays
-    from ``blank``.
+    Arrays of an F32, F16 or BF16 payload are returned without a copy. All tensors of a quantized
+    payload are written into F32 arrays from ``blank``.
     """
     if dtype not in QUANTIZED:
         return {spec.name: arrays[spec.name] for spec in specs}
     decoded = {}
     for spec in specs:
         decoded[spec.name] = blank(spec)
-        scale = arrays[scale_name(spec.name)]
-        backend.decode(arrays[spec.name], dtype, scale, decoded[spec.name])
+        if isinstance(spec, ExactSpec):
+            backend.encode(arrays[spec.name], "F32", decoded[spec.name], None)
+        else:
+            scale = arrays[scale_name(spec.name)]
+            backend.decode(arrays[spec.name], dtype, scale, decoded[spec.name])
     return decoded
 
 
@@ -134,9 +157,7 @@ def fp32_array(backend: Backend, spec: TensorSpec, take: Take) -> Array:
     return backend.array(take(4 * spec.count), "F32", spec.shape)
 
 
-def _encoded_specs(spec: TensorSpec, dtype: str | None) -> list[TensorSpec]:
-    if dtype is None:
-        return [spec]
+def _encoded_specs(spec: TensorSpec, dtype: str) -> list[TensorSpec]:
     if dtype == "F8_E4M3":
         scale = TensorSpec(scale_name(spec.name), "F32", ())
         return [TensorSpec(spec.name, dtype, spec.shape), scale]

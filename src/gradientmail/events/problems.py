@@ -242,15 +242,15 @@ class AdaptersMerged(Event):
 
 @event_class(WARNING)
 class BuffersQuantized(Event):
-    """The run averages buffers, and rounds their changes to 8 or 4 bits."""
+    """An older version created the run, which rounds the changes of buffers to 8 or 4 bits."""
 
     buffers: tuple[str, ...]
 
     def __str__(self) -> str:
         return (
             f"the run rounds averaged buffers to 8 or 4 bits: {_shown(self.buffers)}. A small "
-            "running variance can become negative, and evaluation then gives NaN. Create the run "
-            'without delta_dtype and commit_dtype, or with buffers="local"'
+            "running variance can become negative, and evaluation then gives NaN. An older "
+            "version created this run; a new run exchanges buffers in F32"
         )
 
 

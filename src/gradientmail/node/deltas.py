@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from gradientmail.algorithm.precision import (
     LARGEST_QUANTIZED,
     encode_difference,
+    format_of,
     fp32_array,
     scale_name,
 )
@@ -58,12 +59,12 @@ def _quantize(node: Context, outgoing: Outgoing, out: Mapping[str, Array]) -> tu
     anchor, theta = outgoing.anchor.arrays, outgoing.blank.arrays
     fragment = node.run.fragments[outgoing.fragment]
     bad = encode_difference(backend, anchor, theta, fragment.specs, dtype, out, take)
-    if dtype == "F8_E4M3":  # a value that rounds up to 2**128 is infinite once decoded
-        for spec in fragment.specs:
+    for spec in fragment.specs:  # a value that rounds up to 2**128 is infinite once decoded
+        if format_of(spec, dtype) == "F8_E4M3":
             scale = out[scale_name(spec.name)]
             if float(scale) >= LARGEST_QUANTIZED / 2**7:
                 decoded = fp32_array(backend, spec, take)
-                backend.decode(out[spec.name], dtype, scale, decoded)
+                backend.decode(out[spec.name], "F8_E4M3", scale, decoded)
                 bad += [] if backend.is_finite(decoded) else [spec.name]
     if bad:
         encode_difference(backend, anchor, anchor, fragment.specs, dtype, out, take)

@@ -218,7 +218,7 @@ class Node:
             return Manifest(
                 schema=schema,
                 plan=tuple(tuple(spec.name for spec in one.specs) for one in fragments),
-                algorithm=algorithm.to_json(),
+                algorithm=algorithm.to_json(has_buffers=bool(averaged)),
                 init=init,
                 created_by=self.settings.learner,
                 averaged=tuple(sorted(averaged)),

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 
-from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.precision import QUANTIZED
 from gradientmail.backend.base import Parameters
 from gradientmail.events import (
@@ -12,16 +11,18 @@ from gradientmail.events import (
     Event,
     LayersNotInitialized,
 )
+from gradientmail.run import Run
 
 
 def model_warnings(
-    parameters: Parameters, algorithm: DiLoCo, buffers: str, newest_round: int
+    parameters: Parameters, run: Run, buffers: str, newest_round: int
 ) -> Iterator[Event]:
     """The reasons why the model may not compute what the run has trained."""
     if local := parameters.local_buffers:
         yield BuffersStayLocal(buffers=local, infinite=buffers == "average")
-    if parameters.averaged and {algorithm.delta_dtype, algorithm.commit_dtype} & set(QUANTIZED):
-        yield BuffersQuantized(buffers=tuple(sorted(parameters.averaged)))
+    rounded = run.averaged - run.exact
+    if rounded and {run.algorithm.delta_dtype, run.algorithm.commit_dtype} & set(QUANTIZED):
+        yield BuffersQuantized(buffers=tuple(sorted(rounded)))
     if parameters.unset_flags and newest_round >= 0:
         yield LayersNotInitialized(flags=parameters.unset_flags)
     if merged := parameters.merged_adapters():

@@ -22,6 +22,7 @@ from gradientmail.algorithm.precision import (
     LARGEST,
     decode_tensors,
     encode_tensors,
+    format_of,
     fp32_array,
     largest,
     update_specs,
@@ -226,7 +227,7 @@ class Arithmetic:
         for spec in fragment.specs:
             way = fp32_array(self._backend, spec, memory)
             self._backend.subtract(after.master(spec.name), before.theta[spec.name], way)
-            for limit in (LARGEST["F32"], largest(dtype)):
+            for limit in (LARGEST["F32"], largest(format_of(spec, dtype))):
                 self._backend.clamp(way, limit)
                 if self._is_encoded(spec, way, dtype, update):
                     break

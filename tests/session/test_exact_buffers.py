@@ -1,0 +1,79 @@
+"""Averaged buffers travel in F32, except in stored runs that round them."""
+
+import asyncio
+import json
+
+import pytest
+import torch
+
+import gradientmail as gm
+from gradientmail.backend.numpy import NumpyBackend
+from gradientmail.verification import verify
+
+VARIANCES = torch.logspace(-5, 0.15, 32)
+WARNING = "variance can become negative"
+
+
+def join(model, box, buffers="average", **dtypes):
+    algorithm = gm.DiLoCo(1, 1, overlap_steps=0, **dtypes)
+    return gm.Session(model, box, algorithm=algorithm, buffers=buffers, poll_interval=0.01)
+
+
+def committed_variances(folder, **dtypes):
+    model, loaded = torch.nn.BatchNorm1d(32), torch.nn.BatchNorm1d(32)
+    with join(model, folder, **dtypes) as session:
+        model.running_var.copy_(VARIANCES)
+        session.step(samples=1)
+    assert asyncio.run(verify(gm.FilesystemMailbox(folder), backend=NumpyBackend())).holds
+    gm.align(loaded, folder, buffers="average")
+    return loaded.running_var
+
+
+@pytest.mark.parametrize("option", ["delta_dtype", "commit_dtype"])
+@pytest.mark.parametrize("dtype", ["F4", "F8_E4M3", "BF16"])
+def test_small_variances_survive_a_low_precision(option, dtype, tmp_path, caplog):
+    found = committed_variances(tmp_path, **{option: dtype})
+    torch.testing.assert_close(found, VARIANCES, rtol=0, atol=2e-7)
+    assert WARNING not in caplog.text
+
+
+def test_a_stored_run_keeps_rounding_and_warns(tmp_path, caplog):
+    dtypes, path = {"delta_dtype": "F4", "commit_dtype": "F4"}, tmp_path / "manifest.json"
+    join(torch.nn.BatchNorm1d(32), tmp_path, **dtypes).close()
+    manifest = json.loads(path.read_text())
+    manifest["algorithm"] |= dtypes
+    path.unlink()
+    path.write_text(json.dumps(manifest))
+    assert committed_variances(tmp_path, **dtypes).min() == 0.25  # the delta saturates at 0.75
+    assert caplog.text.count(WARNING) == 2
+
+
+@pytest.mark.parametrize(
+    ("buffers", "dtype", "stored"),
+    [
+        ("average", "F4", {"parameters": "F4", "buffers": "F32"}),
+        ("average", "F32", "F32"),
+        ("average", None, None),
+        ("local", "F4", "F4"),
+    ],
+)
+def test_only_runs_that_need_it_exclude_older_nodes(buffers, dtype, stored, tmp_path):
+    join(torch.nn.BatchNorm1d(2), tmp_path, buffers, delta_dtype=dtype).close()
+    options = json.loads((tmp_path / "manifest.json").read_text())["algorithm"]
+    assert options["delta_dtype"] == stored
+    assert gm.DiLoCo.from_json(options).delta_dtype == dtype
+
+
+def test_another_precision_of_buffers_is_refused():
+    options = gm.DiLoCo().to_json() | {"delta_dtype": {"parameters": "F4", "buffers": "F16"}}
+    with pytest.raises(ValueError, match="delta_dtype"):
+        gm.DiLoCo.from_json(options)
+
+
+def test_a_buffer_that_is_not_finite_is_not_published(caplog):
+    model = torch.nn.BatchNorm1d(2)
+    with join(model, gm.MemoryMailbox(), delta_dtype="F8_E4M3") as session:
+        model.running_var[0] = torch.inf
+        session.step(samples=1)
+    assert model.running_var.tolist() == [1, 1]
+    assert "not finite: 1 tensor (running_var)" in caplog.text
