@@ -358,6 +358,24 @@ def test_memory_that_is_warm_goes_before_a_smaller_gap_that_is_not() -> None:
     assert warm_bytes(pool) == 10 * BIG
 
 
+def test_a_small_buffer_leaves_the_large_gap_whole():
+    pool = BufferPool()
+    views = [pool.take(count * BIG) for count in (20, 1, 10, 1)]
+    large, small = address(views[0]), address(views[2])
+    del views[::2]
+    views += [pool.take(10 * BIG), pool.take(20 * BIG)]
+    assert [address(view) for view in views[2:]] == [small, large]
+
+
+def test_warm_memory_in_the_middle_of_a_gap_is_reused():
+    pool = BufferPool()
+    views = [pool.take(10 * BIG) for _ in range(2)]
+    del views[0]
+    pool.trim()
+    warm = address(views.pop())
+    assert address(pool.take(10 * BIG)) == warm
+
+
 def test_gaps_that_are_too_small_are_given_back() -> None:
     pool = BufferPool()
     views = [pool.take(10 * BIG) for _ in range(3)]

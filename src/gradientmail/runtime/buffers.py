@@ -12,7 +12,7 @@ import mmap
 import sys
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from inspect import currentframe
 from itertools import count
 from traceback import walk_stack
@@ -85,22 +85,29 @@ class _Block:
         self.warm.mark(start, stop, inside=unused)
 
     def carve(self, nbytes: int) -> int | None:
-        """Take ``nbytes`` from the start or the end of a gap; the offset, None without room.
+        """Take ``nbytes`` from a gap; return the offset, or None without room.
 
-        Prefers the place with the most warm pages, and then the largest gap, whose remainder is
-        most useful to others. It never takes from the far end of the block.
+        Prefers the place with the most warm pages, and then the smallest gap, which keeps the
+        large ones whole for large buffers.
         """
         places = [
-            (-self.warm.count(start, start + nbytes), begin - end, start)
+            (-self.warm.count(start, start + nbytes), end - begin, start)
             for begin, end in self.gaps.within()
             if end - begin >= nbytes
-            for start in ([begin] if end == self.memory.nbytes else [begin, end - nbytes])
+            for start in self._starts(begin, end, nbytes)
         ]
         if not places:
             return None
         *_, start = min(places)
         self.mark(start, start + nbytes, unused=False)
         return start
+
+    def _starts(self, begin: int, end: int, nbytes: int) -> Iterator[int]:
+        """The offsets worth trying in a gap: its start, and both edges of each warm range."""
+        yield begin
+        for start, stop in self.warm.within(begin, end):
+            yield min(start, end - nbytes)
+            yield max(stop - nbytes, begin)
 
     def give_back(self, nbytes: int) -> int:
         """Release up to ``nbytes`` of warm pages to the system; return the bytes released.
