@@ -311,6 +311,14 @@ SENTENCES: list[tuple[Event, str]] = [
         ),
     ),
     (
+        events.StepsDropped(learner="a", steps=40, of=50),
+        (
+            "the last 40 of a's 50 steps are dropped: the loop ended before a round could take "
+            "them. For a short run, give DiLoCo flush_on_close=True to publish the last steps, "
+            "and overlap_steps=0 to wait for rounds"
+        ),
+    ),
+    (
         events.BuffersQuantized(buffers=("var",)),
         (
             "the run rounds averaged buffers to 8 or 4 bits: 1 tensor (var). A small running "

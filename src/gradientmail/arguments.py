@@ -3,6 +3,8 @@
 import operator
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import fields
+from functools import wraps
 from pathlib import Path
 
 from gradientmail.algorithm.diloco import DiLoCo
@@ -23,6 +25,19 @@ MOST_SAMPLES = 2**40
 
 MOST_SECONDS = 1e300
 """The largest duration accepted, in seconds: sums of durations stay finite."""
+
+
+def refusing_run_options[**P](init: Callable[P, None]) -> Callable[P, None]:
+    """Make ``init`` explain where options of ``DiLoCo`` belong. Its signature stays checkable."""
+    names = {option.name for option in fields(DiLoCo)}
+
+    @wraps(init)
+    def checked(*args: P.args, **kwargs: P.kwargs) -> None:
+        if given := ", ".join(f"{key}={value!r}" for key, value in kwargs.items() if key in names):
+            raise TypeError(f"options of the run go into DiLoCo: pass algorithm=gm.DiLoCo({given})")
+        init(*args, **kwargs)
+
+    return checked
 
 
 def positive_integer(samples: object, *, or_zero: bool = False) -> int:

@@ -115,6 +115,11 @@ def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:
         return 'They are buffers, which the run exchanges: pass buffers="average"'
     if averaged and theirs == ours - averaged:
         return 'They are buffers, which the run leaves local: leave buffers="average" out'
+    if {f"online_model.{name}" for name in theirs} <= ours:
+        return (
+            "An EMA holds two models. Pass ema.online_model and then call "
+            "ema.copy_params_from_model_to_ema()"
+        )
     short, long = sorted((sorted(ours), sorted(theirs)), key=lambda names: len(names[0]))
     prefix = long[0].removesuffix(short[0])
     if prefix and [prefix + name for name in short] == long:

@@ -22,6 +22,7 @@ from gradientmail.arguments import (
     numbers_of,
     options_for,
     positive_integer,
+    refusing_run_options,
     settings_of,
     store_at,
 )
@@ -118,6 +119,7 @@ class Session:
     _closing_thread: int | None = None
     _closed_because = "this session is closed; make a new Session to train on"
 
+    @refusing_run_options
     def __init__(
         self,
         model: object,

@@ -4,6 +4,7 @@ import pytest
 import torch
 
 import gradientmail as gm
+from gradientmail.backend import backend_for
 
 
 @pytest.mark.parametrize(
@@ -18,3 +19,15 @@ def test_a_layer_that_would_initialize_itself_again(name, value, warnings, caplo
     gm.align(model, box)
     gm.Session(model, box).close()
     assert caplog.text.count("not initialized") == warnings
+
+
+def test_an_ema_pair_is_told_which_model_to_pass():
+    """The attributes are those of ``ema_pytorch.EMA``, whose flag must stay unset."""
+    ema, box = torch.nn.Module(), gm.MemoryMailbox()
+    ema.online_model = torch.nn.Linear(2, 2)
+    ema.ema_model = torch.nn.Linear(2, 2).requires_grad_(False)
+    ema.register_buffer("initted", torch.tensor(False))
+    gm.Session(ema.online_model, box).close()
+    with pytest.raises(gm.SchemaMismatch, match=r"Pass ema\.online_model"):
+        gm.align(ema, box)
+    assert backend_for(ema).bind(ema).unset_flags == ()

@@ -95,7 +95,7 @@ def _add_run_options(run_options: argparse._ArgumentGroup) -> None:
             "of commits, as commit_dtype (default: that of the parameters)",
         ),
     ):
-        add(name, type=str.upper, choices=choices, default=None, help=text)
+        add(name, type=_dtype, choices=choices, default=None, help=text)
     add(
         "--scratch",
         default="auto",
@@ -254,6 +254,13 @@ def _print_estimates(plan: bill.Plan, costs: dict[str, float], memory: MemoryPla
         print("This run is an example. Describe yours with --params, --nodes and --step-seconds.")
     fragments = counted(plan.fragments, "fragment")
     print(f"\nOn this machine, with {fragments} of {plan.dtype}: {memory}.")
+
+
+def _dtype(text: str) -> str:
+    """The safetensors name of a dtype such as ``bfloat16``, ``fp32`` or ``torch.float16``."""
+    name = text.upper().removeprefix("TORCH.").replace("FLOAT", "F").replace("FP", "F")
+    name = {"HALF": "F16", "F8": "F8_E4M3", "F8_E4M3FN": "F8_E4M3"}.get(name, name)
+    return name if name in bill.BITS else text
 
 
 def _count(text: str) -> int:

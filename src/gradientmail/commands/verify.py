@@ -21,7 +21,7 @@ from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.urls import open_to_read
 from gradientmail.verification import Report, verify
-from gradientmail.verification.reading import AT_ONCE
+from gradientmail.verification.reading import AT_ONCE, all_keys
 
 BACKENDS = {"numpy": "NumpyBackend", "torch": "TorchBackend", "mlx": "MlxBackend"}
 """The class of each backend, in the order in which ``auto`` tries them."""
@@ -124,7 +124,7 @@ async def check(
     """Verify. After a violation, wait ``pause`` seconds and retry to drop transient ones."""
 
     async def look() -> Report:
-        swept = not was_never_swept(await mailbox.list(""))
+        swept = not was_never_swept(await all_keys(mailbox))
         return await verify(
             mailbox, backend=backend, swept=swept, since=since, on_progress=on_progress
         )

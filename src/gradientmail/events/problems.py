@@ -299,6 +299,24 @@ class NothingShared(Event):
         )
 
 
+@event_class(WARNING)
+class StepsDropped(Event):
+    """A session ends, and most of its steps came after its last snapshot; they are lost."""
+
+    learner: str
+    steps: int
+    """The steps after the last snapshot."""
+    of: int
+    """How often ``step`` was called."""
+
+    def __str__(self) -> str:
+        return (
+            f"the last {self.steps} of {self.learner}'s {self.of} steps are dropped: the loop "
+            "ended before a round could take them. For a short run, give DiLoCo "
+            "flush_on_close=True to publish the last steps, and overlap_steps=0 to wait for rounds"
+        )
+
+
 @event_class(INFO)
 class StateRestored(Event):
     """``load_state_dict`` has put local progress of an earlier process back into the model."""

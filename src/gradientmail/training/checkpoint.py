@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gradientmail.backend.base import Array, Backend, Parameters
-from gradientmail.events import NothingShared, StateRestored
+from gradientmail.events import NothingShared, StateRestored, StepsDropped
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Fragment, Run, arrays_over
 from gradientmail.training.learner import Counts, Learner
@@ -93,8 +93,8 @@ class Checkpoint:
         """Whether the model was trained, without any call of ``step``."""
         return not self.learner.local_step and any(map(self._has_moved, self.run.fragments))
 
-    def unshared(self, *, unseen: bool, reached: bool) -> NothingShared | None:
-        """The event for fragments whose local steps reached no round; None if there are none.
+    def unshared(self, *, unseen: bool, reached: bool) -> NothingShared | StepsDropped | None:
+        """The event for a fragment or a majority of steps that reached no round; else None.
 
         ``unseen`` is the result of ``has_moved_unseen`` before the last commits were applied.
         ``reached`` is whether any snapshot of this node was in time for its round.
@@ -103,6 +103,9 @@ class Checkpoint:
         steps = counts.local_step - self.learner.resumed_at
         left = sum(one >= steps for one in counts.steps) if reached else fragments
         if not (steps and left) and not unseen:
+            last = counts.since_published
+            if steps / 2 < last <= steps:
+                return StepsDropped(learner=self.name, steps=last, of=steps)
             return None
         every = -(-self.run.algorithm.sync_every // fragments)
         return NothingShared(

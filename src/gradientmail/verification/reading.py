@@ -13,6 +13,15 @@ from gradientmail.runtime.clock import inline
 
 AT_ONCE = 64
 """Small objects requested at a time, to hide the latency of a distant store."""
+OURS = (
+    layout.MANIFEST,
+    layout.ROUNDS,
+    layout.SNAPSHOTS,
+    layout.CLAIMS,
+    layout.LEASES,
+    layout.BLOBS,
+)
+"""The prefixes of all keys that are verified."""
 NOT_OURS = (layout.UNITS, layout.BARRIERS)
 """The prefixes of the patterns' keys, which are not verified."""
 
@@ -70,6 +79,14 @@ async def each[K, V](
         for _, task in ahead:
             task.cancel()
         await asyncio.gather(*(task for _, task in ahead), return_exceptions=True)
+
+
+async def all_keys(mailbox: Mailbox) -> Sequence[str]:
+    """All keys, sorted. If a foreign folder may not be read, only those in the run's folders."""
+    try:
+        return await mailbox.list("")
+    except PermissionError:
+        return sorted([key for prefix in OURS for key in await mailbox.list(prefix)])
 
 
 def is_known(key: str) -> bool:

@@ -15,6 +15,7 @@ from gradientmail.run import Run, read_run
 from gradientmail.verification.commits import Commits
 from gradientmail.verification.reading import (
     FrozenMailbox,
+    all_keys,
     each,
     is_known,
     read_snapshot,
@@ -62,7 +63,7 @@ class _Verification:
         self._strays: list[str] = []
 
     async def report(self, since: int, on_progress: Callable[[int, int], object]) -> Report:
-        keys = await self._exchange.keys("")
+        keys = await all_keys(self._exchange.mailbox)
         self._strays += [key for key in keys if not is_known(key)]
         self._violations += lease_violations(keys)
         run = await self._run(keys)

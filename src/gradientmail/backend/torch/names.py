@@ -213,10 +213,13 @@ def tensor_spec(name: str, tensor: Any, kind: Kind = "parameter") -> TensorSpec:
 
 def unset_flags(model: Any) -> tuple[str, ...]:
     """The zero flags of layers that initialize themselves from their first batch, like ActNorm."""
+    # An unset flag makes ema_pytorch's EMA copy the trained model, as it should.
+    emas = {f"{prefix}initted" for prefix, _, one in modules(model) if hasattr(one, "ema_model")}
     return tuple(
         place.name
         for place in places(model, "buffer")
         if re.search(r"(^|_)init(t?ed|iali[sz]ed)?(_|$)", place.key)
+        and place.name not in emas
         and not (place.tensor.is_floating_point() or place.tensor.is_meta)
         and place.tensor.numel() == 1
         and not place.tensor.item()

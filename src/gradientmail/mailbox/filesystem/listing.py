@@ -4,6 +4,7 @@
 # ruff: noqa: PTH118, PTH208
 
 import os
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from unicodedata import normalize
@@ -84,7 +85,8 @@ def _children(root: str, base: str, prefix: str, after: str) -> Sequence[str]:
                     if child > after or after.startswith(child):
                         children.append(child)
     except OSError as error:
-        is_hidden = "/." in f"/{base}" and not prefix.startswith(base)  # another user's trash, say
+        # Another user's trash, say, or the index that a Synology NAS puts into every folder.
+        is_hidden = re.search(r"/(\.|@eaDir/)", f"/{base}") and not prefix.startswith(base)
         if error.errno not in NEVER_THERE and not (
             is_hidden and isinstance(error, PermissionError)
         ):

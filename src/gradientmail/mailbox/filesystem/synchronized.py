@@ -20,6 +20,7 @@ MARKS = {
 
 PLACES = {
     r"/Library/Mobile Documents(/|$)": "iCloud",
+    r"/iCloud ?Drive(/|$)": "iCloud",
     r"/Library/CloudStorage/([A-Za-z]+)": "",
     r"/(OneDrive)( - [^/]+)?(/|$)": "",
     r"/(Dropbox)( \([^/]+\))?(/|$)": "",

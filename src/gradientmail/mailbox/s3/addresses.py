@@ -55,6 +55,8 @@ def mailbox_url(address: str) -> str | None:
     If the address has no prefix, the URL gets ``runs/example``.
     """
     address = re.sub(r"^hf://", "hf.co/", address).partition("#")[0]
+    if address.startswith("arn:"):
+        address = address.partition("*")[0]  # the wildcard of a policy's resource
     plain, _, query = re.sub(r"^https?://", "", address).partition("?")
     for form, options in KNOWN.items():
         if found := re.fullmatch(form, plain):
