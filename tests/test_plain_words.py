@@ -78,3 +78,24 @@ def test_a_loop_that_outruns_its_rounds_is_warned_once(steps, flush, warnings, c
             session.step(samples=1)
         ended.set()
     assert caplog.text.count("the last 40 of") == caplog.text.count("dropped") == warnings
+
+
+def test_closing_waits_some_seconds_without_a_warning(monkeypatch):
+    waited, heard, ticks = threading.Event(), [], [0.0]
+
+    def clock():
+        if ticks:
+            return ticks.pop()
+        waited.set()
+        return 15.0
+
+    def delay(event):
+        heard.append(type(event))
+        if isinstance(event, gm.events.SnapshotPublished):
+            waited.wait(60)
+
+    monkeypatch.setattr("gradientmail.training.learner.monotonic", clock)
+    options = {"algorithm": gm.DiLoCo(1), "callbacks": [delay], "poll_interval": 0.01}
+    with gm.Session(model(), gm.MemoryMailbox(), **options) as session:
+        session.step(samples=1)
+    assert gm.events.ClosingWaits not in heard

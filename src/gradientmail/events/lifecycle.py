@@ -316,7 +316,7 @@ class LeaseLost(Event):
 
 @event_class(WARNING)
 class ClosingWaits(Event):
-    """``close`` has waited some seconds for this learner's last rounds to be committed."""
+    """``close`` has waited unusually long for this learner's last rounds to be committed."""
 
     rounds: tuple[int, ...]
     at_most_seconds: float

@@ -26,8 +26,8 @@ LATE_SHARE = 2
 A part of those steps is lost."""
 LATE_DECAY = 0.3
 """Weight of the newest commit in the moving average of the steps that a commit takes."""
-TELL_SECONDS = 5.0
-"""Seconds without a commit after which ``close`` reports what it waits for."""
+WARN_SHARE = 0.2
+"""The share of its patience after which ``close`` warns. Healthy rounds may take many seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -493,7 +493,7 @@ class Learner:
             waited, missing = monotonic() - landed, self.in_flight()
             if waited > patience():
                 return missing
-            if waited > TELL_SECONDS and missing and not told:
+            if waited > WARN_SHARE * patience() and missing and not told:
                 told = True
                 self._handoff.announce(ClosingWaits(rounds=missing, at_most_seconds=patience()))
 
