@@ -133,6 +133,8 @@ def _main(files, environment, work, arguments, parent):
         import torch
 
         torch.set_num_threads(int(threads))
+        # After a fork PyTorch rebuilds its thread pool, and aborts if two threads do so at once.
+        os.register_at_fork(after_in_child=lambda: torch.set_num_threads(int(threads)))
     if parent:
         os.setpgid(0, 0)
         with patch("multiprocessing.util.spawnv_passfds", _fork_instead):
