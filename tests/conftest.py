@@ -12,6 +12,7 @@ from collections.abc import Callable
 import pytest
 from hypothesis import HealthCheck, settings
 from tests.ordering import ordered
+from tests.sizes import select
 
 # A shell without job control has what it starts in the background ignore Ctrl-C, and its children.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -43,7 +44,8 @@ settings.load_profile("ci" if os.environ.get("CI") else "here")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Longer chaos runs (``tests/processes/test_chaos.py``) and more simulated schedules."""
-    parser.addoption("--schedules", type=int, default=12, help="random schedules; 10000 for all")
+    parser.addoption("--full-size", action="store_true", help="all cases, at their full sizes")
+    parser.addoption("--schedules", type=int, help="random schedules; 10000 for all")
     parser.addoption("--chaos-seconds", type=float, default=15.0, help="how long chaos lasts")
     parser.addoption("--chaos-seed", type=int, default=1, help="the seed of what happens in it")
     parser.addoption("--fault-seconds", type=float, default=8.0, help="of a bucket that breaks")
@@ -71,8 +73,10 @@ def pytest_collection():
         gc.enable()
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items):
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config, items):
+    select(config, items)
+    yield  # -m and -k apply here
     items[:] = ordered(items)
 
 
@@ -96,6 +100,12 @@ def _propagating_loggers():
 
 def pytest_sessionfinish():
     gc.unfreeze()
+
+
+@pytest.fixture
+def sized(request):
+    """``sized(200, 1000)`` is 200 in a plain run, and 1000 with ``--full-size``."""
+    return lambda small, full: full if request.config.getoption("--full-size") else small
 
 
 @pytest.fixture

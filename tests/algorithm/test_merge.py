@@ -18,6 +18,8 @@ from gradientmail.algorithm.merge import NOISE, Fold, Merged, contribution_weigh
 from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.schema import TensorSpec
 
+pytestmark = pytest.mark.pairwise
+
 type Arrays = dict[str, torch.Tensor]
 
 DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}

@@ -23,6 +23,8 @@ from gradientmail.algorithm.precision import LARGEST, outer_specs, update_specs
 from gradientmail.backend.base import Backend, Combination
 from gradientmail.schema import TensorSpec
 
+pytestmark = pytest.mark.pairwise
+
 type Deltas = dict[str, Combination]
 
 SHAPES = {"b": (), "e": (0,), "w": (7, 9)}

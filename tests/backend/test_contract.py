@@ -7,6 +7,7 @@ import ml_dtypes
 import mlx.core as mx
 import mlx.nn
 import numpy as np
+import pytest
 import torch
 from torch import nn
 
@@ -21,6 +22,7 @@ from gradientmail.testing.backend_values import Floats
 DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
+@pytest.mark.pairwise
 class TestTorchBackend(BackendContract):
     def make_backend(self) -> Backend:
         return TorchBackend()
@@ -39,6 +41,7 @@ class TestTorchBackend(BackendContract):
         }
 
 
+@pytest.mark.pairwise
 class TestNumpyBackend(BackendContract):
     """Its models are dicts of arrays."""
 
@@ -58,6 +61,7 @@ class TestNumpyBackend(BackendContract):
         return {name: array.astype(np.float32) for name, array in model.items()}
 
 
+@pytest.mark.pairwise
 class TestMlxBackend(BackendContract):
     """Its arithmetic is NumPy's; its models are trees of modules."""
 

@@ -46,6 +46,7 @@ class TestTorchParametersOnCuda(BackendParameters):
         }
 
 
+@pytest.mark.pairwise
 class TestMergingOnCuda(BackendArithmetic, BackendSums, BackendRange):
     def make_backend(self) -> Backend:
         return TorchDeviceBackend(DEVICE)

@@ -25,6 +25,8 @@ from gradientmail.testing.backend_range import BackendRange
 from gradientmail.testing.backend_sums import BackendSums
 from gradientmail.verification import verify
 
+pytestmark = pytest.mark.pairwise
+
 
 class OutOfMemoryError(RuntimeError):
     """As torch.cuda's."""

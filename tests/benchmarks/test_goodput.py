@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from benchmarks.goodput_world import Case, Result, failures, simulate
+from tests.sizes import full_size
 
 import gradientmail as gm
 
@@ -33,7 +34,7 @@ def test_without_failures_every_step_is_taken_and_what_is_overwritten_is_all_tha
     assert result.merged == pytest.approx(1 - result.stale_steps / 24, abs=0.06)
 
 
-@pytest.mark.parametrize("between", [120.0, 480.0])
+@pytest.mark.parametrize("between", [120.0, *full_size(480.0)])
 def test_failures_cost_what_renewal_theory_says(between: float) -> None:
     """Up for ``between`` on average, down for 30 s, half a step lost each time."""
     result = simulate(case(between_failures=between, duration=1440.0))

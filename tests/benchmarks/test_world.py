@@ -31,6 +31,6 @@ def test_a_hundred_nodes(monkeypatch) -> None:
 
 
 @pytest.mark.soak
-def test_a_thousand_nodes() -> None:
+def test_a_thousand_nodes(sized) -> None:
     """Three rounds of the hour that ``benchmarks/world.py`` runs."""
-    check(1000, 500)
+    check(sized(150, 1000), 500)

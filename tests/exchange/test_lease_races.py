@@ -13,6 +13,7 @@ import random
 from collections.abc import Awaitable, Buffer, Callable, Iterable, Sequence
 
 import pytest
+from tests.sizes import full_size
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.lease import Lease
@@ -141,7 +142,7 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
     return lives, await store.list("")
 
 
-@pytest.mark.parametrize("first", range(0, 800, 100))
+@pytest.mark.parametrize("first", [0, 100, 200, *full_size(*range(300, 800, 100))])
 def test_the_newest_goes_on_and_all_others_end(first: int) -> None:
     for seed in range(first, first + 100):
         lives, left = asyncio.run(history(seed))

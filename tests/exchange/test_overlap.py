@@ -153,6 +153,7 @@ def test_what_is_hashed_early_is_what_is_hashed() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("compression", ["off", "zstd"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("commit_dtype", [None, "F4"])

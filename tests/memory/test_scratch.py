@@ -53,6 +53,7 @@ def faults(heard):
     return [one for one in heard if isinstance(one, events.ScratchFailed)]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("writable", [True, False])
 @pytest.mark.parametrize(
     "how",
@@ -132,7 +133,7 @@ def test_a_file_lives_as_long_as_any_view(tmp_path):
     assert not unmap.alive
 
 
-def test_worlds_hold_with_folders_that_fail(tmp_path, monkeypatch, request):
+def test_worlds_hold_with_folders_that_fail(tmp_path, monkeypatch, request, sized):
     """Random schedules of faults, in which calls of the disk also fail, lag and hang."""
     look, drawn, random = Node.look, Counter(), Random()
 
@@ -153,7 +154,7 @@ def test_worlds_hold_with_folders_that_fail(tmp_path, monkeypatch, request):
     monkeypatch.setattr(Node, "look", look_with_scratch)
     monkeypatch.setattr(scratch, "PATIENCE_SECONDS", 0.3)
     monkeypatch.setattr(scratch, "SMALL", 1)
-    for seed in range(max(int(request.config.getoption("--schedules")) // 4, 8)):
+    for seed in range(max((request.config.getoption("--schedules") or 0) // 4, sized(3, 8))):
         random.seed(seed)
         assert simulate(random_plan(seed)).violations == (), f"seed {seed}"
     assert len(drawn) == 4

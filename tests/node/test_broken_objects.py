@@ -121,6 +121,7 @@ class Losing(Damaging):
         del answer
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("box", [Damaging, Losing])
 @pytest.mark.parametrize("quorum_size", [1, 2])
 @pytest.mark.parametrize("in_flight", [1, 2])

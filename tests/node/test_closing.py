@@ -265,6 +265,7 @@ def test_a_crashed_learner_is_waited_for_until_its_lease_is_stale() -> None:
     run_virtual(main, limit_seconds=500)
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("late", [0.0, 0.9])
 @pytest.mark.parametrize("pace", [1.0, 1.3])
 @pytest.mark.parametrize("overlap_steps", [None, 0])

@@ -163,7 +163,9 @@ class DamagedOnce(WrappedMailbox):
 
 
 @pytest.mark.parametrize("away_seconds", [2.6, 3.2])
-def test_one_damaged_read_lets_no_later_commit_pass_the_one_before_it(away_seconds: float) -> None:
+def test_one_damaged_read_lets_no_later_commit_pass_the_one_before_it(
+    away_seconds: float, sized
+) -> None:
     """The learner would publish from the version before it, and that would be stale."""
 
     async def main() -> None:
@@ -183,12 +185,12 @@ def test_one_damaged_read_lets_no_later_commit_pass_the_one_before_it(away_secon
         await ahead.kill()
         rounds = world.archive.rounds()
         box.armed = view.connected = True
-        await asyncio.sleep(100)
+        await asyncio.sleep(sized(30, 100))
         training[1].cancel()
         assert box.key
         stale = [e for e in happened(behind, SnapshotRejected) if e.reason == "stale"]
         assert stale == []
-        assert world.archive.rounds() > rounds + 50
+        assert world.archive.rounds() > rounds + sized(15, 50)
         check_history(world.archive)
         await behind.kill()
 

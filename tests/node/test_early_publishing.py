@@ -69,7 +69,7 @@ def test_who_is_slow_publishes_when_those_who_are_left_have(how: str, quorum: in
 
 @pytest.mark.parametrize("in_flight", [1, 2])
 def test_a_round_whose_snapshots_wait_is_published_by_the_step_that_makes_it_next(
-    in_flight: int,
+    in_flight: int, sized
 ) -> None:
     """The commit on its way to a slow learner tells which round is next, before it is taken in."""
 
@@ -82,10 +82,11 @@ def test_a_round_whose_snapshots_wait_is_published_by_the_step_that_makes_it_nex
         }
         for node in nodes.values():
             await node.join()
-        await asyncio.gather(nodes["quick"].train(2000), nodes["slow"].train(100))
+        steps = sized(40, 100)
+        await asyncio.gather(nodes["quick"].train(20 * steps), nodes["slow"].train(steps))
         rounds = nodes["slow"].learner.rounds_seen + 1
         # One a step; with the next round told of a step late, one in two.
-        assert 90 <= rounds <= 100
+        assert 0.9 * steps <= rounds <= steps
         for node in nodes.values():
             await node.kill()
 

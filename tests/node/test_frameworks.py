@@ -99,6 +99,7 @@ def participants(archive: Archive, number: int) -> list[str]:
     return [part["learner"] for part in record["participants"]]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     ("one", "other"),
     [("torch", "mlx"), ("mlx", "torch"), ("torch", "numpy"), ("numpy", "torch")],

@@ -15,6 +15,7 @@ from tests.node.worlds import (
     mortal,
     plant_snapshot,
 )
+from tests.sizes import full_size
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.closing.committing import MOST_REJECTED
@@ -51,10 +52,9 @@ def test_a_record_that_lists_much_garbage_can_be_read(monkeypatch: pytest.Monkey
     run_virtual(main, limit_seconds=900)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("quorum_size", [1, 2])
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 5))]
-)
+@pytest.mark.parametrize("seed", [0, 1, *full_size(2, 3, 4)])
 def test_a_run_goes_on_beside_a_writer_of_garbage(seed: int, quorum_size: int) -> None:
     """Under every prefix, ten times a second; one node is killed and comes back in it."""
 
@@ -101,6 +101,7 @@ async def started(world: World, steps: int = 9) -> SimulatedNode:
     return node
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("body", [b"", b"{", b"[]", b"x" * 70_000, b'{"token":7}'])
 @pytest.mark.parametrize("number", [2, 57, 10**10 - 1])
 def test_garbage_under_a_lease_replaces_nobody(number: int, body: bytes) -> None:

@@ -45,6 +45,7 @@ def in_a_group(learner):
         learner.act()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("step", [alone, in_a_group])
 @pytest.mark.parametrize("news", [commit, lost_snapshot, not_finite, stop_withdrawn])
 def test_the_next_round_is_published(news, step):

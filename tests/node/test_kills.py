@@ -20,7 +20,9 @@ ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 STEPS = 5
 
 
-async def history_with_a_kill(at: int, strike: Literal["before", "after"]) -> tuple[bool, str]:
+async def history_with_a_kill(
+    at: int, strike: Literal["before", "after"]
+) -> tuple[bool, list[str]]:
     """One node dies at its ``at``-th call while it creates, closes and sweeps; one survives."""
     world = World(ALGORITHM)
     doomed = world.node("doomed", wrap=mortal(at, strike), poll=0.5, lease_every=2, lease_timeout=6)
@@ -41,25 +43,26 @@ async def history_with_a_kill(at: int, strike: Literal["before", "after"]) -> tu
     await check_tidy(world)
     check_history(world.archive)
     assert isinstance(doomed.mailbox, MortalMailbox)
-    return await died, doomed.mailbox.last
+    return await died, doomed.mailbox.calls
 
 
-def test_a_kill_at_any_call_leaves_the_run_as_it_should_be() -> None:
+def test_a_kill_at_any_call_leaves_the_run_as_it_should_be(sized) -> None:
+    """A plain run kills only after each write and delete, since only those change the store."""
+
+    def history(at, strike):
+        return run_virtual(partial(history_with_a_kill, at, strike), limit_seconds=3000)
+
+    lived, calls = history(10**9, "before")
+    assert lived
     killed_at = []
-    at = 1
-    while True:
-        history = partial(history_with_a_kill, at, "before")
-        lived, last = run_virtual(history, limit_seconds=3000)
-        if lived:
-            break
+    for at, call in enumerate(calls, 1):
+        writes = not call.startswith(("get ", "list "))
         # A read leaves the store as it was, so one kill after each kind of read is enough.
-        is_new = not any(one.startswith(last.partition("/")[0]) for one in killed_at)
-        if is_new or not last.startswith(("get ", "list ")):
-            history = partial(history_with_a_kill, at, "after")
-            lived, after = run_virtual(history, limit_seconds=3000)
-            assert (lived, after) == (False, last)
-        killed_at.append(last)
-        at += 1
+        is_new = not any(one.startswith(call.partition("/")[0]) for one in killed_at)
+        strikes = ["before", "after"] if writes or is_new else ["before"]
+        for strike in sized(["after"] if writes else [], strikes):
+            assert history(at, strike) == (False, calls[:at])
+            killed_at.append(call)
     # The calls of a closer were all among them, and enough of them.
     said = " ".join(killed_at)
     for needed in ("leases/", "claims/manifest", "blobs/init", "manifest.json", "rounds/"):
@@ -67,4 +70,4 @@ def test_a_kill_at_any_call_leaves_the_run_as_it_should_be() -> None:
     for needed in ("claims/0000000001", "blobs/rounds", "snapshots/0000000000"):
         assert f"put_if_absent {needed}" in said, needed
     assert "delete snapshots/0000000000" in said
-    assert at > 45
+    assert len(calls) >= 45

@@ -265,6 +265,7 @@ class Jittery(WrappedMailbox):
         return await act()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("in_flight", [2, 4])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_learner_that_was_sick_step_after_step_publishes_again(in_flight: int, seed: int) -> None:

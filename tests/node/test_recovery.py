@@ -21,6 +21,7 @@ from tests.node.worlds import (
     train_until,
     values,
 )
+from tests.sizes import full_size
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import LearnerReplaced
@@ -35,6 +36,7 @@ from gradientmail.testing.world import train_together
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("strike", ["before", "after"])
 @pytest.mark.parametrize("at", [5, 12, 20, 28, 33, 37, 41, 45, 49])
 def test_a_node_alone_that_is_killed_goes_on_when_it_restarts(
@@ -206,7 +208,7 @@ def test_a_node_a_thousand_rounds_behind_catches_up_with_few_requests() -> None:
     run_virtual(main, limit_seconds=500)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *full_size(1, 2)])
 def test_a_node_joins_a_run_that_commits_faster_than_it_can_fetch(seed: int) -> None:
     """It downloads four fragments at a time; the payloads of the others are swept meanwhile."""
 

@@ -183,6 +183,8 @@ class MortalMailbox(WrappedMailbox):
         self.at = at
         self.strike = strike
         self.count = 0
+        self.calls: list[str] = []
+        """The calls that were counted, up to the one at which the node died."""
         self.last = ""
         """The call at which the node died."""
         self.dead = asyncio.Event()
@@ -193,6 +195,8 @@ class MortalMailbox(WrappedMailbox):
         again = call.operation == "get" and call.key in self._looked
         self._looked.add(call.key)
         self.count += not again
+        if not again and not self.last:
+            self.calls.append(f"{call.operation} {call.key}")
         if self.count == self.at and not self.last:
             self.last = f"{call.operation} {call.key}"
             if self.strike == "after":

@@ -16,6 +16,7 @@ from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("latency", [0.01, 0.4], ids=["commits in time", "commits a round late"])
 @pytest.mark.parametrize("when", [{}, {"at_round": 30}, {"at_samples": 4000}], ids=str)
 def test_all_end_at_one_round(when, latency):

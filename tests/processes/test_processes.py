@@ -78,16 +78,16 @@ def test_processes_agree_survive_kills_and_restarts(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", [1])
-def test_the_closer_is_killed_again_and_again(seed: int, tmp_path: Path) -> None:
-    """25 kills of whoever closes, at random moments; two others stay."""
+def test_the_closer_is_killed_again_and_again(seed: int, tmp_path: Path, sized) -> None:
+    """Kills of whoever closes, at random moments; two others stay."""
     print(f"seed {seed}")
-    random = Random(seed)
+    random, kills = Random(seed), sized(8, 25)
     with Fleet(tmp_path) as fleet:
         for learner in ("a", "b", "c"):
             fleet.start(learner)
         for learner in ("a", "b", "c"):
             fleet.joined(learner)
-        for _ in range(25):
+        for _ in range(kills):
             before = fleet.rounds()
             fleet.until_rounds(before + 1)
             time.sleep(random.uniform(0, 0.12))
@@ -104,5 +104,5 @@ def test_the_closer_is_killed_again_and_again(seed: int, tmp_path: Path) -> None
         line = fleet.ended("d")
         records = check_folder(fleet.root)
         assert int(line[1]) == len(records) - 1
-        assert len(records) >= 25
+        assert len(records) >= kills
         assert left_behind(fleet.root) == []

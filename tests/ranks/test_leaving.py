@@ -230,7 +230,7 @@ def victim(folder, connected):
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-def test_twenty_kills_at_random_moments_leave_nobody_waiting(tmp_path, chaos_seed):
+def test_kills_at_random_moments_leave_nobody_waiting(tmp_path, chaos_seed, sized):
     """Every round needs both nodes while they live. The group's timeout would fail the test."""
     print("seed", chaos_seed)
     random, model, waits = Random(chaos_seed), heavy(), []
@@ -258,7 +258,7 @@ def test_twenty_kills_at_random_moments_leave_nobody_waiting(tmp_path, chaos_see
         return len(records(tmp_path)) > session.rounds_seen + 1
 
     with gm.Session(model, tmp_path, learner_id="other", **ALL) as session:
-        for _ in range(20):
+        for _ in range(sized(6, 20)):
             kill_one(session)
     print(f"from a kill to the second commit after it: {max(waits):.2f} s at most; lease {LEASE} s")
     assert any(len(record["participants"]) == 2 for record in records(tmp_path))

@@ -48,14 +48,17 @@ def names(agent):
     return re.findall(r"(\S+) trains on 2 ranks", agent.stdout)
 
 
-def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(tmp_path, monkeypatch):
+def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(
+    tmp_path, monkeypatch, sized
+):
     monkeypatch.chdir(ROOT)
     run, go = tmp_path / "run", tmp_path / "go"
     monkeypatch.setenv("GO", str(go))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")  # torchrun sets it too late for forked workers
     example = "examples/many_gpus.py", run, "--rounds=100000"
-    # The four workers of the node that restarts are forked too.
+    # The workers are forked too. At full size, those of one node are new interpreters.
     forked = "--start-method=forkserver", "--run-path", "tests/ranks/patient.py"
+    fresh = "-m", "tests.ranks.patient"
 
     def wait_for_a_round_of_both():
         start = len(records(run))
@@ -68,7 +71,7 @@ def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(tmp_pat
 
     with (
         torchrun("--max-restarts=1", *forked, *example) as ddp,
-        torchrun("-m", "tests.ranks.patient", *example, "--fsdp") as fsdp,
+        torchrun(*sized(forked, fresh), *example, "--fsdp") as fsdp,
     ):
         ddp.until(lambda: names(ddp) and names(fsdp))
         wait_for_a_round_of_both()

@@ -20,7 +20,10 @@ class TestSeaweedFS(MailboxContract):
         return opener(seaweedfs, prefix)
 
 
+@pytest.mark.full_size
 class TestMoto(MailboxContract):
+    """A plain run tries moto with the doctor and with processes that train."""
+
     examples = 10
 
     @pytest.fixture

@@ -17,7 +17,12 @@ SMALL = ["--large", "33", "--samples", "3"]
     # moto takes its time for many keys. SeaweedFS has who loses a race wait for seconds; the
     # contract suite races 32 there. Each store is tried with much of what is quick for it.
     ("server", "keys", "races"),
-    [("seaweedfs", 1010, 1), ("moto", 110, checks.RACES)],
+    [
+        ("seaweedfs", 110, 1),
+        ("moto", 30, 2),
+        pytest.param("seaweedfs", 1010, 1, marks=pytest.mark.full_size),
+        pytest.param("moto", 110, checks.RACES, marks=pytest.mark.full_size),
+    ],
 )
 def test_a_server_is_fit_and_left_as_it_was(
     server: str,

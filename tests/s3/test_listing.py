@@ -84,8 +84,14 @@ class Store:
         )
 
 
-@pytest.mark.parametrize("order", ["bytes", "folders", "utf-16"])
-@pytest.mark.parametrize("cuts", [True, False])
+@pytest.mark.parametrize(
+    ("order", "cuts"),
+    [
+        *((order, True) for order in ORDERS),
+        ("folders", False),
+        *(pytest.param(order, False, marks=pytest.mark.full_size) for order in ("bytes", "utf-16")),
+    ],
+)
 def test_no_store_can_lose_a_key(order: str, cuts: bool) -> None:
     store = Store(order, cuts=cuts)
 

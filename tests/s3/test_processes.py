@@ -2,9 +2,12 @@
 
 from pathlib import Path
 
+import pytest
 from tests.processes.fleet import Fleet, check_folder, left_behind
+from tests.sizes import full_size
 
 
+@pytest.mark.parametrize("endpoint", ["moto", *full_size("seaweedfs")], indirect=True)
 def test_two_processes_agree_and_take_over(endpoint: str, prefix: str, tmp_path: Path) -> None:
     with Fleet(tmp_path, f"{endpoint}/tests/{prefix}") as fleet:
         fleet.start("a", 4)

@@ -173,6 +173,7 @@ def test_two_nodes_lose_nothing(seaweedfs: str, prefix: str, tmp_path: Path) -> 
     through_faults(seaweedfs, prefix, tmp_path, seed=1, rounds=12, probability=0.15)
 
 
+@pytest.mark.full_size
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_two_nodes_lose_nothing_for_longer(

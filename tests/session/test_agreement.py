@@ -182,6 +182,7 @@ def one_closer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Watch, "takeover_seconds", long)
 
 
+@pytest.mark.each_value
 @pytest.mark.usefixtures("one_closer")
 @pytest.mark.parametrize("compression", ["off", "zstd"])
 @pytest.mark.parametrize(("delta", "commit"), PRECISIONS)

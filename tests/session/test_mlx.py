@@ -68,7 +68,9 @@ def trainer(model: Net, seed: int) -> Callable[[], None]:
 
 
 @pytest.mark.parametrize(
-    "seconds", [2.0, pytest.param(6.0, marks=pytest.mark.soak)], ids=["short", "longer"]
+    "seconds",
+    [2.0, pytest.param(6.0, marks=[pytest.mark.soak, pytest.mark.full_size])],
+    ids=["short", "longer"],
 )
 def test_training_and_exchange_on_their_threads_under_load(seconds: float) -> None:
     """Two nodes with three threads each, and one more that does what MLX does best beside them.

@@ -209,22 +209,22 @@ class Interrupts:
 
 @pytest.mark.parametrize("overlap_steps", [0, None])
 def test_ctrl_c_at_every_line_of_step_leaves_a_session_that_trains_on(
-    overlap_steps: int | None,
+    overlap_steps: int | None, sized
 ) -> None:
     """Nothing published is lost, and nothing is waited for that never comes."""
     model, heard = net(), Events()
     algorithm = gm.DiLoCo(sync_every=2, fragments=1, in_flight=1, overlap_steps=overlap_steps)
     box = gm.MemoryMailbox()
     joined = session(box, model, algorithm=algorithm, callbacks=[heard], poll_interval=0.005)
-    at, interrupted, ends = 1, 0, time.monotonic() + 90
+    at, ends = 1, time.monotonic() + 90
     misses = 0
     while misses < 20 and time.monotonic() < ends:
         try:
             with Interrupts(at):
                 joined.step(samples=1)
         except KeyboardInterrupt:
-            interrupted, misses = interrupted + 1, 0
-            at += 1
+            misses = 0
+            at += sized(3, 1)
         else:
             misses += 1  # this step was shorter: nothing was due, perhaps
         if misses in (0, 10):
@@ -234,7 +234,7 @@ def test_ctrl_c_at_every_line_of_step_leaves_a_session_that_trains_on(
                 joined.step(samples=1)
                 time.sleep(0.0005)
     joined.close()
-    assert interrupted > 50
+    assert at > 51
     assert heard.of(events.GaveUp) == []
     published = Counter(event.round for event in heard.of(events.SnapshotPublished))
     assert set(published.values()) == {1}

@@ -124,6 +124,7 @@ def life(
     return live
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(("dtype", "delta_dtype", "commit_dtype"), PRECISIONS)
 @pytest.mark.parametrize("kinds", ["torch and arrays", "torch by numpy", "arrays by torch"])
 def test_nodes_agree_whatever_closes_their_rounds(

@@ -57,9 +57,22 @@ WORK = 50
 
 
 @pytest.fixture
-def wanted(request: pytest.FixtureRequest) -> int:
+def wanted(request: pytest.FixtureRequest, sized) -> int:
     """How many random schedules to run."""
-    return int(request.config.getoption("--schedules"))
+    return request.config.getoption("--schedules") or sized(6, 12)
+
+
+@pytest.fixture
+def struck(wanted, sized):
+    """Picks the numbers up to ``last`` that a case strikes. Each ``first`` gives other ones."""
+
+    def pick(first, last, stride):
+        if wanted >= 1000:
+            return range(1, last + 1)
+        numbers = range(1 + first % stride, last + 1, stride)
+        return sized(numbers[first % 3 :: 3], numbers)
+
+    return pick
 
 
 def test_random_schedules(wanted: int, count: Callable[[str, int], None]) -> None:
@@ -89,15 +102,14 @@ def violations_of_strikes(
 @pytest.mark.parametrize("node", [0, 1])
 @short_plans
 def test_every_single_fault_of_a_short_run(
-    wanted: int, plan: Plan, node: int, how: How, count: Callable[[str, int], None]
+    struck, plan: Plan, node: int, how: How, count: Callable[[str, int], None]
 ) -> None:
     """Each call of each node: lost before or after it acts, a crash, a node that wakes up late.
 
-    Without ``--schedules`` a twentieth of them, other ones for each kind of fault.
+    Without ``--schedules`` a sixtieth of them, or a twentieth at full size.
     """
-    stride = 20 if wanted < 1000 else 1
     first = 2 * STRIKES.index(how) + node + 10 * (plan is PACKED)
-    numbers = range(1 + first % stride, CALLS + 1, stride)
+    numbers = struck(first, CALLS, 20)
     assert violations_of_strikes(plan, node, how, numbers) == {}
     count("single faults", len(numbers))
 
@@ -106,12 +118,11 @@ def test_every_single_fault_of_a_short_run(
 @pytest.mark.parametrize("node", [0, 1])
 @short_plans
 def test_work_that_fails_once_makes_no_wrong_delta_and_no_wrong_commit(
-    wanted: int, plan: Plan, node: int, how: How, count: Callable[[str, int], None]
+    struck, plan: Plan, node: int, how: How, count: Callable[[str, int], None]
 ) -> None:
     """What a node gives to other threads, before or after it is done: memory runs out, say."""
-    stride = 8 if wanted < 1000 else 1
     first = 2 * WORK_STRIKES.index(how) + node + 4 * (plan is PACKED)
-    numbers = range(1 + first % stride, WORK + 1, stride)
+    numbers = struck(first, WORK, 8)
     assert violations_of_strikes(plan, node, how, numbers) == {}
     count("single faults of work", len(numbers))
 
@@ -124,6 +135,7 @@ def test_the_short_run_has_the_calls_that_single_faults_strike(plan: Plan) -> No
     assert min(outcome.work[:2]) > WORK
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("commit_dtype", [None, "F32", "F4"])
 @pytest.mark.parametrize("formats", [PLAIN, PACKED.formats], ids=["plain", "packed"])
 def test_tensors_that_are_stepped_in_ranges(
