@@ -1,5 +1,6 @@
 """The snippets of docs/frameworks.md run as printed."""
 
+import inspect
 import re
 from pathlib import Path
 from typing import Any
@@ -15,8 +16,7 @@ PAGE = Path(__file__).parents[1] / "docs" / "frameworks.md"
 def test_the_code_runs_as_printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     # A reader's session may look once a second; a test need not wait so long.
-    quick = {**(gm.Session.__init__.__kwdefaults__ or {}), "poll_interval": 0.02}
-    monkeypatch.setattr(gm.Session.__init__, "__kwdefaults__", quick)
+    monkeypatch.setitem(inspect.unwrap(gm.Session.__init__).__kwdefaults__, "poll_interval", 0.02)
     mlx, train, merge = re.findall(
         r"^```python\n(.*?)^```$", PAGE.read_text("utf-8"), re.MULTILINE | re.DOTALL
     )

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import inspect
 import json
 import math
 import re
@@ -223,8 +224,7 @@ def test_the_code_runs_as_printed(
     gc.collect()
     monkeypatch.chdir(tmp_path)
     # A reader's session may look once a second; a test need not wait so long.
-    quick = {**(gm.Session.__init__.__kwdefaults__ or {}), "poll_interval": 0.02}
-    monkeypatch.setattr(gm.Session.__init__, "__kwdefaults__", quick)
+    monkeypatch.setitem(inspect.unwrap(gm.Session.__init__).__kwdefaults__, "poll_interval", 0.02)
     names: dict[str, Any] = {"__name__": "__main__"}
     for block in (*snippets()[INTRODUCTION], *snippets()[heading]):
         exec(block, names)

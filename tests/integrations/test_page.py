@@ -1,6 +1,7 @@
 """Every snippet of docs/trainers.md trains a model, and the versions that it names are tested."""
 
 import importlib
+import inspect
 import re
 import sys
 import tomllib
@@ -24,7 +25,7 @@ SECTIONS = [part.split("\n")[0] for part in PAGE.split("\n## ") if "```python" i
 @pytest.mark.parametrize("heading", SECTIONS)
 def test_the_snippet_trains(heading, monkeypatch, wandb):
     AcceleratorState._reset_state(reset_partial_state=True)
-    monkeypatch.setitem(gm.Session.__init__.__kwdefaults__, "poll_interval", 0.01)
+    monkeypatch.setitem(inspect.unwrap(gm.Session.__init__).__kwdefaults__, "poll_interval", 0.01)
     module, loader = Module(), DataLoader(rows(40), 2)
     optimizer = module.configure_optimizers()
 

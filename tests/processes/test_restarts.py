@@ -28,8 +28,9 @@ def example() -> str:
     slow = "        position += 1\n"
     assert second.count(slow) == 1
     quick = """
+        import inspect
         import gradientmail as gm
-        gm.Session.__init__.__kwdefaults__.update(poll_interval=0.05)
+        inspect.unwrap(gm.Session.__init__).__kwdefaults__.update(poll_interval=0.05)
     """
     told = """
         print("ended at", position, session.rounds_seen, flush=True)
