@@ -499,6 +499,8 @@ class Session:
                 self._node.let_go()  # the user's variable outlives the ``with`` block
                 if joined and self._thread.was_made_here():  # elsewhere a step may be under way
                     self._learner.let_go()
+                else:
+                    self._handoff.fail(SessionClosed(self._closed_because))  # in case it waits
                 self._pool.trim()
 
     def _drop(self, error: BaseException | None) -> None:
