@@ -2,6 +2,8 @@
 
 import asyncio
 import copy
+import os
+import shutil
 
 import numpy as np
 import pytest
@@ -97,3 +99,12 @@ def test_slow_steps_are_not_blamed_on_uploads():
             await node.kill()
 
     run_virtual(main, limit_seconds=1000)
+
+
+def test_a_run_of_symbolic_links_is_explained(tmp_path, caplog):
+    model = {"w": np.zeros(2, np.float32)}
+    gm.Session(model, tmp_path / "run", callbacks=()).close()
+    shutil.copytree(tmp_path / "run", tmp_path / "links", copy_function=os.symlink)
+    gm.align(model, tmp_path / "links")
+    assert "symbolic link" in caplog.text
+    assert "cp -RL" in caplog.text

@@ -8,12 +8,14 @@ from gradientmail.mailbox.urls import path_of
 
 
 def other_runs(url: str) -> str:
-    """Names the runs right below a folder, or the run that contains it; empty without any."""
+    """Names a run that is right below a folder, around it, or linked into it; else empty."""
     with suppress(ValueError, OSError):
         name = path_of(url)
         if name is None:
             return ""
         folder = Path(name)
+        if (folder / layout.MANIFEST).is_symlink():
+            return "its files are symbolic links, which are not followed: copy it with cp -RL"
         below = sorted(str(found.parent) for found in folder.glob(f"*/{layout.MANIFEST}"))
         if below:
             more = ", …" if below[5:] else ""

@@ -120,6 +120,8 @@ class GradientMailCallback(TrainerCallback):
 
     def _finish(self, args: Any, state: Any, control: Any) -> None:
         """Close, and have the commit evaluated and saved. Per-epoch strategies do that anyway."""
+        # A schedule-free optimizer rewrites the weights for evaluation: not after the last commit.
+        getattr(self._trainer.optimizer, "eval", lambda: None)()
         self._member.close()
         control.should_training_stop = True
         if args.eval_strategy == "steps" and state.global_step >= (args.eval_delay or 0):
