@@ -23,7 +23,12 @@ from gradientmail.exchange.records import Estimates, SnapshotRecord
 from gradientmail.testing.simulated import Connection, SimulatedMailbox
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode, train_together
-from gradientmail.watching.timing import grace_seconds, moving_average, outlived
+from gradientmail.watching.timing import (
+    grace_seconds,
+    least_grace_seconds,
+    moving_average,
+    outlived,
+)
 
 UNKNOWN = Estimates(None, None, None)
 
@@ -54,13 +59,11 @@ def test_grace(
 ) -> None:
     found = grace_seconds(estimates, gap=gap, in_flight=in_flight, overlap=overlap)
     assert found == pytest.approx(expected)
-    # Never less than two polls, unless the learners need less to the next round.
-    unknown = None in (estimates.step, estimates.quorum, estimates.sync)
-    least = 0.0 if unknown else min(6.0, gap * (estimates.step or 0.0))
-    found = grace_seconds(
-        estimates, gap=gap, in_flight=in_flight, overlap=overlap, poll_interval=3.0
-    )
-    assert found == pytest.approx(max(expected, least))
+
+
+@pytest.mark.parametrize(("step", "expected"), [(None, 0.0), (0.25, 2.5), (2.0, 13.0)])
+def test_the_least_grace_covers_two_polls_a_slow_step_and_an_upload_within_a_gap(step, expected):
+    assert least_grace_seconds(Estimates(step, 1.0, 4.0), gap=10, poll_interval=3.0) == expected
 
 
 @pytest.mark.parametrize(

@@ -33,6 +33,7 @@ from gradientmail.watching.timing import (
     RECENT,
     first_grace_seconds,
     grace_seconds,
+    least_grace_seconds,
     moving_average,
     outlived,
 )
@@ -207,13 +208,13 @@ class Syncer:
             quorum=outlived(estimates.quorum, quorums),
             sync=outlived(estimates.sync, self._syncs),
         )
-        return grace_seconds(
+        grace = grace_seconds(
             estimates,
             gap=gap,
             in_flight=min(algorithm.in_flight, len(self._node.run.fragments)),
             overlap=algorithm.overlap_steps,
-            poll_interval=poll_interval,
         )
+        return max(grace, least_grace_seconds(estimates, gap=gap, poll_interval=poll_interval))
 
     # Committing
 

@@ -142,23 +142,29 @@ def first_grace_seconds(step: float | None, *, gap: int, poll_interval: float) -
     return gap * (step or 0.0) + FIRST_POLLS * poll_interval
 
 
-def grace_seconds(
-    estimates: Estimates,
-    *,
-    gap: int,
-    in_flight: int,
-    overlap: int | None,
-    poll_interval: float = 0.0,
-) -> float:
+LEAST_STEPS = 1.5
+"""Mean steps in the least grace: enough for one of two learners that is half as fast."""
+
+
+def least_grace_seconds(estimates: Estimates, *, gap: int, poll_interval: float) -> float:
+    """The grace of a round without slack; never more than one gap.
+
+    A slower learner needs a poll to see that the round is closing. It finishes its step and
+    uploads, which takes about as long as a commit. The closer needs a poll to find the snapshot.
+    With less time, a learner that is late once would stay late.
+    """
+    step, upload = estimates.step or 0.0, estimates.sync or 0.0
+    return min(2 * poll_interval + LEAST_STEPS * step + upload, gap * step)
+
+
+def grace_seconds(estimates: Estimates, *, gap: int, in_flight: int, overlap: int | None) -> float:
     """How long a round stays open after its quorum, 0 while an estimate is missing.
 
     It is half of the slack: the time that learners can train without the commit, less the time that
-    closing takes. It is at least two polls, because equally fast learners begin a round up to a
-    poll apart, and a learner that is late once would stay late. It never exceeds one gap.
+    closing takes. It never exceeds one gap.
     """
     step, quorum, sync = estimates.step, estimates.quorum, estimates.sync
     if step is None or quorum is None or sync is None:
         return 0.0
     ahead = in_flight * gap if overlap is None else min(in_flight * gap, overlap)
-    full = min(max(ahead * step - (quorum + sync), 0.0) / 2, gap * step)
-    return max(full, min(2 * poll_interval, gap * step))
+    return min(max(ahead * step - (quorum + sync), 0.0) / 2, gap * step)

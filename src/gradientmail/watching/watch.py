@@ -265,7 +265,17 @@ class Watch:
             missing = self._missing(self.next_round) if self._closing(self.next_round) else []
             # A closer that requests only one snapshot per poll can afford more polls.
             return self.poll_interval / (8 if 0 < len(missing) <= SHARE else 4)
-        return self._rhythm.pause(now)
+        return self._rhythm.pause(now + self._lead())
+
+    def _lead(self) -> float:
+        """Seconds before the next commit from which the learner looks for others' snapshots.
+
+        Until it has published that round, it must notice the quorum: the commit comes too late.
+        """
+        latest = self.progress.latest
+        if latest is None or self._sought.get("learner") != self.next_round:
+            return 0.0
+        return latest.grace_seconds + (latest.estimates.sync or 0.0)
 
     async def _poll(self) -> None:
         now = self._clock.now()
@@ -317,8 +327,8 @@ class Watch:
         now = self._clock.now()
         if self._closing(number):
             await self._poll_as_closer(number, now)
-        # A learner only needs to know if the round is about to close: poll once a commit is due.
-        elif not self._rhythm.due_in(now):
+        # A learner only needs to know if the round is about to close: poll once that is due.
+        elif not self._rhythm.due_in(now + self._lead()):
             one = self._next_missing(number)
             if one is not None and await self._ask(number, one):
                 await self._ask_all(number, self._missing(number))

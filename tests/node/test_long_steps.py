@@ -1,0 +1,43 @@
+"""A slower learner has time to notice that a round closes, to finish its step, and to upload."""
+
+import asyncio
+
+import pytest
+from tests.node.history import check_history
+from tests.node.worlds import World
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.testing.virtual_time import run_virtual
+
+
+def slowed(store, seconds):
+    async def slowly(sealed):
+        await asyncio.sleep(seconds)
+        return await store(sealed)
+
+    return slowly
+
+
+def participants(steps, options, *, gap=6, upload=0.0, rounds=10):
+    async def main():
+        world = World(DiLoCo(2 * gap, 2, **options))
+        nodes = [world.node(f"n{i}", step_seconds=one, poll=1.0) for i, one in enumerate(steps)]
+        await asyncio.gather(*(node.join() for node in nodes))
+        for node in nodes:
+            node.node.exchange.store = slowed(node.node.exchange.store, upload)
+        await asyncio.gather(*(node.train(gap * (rounds + 3)) for node in nodes))
+        await asyncio.gather(*(node.close() for node in nodes))
+        return [len(record["participants"]) for record in check_history(world.archive)][:rounds]
+
+    return run_virtual(main, limit_seconds=20_000)
+
+
+@pytest.mark.parametrize("options", [{"overlap_steps": 0}, {"overlap_steps": 1}, {"in_flight": 1}])
+@pytest.mark.parametrize("steps", [(3.0, 3.6), (7.0, 13.0), (8.0, 8.5, 9.4)])
+def test_ten_rounds_have_all_learners_whose_steps_outlast_the_polls(steps, options):
+    assert participants(steps, options) == [len(steps)] * 10
+
+
+@pytest.mark.parametrize("options", [{}, {"overlap_steps": 0}, {"in_flight": 1}])
+def test_a_slower_learner_keeps_up_where_uploads_outlast_the_polls(options):
+    assert participants((3.3, 4.5), options, gap=25, upload=11.0, rounds=20) == [2] * 20
