@@ -41,3 +41,8 @@ def test_ten_rounds_have_all_learners_whose_steps_outlast_the_polls(steps, optio
 @pytest.mark.parametrize("options", [{}, {"overlap_steps": 0}, {"in_flight": 1}])
 def test_a_slower_learner_keeps_up_where_uploads_outlast_the_polls(options):
     assert participants((3.3, 4.5), options, gap=25, upload=11.0, rounds=20) == [2] * 20
+
+
+def test_many_slower_learners_notice_the_few_fast_ones():
+    steps = (0.58, 0.58, 0.73, 0.69, 0.76, 0.73)
+    assert participants(steps, {"in_flight": 1}, gap=25) == [6] * 10

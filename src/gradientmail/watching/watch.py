@@ -47,6 +47,8 @@ class Watch:
 
     scalar_fragments: frozenset[int] = frozenset()
     """The run's fragments of one element; set by the node."""
+    _faster: str | None = None
+    """The learner with the most steps in the last round, if it had more than this one."""
 
     def __init__(
         self,
@@ -275,7 +277,8 @@ class Watch:
         latest = self.progress.latest
         if latest is None or self._sought.get("learner") != self.next_round:
             return 0.0
-        return latest.grace_seconds + (latest.estimates.sync or 0.0)
+        closing = latest.grace_seconds + (latest.estimates.sync or 0.0)
+        return closing if closing > self.poll_interval else 0.0  # the rhythm's margin covers that
 
     async def _poll(self) -> None:
         now = self._clock.now()
@@ -330,8 +333,15 @@ class Watch:
         # A learner only needs to know if the round is about to close: poll once that is due.
         elif not self._rhythm.due_in(now + self._lead()):
             one = self._next_missing(number)
-            if one is not None and await self._ask(number, one):
+            if one is not None and (await self._ask(number, one) or await self._ask_faster(number)):
                 await self._ask_all(number, self._missing(number))
+
+    async def _ask_faster(self, number: int) -> bool:
+        """Request the snapshot that probably comes first, which the rotation may reach too late."""
+        who = self._faster
+        if who is None or number != self.next_round or self.others_in(number):
+            return False
+        return len(self.live) > 2 and await self._ask(number, who)
 
     async def _poll_as_closer(self, number: int, now: float) -> None:
         missing = self._missing(number)
@@ -401,6 +411,9 @@ class Watch:
         for number in [n for n in self.snapshots if n <= record.round]:
             del self.snapshots[number]
         self._announce(seen(record))
+        steps = {self._learner: 0} | {part.learner: part.steps for part in record.participants}
+        fastest = max(steps, key=steps.__getitem__)
+        self._faster = None if fastest == self._learner else fastest
         for part in record.participants:
             (self._left_over or {}).pop(part.learner, None)
             self._first_beats.pop(part.learner, None)
