@@ -168,7 +168,8 @@ SENTENCES: list[tuple[Event, str]] = [
             "the run does not carry 1 tensor (waves), and a, which created it, had other values "
             "there. If these are constants that the model computes with, the nodes train different "
             "models: load them from one file on every node, or draw them with one seed. Caches and "
-            "results may differ. For "
+            "results may differ. A teacher network may too, if you copy the model into it after "
+            "joining. For "
             'buffers that training changes, a new run can have buffers="average" (PyTorch only)'
         ),
     ),

@@ -46,3 +46,8 @@ def test_a_slower_learner_keeps_up_where_uploads_outlast_the_polls(options):
 def test_many_slower_learners_notice_the_few_fast_ones():
     steps = (0.58, 0.58, 0.73, 0.69, 0.76, 0.73)
     assert participants(steps, {"in_flight": 1}, gap=25) == [6] * 10
+
+
+def test_a_slower_learner_looks_for_snapshots_before_the_round_closes():
+    """Even rounds make the margin before the next commit shorter than closing takes."""
+    assert participants((1.29, 1.48), {}, upload=0.9, rounds=20) == [2] * 20
