@@ -134,14 +134,14 @@ def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:
 def untrained_difference(
     manifest: Manifest, untrained: Mapping[str, str], changing: Collection[str] = ()
 ) -> UntrainedPartsDiffer | None:
-    """The event for tensors that differ from the creator's, except ``changing``; None for none."""
+    """The event for tensors outside ``changing`` that differ from the creator's, if any do."""
     found = differing(untrained, dict(manifest.untrained))
     parts = tuple(name for name in found if name not in changing)
     return UntrainedPartsDiffer(parts=parts, created_by=manifest.created_by) if parts else None
 
 
 def probable_statistics(manifest: Manifest, *, averages: bool = True) -> set[str]:
-    """The tensors outside the schema that training probably changes, by first values or name.
+    """Guess from initial values and names which tensors outside the schema training changes.
 
     ``averages`` includes those named ``ema``, which may begin as copies of random weights.
     """

@@ -67,7 +67,7 @@ class MailboxCaution(Event):
     """The store works, but its setup causes an avoidable cost or risk."""
 
     subject: str
-    """The topic in one word: ``versions``, ``synchronized`` or ``address``, ``damage``."""
+    """The topic in one word: ``versions``, ``synchronized``, ``address`` or ``damage``."""
     detail: str
     advice: str
 
@@ -328,7 +328,7 @@ class StateRestored(Event):
     moved: tuple[int, ...]
     """The fragments that the run has committed since, and that hold the newest commit."""
     steps_replaced: int
-    """The most uncommitted local steps that one of the moved fragments lost."""
+    """The largest number of uncommitted local steps that any moved fragment lost."""
 
     def __str__(self) -> str:
         moved = (
