@@ -152,6 +152,9 @@ class Syncer:
             else:
                 ends = quorum_at + self._grace(collector)
                 if everyone or now >= ends:
+                    if not everyone:  # a poll requests only some of the snapshots
+                        await self._watch.look_for_missing(number)
+                        await collector.take_new()
                     if await collector.settle():
                         return Closing(collector, claim, quorum_at - began, now - quorum_at)
                     await self._watch.progress.read_next()

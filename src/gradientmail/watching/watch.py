@@ -81,7 +81,7 @@ class Watch:
         self._hurry_until = -float("inf")
         self._hurried = -1
         self._rhythm = Rhythm(poll_interval, clock.now())
-        self._turn = 0
+        self._turn, self._closer_turns = 0, dict[int, int]()  # shared, they could cancel out
         self._poke, self.changed = Signal(), Signal()
         self.progress = Progress(exchange, fragments, self._on_record)
         self.live = self.present = frozenset({learner})
@@ -246,6 +246,14 @@ class Watch:
         missing = [who for found, who in listed if found == number and who not in seen]
         await self._ask_all(number, missing)
 
+    async def look_for_missing(self, number: int) -> None:
+        """Request all missing snapshots of the round, by key or by listing if that is cheaper."""
+        missing = self._missing(number)
+        if len(missing) > ASKED_BY_KEY:
+            await self.list_snapshots(number)
+        else:
+            await self._ask_all(number, missing)
+
     async def run(self) -> None:
         """Poll until cancelled. If a poll fails, report it and continue."""
         self.stops.begin(self.progress.latest)
@@ -347,8 +355,9 @@ class Watch:
         missing = self._missing(number)
         share = -(-len(missing) // SHARE)
         if missing and share <= ASKED_BY_KEY:
-            self._turn = (self._turn + share) % len(missing)
-            turned = missing[self._turn :] + missing[: self._turn]
+            turn = (self._closer_turns.get(number, 0) + share) % len(missing)
+            self._closer_turns[number] = turn
+            turned = missing[turn:] + missing[:turn]
             if await self._ask_all(number, turned[:share]):
                 await self._ask_all(number, turned[share:])
         if now - self._snapshots_listed >= self._snapshots_cadence(len(missing)):
@@ -410,6 +419,7 @@ class Watch:
         self._rhythm.advance(self._clock.now())
         for number in [n for n in self.snapshots if n <= record.round]:
             del self.snapshots[number]
+        self._closer_turns = {n: at for n, at in self._closer_turns.items() if n > record.round}
         self._announce(seen(record))
         steps = {self._learner: 0} | {part.learner: part.steps for part in record.participants}
         fastest = max(steps, key=steps.__getitem__)
