@@ -58,7 +58,6 @@ SENTENCES: list[tuple[Event, str]] = [
         (
             f"{TAKES}. Only 2.0 GiB of memory are available, so the system may kill the process. "
             'Pass scratch="folder" on a disk with 8.0 GiB free'
-            ", or create the run with more fragments or in_flight=1"
         ),
     ),
     (

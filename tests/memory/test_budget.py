@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 import tempfile
 from pathlib import Path
 
@@ -90,3 +91,28 @@ def test_doctor_estimates_without_a_store(monkeypatch, capsys):
     memory = json.loads(capsys.readouterr().out)["memory"]
     assert memory["closer_bytes"] == pytest.approx(14e9 * (5 + 11 / 24))
     assert memory["follower_bytes"] == pytest.approx(14e9 * (1 + 5 / 24))
+
+
+SEVEN_BILLION = ["--params", "7B", "--dtype", "BF16", "--fragments", "24"]
+
+
+def test_doctor_says_what_the_links_must_carry_and_names_a_new_scratch_folder(
+    tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr("gradientmail.commands.doctor.IN_MEMORY", ())
+    assert main(["doctor", *SEVEN_BILLION, "--scratch", str(tmp_path / "new")]) == 0
+    out = capsys.readouterr().out
+    # In 100 s a follower moves 14 GB each way. The closer sends 14 + 14 + 56 GB.
+    assert "1,120 Mbit/s, and that of the node that closes rounds 6,720 Mbit/s" in out
+    assert f"of disk in {tmp_path / 'new'}" in out
+
+
+@pytest.mark.parametrize(("free", "warned"), [(60e9, True), (200e9, False)])
+def test_doctor_warns_of_a_folder_too_small_for_the_run(
+    free, warned, tmp_path, monkeypatch, capsys
+):
+    disk = shutil.disk_usage(tmp_path)._replace(free=int(free))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    quick = ["--large", "1", "--keys", "3", "--samples", "1"]
+    assert main(["doctor", str(tmp_path / "run"), *SEVEN_BILLION, *quick]) == 0
+    assert ("the run will keep 156.3 GB" in capsys.readouterr().out) == warned

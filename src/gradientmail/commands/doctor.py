@@ -5,6 +5,7 @@ It works in a folder of its own beside the run's objects, which it never touches
 
 import argparse
 import json
+import shutil
 import sys
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -139,6 +140,8 @@ def run(arguments: argparse.Namespace) -> int:
             print("\nNo store was examined: pass its address for that.")
         return FINE
     report = examined(arguments.url, extent, quiet=arguments.json)
+    if arguments.given and (lack := _lack_of_room(arguments.url, plan)):
+        report = replace(report, findings=(*report.findings, lack))
     if arguments.json:
         shown = {
             "url": arguments.url,
@@ -152,6 +155,21 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         _print(report, plan, costs, memory)
     return FINE if report.usable else FAULTY
+
+
+def _existing(folder: Path) -> Path:
+    """The folder, or its nearest ancestor that exists: a session would create it on that disk."""
+    return next(one for one in (folder, *folder.absolute().parents) if one.exists())
+
+
+def _lack_of_room(url: str, plan: bill.Plan) -> Finding | None:
+    """A warning if the mailbox is a folder whose disk cannot hold the planned run."""
+    with suppress(ValueError, OSError):
+        name, kept = path_of(url), bill.requests_of(plan).stored_bytes
+        if name is not None and (free := shutil.disk_usage(_existing(Path(name))).free) < kept:
+            detail = f"the run will keep {kept / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free"
+            return Finding("room", "warning", detail, "give a new run a larger disk, or a bucket")
+    return None
 
 
 def _memory(plan: bill.Plan, scratch: str) -> MemoryPlanned:
@@ -168,14 +186,16 @@ def _memory(plan: bill.Plan, scratch: str) -> MemoryPlanned:
     available = available_memory()
     where = scratch_of(None if scratch.lower() == "none" else scratch)
     folder = default_folder(budget, available) if where == "auto" else where
-    if folder is not None and (fault := broken_link(folder)):
+    if folder is None:
+        return estimate(budget, None, available)
+    if fault := broken_link(folder):
         raise ValueError(f"--scratch must be a folder, and {fault}")
-    while folder is not None and not folder.exists():  # a session would create it on that disk
-        folder = folder.parent
-    if folder is not None and not folder.is_dir():
-        raise ValueError(f"--scratch must be a folder, and {folder} is a file")
-    on_disk = folder is not None and file_system(folder) not in IN_MEMORY
-    return estimate(budget, MappedFiles(folder) if folder and on_disk else None, available)
+    disk = _existing(folder)
+    if not disk.is_dir():
+        raise ValueError(f"--scratch must be a folder, and {disk} is a file")
+    if file_system(disk) in IN_MEMORY:
+        return estimate(budget, None, available)
+    return replace(estimate(budget, MappedFiles(disk), available), scratch=str(folder))
 
 
 def examined(url: str, extent: Extent, *, quiet: bool = True) -> Report:
@@ -243,6 +263,11 @@ def _print_estimates(plan: bill.Plan, costs: dict[str, float], memory: MemoryPla
         f"{round(plan.round_seconds, 2):g} s. A round is {one.puts:.0f} PUT, {one.lists:.1f} LIST "
         f"and {one.gets:.0f} GET, {one.received_bytes / 1e6:,.0f} MB read; "
         f"{one.stored_bytes / 1e9:.2f} GB are kept."
+    )
+    follower, closer = (max(round(rate), 1) for rate in bill.link_megabits(plan))
+    print(
+        f"A node's link must carry {follower:,} Mbit/s, and that of the node that closes rounds "
+        f"{closer:,} Mbit/s.\nOn slower links, raise sync_every."
     )
     parts = ", ".join(f"{name} {dollars:.2f}" for name, dollars in costs.items())
     print(f"Estimate for a month of training: ${sum(costs.values()):,.2f} ({parts}),")

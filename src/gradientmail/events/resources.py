@@ -38,13 +38,12 @@ class MemoryShort(MemoryPlanned):
     """This node will need more host memory than is available. It joins all the same."""
 
     def __str__(self) -> str:
-        advice = "Use a larger machine"
+        advice = "Use a larger machine, or create the run with more fragments or in_flight=1"
         if self.scratch is None or self.scratch_lacks_bytes:
             advice = f'Pass scratch="folder" on a disk with {shown_bytes(self.scratch_bytes)} free'
         return (
             f"{MemoryPlanned.__str__(self)}. Only {shown_bytes(self.available_bytes or 0)} of "
-            f"memory are available, so the system may kill the process. {advice}, or create the "
-            "run with more fragments or in_flight=1"
+            f"memory are available, so the system may kill the process. {advice}"
         )
 
 

@@ -133,6 +133,15 @@ def polls_of_round(plan: Plan) -> float:
     return sparse + min(SOONER_POLLS, seconds / poll) + HURRIED
 
 
+def link_megabits(plan: Plan) -> tuple[float, float]:
+    """Mbit/s in the busier direction that keep up with the rounds: a follower's, the closer's."""
+    delta, theta = plan.fragment_bytes(plan.delta_dtype), plan.fragment_bytes(None)
+    update = plan.fragment_bytes(plan.commit_dtype) if plan.commit_dtype else 0.0
+    follower = max(delta, update or theta)
+    closer = max(delta + theta + update + plan.outer_bytes, (plan.nodes - 1) * delta)
+    return 8e-6 * follower / plan.round_seconds, 8e-6 * closer / plan.round_seconds
+
+
 def monthly_dollars(plan: Plan, prices: Prices) -> dict[str, float]:
     """Dollars for 730 hours of training, by billing item."""
     round_ = requests_of(plan)
