@@ -71,10 +71,13 @@ class Run:
             for one in manifest.schema
         )
         self.fragments = fragments_of(specs, manifest.plan, algorithm)
-        self.scalar_fragments = frozenset(
-            one.index for one in self.fragments if sum(spec.count for spec in one.specs) <= 1
+        self.always_parallel = frozenset(
+            one.index
+            for one in self.fragments
+            if sum(spec.count for spec in one.specs) <= 1
+            or any(spec.name in self.averaged for spec in one.specs)
         )
-        """The fragments of one element, whose deltas are parallel or opposite on any data."""
+        """Fragments whose deltas can be parallel on any data: single elements, or with buffers."""
         self.schedule = Schedule(
             algorithm.sync_every, len(self.fragments), algorithm.sync_warmup or 0
         )

@@ -265,7 +265,7 @@ class Node:
             listed=self._look_for_own,
             where=self._where,
         )
-        self.watch.scalar_fragments = run.scalar_fragments
+        self.watch.always_parallel = run.always_parallel
         self.watch.stops.in_flight = run.algorithm.in_flight
         progress, downloads = self.watch.progress, dict[int, Download]()
         reports = self._start(

@@ -111,9 +111,9 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
     rated = [one for one in records if any(part.metrics for part in one.participants)]
     training = [one for one in learners if one.state in ("live", "late")]
     rates = [one.tokens_per_second for one in training if one.tokens_per_second is not None]
-    directed = [one for one in records if one.fragment not in run.scalar_fragments]
+    directed = [one for one in records if one.fragment not in run.always_parallel]
     cosines = [one.cosine for one in directed if one.cosine is not None]
-    is_young = 3 <= newest < YOUNG and bool(directed)
+    is_young = 3 <= newest < YOUNG and bool(directed) and not run.averaged
     losses = [(one.round, mean_loss([one])) for one in (*older, *records)]
     return Status(
         parameters=sum(spec.count for spec in run.schema),

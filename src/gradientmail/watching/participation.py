@@ -82,9 +82,9 @@ class Movement:
 class Attendance:
     """The participation that the records so far show. Used on the loop's thread."""
 
-    def __init__(self, scalar_fragments: Collection[int] = ()) -> None:
-        """The cosines of ``scalar_fragments`` are ignored."""
-        self._scalar_fragments = scalar_fragments
+    def __init__(self, always_parallel: Collection[int] = ()) -> None:
+        """The cosines of ``always_parallel`` are ignored."""
+        self._always_parallel = always_parallel
         self._missed: dict[str, _Streak] = {}
         """By live learner: the rounds in a row without it, and why it was rejected if it was."""
         self._alike = _Streak()
@@ -108,7 +108,7 @@ class Attendance:
             if is_due(streak.count, MISSED):
                 self.suspects.add(learner)
         self.suspects &= missing
-        if record.fragment in self._scalar_fragments:
+        if record.fragment in self._always_parallel:
             return
         if record.cosine is not None and len(record.participants) > 1:
             if record.cosine <= (PARALLEL if self._alike.count < ALIKE else STILL_PARALLEL):

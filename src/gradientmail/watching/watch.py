@@ -45,8 +45,8 @@ one, it requests the rest, because snapshots tend to arrive together."""
 class Watch:
     """This node's view of the run. Used on the loop's thread."""
 
-    scalar_fragments: frozenset[int] = frozenset()
-    """The run's fragments of one element; set by the node."""
+    always_parallel: frozenset[int] = frozenset()
+    """The fragments whose cosines say nothing about the data; set by the node."""
     _faster: str | None = None
     """The learner with the most steps in the last round, if it had more than this one."""
 
@@ -257,7 +257,7 @@ class Watch:
     async def run(self) -> None:
         """Poll until cancelled. If a poll fails, report it and continue."""
         self.stops.begin(self.progress.latest)
-        self._attendance = Attendance(self.scalar_fragments)  # forgets the rounds before joining
+        self._attendance = Attendance(self.always_parallel)  # forgets the rounds before joining
         failures = Failures(self._announce)
         while True:
             poke = self._poke.next
