@@ -8,6 +8,7 @@ from tests.node.worlds import World
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.world import train_together
 
 
 def slowed(store, seconds):
@@ -51,3 +52,15 @@ def test_many_slower_learners_notice_the_few_fast_ones():
 def test_a_slower_learner_looks_for_snapshots_before_the_round_closes():
     """Even rounds make the margin before the next commit shorter than closing takes."""
     assert participants((1.29, 1.48), {}, upload=0.9, rounds=20) == [2] * 20
+
+
+@pytest.mark.parametrize("length", [60, 62, 64])
+def test_the_final_rounds_of_a_faster_learner_have_the_slower_one(length):
+    async def main():
+        world = World(DiLoCo(12, 2, overlap_steps=0, flush_on_close=True))
+        steps = {"fast": 1.5, "slow": 1.95}
+        nodes = [world.node(name, step_seconds=one, poll=1.0) for name, one in steps.items()]
+        await train_together(nodes, length)
+        return [{p["learner"] for p in one["participants"]} for one in check_history(world.archive)]
+
+    assert {"fast"} not in run_virtual(main, limit_seconds=2000)

@@ -201,7 +201,8 @@ class Syncer:
         algorithm, estimates = self._node.run.algorithm, self._watch.estimates
         # Use the full gap even in the warmup: a slow learner may finish no step in a shorter one.
         gap = self._node.run.schedule.gap(number, least=math.inf)
-        if self._is_beginning(number):
+        # A leaving learner publishes early, before the others look for snapshots.
+        if self._is_beginning(number) or collector.all_final:
             step = collector.step_seconds()
             return first_grace_seconds(step, gap=gap, poll_interval=poll_interval)
         known = map(self._watch.progress.history.get, range(number - RECENT, number))
