@@ -186,14 +186,19 @@ def bound(backend: Backend, model: object, buffers: object) -> Parameters:
 
 
 def in_the_runs_names[T](parameters: Parameters, attempt: Callable[[], T]) -> T:
-    """Run ``attempt``, which compares schemas; on a mismatch, retry with version 0.1.0's names.
+    """Run ``attempt``, which compares schemas; on a mismatch, adapt the binding and retry.
 
-    If both fail, raises the first ``SchemaMismatch``.
+    It tries version 0.1.0's names, then the run's choice of buffers: one that is infinite at times
+    may have looked like a mask to either node. If all fail, raises the first ``SchemaMismatch``.
     """
     try:
         return attempt()
-    except SchemaMismatch:
+    except SchemaMismatch as error:
         if parameters.bind_as_before():
+            with suppress(SchemaMismatch):
+                return attempt()
+        if error.averaged and error.averaged < parameters.averaged:
+            parameters.average_only(error.averaged)
             with suppress(SchemaMismatch):
                 return attempt()
         raise

@@ -103,11 +103,13 @@ def check_schema(run: Run, schema: Schema, averaged: frozenset[str] = frozenset(
         shown = "\n  ".join(lines[:20]) + (
             f"\n  … and {len(lines) - 20} more" if len(lines) > 20 else ""
         )
-        raise SchemaMismatch(
+        error = SchemaMismatch(
             "this model is not the one that the run under this mailbox trains; parameters that "
             f"differ: {len(lines)}\n  {shown}\n{_advice(run, schema, averaged)}, or use another "
             "folder or prefix for a new run."
         )
+        error.averaged = run.averaged
+        raise error
 
 
 def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:

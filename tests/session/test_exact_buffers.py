@@ -98,3 +98,23 @@ def test_statistics_that_move_alike_are_no_sign_of_equal_data(buffers, sign, cap
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(train, models, (1, sign), "ab"))
     assert ("same data" in caplog.text) == (sign == 1)
+
+
+@pytest.mark.parametrize(("first", "later", "kept"), [(torch.inf, 2.0, 2.0), (3.0, torch.inf, 3.0)])
+def test_the_run_decides_on_a_buffer_that_is_infinite_at_times(first, later, kept, caplog):
+    def model(least):
+        made = torch.nn.BatchNorm1d(2)
+        made.register_buffer("least", torch.tensor(least))
+        made.register_buffer("mask", torch.tensor([0, -torch.inf]))
+        return made
+
+    box, restarted, aligned = gm.MemoryMailbox(), model(later), model(later)
+    join(model(first), box).close()
+    caplog.clear()
+    with join(restarted, box) as session:
+        restarted.running_var += 1
+        session.step(samples=1)
+    assert ("(least)" in caplog.text) == (first == torch.inf)
+    gm.align(aligned, box, buffers="average")
+    assert (restarted.least, aligned.least) == (kept, kept)
+    assert aligned.running_var.tolist() == [2, 2]

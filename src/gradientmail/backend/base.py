@@ -65,6 +65,10 @@ class Parameters(ABC):
         """Switch to the tensors and names of version 0.1.0; return whether they differ."""
         return False
 
+    def average_only(self, names: frozenset[str]) -> None:
+        """Leave all buffers local except ``names``, if the backend can."""
+        del names
+
     @abstractmethod
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Copy the parameters named by ``arrays`` into them (same dtypes and shapes).

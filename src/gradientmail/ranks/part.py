@@ -93,6 +93,10 @@ class Part:
         """As ``Parameters.bind_as_before``."""
         return self.own.bind_as_before()
 
+    def average_only(self, names: frozenset[str]) -> None:
+        """As ``Parameters.average_only``."""
+        self.own.average_only(names)
+
     def describe(self) -> Holding:
         """The exchanged tensors, and this rank's piece of each."""
         self._pieces = self.own.pieces()

@@ -57,6 +57,11 @@ class WholeParameters(Parameters):
         self._describe()
         return changed
 
+    def average_only(self, names: frozenset[str]) -> None:
+        """Leave all buffers local except ``names``, on all ranks."""
+        self._order(Part.average_only, names)
+        self._describe()
+
     def check(self) -> None:
         """``ValueError`` if the model has changed on any rank."""
         self._order(Part.check)

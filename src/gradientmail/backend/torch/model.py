@@ -93,6 +93,13 @@ class TorchParameters(Parameters):
         self._directions = {names.get(name, name) for name in self._directions}
         return is_other
 
+    def average_only(self, names: frozenset[str]) -> None:
+        """Leave all buffers local except ``names``."""
+        finite = {name for name in self._buffers if self._tensor(name).isfinite().all()}
+        self.local_buffers = tuple(sorted(finite.union(self.local_buffers) - names))
+        self._buffers = {name: one for name, one in self._buffers.items() if name in names}
+        self._describe()
+
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Copy parameters into ``arrays``. On CUDA the copies overlap with training.
 
