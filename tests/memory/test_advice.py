@@ -14,7 +14,8 @@ def test_doctor_estimates_for_any_scratch_and_creates_none(tmp_path, monkeypatch
     monkeypatch.setattr(doctor, "IN_MEMORY", ())
     assert main(["doctor", "--params", "100M", "--scratch", folder, "--json"]) == 0
     found = json.loads(capsys.readouterr().out)["memory"]["scratch"]
-    assert (found, list(tmp_path.iterdir())) == (str(tmp_path) if "/" in folder else None, [])
+    named = str(tmp_path / folder) if "/" in folder else None
+    assert (found, list(tmp_path.iterdir())) == (named, [])
 
 
 def test_a_node_short_of_memory_and_disk_hears_of_fragments_too():

@@ -38,9 +38,11 @@ class MemoryShort(MemoryPlanned):
     """This node will need more host memory than is available. It joins all the same."""
 
     def __str__(self) -> str:
-        advice = "Use a larger machine, or create the run with more fragments or in_flight=1"
+        advice = "Use a larger machine"
         if self.scratch is None or self.scratch_lacks_bytes:
             advice = f'Pass scratch="folder" on a disk with {shown_bytes(self.scratch_bytes)} free'
+        if self.scratch is not None:  # otherwise anchors and outer state dwarf what these save
+            advice += ", or create the run with more fragments or in_flight=1"
         return (
             f"{MemoryPlanned.__str__(self)}. Only {shown_bytes(self.available_bytes or 0)} of "
             f"memory are available, so the system may kill the process. {advice}"
