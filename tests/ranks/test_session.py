@@ -72,6 +72,29 @@ def test_if_one_rank_has_no_room_to_carry_over_none_does():
     assert other[:2] == (found, seen)
 
 
+def half_carried():
+    model, heard, steps = zeros(), [], 0
+    algorithm = lockstep(sync_every=16, fragments=1, overlap_steps=3, **AVERAGING)
+    options = QUICK | {"callbacks": [heard.append]}
+    with (
+        patch("gradientmail.ranks.whole.WholeParameters.carry_over", side_effect=AssertionError),
+        gm.Session(model, Slow(), algorithm=algorithm, **options) as session,
+    ):
+        while session.rounds_seen < 4:
+            count_up(model, session)
+            steps += 1
+        found, seen = values(model).tolist(), session.rounds_seen
+    aligned = [one for one in heard if isinstance(one, gm.events.Aligned) and one.round <= seen]
+    return found, steps, sum(one.steps_replaced for one in aligned)
+
+
+def test_by_default_the_ranks_keep_half_of_the_late_steps_with_one_scatter():
+    (found, steps, late), other = on_ranks(2, half_carried)
+    assert late > 0
+    assert set(found) == {steps - late / 2}
+    assert other[:2] == (found, steps)
+
+
 def saving_all_the_time():
     model, algorithm = zeros(), lockstep(sync_every=16, fragments=1, overlap_steps=None)
     with (

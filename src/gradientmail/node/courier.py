@@ -18,9 +18,10 @@ from gradientmail.events.reporting import Failures
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Metrics, RoundRecord, SnapshotRecord, expect_key
 from gradientmail.exchange.sealing import Payload, Sealed, Sealing
-from gradientmail.handoff import Arrival, Handoff, Origin, Outgoing, Version
+from gradientmail.handoff import Arrival, Handoff, Outgoing, Version
 from gradientmail.node.deltas import Delta, make_delta
 from gradientmail.node.joining import rounds_held
+from gradientmail.node.origins import Origins
 from gradientmail.node.snapshot_buffers import Blanks
 from gradientmail.node.versions import Versions
 from gradientmail.run import payload_arrays
@@ -61,8 +62,7 @@ class Courier:
         self._versions = Versions(node, versions)
         self._aligned = versions
         self._carry = carry
-        self._sent: dict[int, Outgoing] = {}
-        """By fragment, this learner's newest snapshot, until the model has another anchor."""
+        self._origins = Origins(node, parameters, versions, carry)
         self.blanks = Blanks(node, handoff)
         self._failures = Failures(node.announce)
         self._movement = Movement(len(versions))
@@ -95,7 +95,7 @@ class Courier:
     def let_go(self) -> None:
         """Release all payloads. Call it after the loop has ended."""
         self._node.deltas.clear()
-        self._sent.clear()
+        self._origins.clear()
         self._aligned = []
         self._versions.clear()
 
@@ -121,9 +121,7 @@ class Courier:
         for number in tuple(deltas):  # a copy: the merging thread removes entries meanwhile
             if number < self._node.watch.next_round:
                 deltas.pop(number, None)
-        for fragment in tuple(self._sent):
-            if self._aligned and self._sent[fragment].anchor is not self._aligned[fragment]:
-                del self._sent[fragment]
+        self._origins.release_used()
 
     def _summarize(self) -> None:
         """Report training progress if a report is due and at least one round is committed."""
@@ -260,8 +258,8 @@ class Courier:
 
     async def _upload(self, outgoing: Outgoing, sealed: Sealed, delta: Delta) -> None:
         healthy = not delta.not_finite
-        if healthy and self._carry:
-            self._sent[outgoing.fragment] = outgoing
+        if healthy:
+            self._origins.keep(outgoing)
         began, self._upload_seconds = self._node.clock.now(), self._upload_seconds or math.inf
         payload = await self._node.exchange.store(sealed)
         self._upload_seconds = self._node.clock.now() - began
@@ -405,7 +403,7 @@ class Courier:
                 if not self._was_last_try(record.round):
                     break  # a later commit would let the learner publish from a stale anchor
                 self._left_out[record.fragment] = PayloadCorrupt(str(error))
-                self._post(Arrival(record, None, {}))
+                self._post(Arrival(record, None, None))
                 continue
             if payload is None:
                 continue  # swept: the next poll finds its successor
@@ -432,38 +430,11 @@ class Courier:
     def _stage(self, record: RoundRecord, payload: Payload) -> tuple[Version, Arrival]:
         """Put a commit's arrays on the model's devices. Runs on a worker thread."""
         arrays = payload_arrays(self._node.backend, payload)
-        version, staged = Version(record.version, payload, arrays), self._parameters.stage(arrays)
-        origin = self._origin(record) if self._carry else None
+        version, origin = Version(record.version, payload, arrays), None
+        if record.fragment not in self._left_out:  # a skipped commit may hold the learner's steps
+            origin = self._origins.stage(record, version)
+        staged = None if origin and origin.restore else self._parameters.stage(arrays)
         return version, Arrival(record, version, staged, origin)
-
-    def _origin(self, record: RoundRecord) -> Origin | None:
-        """The parameters at which the learner's unmerged steps began.
-
-        Returns None, which drops those steps, in two cases. If a commit since the anchor may hold a
-        snapshot that this node no longer has, steps could count twice. If the warmup has shortened
-        the round, dropping the steps trains better (docs/quality.md).
-        """
-        steps = max((one.steps for one in record.participants), default=0)
-        if self._node.run.schedule.is_short(record.round, steps):
-            return None
-        p, history = record.fragment, self._node.watch.progress.history
-        anchor, sent = self._aligned[p], self._sent.get(p)
-        fragments = len(self._node.run.fragments)
-        for number in range(anchor.number * fragments + p, record.round + 1, fragments):
-            commit = record if number == record.round else history.get(number)
-            if commit is None or p in self._left_out:
-                return None
-            learner = self._node.learner
-            mine = next((one for one in commit.participants if one.learner == learner), None)
-            if mine is None:
-                continue
-            if sent is None or sent.anchor is not anchor:
-                return None
-            if (sent.round, sent.local_step) != (number, mine.local_step):
-                return None
-            staged = self._parameters.stage(sent.blank.arrays)
-            return Origin(anchor, staged, mine.steps, mine.tokens)
-        return Origin(anchor, self._parameters.stage(anchor.arrays), steps=0, tokens=0)
 
     def _was_last_try(self, number: int) -> bool:
         """Count a failed read of a commit; return whether to skip the commit."""
