@@ -41,7 +41,7 @@ class MemoryShort(MemoryPlanned):
         advice = "Use a larger machine"
         if self.scratch is None or self.scratch_lacks_bytes:
             advice = f'Pass scratch="folder" on a disk with {shown_bytes(self.scratch_bytes)} free'
-        if self.scratch is not None:  # otherwise anchors and outer state dwarf what these save
+        if self.scratch is not None:  # without scratch, the following options save too little
             advice += ", or create the run with more fragments or in_flight=1"
         return (
             f"{MemoryPlanned.__str__(self)}. Only {shown_bytes(self.available_bytes or 0)} of "

@@ -70,7 +70,7 @@ class Membership:
         return Session(model, self._mailbox, **options)
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Load a checkpoint's state. If it is another run's, log that and go on from the commit."""
+        """Load a saved state. If it is unusable or another run's, warn and keep the commit."""
         try:
             if self.session is not None:
                 self.session.load_state_dict(state)

@@ -40,7 +40,7 @@ class GradientMailCallback(TrainerCallback):
     """Makes a ``Trainer``, with all its processes, a node of the run in ``mailbox``.
 
     It leaves the run after the last step, before the trainer evaluates and saves: the last
-    checkpoint holds the newest commit, and its own metrics decide whether it is the best.
+    checkpoint holds the newest commit. The commit's metrics decide whether that checkpoint is best.
 
     Args:
         mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
@@ -120,7 +120,8 @@ class GradientMailCallback(TrainerCallback):
 
     def _finish(self, args: Any, state: Any, control: Any) -> None:
         """Close, and have the commit evaluated and saved. Per-epoch strategies do that anyway."""
-        # A schedule-free optimizer rewrites the weights for evaluation: not after the last commit.
+        # A schedule-free optimizer rewrites the weights in ``eval``. Call it before closing, so
+        # that the model ends with the last commit.
         getattr(self._trainer.optimizer, "eval", lambda: None)()
         self._member.close()
         control.should_training_stop = True

@@ -1,4 +1,4 @@
-"""NumPy: the reference for the arithmetic of the exchange, and dicts of arrays as models.
+"""The NumPy backend: it is the reference arithmetic, and takes dicts of arrays as models.
 
 A node needs no other framework to close rounds, to train arrays of its own and to read a run.
 """
@@ -16,13 +16,13 @@ _DTYPES = {"F32": "f4", "F16": "f2", "F8_E4M3": "u1", "F8_E8M0": "u1", "F4": "u1
 
 
 class HostArithmetic(Backend):
-    """Arithmetic on NumPy arrays over buffers of host memory; sums are float64 throughout.
+    """Arithmetic on NumPy arrays over buffers of host memory; reductions use float64.
 
     It serves any framework: a subclass implements ``bind`` for that framework's models.
     """
 
     def array(self, buffer: memoryview, dtype: str, shape: tuple[int, ...]) -> Values:
-        """An array over ``buffer``; of bytes for F8_E4M3, F8_E8M0 and F4 (two elements each)."""
+        """An array over ``buffer``. F8_E4M3, F8_E8M0 and F4 give bytes; two F4 values share one."""
         if dtype == "F4":
             shape = (math.prod(shape) // 2,)
         kind = bfloat16() if dtype == "BF16" else np.dtype(_DTYPES[dtype])
@@ -201,7 +201,7 @@ class NumpyBackend(HostArithmetic):
     def bind(self, model: object) -> NumpyParameters:
         """The floating arrays of a dict (or another mapping) of NumPy arrays by name.
 
-        ``TypeError`` or ``ValueError`` naming what cannot be exchanged, and what to do.
+        Raises ``TypeError`` or ``ValueError`` that names what cannot be exchanged, and what to do.
         """
         return NumpyParameters(model)
 

@@ -19,7 +19,10 @@ class Content:
 
 
 def content_of(answer: Any) -> Content | None:
-    """The range that an answer states; None if it states none, or contradicts itself."""
+    """The range that an answer holds; None if that is unknown or the answer contradicts itself.
+
+    An answer with a length, no range and a status other than 206 holds the whole object.
+    """
     length, told = answer.get("ContentLength"), answer.get("ContentRange")
     body, etag = answer["Body"], answer.get("ETag")
     if told is None or length == 0:
