@@ -291,7 +291,7 @@ class Session:
         return learner
 
     def _wake(self) -> None:
-        """Have the loop read the handoff."""
+        """Wake the loop thread, so that it reads the handoff."""
         if (courier := self._node.courier) is not None:
             self._thread.notify(courier.woken.set)
 
@@ -383,8 +383,8 @@ class Session:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Go on where ``state_dict`` was called, as if this node had been paused since.
 
-        Call it before the first step. Each fragment gets the parameters in ``state``, or a newer
-        commit if the run has one, under ``mixing``. The event ``StateRestored`` reports which.
+        Call it before the first step. Each fragment gets the parameters in ``state``, or the run's
+        commit if that is newer (``StateRestored`` reports which). ``mixing`` applies as usual.
         If the ``learner_id`` has changed, rounds in flight stay with the old one. In a group all
         ranks call it, and only the first one's ``state`` is read.
 
@@ -413,8 +413,8 @@ class Session:
         """Leave the run: wait for this learner's rounds in flight, then hold the newest commit.
 
         Local steps since a fragment's last snapshot are dropped, or with ``flush_on_close``
-        published first. Gives up when nothing has landed for ``lease_timeout`` and the takeover
-        timeout together. Closing twice is no error.
+        published first. Gives up if no commit arrives for ``lease_timeout`` plus the takeover
+        timeout. Closing twice is no error.
 
         Raises:
             PayloadCorrupt: a newest commit cannot be read, after some tries: the model then holds

@@ -22,3 +22,16 @@ def test_a_node_short_of_memory_and_disk_hears_of_fragments_too():
     sizes = {"follower_bytes": 5, "closer_bytes": 9, "available_bytes": 7, "scratch_bytes": 8}
     text = str(gm.events.MemoryShort(**sizes, scratch="/disk", scratch_lacks_bytes=1))
     assert "8 bytes free, or create the run with more fragments" in text
+
+
+def test_doctor_says_why_it_ignores_a_scratch_folder_in_memory(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(doctor, "file_system", lambda _: "tmpfs")
+    assert main(["doctor", "--params", "100M", "--scratch", str(tmp_path)]) == 0
+    assert f"{tmp_path} cannot be the scratch folder: its files lie" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("available", "warned"), [(10**9, True), (10**12, False)])
+def test_doctor_marks_a_shortage_of_memory_as_a_warning(monkeypatch, capsys, available, warned):
+    monkeypatch.setattr(doctor, "available_memory", lambda: available)
+    assert main(["doctor", "--params", "7B", "--scratch", "none"]) == 0
+    assert ("\nwarning: on this machine" in capsys.readouterr().out) == warned

@@ -16,7 +16,7 @@ from gradientmail.arguments import scratch_of
 from gradientmail.commands.base import FAULTY, FINE, Subcommands, amount, table
 from gradientmail.commands.checks import Examination, Finding
 from gradientmail.commands.examining import CLEAN_SECONDS, Extent, Report, cleaned, examine
-from gradientmail.events import MemoryPlanned
+from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.urls import open_mailbox, path_of
@@ -194,6 +194,8 @@ def _memory(plan: bill.Plan, scratch: str) -> MemoryPlanned:
     if not disk.is_dir():
         raise ValueError(f"--scratch must be a folder, and {disk} is a file")
     if file_system(disk) in IN_MEMORY:
+        fault = f"{folder} cannot be the scratch folder: its files lie in memory"
+        print(f"warning: {fault}", file=sys.stderr)
         return estimate(budget, None, available)
     return replace(estimate(budget, MappedFiles(disk), available), scratch=str(folder))
 
@@ -278,7 +280,8 @@ def _print_estimates(plan: bill.Plan, costs: dict[str, float], memory: MemoryPla
     if plan == bill.Plan():
         print("This run is an example. Describe yours with --params, --nodes and --step-seconds.")
     fragments = counted(plan.fragments, "fragment")
-    print(f"\nOn this machine, with {fragments} of {plan.dtype}: {memory}.")
+    where = "warning: on this machine" if isinstance(memory, MemoryShort) else "On this machine"
+    print(f"\n{where}, with {fragments} of {plan.dtype}: {memory}.")
 
 
 def _dtype(text: str) -> str:

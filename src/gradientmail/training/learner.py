@@ -23,7 +23,7 @@ DECAY = 0.1
 """Weight of the newest step in the moving average of the time between steps."""
 LATE_SHARE = 2
 """The shortest period of a fragment, in multiples of the steps that a commit takes.
-A part of those steps is lost."""
+A learner loses part of the steps that it makes while a commit travels."""
 LATE_DECAY = 0.3
 """Weight of the newest commit in the moving average of the steps that a commit takes."""
 WARN_SHARE = 0.2
@@ -386,9 +386,9 @@ class Learner:
         """Restore every fragment that is not finite from its anchor, and publish the round again.
 
         It restores all at once, as the next backward pass would spread a single NaN everywhere.
-        ``found`` names the tensors that were not finite in the snapshot of step ``at``. It is
-        ignored if that predates the last repair. If it is empty, the snapshot was lost, and
-        the next one is due at once. Without a new snapshot the round might never close.
+        ``found`` names the tensors that were not finite in the snapshot of step ``at``; they are
+        ignored if that snapshot predates the last repair. An empty ``found`` means that the
+        snapshot was lost. The next one is then due at once, or the round might never close.
         """
         fresh = (number, at) in self._published
         sick = set(self._parameters.not_finite())
