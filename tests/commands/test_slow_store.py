@@ -6,7 +6,8 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.commands.checks import Examination, create_once
-from gradientmail.commands.examining import _tried
+from gradientmail.commands.examining import Extent, _tried, examine
+from gradientmail.mailbox.base import Caution
 from gradientmail.testing.virtual_time import run_virtual
 
 
@@ -40,3 +41,35 @@ def test_the_races_end_soon_on_a_store_that_takes_one_write_a_second():
 
     store = Examination([Throttled()] * 2)
     assert "one winner each" in run_virtual(lambda: create_once(store), limit_seconds=10)
+
+
+class Hoards(gm.MemoryMailbox):
+    """Has a caution, or raises ``error`` for it. A large object takes longer than is allowed."""
+
+    error = None
+
+    async def put_if_absent(self, key, data, /):
+        await asyncio.sleep(1000 * key.endswith(".safetensors"))
+        return await super().put_if_absent(key, data)
+
+    async def cautions(self):
+        await asyncio.sleep(1)
+        if self.error:
+            raise self.error
+        return [Caution("versions", "it keeps what is deleted", "have it forget")]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "error", "expected"),
+    [
+        (10, None, ("versions", "warning")),
+        (0.5, None, ("settings", "skipped")),
+        (10, gm.MailboxUnavailable("503"), ("settings", "skipped")),
+    ],
+)
+def test_cautions_are_shown_or_called_skipped(seconds, error, expected):
+    box = Hoards()
+    box.error = error
+    extent = Extent(large_bytes=10, keys=2, seconds=seconds)
+    report = run_virtual(lambda: examine(Examination([box] * 2), extent))
+    assert expected in [(one.check, one.state) for one in report.findings]

@@ -89,9 +89,8 @@ async def examine(store: Examination, extent: Extent) -> Report:
         findings += [finding] if finding.detail else []
         if finding.state == "fault" and name in ("reachable", "read and write"):
             return Report(tuple(findings))
-    with suppress(TimeoutError, GradientMailError, OSError):
-        async with asyncio.timeout(max(ends - clock(), 0.0)):
-            findings += await _cautions(store.boxes[0])
+        if name == [*ESSENTIAL][-1]:  # before the slow checks, which may use up the time
+            findings += await _cautions(store.boxes[0], ends - clock())
     measured: tuple[Latency, ...] = ()
     with suppress(TimeoutError, GradientMailError, OSError):
         async with asyncio.timeout(max(ends - clock(), 0.0)):
@@ -123,11 +122,18 @@ async def _tried(store: Examination, name: str, check: Check, limit: float) -> F
         return Finding(name, "fault", str(error) or repr(error))
 
 
-async def _cautions(box: Mailbox) -> list[Finding]:
+async def _cautions(box: Mailbox, limit: float) -> list[Finding]:
     """Settings of the store that will cost money or risk the run, though every check passes."""
     if not isinstance(box, Cautious):
         return []
-    return [Finding(one.subject, "warning", one.detail, one.advice) for one in await box.cautions()]
+    try:
+        async with asyncio.timeout(max(limit, 0.0)):
+            found = await box.cautions()
+    except TimeoutError:
+        return [Finding("settings", "skipped", "not read in time", "allow more with --seconds")]
+    except (GradientMailError, OSError) as error:
+        return [Finding("settings", "skipped", f"they could not be read: {error}")]
+    return [Finding(one.subject, "warning", one.detail, one.advice) for one in found]
 
 
 async def _run(store: Examination) -> str:
