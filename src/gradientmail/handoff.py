@@ -19,9 +19,6 @@ from gradientmail.events import Event
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
 
-MIRRORED_CARRY = 0.5
-"""With this ``carry`` an origin can be staged as its mirror image (see ``node/origins.py``)."""
-
 
 @dataclass(frozen=True, slots=True)
 class Blank:
@@ -75,8 +72,6 @@ class Origin:
     steps: int
     """The steps from ``anchor`` to ``staged``, which a commit has merged."""
     tokens: int
-    restore: Callable[[], Mapping[str, Array]] | None = None
-    """If set, ``staged`` is their mirror image, and this returns them on the host."""
 
 
 @dataclass(slots=True, eq=False)
@@ -86,8 +81,7 @@ class Arrival:
     record: RoundRecord
     version: Version | None
     """None when its parameters cannot be read: the round is over, and the fragment unchanged."""
-    staged: Mapping[str, Array] | None
-    """None if the commit cannot be read, or if a mirrored ``origin`` takes its place."""
+    staged: Mapping[str, Array]
     origin: Origin | None = None
     """None if local steps are overwritten."""
 

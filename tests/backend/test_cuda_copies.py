@@ -289,10 +289,6 @@ class Torch:
         for target, source in zip(targets, sources, strict=True):
             target.copy_(source)
 
-    def _foreach_lerp_(self, targets: list[Any], sources: list[Any], weight: float) -> None:
-        for target, source in zip(targets, sources, strict=True):
-            target.lerp_(source, weight)
-
 
 class CudaParameter(DeviceTensor):
     """A parameter on the device; its data is itself."""
@@ -327,19 +323,6 @@ def test_parameters_on_a_device_go_through_the_side_streams() -> None:
     assert parameter.values.tolist() == [3.0] * 4, "apply does not wait for the device"
     cuda.training.run()
     assert parameter.values.tolist() == [9.0] * 4
-    assert staged["w"].used_on == [cuda.training]
-
-
-def test_mixing_on_a_device_waits_for_nothing() -> None:
-    cuda = Cuda()
-    parameter = CudaParameter(cuda, torch.full((4,), 2.0))
-    parameters = TorchParameters(Torch(cuda), {"w": parameter})
-    staged = parameters.stage({"w": HostTensor(cuda, torch.full((4,), 9.0))})
-    train_step(cuda, parameter)
-    parameters.apply(staged, mixing=0.5)
-    assert parameter.values.tolist() == [2.0] * 4
-    cuda.training.run()
-    assert parameter.values.tolist() == [6.0] * 4
     assert staged["w"].used_on == [cuda.training]
 
 

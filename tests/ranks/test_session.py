@@ -76,10 +76,7 @@ def half_carried():
     model, heard, steps = zeros(), [], 0
     algorithm = lockstep(sync_every=16, fragments=1, overlap_steps=3, **AVERAGING)
     options = QUICK | {"callbacks": [heard.append]}
-    with (
-        patch("gradientmail.ranks.whole.WholeParameters.carry_over", side_effect=AssertionError),
-        gm.Session(model, Slow(), algorithm=algorithm, **options) as session,
-    ):
+    with gm.Session(model, Slow(), algorithm=algorithm, **options) as session:
         while session.rounds_seen < 4:
             count_up(model, session)
             steps += 1
@@ -88,7 +85,7 @@ def half_carried():
     return found, steps, sum(one.steps_replaced for one in aligned)
 
 
-def test_by_default_the_ranks_keep_half_of_the_late_steps_with_one_scatter():
+def test_by_default_the_ranks_keep_half_of_the_late_steps():
     (found, steps, late), other = on_ranks(2, half_carried)
     assert late > 0
     assert set(found) == {steps - late / 2}

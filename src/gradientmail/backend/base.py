@@ -12,7 +12,7 @@ Equal inputs give equal bytes.
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from gradientmail.runtime.buffers import HOST, BufferPool
@@ -105,20 +105,6 @@ class Parameters(ABC):
         del origin, share
         self.apply(staged)
         return False
-
-    def can_mirror(self, names: Iterable[str]) -> bool:
-        """Whether ``mirror`` is implemented for these tensors. Any thread."""
-        del names
-        return False
-
-    def mirror(
-        self, arrays: Mapping[str, Array], center: Mapping[str, Array], out: Mapping[str, Array]
-    ) -> None:
-        """``out = 2·center − arrays`` on the host; ``out`` may be ``arrays``. Any thread.
-
-        It is optional, and makes ``step`` quicker where ``apply`` is quicker than ``carry_over``.
-        """
-        del arrays, center, out
 
     def add_number(self, total: Any, value: Any) -> Any:
         """``total + value``, for a number on any device, without waiting for the device.

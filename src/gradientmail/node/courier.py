@@ -157,6 +157,7 @@ class Courier:
     def _report(self, number: int | None) -> None:
         """Update the handoff: live learners, others' snapshots, stop round, takeover timeout."""
         handoff, live = self._handoff, len(self._node.watch.present)
+        self._node.watch.own_step_seconds = handoff.step_seconds
         handoff.takeover_seconds = self._node.watch.takeover_seconds()
         if handoff.stop_round != self._node.watch.stops.round:
             handoff.stop_round = self._node.watch.stops.round
@@ -403,7 +404,7 @@ class Courier:
                 if not self._was_last_try(record.round):
                     break  # a later commit would let the learner publish from a stale anchor
                 self._left_out[record.fragment] = PayloadCorrupt(str(error))
-                self._post(Arrival(record, None, None))
+                self._post(Arrival(record, None, {}))
                 continue
             if payload is None:
                 continue  # swept: the next poll finds its successor
@@ -430,10 +431,9 @@ class Courier:
     def _stage(self, record: RoundRecord, payload: Payload) -> tuple[Version, Arrival]:
         """Put a commit's arrays on the model's devices. Runs on a worker thread."""
         arrays = payload_arrays(self._node.backend, payload)
-        version, origin = Version(record.version, payload, arrays), None
-        if record.fragment not in self._left_out:  # a skipped commit may hold the learner's steps
-            origin = self._origins.stage(record, version)
-        staged = None if origin and origin.restore else self._parameters.stage(arrays)
+        version, staged = Version(record.version, payload, arrays), self._parameters.stage(arrays)
+        # A skipped commit may hold the learner's steps, which would then count twice.
+        origin = None if record.fragment in self._left_out else self._origins.stage(record)
         return version, Arrival(record, version, staged, origin)
 
     def _was_last_try(self, number: int) -> bool:

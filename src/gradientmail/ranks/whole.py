@@ -7,7 +7,7 @@ follower's two threads therefore need no lock, and never wait for each other.
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
 from itertools import count
@@ -132,14 +132,6 @@ class WholeParameters(Parameters):
         if new.is_on_device and old.is_on_device:
             return all(self._order(Part.carry_over, new.number, old.number, share))
         return super().carry_over(staged, origin, share)
-
-    def can_mirror(self, names: Iterable[str]) -> bool:
-        """As for the leader's own pieces."""
-        return self._part.own.can_mirror(names)
-
-    def mirror(self, arrays: Arrays, center: Arrays, out: Arrays) -> None:
-        """Mirror the whole arrays on the leader, so that the ranks are sent only the result."""
-        self._part.own.mirror(arrays, center, out)
 
     def ping(self) -> None:
         """``SessionClosed`` if a rank has left, or does not answer within the group's timeout."""

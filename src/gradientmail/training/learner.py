@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.schedule import Schedule, least_gap
-from gradientmail.backend.base import Array, Parameters
+from gradientmail.backend.base import Parameters
 from gradientmail.events import Aligned, ClosingWaits, ParametersNotFinite
-from gradientmail.handoff import MIRRORED_CARRY, Arrival, Blank, Handoff, Origin, Outgoing, Version
+from gradientmail.handoff import Arrival, Blank, Handoff, Outgoing, Version
 from gradientmail.training.due import NEVER, Standing, due_at, enough_others, next_round
 from gradientmail.training.metrics import add_metrics
 
@@ -339,12 +339,13 @@ class Learner:
             return
         # Use the origin once: after Ctrl-C this runs again, and the model may hold the commit.
         origin, arrival.origin = arrival.origin, None
-        taken = (mine.steps, mine.tokens) if mine else (0, 0)
+        taken, kept = (mine.steps, mine.tokens) if mine else (0, 0), mixing
         if origin is not None and origin.anchor is self.versions[fragment]:
             taken = origin.steps, origin.tokens
+            carried = self._parameters.carry_over(arrival.staged, origin.staged, self._carry)
+            kept = self._carry if carried else 0.0
         else:
-            origin = None
-        kept = self._apply(arrival.version, arrival.staged, origin)
+            self._parameters.apply(arrival.staged, mixing=mixing)
         self.versions[fragment] = arrival.version
         left_steps = max(self.local_step - self._base_steps[fragment] - taken[0], 0)
         left_tokens = max(self._tokens - self._base_tokens[fragment] - taken[1], 0)
@@ -364,23 +365,6 @@ class Learner:
                 waited_seconds=self._waited,
             )
         )
-
-    def _apply(
-        self, version: Version, staged: Mapping[str, Array] | None, origin: Origin | None
-    ) -> float:
-        """Write a commit into the model; return the share of the unmerged steps that stays."""
-        parameters, carry = self._parameters, self._carry
-        if origin is not None and origin.restore is not None:
-            if carry == MIRRORED_CARRY:
-                parameters.apply(origin.staged, mixing=carry)
-                return carry
-            origin = replace(origin, staged=parameters.stage(origin.restore()))  # for a flush
-        if staged is None:
-            staged = parameters.stage(version.arrays)
-        if origin is not None:
-            return carry if parameters.carry_over(staged, origin.staged, carry) else 0.0
-        parameters.apply(staged, mixing=self._algorithm.mixing)
-        return self._algorithm.mixing
 
     def _repair(self, number: int, at: int, found: tuple[str, ...]) -> None:
         """Restore every fragment that is not finite from its anchor, and publish the round again.

@@ -10,7 +10,6 @@ from itertools import starmap
 from typing import Any
 
 from gradientmail.backend.base import Array, Parameters
-from gradientmail.backend.torch.chunks import chunks, piece_size
 from gradientmail.backend.torch.cuda_copies import DeviceCopies
 from gradientmail.backend.torch.names import Kind, Place, tensor_spec
 from gradientmail.backend.torch.shards import Piece, is_sharded, local, piece_of
@@ -144,11 +143,10 @@ class TorchParameters(Parameters):
             written, sources = map(list, zip(*starmap(stored_once, pairs), strict=True))
             if not mixing:
                 self._torch._foreach_copy_(written, sources)
-            elif all(source.device == device for source in sources):
-                self._torch._foreach_lerp_(written, sources, 1.0 - mixing)
-            else:  # ``lerp_`` needs both on one device, which may have room for only one source
-                for target, source in zip(written, sources, strict=True):
-                    target.lerp_(source.to(device), 1.0 - mixing)
+                continue
+            for target, source in zip(written, sources, strict=True):
+                # ``lerp_`` needs both on one device, which may have room for only one source.
+                target.lerp_(source.to(device), 1.0 - mixing)
         for name in self._directions & staged.keys():
             data = self._tensor(name).data
             data.div_(data.norm().clamp_min(1e-12))
@@ -187,22 +185,6 @@ class TorchParameters(Parameters):
                     partial(self._torch._foreach_add_, written, commits),
                 )
         return True
-
-    def can_mirror(self, names: Iterable[str]) -> bool:
-        """False if there is a buffer among them: a buffer becomes Θ, and must not be mixed."""
-        return self.averaged.isdisjoint(names)
-
-    def mirror(
-        self, arrays: Mapping[str, Array], center: Mapping[str, Array], out: Mapping[str, Array]
-    ) -> None:
-        """``out = 2·center − arrays``, computed in fp32. In float16 it saturates."""
-        torch = self._torch
-        limit = torch.finfo(torch.float16).max
-        for name, array in arrays.items():
-            for start, middle, end in chunks(array, center[name], out[name], size=piece_size()):
-                torch.lerp(start, middle, 2.0, out=end)
-                if end.dtype == torch.float16:
-                    end.clamp_(-limit, limit)
 
     def add_number(self, total: Any, value: Any) -> Any:
         """Add on the tensor's device, without waiting for it."""
