@@ -113,8 +113,12 @@ SENTENCES: list[tuple[Event, str]] = [
     ),
     (
         TookOver(round=2, previous=None, reason="silence", after_seconds=3.0),
+        "round 2: this node closes rounds from now on, as no commit has come for 3 s",
+    ),
+    (
+        TookOver(round=0, previous=None, reason="silence", after_seconds=3.0),
         (
-            "round 2: this node closes rounds from now on, as no commit has come for 3 s (a first "
+            "round 0: this node closes rounds from now on, as no commit has come for 3 s (a first "
             "round may take so long)"
         ),
     ),

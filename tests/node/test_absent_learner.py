@@ -7,6 +7,7 @@ from tests.node.history import check_history
 from tests.node.worlds import World
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.events import TookOver
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.watching.watch import Watch
 
@@ -32,3 +33,45 @@ def test_the_closer_finds_the_healthy_learners_snapshot(absent, healthy, polls, 
         return [{p["learner"] for p in one["participants"]} for one in check_history(world.archive)]
 
     assert run_virtual(main, limit_seconds=2000)[6:20] == [{"a", healthy}] * 14
+
+
+def beside_an_idle_one(algorithm, step_seconds, steps, idle_after):
+    """Nodes a and b train; then a leaves. Node c stays, and makes no step after ``idle_after``."""
+
+    async def main():
+        world = World(algorithm)
+        a, b, c = (world.node(name, step_seconds=step_seconds, poll=1.0) for name in "abc")
+        await asyncio.gather(a.join(), b.join(), c.join())
+        await asyncio.gather(a.train(steps), b.train(steps), c.train(idle_after))
+        patience, began = a.node.patience(), a.clock.now()
+        await asyncio.gather(a.close(patience=10_000), b.close(patience=10_000))
+        took = a.clock.now() - began
+        await c.close()
+        events = [event for node in (a, b, c) for event in node.events]
+        graces = [record["grace_seconds"] for record in check_history(world.archive)]
+        return events, graces, patience, took
+
+    return run_virtual(main, limit_seconds=50_000)
+
+
+@pytest.mark.parametrize("idle_after", [60, 400])
+def test_a_closer_that_waits_out_its_grace_is_not_replaced(idle_after):
+    events, graces, *_ = beside_an_idle_one(DiLoCo(sync_warmup=10), 3.0, 630, idle_after)
+    assert max(graces) > 30
+    assert [one for one in events if isinstance(one, TookOver) and one.reason == "silence"] == []
+
+
+@pytest.mark.parametrize(
+    ("options", "step_seconds", "steps"),
+    [({"sync_warmup": 10, "fragments": 1}, 3.0, 300), ({"sync_every": 100}, 15.0, 11)],
+)
+def test_a_leaving_learner_waits_longer_than_any_grace(options, step_seconds, steps):
+    algorithm = DiLoCo(flush_on_close=True, **options)
+    _, graces, patience, _ = beside_an_idle_one(algorithm, step_seconds, steps, steps - 2)
+    assert 150 < max(graces) < patience
+
+
+def test_a_flush_does_not_wait_in_each_round_for_a_learner_that_is_absent():
+    gap_seconds = 12.5 * 5.0
+    *_, took = beside_an_idle_one(DiLoCo(100, 8, flush_on_close=True), 5.0, 300, 200)
+    assert took < 3 * gap_seconds

@@ -64,3 +64,15 @@ def test_the_final_rounds_of_a_faster_learner_have_the_slower_one(length):
         return [{p["learner"] for p in one["participants"]} for one in check_history(world.archive)]
 
     assert {"fast"} not in run_virtual(main, limit_seconds=2000)
+
+
+@pytest.mark.parametrize("steps", [(3.0, 4.5, 6.0), (3.0, 4.0, 4.2, 4.5)])
+def test_a_final_round_waits_for_the_slowest_learner_after_another_has_answered(steps):
+    async def main():
+        world = World(DiLoCo(12, 2, overlap_steps=0, flush_on_close=True))
+        nodes = [world.node(f"n{i}", step_seconds=one, poll=1.0) for i, one in enumerate(steps)]
+        await train_together(nodes, 72)
+        return [{p["learner"] for p in one["participants"]} for one in check_history(world.archive)]
+
+    rounds = run_virtual(main, limit_seconds=5000)
+    assert [set().union(*rounds[number:]) for number in range(len(rounds))] == rounds

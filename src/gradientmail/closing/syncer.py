@@ -202,7 +202,8 @@ class Syncer:
         # Use the full gap even in the warmup: a slow learner may finish no step in a shorter one.
         gap = self._node.run.schedule.gap(number, least=math.inf)
         # A leaving learner publishes early, before the others look for snapshots.
-        if self._is_beginning(number) or collector.all_final:
+        is_final = any(record.final for record in collector.accepted.values())
+        if self._is_beginning(number) or (is_final and self._awaits_regular(collector)):
             step = collector.step_seconds()
             return first_grace_seconds(step, gap=gap, poll_interval=poll_interval)
         known = map(self._watch.progress.history.get, range(number - RECENT, number))
@@ -212,13 +213,22 @@ class Syncer:
             quorum=outlived(estimates.quorum, quorums),
             sync=outlived(estimates.sync, self._syncs),
         )
+        least = least_grace_seconds(estimates, gap=gap, poll_interval=poll_interval)
+        if is_final:  # a ``close`` waits for this round, and the missing learners are idle
+            return least
         grace = grace_seconds(
             estimates,
             gap=gap,
             in_flight=min(algorithm.in_flight, len(self._node.run.fragments)),
             overlap=algorithm.overlap_steps,
         )
-        return max(grace, least_grace_seconds(estimates, gap=gap, poll_interval=poll_interval))
+        return max(grace, least)
+
+    def _awaits_regular(self, collector: Collector) -> bool:
+        """Whether the round lacks a live learner that was in one of the last two rounds."""
+        history, missing = self._watch.progress.history, self._watch.live - collector.reported
+        last = filter(None, map(history.get, (collector.number - 1, collector.number - 2)))
+        return any(part.learner in missing for record in last for part in record.participants)
 
     # Committing
 

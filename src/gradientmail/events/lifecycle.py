@@ -123,8 +123,8 @@ class TookOver(Event):
         who = f" instead of {self.previous}" if self.previous else ""
         why = "which has left or died" if self.previous else "as no other node does"
         if self.reason != "lease":
-            waited = f"{self.after_seconds:.0f} s (a first round may take so long)"
-            why = f"as no commit has come for {waited}"
+            why = f"as no commit has come for {self.after_seconds:.0f} s"
+            why += "" if self.round else " (a first round may take so long)"
         return f"round {self.round}: this node closes rounds from now on{who}, {why}"
 
 

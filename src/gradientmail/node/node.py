@@ -266,6 +266,7 @@ class Node:
             where=self._where,
         )
         self.watch.always_parallel = run.always_parallel
+        self.watch.gap = -(-run.algorithm.sync_every // len(run.fragments))
         self.watch.stops.in_flight = run.algorithm.in_flight
         progress, downloads = self.watch.progress, dict[int, Download]()
         reports = self._start(

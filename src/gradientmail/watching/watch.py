@@ -30,7 +30,7 @@ from gradientmail.watching.pace import mean_loss
 from gradientmail.watching.participation import ALONE, Attendance
 from gradientmail.watching.progress import Progress
 from gradientmail.watching.stopping import StopRequests
-from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, Rhythm
+from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, Rhythm, first_grace_seconds
 
 UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 
@@ -47,6 +47,10 @@ class Watch:
 
     always_parallel: frozenset[int] = frozenset()
     """The fragments whose cosines say nothing about the data; set by the node."""
+    gap = 0
+    """The most steps between two rounds; set by the node."""
+    own_step_seconds = 0.0
+    """This learner's seconds per step, known before the first record; set by the courier."""
     _faster: str | None = None
     """The learner with the most steps in the last round, if it had more than this one."""
 
@@ -120,9 +124,15 @@ class Watch:
         return self._rhythm.round_seconds or self.poll_interval
 
     def takeover_seconds(self) -> float:
-        """Seconds that a follower waits for a record: 30 polls, or three rounds if longer."""
-        known = (self.estimates.step, self.estimates.quorum, self.estimates.sync)
-        return max(30 * self.poll_interval, 3 * sum(value or 0.0 for value in known))
+        """Seconds that a follower waits for a record: 30 polls, or three rounds if longer.
+
+        It also outlasts a round that takes a gap to reach its quorum, and then the longest grace.
+        """
+        known = self.estimates
+        usual = sum(value or 0.0 for value in (known.step, known.quorum, known.sync))
+        step = max(known.step or 0.0, self.own_step_seconds)
+        grace = first_grace_seconds(step, gap=self.gap, poll_interval=self.poll_interval)
+        return max(30 * self.poll_interval, 3 * usual, usual + 2 * grace)
 
     def others_in(self, number: int) -> int:
         """How many other learners' snapshots were found in the round."""
