@@ -133,7 +133,10 @@ async def _cautions(box: Mailbox, limit: float) -> list[Finding]:
         return [Finding("settings", "skipped", "not read in time", "allow more with --seconds")]
     except (GradientMailError, OSError) as error:
         return [Finding("settings", "skipped", f"they could not be read: {error}")]
-    return [Finding(one.subject, "warning", one.detail, one.advice) for one in found]
+    return [
+        Finding(one.subject, "fault" if one.blocks_run else "warning", one.detail, one.advice)
+        for one in found
+    ]
 
 
 async def _run(store: Examination) -> str:

@@ -67,6 +67,8 @@ class Caution:
     """One sentence without a full stop: what the store does, and what follows."""
     advice: str
     """One sentence without a full stop: how to change it."""
+    blocks_run: bool = False
+    """Whether a node cannot work until it is changed. The doctor then reports a fault."""
 
 
 @runtime_checkable

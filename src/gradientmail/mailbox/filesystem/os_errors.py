@@ -44,14 +44,17 @@ NO_HARD_LINKS = _codes("EPERM EACCES EOPNOTSUPP ENOTSUP ENOSYS EMLINK EINVAL ENO
 NO_FOLDER_FLUSH = _codes("EINVAL EOPNOTSUPP ENOTSUP ENOSYS EBADF ENOTTY")
 """Errors of ``fsync`` on a folder, from file systems that cannot flush one."""
 
+SHARE_RUN = "chgrp -R GROUP RUN; chmod -R g+rwX RUN; find RUN -type d -exec chmod g+s {} +"
+"""The shell commands that open an existing run to a group."""
+
 ADVICE = {
     errno.ENOSPC: "the file system is full: free space there, or move the run",
     errno.EDQUOT: "the disk quota is used up: free space, or raise it",
     errno.EFBIG: "a file of this size is not allowed there: raise the limit (ulimit -f)",
     errno.EROFS: "the file system is read-only: mount it for writing",
     errno.EACCES: "this user may not do that: check the folder's owner and permissions. For "
-    "several users, the run's files need their common group, and its folders mode 2770: chgrp -R "
-    "GROUP RUN; chmod -R g+rwX RUN; find RUN -type d -exec chmod g+s {} +",
+    "several users, the run's files need their common group, and its folders mode 2770: "
+    f"{SHARE_RUN}",
     errno.EPERM: "the file system does not allow it: check the folder's owner and attributes",
     errno.EMFILE: "this process has too many files open: raise the limit (ulimit -n)",
     errno.ENFILE: "this machine has too many files open",

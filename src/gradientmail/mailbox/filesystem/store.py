@@ -40,7 +40,12 @@ from gradientmail.mailbox.base import (
 from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.filesystem.listing import as_spelled_there, list_keys
 from gradientmail.mailbox.filesystem.os_errors import NEVER_THERE, NOTHING_THERE, translated
-from gradientmail.mailbox.filesystem.permissions import make_folder, make_root, withheld
+from gradientmail.mailbox.filesystem.permissions import (
+    make_folder,
+    make_root,
+    permission_cautions,
+    withheld,
+)
 from gradientmail.mailbox.filesystem.placing import TRIES, can_link, link_once, rename_once
 from gradientmail.mailbox.filesystem.staging import Staging, flush_folder
 from gradientmail.mailbox.filesystem.synchronized import synchronized_cautions
@@ -146,8 +151,9 @@ class FilesystemMailbox:
         await asyncio.to_thread(self._delete, tuple(keys))
 
     async def cautions(self) -> Sequence[Caution]:
-        """A warning if a program copies the folder between machines, or mounts a cloud there."""
-        return await asyncio.to_thread(synchronized_cautions, self.path)
+        """Warnings if the run is not all writable, is synchronized, or lies on a cloud mount."""
+        closed = await asyncio.to_thread(permission_cautions, self.path)
+        return (*closed, *await asyncio.to_thread(synchronized_cautions, self.path))
 
     # Everything below runs in a thread.
 
