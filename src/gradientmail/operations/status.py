@@ -141,7 +141,8 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
 async def newest_round(exchange: Exchange, fragments: int) -> int:
     """The newest round with a record, even a damaged one; −1 for none.
 
-    The closer has claimed the round after it, which usually saves the search.
+    The closer has claimed the round after it, which usually saves the search. The search also
+    finds records beyond deleted ones.
     """
 
     async def is_taken(number: int) -> bool:
@@ -152,10 +153,12 @@ async def newest_round(exchange: Exchange, fragments: int) -> int:
 
     claimed = (layout.parse_claim_key(key) for key in await exchange.keys(layout.CLAIMS))
     number = max((one[0] or 0 for one in claimed if one is not None), default=0)
-    if number and await is_taken(number - 1) and not await is_taken(number):
-        return number - 1
     progress = Progress(exchange, fragments)
-    await progress.catch_up()
+    if number and await is_taken(number - 1):
+        if not await is_taken(number):
+            return number - 1
+        progress.next_round = number
+    await progress.find_end()
     return progress.next_round - 1
 
 

@@ -1,0 +1,41 @@
+"""The end of a run is found although its old records were deleted."""
+
+import asyncio
+
+import pytest
+from tests.verification.long_runs import long_run
+
+from gradientmail.exchange import layout
+from gradientmail.mailbox.memory import MemoryMailbox
+from gradientmail.operations.report import read_report
+from gradientmail.operations.status import read_status
+from gradientmail.operations.stop import stop
+from gradientmail.run import read_run
+from gradientmail.verification.reading import reading_exchange
+
+
+@pytest.fixture(scope="module")
+def objects():
+    return {key: data for key, data in long_run(80).items() if not key.startswith(layout.CLAIMS)}
+
+
+@pytest.mark.parametrize("gone", [range(5), range(1, 70)], ids=["first", "middle"])
+@pytest.mark.parametrize("claimed", [None, 2, -1], ids=["no claim", "stale", "just committed"])
+def test_status_stop_and_report_find_the_newest_round(objects, gone, claimed):
+    rounds = sorted(r for key in objects if (r := layout.parse_round_key(key)) is not None)
+
+    async def main():
+        box = MemoryMailbox()
+        for key, data in objects.items():
+            await box.put_if_absent(key, data)
+        await box.delete(map(layout.round_key, gone))
+        exchange = reading_exchange(box)
+        if claimed is not None:
+            await exchange.claim(rounds[claimed], 1, "a")
+        run = read_run(await exchange.manifest())
+        assert (await read_status(exchange, 0.0)).round == rounds[-1]
+        with pytest.raises(ValueError, match=f"round {rounds[-1]} is committed already"):
+            await stop(exchange, run, at_round=rounds[-1])
+        assert f"{len(gone)} records missing" in await read_report(exchange, run, "", max)
+
+    asyncio.run(main())
