@@ -434,3 +434,15 @@ def test_large_payloads_are_several_requests() -> None:
     # 400 MB go in 16 parts of 25 MiB (8 at a time, twice), with one request to begin, one to end.
     assert large.puts - small.puts == 4 * (2 + 16 - 1)
     assert large.gets - small.gets == pytest.approx(2 * (16 - 1))
+
+
+def test_json_has_the_estimates_of_the_text(capsys: pytest.CaptureFixture[str]) -> None:
+    line = ["doctor", "--params", "1B", "--nodes", "4"]
+    assert main(line) == main([*line, "--json"]) == 0
+    text, _, last = capsys.readouterr().out.rstrip().rpartition("\n")
+    found = json.loads(last)
+    links = found["link_megabits"]
+    assert f"must carry {links['follower']:,.0f} Mbit/s" in text
+    assert f"closes rounds {links['closer']:,.0f} Mbit/s" in text
+    assert f"{found['stored_bytes'] / 1e9:.2f} GB are kept" in text
+    assert f"A round is {found['round']['puts']:.0f} PUT" in text

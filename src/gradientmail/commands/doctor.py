@@ -129,7 +129,7 @@ def run(arguments: argparse.Namespace) -> int:
     )
     extent = Extent(arguments.large * 2**20, arguments.keys, arguments.samples, arguments.seconds)
     costs, memory = bill.monthly_dollars(plan, prices), _memory(plan, arguments.scratch)
-    estimates = {"plan": asdict(plan), "monthly_dollars": costs, "memory": asdict(memory)}
+    estimates = _json_estimates(plan, costs, memory)
     if arguments.url is None:
         if not arguments.given:  # a script with an empty variable must not pass
             arguments.misused("pass the url of a store, or describe a run, such as --params 7B")
@@ -155,6 +155,22 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         _print(report, plan, costs, memory)
     return FINE if report.usable else FAULTY
+
+
+def _json_estimates(
+    plan: bill.Plan, costs: dict[str, float], memory: MemoryPlanned
+) -> dict[str, object]:
+    """The figures of ``_print_estimates``, for ``--json``."""
+    per_round = asdict(bill.requests_of(plan))
+    follower, closer = bill.link_megabits(plan)
+    return {
+        "plan": asdict(plan),
+        "stored_bytes": round(per_round.pop("stored_bytes")),
+        "round": {"seconds": plan.round_seconds, **per_round},
+        "link_megabits": {"follower": follower, "closer": closer},
+        "monthly_dollars": costs,
+        "memory": asdict(memory),
+    }
 
 
 def _existing(folder: Path) -> Path:
