@@ -141,6 +141,7 @@ def make_client(
     # bodies skip it. So do parts, since the store has already accepted their upload.
     events.register_last("before-call.s3.PutObject", _expect_if_large)
     events.register_last("before-call.s3.UploadPart", _expect_nothing)
+    events.register_first("needs-retry.s3.HeadBucket", _follow_only_regions)
     if checksums == "when_required":
         events.register_last("before-call.s3.DeleteObjects", _sum_by_md5)
     return client
@@ -181,6 +182,12 @@ def _signature() -> type[Any]:
 
 def _choose(signature_version: str, **_: Any) -> str | None:
     return SIGNATURE if signature_version in ("v4", "s3v4") else None
+
+
+def _follow_only_regions(request_dict: Any, response: Any, **_: Any) -> None:
+    """After a redirect without a region, botocore asks with a HEAD. This ends that recursion."""
+    if response is not None and "x-amz-bucket-region" not in response[0].headers:
+        request_dict["context"].setdefault("s3_redirect", {})["redirected"] = True
 
 
 def _expect_if_large(params: Any, **_: Any) -> None:

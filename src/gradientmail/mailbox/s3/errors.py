@@ -5,6 +5,7 @@ class, then by its base classes. An unknown answer below status 500 is ``REFUSED
 at once with the store's message. Classes are listed by name, so that nothing has to be imported.
 """
 
+import re
 from enum import Enum
 from traceback import walk_tb
 from typing import Any
@@ -24,6 +25,7 @@ class Meaning(Enum):
     UNAVAILABLE = "the store or the way to it is in trouble; try later"
     EXPIRED = "the credentials have expired, have been replaced, or cannot be had now"
     CLOCK = "this machine's clock is wrong"
+    REDIRECTED = "a web server or a gateway points to another address"
     UNSUPPORTED = "the store does not know this request, or a header of it"
     REFUSED = "the store will not do it, however often it is asked"
 
@@ -200,6 +202,10 @@ EXPIRED_ADVICE = (
     "~/.aws, credential_process, instance role; for single sign-on: aws sso login)"
 )
 CLOCK_ADVICE = "this machine's clock is wrong: set it (the store's says {time})"
+REDIRECT_ADVICE = (
+    "it redirects to {target!r}, and signed requests cannot follow. If the store is there, pass "
+    "that scheme and host as the endpoint; if it is a sign-in page, use an address that bypasses it"
+)
 TLS_ADVICE = {
     "CERTIFICATE_VERIFY_FAILED": (
         "the server's certificate is not trusted here: check the endpoint, or name the authority's "
@@ -222,6 +228,8 @@ def code_of(error: BaseException) -> tuple[str, int]:
 def meaning_of(error: BaseException) -> Meaning | None:
     """Look the error up; None unless it comes from the store, boto3 or the network."""
     code, status = code_of(error)
+    if code not in CODES and status in (301, 302, 303, 307, 308) and _header(error, "location"):
+        return Meaning.REDIRECTED
     if code or status:
         otherwise = Meaning.UNAVAILABLE if status >= 500 else Meaning.REFUSED
         return CODES.get(code) or STATUSES.get(status, otherwise)
@@ -248,17 +256,15 @@ def translate(error: Exception, doing: str, *, answered: bool) -> Exception:
     """The error to raise instead of ``error``, which came up while ``doing`` something.
 
     ``answered`` says whether the store has accepted a request of this process before. If so,
-    expired credentials and a wrong clock are retried, since somebody may fix them during the run.
-    If not, they are refused at once. An error that ``meaning_of`` does not know is returned as is.
+    expired credentials, a wrong clock and a proxy's own answers are retried, since somebody may fix
+    them during the run. If not, they are refused at once. An error that ``meaning_of`` does not
+    know is returned as is.
     """
     meaning = meaning_of(error)
     if meaning is None:
         return error
     said = f"{doing}: {_said(error)}"
-    if meaning in (Meaning.EXPIRED, Meaning.CLOCK):
-        advice = ADVICE.get(code_of(error)[0], EXPIRED_ADVICE)
-        if meaning is Meaning.CLOCK:
-            advice = CLOCK_ADVICE.format(time=_server_time(error))
+    if advice := _advice_if_fixable(error, meaning):
         return (MailboxUnavailable if answered else MailboxRefused)(f"{said}; {advice}")
     if meaning in (Meaning.UNAVAILABLE, Meaning.CONFLICT, Meaning.DAMAGED, Meaning.ENDED):
         return MailboxUnavailable(said)
@@ -274,6 +280,20 @@ def _said(error: BaseException) -> str:
     answer: Any = getattr(error, "response", {})
     words = str(answer.get("Error", {}).get("Message") or "")[:300]
     return f"the store answered {status} {code}" + (f" ({words})" if words else "")
+
+
+def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
+    """Advice on an error that somebody may fix during a run; empty for any other."""
+    match meaning:
+        case Meaning.EXPIRED:
+            return ADVICE.get(code_of(error)[0], EXPIRED_ADVICE)
+        case Meaning.CLOCK:
+            return CLOCK_ADVICE.format(time=_server_time(error))
+        case Meaning.REDIRECTED:  # without credentials, query and fragment, which may be secret
+            target = re.sub(r"(?<=//)[^/]*@|[?#;].*", "", _header(error, "location"))
+            return REDIRECT_ADVICE.format(target=target[:200])
+        case _:
+            return ""
 
 
 def _advice(error: BaseException, meaning: Meaning) -> str:
@@ -294,5 +314,10 @@ def _by_phrase(table: dict[str, str], error: BaseException) -> str:
 
 def _server_time(error: BaseException) -> str:
     answer: Any = getattr(error, "response", {})
-    headers = answer.get("ResponseMetadata", {}).get("HTTPHeaders", {})
-    return answer.get("Error", {}).get("ServerTime") or headers.get("date") or "another time"
+    return answer.get("Error", {}).get("ServerTime") or _header(error, "date") or "another time"
+
+
+def _header(error: BaseException, name: str) -> str:
+    """A header of the store's answer; empty if it has none."""
+    answer: Any = getattr(error, "response", {})
+    return answer.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get(name, "")
