@@ -26,6 +26,7 @@ class Meaning(Enum):
     EXPIRED = "the credentials have expired, have been replaced, or cannot be had now"
     CLOCK = "this machine's clock is wrong"
     REDIRECTED = "a web server or a gateway points to another address"
+    BARE_404 = "a 404 that bears no sign of S3, so it may be a proxy's"
     UNSUPPORTED = "the store does not know this request, or a header of it"
     REFUSED = "the store will not do it, however often it is asked"
 
@@ -206,6 +207,10 @@ REDIRECT_ADVICE = (
     "it redirects to {target!r}, and signed requests cannot follow. If the store is there, pass "
     "that scheme and host as the endpoint; if it is a sign-in page, use an address that bypasses it"
 )
+BARE_404_ADVICE = (
+    "the answer has no error code of S3, so it may be a proxy's or a web server's: check the "
+    "endpoint and the bucket's name, and that the store behind it is up"
+)
 TLS_ADVICE = {
     "CERTIFICATE_VERIFY_FAILED": (
         "the server's certificate is not trusted here: check the endpoint, or name the authority's "
@@ -230,6 +235,8 @@ def meaning_of(error: BaseException) -> Meaning | None:
     code, status = code_of(error)
     if code not in CODES and status in (301, 302, 303, 307, 308) and _header(error, "location"):
         return Meaning.REDIRECTED
+    if status == 404 and code in ("", "404") and not _may_lack_code(error):
+        return Meaning.BARE_404
     if code or status:
         otherwise = Meaning.UNAVAILABLE if status >= 500 else Meaning.REFUSED
         return CODES.get(code) or STATUSES.get(status, otherwise)
@@ -239,6 +246,12 @@ def meaning_of(error: BaseException) -> Meaning | None:
     if quotes_header(error) or ("BotoCoreError" not in names and _is_from_credentials(error)):
         return Meaning.EXPIRED
     return next((CLASSES[name] for name in names if name in CLASSES), None)
+
+
+def _may_lack_code(error: BaseException) -> bool:
+    """Whether an answer without a code still counts: it has S3's request id, or is to a HEAD."""
+    is_head = getattr(error, "operation_name", "").startswith("Head")
+    return is_head or bool(_header(error, "x-amz-request-id"))
 
 
 def quotes_header(error: BaseException) -> bool:
@@ -292,6 +305,8 @@ def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
         case Meaning.REDIRECTED:  # without credentials, query and fragment, which may be secret
             target = re.sub(r"(?<=//)[^/]*@|[?#;].*", "", _header(error, "location"))
             return REDIRECT_ADVICE.format(target=target[:200])
+        case Meaning.BARE_404:
+            return BARE_404_ADVICE
         case _:
             return ""
 

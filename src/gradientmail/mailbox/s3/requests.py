@@ -339,6 +339,10 @@ class Requests:
                 )
             except Exception as error:
                 meaning = meaning_of(error)
+                if meaning is Meaning.BARE_404 and Meaning.MISSING in expected:
+                    # Some stores answer so for a missing object. A proxy would fail a listing too.
+                    is_listed = params["Key"] in self.list_names(params["Key"], "")
+                    meaning = meaning if is_listed else Meaning.MISSING
                 if meaning in expected:
                     self._answered = True
                     return meaning
