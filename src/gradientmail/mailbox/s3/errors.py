@@ -254,6 +254,13 @@ def _may_lack_code(error: BaseException) -> bool:
     return is_head or bool(_header(error, "x-amz-request-id"))
 
 
+def asks_for_patience(error: BaseException) -> bool:
+    """Whether a transient error is an answer after which the same upload can still succeed."""
+    code, status = code_of(error)
+    is_lost = code == "InvalidPart" or meaning_of(error) in (Meaning.ENDED, Meaning.DAMAGED)
+    return bool(status) and not is_lost
+
+
 def quotes_header(error: BaseException) -> bool:
     """Whether a header had a line break. The error then quotes its value, which may be a secret."""
     return type(error).__name__ == "HTTPClientError" and "Invalid header value" in str(error)

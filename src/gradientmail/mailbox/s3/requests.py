@@ -17,6 +17,7 @@ from gradientmail.mailbox.s3.client import KEY_BYTES, make_client, taken_by
 from gradientmail.mailbox.s3.errors import (
     CODES,
     Meaning,
+    asks_for_patience,
     code_of,
     meaning_of,
     quotes_header,
@@ -28,6 +29,8 @@ PAUSES_SECONDS = (0.2, 0.4)
 """Seconds, before jitter, between tries of a part, a range, a conflicting write or a deletion."""
 COMPLETION_PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0)
 """Seconds between tries to complete an upload. Giving up would mean sending all parts again."""
+BUSY_PAUSES_SECONDS = (1.0, 2.0, 4.0, 8.0, 8.0)
+"""Seconds between further tries of a part or a completion, while the store asks for patience."""
 
 DENIED_SECONDS = 10.0
 """Seconds between lookups of credentials while access is denied. Each drops all connections."""
@@ -223,12 +226,18 @@ class Requests:
             return self.call(f"putting a part of {name!r}", "upload_part", Body=body, **params)
 
         try:
-            return {**part, "ETag": self._persist(attempt)["ETag"]}
+            return {**part, "ETag": self._persist(attempt, abandoned=abandoned)["ETag"]}
         finally:
             body.release()
 
     def complete(
-        self, name: str, upload: str, parts: Sequence[dict[str, Any]], *, condition: bool
+        self,
+        name: str,
+        upload: str,
+        parts: Sequence[dict[str, Any]],
+        abandoned: threading.Event,
+        *,
+        condition: bool,
     ) -> bool:
         """Join the parts. With ``condition``, False if the object exists, confirmed by a read."""
         params = {"Key": name, "UploadId": upload, "MultipartUpload": {"Parts": list(parts)}}
@@ -240,7 +249,7 @@ class Requests:
             return self.call(f"putting {name!r}", "complete_multipart_upload", expected, **params)
 
         for pause in (*PAUSES_SECONDS, 0.0):
-            answer = self._persist(attempt, COMPLETION_PAUSES_SECONDS)
+            answer = self._persist(attempt, COMPLETION_PAUSES_SECONDS, abandoned)
             if answer is Meaning.ENDED:
                 # An earlier try may have succeeded and lost its answer. With a condition the
                 # object could also be another writer's, so the caller has to retry the put.
@@ -254,10 +263,14 @@ class Requests:
             self._sleep(pause)  # deleted between the two requests
         raise self._in_the_way(name)
 
-    def abort(self, name: str, upload: str) -> None:
-        """Abort a multipart upload, ignoring the store's errors."""
-        with suppress(MailboxUnavailable, MailboxRefused):
-            self.call(f"giving up {name!r}", "abort_multipart_upload", Key=name, UploadId=upload)
+    def abort(self, name: str, upload: str) -> bool:
+        """Abort a multipart upload, ignoring the store's errors; False if a retry may help."""
+        params = {"Key": name, "UploadId": upload}
+        try:
+            self.call(f"giving up {name!r}", "abort_multipart_upload", (Meaning.ENDED,), **params)
+        except (MailboxUnavailable, MailboxRefused) as error:
+            return isinstance(error, MailboxRefused)
+        return True
 
     # Listing and deleting
 
@@ -392,17 +405,32 @@ class Requests:
             raise error
         raise told from (None if quotes_header(error) else error)
 
-    def _persist[T](self, attempt: Callable[[], T], pauses: Sequence[float] | None = None) -> T:
-        """Retry one part of a transfer a few times, before the whole transfer fails."""
-        for pause in PAUSES_SECONDS if pauses is None else pauses:
+    def _persist[T](
+        self,
+        attempt: Callable[[], T],
+        pauses: Sequence[float] | None = None,
+        abandoned: threading.Event | None = None,
+    ) -> T:
+        """Retry one part of a transfer a few times, before the whole transfer fails.
+
+        An upload passes ``abandoned``, which ends any pause. It waits longer for a busy store,
+        because a new upload would send all parts again.
+        """
+        usual = iter(PAUSES_SECONDS if pauses is None else pauses)
+        longer = iter(() if abandoned is None else BUSY_PAUSES_SECONDS)
+        while True:
             try:
                 return attempt()
-            except MailboxUnavailable:
-                self._sleep(pause)
-        return attempt()
+            except MailboxUnavailable as error:
+                pause = next(usual, None)
+                if pause is None and asks_for_patience(error.__cause__ or error):
+                    pause = next(longer, None)
+                if pause is None or self._sleep(pause, abandoned):
+                    raise
 
-    def _sleep(self, pause: float) -> None:
-        time.sleep(pause * self._random.uniform(0.5, 1.0))
+    def _sleep(self, pause: float, abandoned: threading.Event | None = None) -> bool:
+        """Wait for half of ``pause`` or more; True if ``abandoned`` ended the wait."""
+        return (abandoned or threading.Event()).wait(pause * self._random.uniform(0.5, 1.0))
 
 
 def _base64(digest: bytes) -> str:

@@ -6,7 +6,7 @@ transfer queues no more parts than there are bulk threads, so that two transfers
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
@@ -20,6 +20,8 @@ from gradientmail.runtime.lanes import Lanes
 
 CLEANUP_SECONDS = 60.0
 """Seconds to wait for the running parts of a cancelled upload before aborting it."""
+ABORT_PAUSES_SECONDS = (1.0, 4.0, 15.0, 60.0)
+"""Seconds between tries to abort an upload, whose parts are billed until then."""
 
 type Take = Callable[[int], memoryview]
 
@@ -56,20 +58,31 @@ async def send(
 
     try:
         await side_by_side(map(one, range(len(pieces))), lanes.bulk_width)
-        made = await lanes.run(partial(requests.complete, condition=condition), name, upload, parts)
+        complete = partial(requests.complete, condition=condition)
+        made = await lanes.run(complete, name, upload, parts, abandoned)
     except BaseException:
         abandoned.set()
-        lanes.submit(_give_up, requests, name, upload, running)
+        lanes.submit(_give_up, lanes, requests, name, upload, running)
         raise
     if not made:
-        lanes.submit(_give_up, requests, name, upload, running)
+        lanes.submit(_give_up, lanes, requests, name, upload, running)
     return made
 
 
-def _give_up(requests: Requests, name: str, upload: str, running: set[Future[Any]]) -> None:
+def _give_up(
+    lanes: Lanes, requests: Requests, name: str, upload: str, running: set[Future[Any]]
+) -> None:
     """Abort an upload after its running parts end: a part that landed later would stay forever."""
     wait([part for part in tuple(running) if part.running()], CLEANUP_SECONDS)
-    requests.abort(name, upload)
+    _abort(lanes, partial(requests.abort, name, upload), ABORT_PAUSES_SECONDS)
+
+
+def _abort(lanes: Lanes, attempt: Callable[[], bool], pauses: Sequence[float]) -> None:
+    """Retry on a daemon timer, so that a pause holds up neither other calls nor the exit."""
+    if not attempt() and pauses:
+        timer = threading.Timer(pauses[0], lanes.submit, (_abort, lanes, attempt, pauses[1:]))
+        timer.daemon = True
+        timer.start()
 
 
 class Changed(Exception):

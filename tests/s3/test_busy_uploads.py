@@ -1,0 +1,111 @@
+"""An upload in parts outlasts a store that is busy for a while, and holds nobody up meanwhile."""
+
+import asyncio
+import threading
+
+import pytest
+from tests.s3.fault_proxy import Fault, FaultProxy
+
+from gradientmail.errors import MailboxUnavailable
+from gradientmail.mailbox.s3 import parts, requests, store, transfers
+from gradientmail.mailbox.s3.store import S3Mailbox
+
+KEY, DATA = f"{'0' * 64}.safetensors", bytes(2 * parts.MIB)
+SLOW_DOWN = Fault("answer", 503, "SlowDown")
+NEVER = (1e6,)
+STEPS = {
+    "part": lambda request: "partNumber=2" in request.path,
+    "completion": lambda request: request.method == "POST" and "uploadId" in request.path,
+    "abort": lambda request: request.method == "DELETE",
+}
+
+
+class Bucket:
+    """Takes uploads, but answers a step with its ``faults`` first."""
+
+    def __init__(self):
+        self.faults = {step: [] for step in STEPS}
+        self.refused = {step: threading.Event() for step in STEPS}
+        self.aborted = threading.Event()
+        self.parts = 0
+
+    def decide(self, request):
+        for step, is_it in STEPS.items():
+            if is_it(request) and self.faults[step]:
+                self.refused[step].set()
+                return self.faults[step].pop()
+        self.parts += request.method == "PUT"
+        if request.method == "DELETE":
+            self.aborted.set()
+        if request.method == "GET":
+            return Fault("answer", 404, "NoSuchKey")
+        body = "<Result><UploadId>u</UploadId></Result>" * (request.method == "POST")
+        return Fault("answer", 200, body=body, headers=('ETag: "x"',))
+
+
+@pytest.fixture
+def bucket():
+    return Bucket()
+
+
+@pytest.fixture
+def box(bucket, monkeypatch):
+    """It has one thread, so that any pause on it holds up the next call."""
+    monkeypatch.setattr(store, "WHOLE_BYTES", parts.MIB)
+    monkeypatch.setattr(parts, "PART_BYTES", parts.MIB)
+    for module in (requests, transfers):
+        for name in [name for name in vars(module) if name.endswith("PAUSES_SECONDS")]:
+            monkeypatch.setattr(module, name, (0.001,) * len(getattr(module, name)))
+    with FaultProxy("http://127.0.0.1:9", bucket.decide, connects=False) as proxy:
+        opened = S3Mailbox(
+            "tests", "p", endpoint_url=proxy.endpoint, region="us-east-1", max_concurrency=1
+        )
+        opened._here().proved = True
+        yield opened
+
+
+@pytest.mark.parametrize("step", ["part", "completion"])
+@pytest.mark.parametrize("fault", [SLOW_DOWN, Fault("answer", 429, "TooManyRequests")])
+def test_no_part_is_sent_again(box, bucket, step, fault):
+    bucket.faults[step] = [fault] * 7
+    assert asyncio.run(box.put_if_absent(KEY, DATA))
+    assert bucket.parts == 2
+
+
+def test_the_abort_is_retried(box, bucket):
+    bucket.faults |= {"part": [SLOW_DOWN] * 99, "abort": [SLOW_DOWN] * 2}
+    with pytest.raises(MailboxUnavailable):
+        asyncio.run(box.put_if_absent(KEY, DATA))
+    assert bucket.aborted.wait(30)
+
+
+@pytest.mark.parametrize(
+    ("step", "status", "code"), [("part", 404, "NoSuchUpload"), ("completion", 400, "InvalidPart")]
+)
+def test_a_lost_upload_is_not_waited_for(box, bucket, monkeypatch, step, status, code):
+    monkeypatch.setattr(requests, "BUSY_PAUSES_SECONDS", NEVER)
+    bucket.faults[step] = [Fault("answer", status, code)] * 99
+    with pytest.raises(MailboxUnavailable, match=code):
+        asyncio.run(box.put_if_absent(KEY, DATA))
+    assert bucket.aborted.wait(30)
+
+
+@pytest.mark.parametrize("step", ["part", "completion"])
+def test_the_pauses_of_a_cancelled_upload_hold_nothing_up(box, bucket, monkeypatch, step):
+    for name in ("PAUSES_SECONDS", "COMPLETION_PAUSES_SECONDS"):
+        monkeypatch.setattr(requests, name, NEVER)
+    monkeypatch.setattr(transfers, "ABORT_PAUSES_SECONDS", NEVER)
+    bucket.faults |= {step: [SLOW_DOWN], "abort": [SLOW_DOWN]}
+
+    async def main():
+        upload = asyncio.ensure_future(box.put_if_absent(KEY, DATA))
+        await asyncio.to_thread(bucket.refused[step].wait)
+        upload.cancel()
+        assert await asyncio.to_thread(bucket.refused["abort"].wait, 30)
+        assert await box.get("a") is None
+
+    asyncio.run(main())
+    (timer,) = (one for one in threading.enumerate() if getattr(one, "interval", 0) == NEVER[0])
+    timer.cancel()
+    timer.join()
+    assert timer.daemon
