@@ -36,23 +36,32 @@ class RetryingMailbox(WrappedMailbox):
         random: Random,
         on_unavailable: OnUnavailable | None = None,
         retries: int | None = None,
+        while_others_succeed: bool = False,
     ) -> None:
-        """Wait on ``clock``, with jitter from ``random``. ``retries`` is the limit per call."""
+        """Wait on ``clock``, with jitter from ``random``. ``retries`` is the limit per call.
+
+        With ``while_others_succeed``, a call's count starts over whenever another call succeeds:
+        the store is then busy, not down. The delay doubles at most ``retries`` times.
+        """
         super().__init__(mailbox)
         self._clock = clock
         self._random = random
         self._on_unavailable = on_unavailable
         self._retries = retries
+        self._while_others_succeed = while_others_succeed
+        self._successes = 0
         self.answered = False
         """Whether the store has answered any call yet, even with a refusal."""
 
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         """Retry ``act`` until the store answers."""
-        delay, retried = FIRST_DELAY_SECONDS, 0
+        delay, retried, doubled, successes = FIRST_DELAY_SECONDS, 0, 0, self._successes
         while True:
             try:
                 answer = await uncancelled(act())
             except MailboxUnavailable as error:
+                if self._while_others_succeed and successes != self._successes:
+                    retried, successes = 0, self._successes
                 if retried == self._retries:
                     raise
                 retried += 1
@@ -64,6 +73,8 @@ class RetryingMailbox(WrappedMailbox):
                 raise
             else:
                 self.answered = True
+                self._successes += 1
                 return answer
             await self._clock.sleep(pause)
-            delay = min(2 * delay, LAST_DELAY_SECONDS)
+            if doubled != self._retries:
+                delay, doubled = min(2 * delay, LAST_DELAY_SECONDS), doubled + 1

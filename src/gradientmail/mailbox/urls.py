@@ -103,13 +103,15 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
 def open_to_read(url: str, *, at_once: int) -> Mailbox:
     """Open the store at ``url`` for reading, with up to ``at_once`` requests at a time.
 
-    It retries for only a few seconds: enough for a busy store, but a user is waiting.
+    A user is waiting, so it gives up after a few seconds in which no call has succeeded.
     """
     if _split_scheme(url)[0] == "s3":
         store = S3Mailbox(**asdict(parse_s3_url(url)), max_concurrency=at_once)
     else:
         store = open_mailbox(url, create=False)
-    return RetryingMailbox(store, clock=MonotonicClock(), random=Random(), retries=3)
+    return RetryingMailbox(
+        store, clock=MonotonicClock(), random=Random(), retries=3, while_others_succeed=True
+    )
 
 
 def _memory(name: str) -> MemoryMailbox:

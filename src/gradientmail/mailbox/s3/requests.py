@@ -7,6 +7,7 @@ import time
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any, NoReturn
 
@@ -26,7 +27,7 @@ from gradientmail.mailbox.s3.errors import (
 from gradientmail.mailbox.s3.parts import Body
 
 PAUSES_SECONDS = (0.2, 0.4)
-"""Seconds, before jitter, between tries of a part, a range, a conflicting write or a deletion."""
+"""Seconds, before jitter, between tries of a part, a range, a page, a conflict or a deletion."""
 COMPLETION_PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0)
 """Seconds between tries to complete an upload. Giving up would mean sending all parts again."""
 BUSY_PAUSES_SECONDS = (1.0, 2.0, 4.0, 8.0, 8.0)
@@ -280,7 +281,10 @@ class Requests:
         params: dict[str, Any] = {"StartAfter": start_after} if start_after else {}
         seen: set[str] = set()
         while True:
-            answer = self.call(f"listing {prefix!r}", "list_objects_v2", Prefix=prefix, **params)
+            ask = partial(
+                self.call, f"listing {prefix!r}", "list_objects_v2", Prefix=prefix, **params
+            )
+            answer = self._persist(ask) if seen else ask()  # the caller's retry would start over
             names.extend(one["Key"] for one in answer.get("Contents", ()))
             token = answer.get("NextContinuationToken")
             if not answer.get("IsTruncated"):
