@@ -452,7 +452,7 @@ class Session:
         courier, failed, patience = self._node.courier, None, self._node.patience()
         if missed:
             self._report_timeout(GaveUp(rounds=missed, waited_seconds=patience))
-        elif courier is not None:
+        if courier is not None and (not missed or courier.cannot_fetch):
             try:
                 failed = self._thread.call(courier.bring_newest(), patience)
             except TimeoutError:

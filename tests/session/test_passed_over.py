@@ -95,3 +95,34 @@ def test_no_step_counts_twice_after_a_round_that_was_passed_over(mixing: float) 
             left.append(b._learner.counts().steps[0])
         # The four of round 0 are in it, though b cannot read it; of the others mixing keeps half.
         assert left == [0, int(4 * mixing)]
+
+
+class Refusing(WrappedMailbox):
+    """This node may not read the parameters of commits."""
+
+    @override
+    async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
+        if call.operation == "get" and call.key.startswith("blobs/rounds/"):
+            raise gm.MailboxRefused("not for this node")
+        return await act()
+
+
+def test_close_raises_why_the_commit_of_its_round_in_flight_cannot_be_read(monkeypatch):
+    box, algorithm = gm.MemoryMailbox(), gm.DiLoCo(1, 1, quorum_size=2)
+    options = {"algorithm": algorithm, "poll_interval": 0.01, "callbacks": ()}
+    with gm.Session({"w": np.zeros(3, np.float32)}, box, learner_id="a", **options) as a:
+        a.step(samples=1)
+        while a.rounds_seen < 0:  # so that a is the closer
+            a.step(samples=1)
+            time.sleep(0.01)
+        refusing = Refusing(box)
+        with monkeypatch.context() as joining:
+            joining.setattr(refusing, "around", lambda _, act: act())
+            b = gm.Session({"w": np.zeros(3, np.float32)}, refusing, learner_id="b", **options)
+        b.step(samples=1)
+        while not b._node.courier.cannot_fetch:
+            a.step(samples=1)
+            time.sleep(0.01)
+        monkeypatch.setattr(b._learner, "leave", lambda _: (1,))  # as after its patience
+        with pytest.raises(gm.MailboxRefused, match="not for this node"):
+            b.close()

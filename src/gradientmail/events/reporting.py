@@ -163,6 +163,10 @@ class Failures:
         if is_due(count) or message != previous:
             self._announce(TaskFailed(task=task, error=message, round=number, times=count))
 
+    def is_failing(self, task: str) -> bool:
+        """Whether the task's last attempt failed."""
+        return task in self._streaks
+
     def worked(self, task: str) -> None:
         """The task has succeeded: the next failure counts as the first."""
         self._streaks.pop(task, None)

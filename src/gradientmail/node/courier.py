@@ -354,6 +354,11 @@ class Courier:
             else:
                 await self._node.clock.sleep(self._node.watch.poll_interval)
 
+    @property
+    def cannot_fetch(self) -> bool:
+        """Whether the last fetch failed for another reason than an outage. Any thread."""
+        return self._failures.is_failing("fetch")
+
     async def bring_newest(self) -> Exception | None:
         """Poll for commits a last time, with a few retries, and post the new ones.
 
