@@ -4,7 +4,7 @@ import operator
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import fields
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 
 from gradientmail.algorithm.diloco import DiLoCo
@@ -188,19 +188,25 @@ def bound(backend: Backend, model: object, buffers: object) -> Parameters:
 def in_the_runs_names[T](parameters: Parameters, attempt: Callable[[], T]) -> T:
     """Run ``attempt``, which compares schemas; on a mismatch, adapt the binding and retry.
 
-    It tries version 0.1.0's names, then the run's choice of buffers: one that is infinite at times
-    may have looked like a mask to either node. If all fail, raises the first ``SchemaMismatch``.
+    It tries the run's choice of buffers, since one that is infinite at times may have looked like a
+    mask to either node. Then it tries version 0.1.0's names. If all fail, it raises the first
+    ``SchemaMismatch``.
     """
+
+    def choose(averaged: frozenset[str]) -> bool:
+        before = parameters.averaged
+        if averaged:
+            parameters.average_only(averaged)
+        return parameters.averaged != before
+
     try:
         return attempt()
     except SchemaMismatch as error:
-        if parameters.bind_as_before():
-            with suppress(SchemaMismatch):
-                return attempt()
-        if error.averaged and error.averaged < parameters.averaged:
-            parameters.average_only(error.averaged)
-            with suppress(SchemaMismatch):
-                return attempt()
+        as_the_run = partial(choose, error.averaged)
+        for adapt in (as_the_run, parameters.bind_as_before, as_the_run):
+            if adapt():
+                with suppress(SchemaMismatch):
+                    return attempt()
         raise
 
 

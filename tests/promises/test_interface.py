@@ -6,6 +6,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
+import numpy as np
 import pytest
 from tests.exchange.wire import GOLDEN
 from tests.promises.interface import described, flags
@@ -84,3 +85,8 @@ def test_a_change_would_be_noticed() -> None:
     assert rows(other) == {"in order": ["a", "c"], "by name": ["b=2"]}
     assert len(NAMES) > 300
     assert len(FLAGS) > 20
+
+
+def test_backends_still_have_sum_of_products() -> None:
+    x = np.array([1, 2], np.float32)
+    assert found("gradientmail.backend:NumpyBackend")().sum_of_products(x, x + 1) == 8

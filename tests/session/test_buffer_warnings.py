@@ -31,3 +31,16 @@ def test_an_ema_pair_is_told_which_model_to_pass():
     with pytest.raises(gm.SchemaMismatch, match=r"Pass ema\.online_model"):
         gm.align(ema, box)
     assert backend_for(ema).bind(ema).unset_flags == ()
+
+
+@pytest.mark.parametrize("buffers", ["local", "average"])
+def test_a_repair_names_the_buffers_that_it_cannot_restore(buffers, caplog):
+    model, algorithm = torch.nn.BatchNorm1d(2), gm.DiLoCo(1, 1, overlap_steps=0)
+    options = {"algorithm": algorithm, "buffers": buffers, "poll_interval": 0.01}
+    with gm.Session(model, gm.MemoryMailbox(), **options) as session:
+        model(torch.full((3, 2), torch.nan))
+        model.weight.data.fill_(torch.nan)
+        session.step(samples=1)
+    (line,) = (line for line in caplog.messages if "values are back" in line)
+    is_named = "(running_mean, running_var) were not restored" in line
+    assert is_named == model.running_mean.isnan().any() == (buffers == "local")

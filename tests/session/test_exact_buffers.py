@@ -118,3 +118,16 @@ def test_the_run_decides_on_a_buffer_that_is_infinite_at_times(first, later, kep
     gm.align(aligned, box, buffers="average")
     assert (restarted.least, aligned.least) == (kept, kept)
     assert aligned.running_var.tolist() == [2, 2]
+
+
+@pytest.mark.parametrize(("first", "later"), [(torch.inf, 2.0), (3.0, torch.inf)])
+def test_the_run_decides_on_such_a_buffer_under_a_wrapper_too(first, later):
+    def model(least):
+        made = torch.nn.BatchNorm1d(2)
+        made.register_buffer("least", torch.tensor(least))
+        return made
+
+    box, wrapped = gm.MemoryMailbox(), torch.optim.swa_utils.AveragedModel(model(later))
+    join(model(first), box).close()
+    gm.align(wrapped, box, buffers="average")
+    assert wrapped.module.least == min(first, later)

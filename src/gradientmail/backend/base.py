@@ -66,7 +66,7 @@ class Parameters(ABC):
         return False
 
     def average_only(self, names: frozenset[str]) -> None:
-        """Leave all buffers local except ``names``, if the backend can."""
+        """Average just the buffers ``names``, if the model has them all and the backend can."""
         del names
 
     @abstractmethod
@@ -198,6 +198,10 @@ class Backend(ABC):
     @abstractmethod
     def dot(self, x: Array, y: Array) -> float:
         """``Σ x·y`` in float64 of two F32, F16 or BF16 arrays with finite elements."""
+
+    def sum_of_products(self, x: Array, y: Array) -> float:
+        """Another name for ``dot``."""
+        return self.dot(x, y)
 
     def subtract_squares(self, left: Array, right: Array, out: Array) -> float:
         """``subtract``, and ``sum_of_squares`` of what it wrote; possibly in one pass."""

@@ -64,7 +64,8 @@ class BuffersStayLocal(Event):
     def __str__(self) -> str:
         are, them = ("buffer is", "it") if len(self.buffers) == 1 else ("buffers are", "them")
         advice = (
-            f"infinite values have no mean. If training changes {them}, begin with finite ones"
+            "infinite values have no mean, so a run averages only the buffers that were finite in "
+            f"the model that created it. If training changes {them}, begin with finite values"
             if self.infinite
             else f"if training changes {them}, as with batch norm, give every node "
             'buffers="average" (PyTorch only)'

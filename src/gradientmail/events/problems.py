@@ -26,6 +26,8 @@ class ParametersNotFinite(Event):
     """The tensors that are finite, but whose delta overflows the run's ``delta_dtype``."""
     again: bool = False
     """Whether this has happened before, starting from the same committed values."""
+    local_buffers: tuple[str, ...] = ()
+    """The model's buffers that the run does not hold, and so cannot restore."""
 
     def __str__(self) -> str:
         sick = tuple(name for name in self.tensors if name not in self.beyond)
@@ -33,10 +35,16 @@ class ParametersNotFinite(Event):
         if self.beyond:
             delta = f"the delta of {_shown(self.beyond)} was not finite"
             parts.append(f"{delta}, or beyond the range of delta_dtype")
+        buffers = ""
+        if self.local_buffers and sick:
+            buffers = (
+                f". Local buffers ({shown_names(self.local_buffers)}) were not restored, and may "
+                "hold NaN for good; batch norm has reset_running_stats()"
+            )
         return (
             f"round {self.round}: {'; '.join(parts)}; no delta was published, and "
             "the last committed values are back; optimizer state may hold NaN too and need a reset"
-            f"{_LEADS_THERE if self.again else ''}"
+            f"{buffers}{_LEADS_THERE if self.again else ''}"
         )
 
 

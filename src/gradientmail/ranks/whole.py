@@ -58,7 +58,7 @@ class WholeParameters(Parameters):
         return changed
 
     def average_only(self, names: frozenset[str]) -> None:
-        """Leave all buffers local except ``names``, on all ranks."""
+        """Average just the buffers ``names``, on all ranks."""
         self._order(Part.average_only, names)
         self._describe()
 

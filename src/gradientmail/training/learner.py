@@ -394,7 +394,11 @@ class Learner:
             tensors, beyond = tuple(sorted(bad)), tuple(sorted(bad - sick))
             put_back = self.rounds_seen, tensors
             event = ParametersNotFinite(
-                tensors=tensors, round=number, beyond=beyond, again=put_back == self._put_back
+                tensors=tensors,
+                round=number,
+                beyond=beyond,
+                again=put_back == self._put_back,
+                local_buffers=self._parameters.local_buffers,
             )
             self._put_back = put_back
             self._handoff.announce_in_step(event)

@@ -94,10 +94,13 @@ class TorchParameters(Parameters):
         return is_other
 
     def average_only(self, names: frozenset[str]) -> None:
-        """Leave all buffers local except ``names``."""
+        """Average just the buffers and masks ``names``; do nothing if the model lacks one."""
+        known = self._buffers | {place.name: place for place in self._masks}
+        if not names <= known.keys():
+            return
         finite = {name for name in self._buffers if self._tensor(name).isfinite().all()}
         self.local_buffers = tuple(sorted(finite.union(self.local_buffers) - names))
-        self._buffers = {name: one for name, one in self._buffers.items() if name in names}
+        self._buffers = {name: one for name, one in known.items() if name in names}
         self._describe()
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
