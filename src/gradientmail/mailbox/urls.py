@@ -30,6 +30,7 @@ from gradientmail.mailbox.s3.client import (
     check_endpoint,
     did_you_mean,
 )
+from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.typos import OPTION, OPTION_ADVICE
 from gradientmail.runtime.clock import MonotonicClock
@@ -82,6 +83,7 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
     ``endpoint`` (``http://`` or ``https://``), ``region``, ``checksums`` (``when_supported`` or
     ``when_required``), ``addressing`` (``auto``, ``path`` or ``virtual``) and its ``parameters`` by
     their names (``RequestPayer=requester``). Credentials come from boto3, never from the URL.
+    ``SSECustomerKey`` comes from the environment variable ``GRADIENTMAIL_SSE_CUSTOMER_KEY``.
     ``create=False`` is for readers: a missing folder is then a ``FileNotFoundError``.
 
     Raises ``ValueError`` for a malformed URL, ``TypeError`` for anything but a string or a path,
@@ -97,7 +99,7 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
     if (folder := path_of(url)) is not None:
         return FilesystemMailbox(folder, create=create)
     scheme, rest = _split_scheme(url)
-    return _memory(rest) if scheme == "memory" else S3Mailbox(**asdict(parse_s3_url(url)))
+    return _memory(rest) if scheme == "memory" else _bucket(url)
 
 
 def open_to_read(url: str, *, at_once: int) -> Mailbox:
@@ -106,12 +108,20 @@ def open_to_read(url: str, *, at_once: int) -> Mailbox:
     A user is waiting, so it gives up after a few seconds in which no call has succeeded.
     """
     if _split_scheme(url)[0] == "s3":
-        store = S3Mailbox(**asdict(parse_s3_url(url)), max_concurrency=at_once)
+        store = _bucket(url, max_concurrency=at_once)
     else:
         store = open_mailbox(url, create=False)
     return RetryingMailbox(
         store, clock=MonotonicClock(), random=Random(), retries=3, while_others_succeed=True
     )
+
+
+def _bucket(url: str, **more: Any) -> S3Mailbox:
+    arguments = asdict(parse_s3_url(url))
+    if key := os.environ.get(KEY_VARIABLE):
+        secret = {"SSECustomerKey": key, "SSECustomerAlgorithm": "AES256"}
+        arguments["parameters"] = secret | arguments["parameters"]
+    return S3Mailbox(**arguments, **more)
 
 
 def _memory(name: str) -> MemoryMailbox:

@@ -166,9 +166,37 @@ ADVICE = {
 }
 """Advice on a code that means ``REFUSED`` or ``EXPIRED``."""
 
+KEY_VARIABLE = "GRADIENTMAIL_SSE_CUSTOMER_KEY"
+"""The environment variable that holds the ``SSECustomerKey`` of a mailbox opened by its URL."""
+NO_CHECKSUMS = 'request_checksums="when_required" (in a URL: checksums=when_required)'
+
 ADVICE_BY_WORDS = {
-    "Object Lock": "the bucket has Object Lock, which wants a checksum with each write. If you set "
-    'checksums to "when_required", remove that; otherwise use a bucket without Object Lock',
+    "Object Lock": "the bucket has Object Lock, which wants a checksum with each write. If you "
+    f"pass {NO_CHECKSUMS}, remove that; otherwise use a bucket without Object Lock",
+    "over a secure connection": "the store takes a customer key only over TLS: use an endpoint "
+    "with https://",
+    "encryption parameters are not applicable": "the run is not encrypted with a customer key: "
+    f"unset {KEY_VARIABLE}, and pass no SSECustomerKey",
+    **dict.fromkeys(
+        (
+            "Customer provided keys",
+            "customer key",
+            "stored using a form of Server Side Encryption",
+            "encryption parameters did not match",
+            "MD5 hash of the key",
+        ),
+        "the customer key is missing, or is not the one that the run is encrypted with: put it "
+        f"into {KEY_VARIABLE} as base64 text, or pass SSECustomerKey in S3Mailbox's parameters",
+    ),
+    "made to API port": "this is the port of the store's web console: put the port of its S3 API "
+    "into the endpoint (MinIO's default is 9000)",
+    **dict.fromkeys(
+        ("virtual hosted", "virtual-hosted", "PathStyleDomain", "SecondLevelDomain"),
+        'the store wants the bucket in the host\'s name: pass addressing="virtual" (in a URL: '
+        "addressing=virtual)",
+    ),
+    "cap exceeded": "the account has reached a cap on its usage: raise the cap in the provider's "
+    "settings, or wait until it is reset",
     **dict.fromkeys(
         ("KMS is not configured", "x-amz-server-side-encryption"),
         "the parameters ServerSideEncryption and SSEKMSKeyId must match the bucket's encryption",
@@ -178,12 +206,12 @@ ADVICE_BY_WORDS = {
         "the access key is malformed: check it, and that it is for this endpoint",
     ),
 }
-"""Advice by a phrase in the store's message; it takes precedence over the code."""
+"""Advice by a phrase in the store's answer, in any case; it takes precedence over the code."""
 
 ADVICE_BY_STATUS = {
     301: ADVICE["PermanentRedirect"],
     400: "the store does not accept this request. If it is not AWS S3, pass "
-    'request_checksums="when_required"; check region and endpoint, too',
+    f"{NO_CHECKSUMS}; check region and endpoint, too",
     403: "these credentials may not do that: a run needs to get, put, delete and list objects "
     "under its prefix",
     404: "nothing is there: check bucket and endpoint",
@@ -195,7 +223,7 @@ ADVICE_BY_STATUS = {
 
 OTHER_ADVICE = "check the arguments of S3Mailbox, and boto3's configuration on this machine"
 UNSUPPORTED_ADVICE = (
-    'the store does not support this request: pass request_checksums="when_required" if it is not '
+    f"the store does not support this request: pass {NO_CHECKSUMS} if it is not "
     "AWS S3; if that does not help, use another store or a newer version of it"
 )
 EXPIRED_ADVICE = (
@@ -331,7 +359,8 @@ def _advice(error: BaseException, meaning: Meaning) -> str:
 
 def _by_phrase(table: dict[str, str], error: BaseException) -> str:
     """The advice for the first phrase that the error's message contains; empty for none."""
-    return next((advice for phrase, advice in table.items() if phrase in str(error)), "")
+    said = str(error).lower()
+    return next((advice for phrase, advice in table.items() if phrase.lower() in said), "")
 
 
 def _server_time(error: BaseException) -> str:

@@ -17,6 +17,7 @@ from gradientmail.mailbox.s3.answers import Content, content_of
 from gradientmail.mailbox.s3.client import KEY_BYTES, make_client, taken_by
 from gradientmail.mailbox.s3.errors import (
     CODES,
+    KEY_VARIABLE,
     Meaning,
     asks_for_patience,
     code_of,
@@ -407,6 +408,11 @@ class Requests:
         told = translate(error, f"{doing} in {self.where}", answered=self._answered)
         if told is error:
             raise error
+        if key and code_of(error)[0] == "AccessDenied" and doing.startswith("getting"):
+            told = MailboxRefused(
+                f"{told}. A store also denies a read with the wrong customer key: check "
+                f"{KEY_VARIABLE} or SSECustomerKey"
+            )
         raise told from (None if quotes_header(error) else error)
 
     def _persist[T](

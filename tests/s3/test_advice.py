@@ -1,0 +1,76 @@
+"""A refusal gets the advice that the store's words call for, and commands take a customer key."""
+
+import asyncio
+import base64
+
+import botocore.exceptions
+import pytest
+from tests.exchange.wire import recorded
+
+import gradientmail as gm
+from gradientmail.commands import main
+from gradientmail.mailbox.s3.errors import translate
+
+VARIABLE = "GRADIENTMAIL_SSE_CUSTOMER_KEY"
+WITH_KEYS = "Requests specifying Server Side Encryption with Customer provided keys must"
+
+
+def advice(status, code, words):
+    parsed = {
+        "Error": {"Code": code, "Message": words},
+        "ResponseMetadata": {"HTTPStatusCode": status},
+    }
+    error = botocore.exceptions.ClientError(parsed, "GetObject")
+    return str(translate(error, "getting 'a'", answered=False)).partition("); ")[2]
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "words", "expected"),
+    [
+        (400, "InvalidArgument", f"{WITH_KEYS} provide the customer key.", VARIABLE),
+        (403, "AccessDenied", f"{WITH_KEYS} provide the correct secret key.", VARIABLE),
+        (400, "InvalidRequest", f"{WITH_KEYS} be made over a secure connection.", "https://"),
+        (400, "InvalidRequest", "It was stored using a form of Server Side Encryption.", VARIABLE),
+        (400, "InvalidRequest", "The encryption parameters are not applicable.", VARIABLE),
+        (400, "InvalidArgument", "S3 API Requests must be made to API port.", "console"),
+        (403, "Forbidden", "Please use virtual hosted style to access.", "addressing=virtual"),
+        (403, "PathStyleDomainForbidden", "Use virtual-styled domain.", "addressing=virtual"),
+        (403, "AccessDenied", "Transaction (Class B) cap exceeded.", "raise the cap"),
+    ],
+)
+def test_the_words_decide(status, code, words, expected):
+    said = advice(status, code, words)
+    assert expected in said
+    assert "checksums" not in said
+    assert "credentials may not" not in said
+
+
+@pytest.mark.parametrize(
+    ("status", "words"), [(400, "no"), (501, "no"), (400, "required with Object Lock")]
+)
+def test_advice_on_checksums_has_both_spellings(status, words):
+    said = advice(status, "New", words)
+    assert 'request_checksums="when_required"' in said
+    assert " checksums=when_required" in said
+
+
+def test_commands_take_the_customer_key_from_the_environment(
+    seaweedfs, prefix, monkeypatch, capsys
+):
+    key, other = (base64.b64encode(bytes([byte]) * 32).decode() for byte in (1, 2))
+    parameters = {"SSECustomerKey": key, "SSECustomerAlgorithm": "AES256"}
+    box = gm.S3Mailbox(
+        "tests", prefix, endpoint_url=seaweedfs, region="us-east-1", parameters=parameters
+    )
+    manifest = recorded("f32-default", "manifest.json")["manifest.json"]
+    asyncio.run(box.put_if_absent("manifest.json", manifest))
+    url = f"s3://tests/{prefix}?endpoint={seaweedfs}&region=us-east-1"
+    for wrong in ("", other):
+        monkeypatch.setenv(VARIABLE, wrong)
+        assert main(["stop", url, "--cancel"]) == 1
+        said = capsys.readouterr().err
+        assert VARIABLE in said
+        assert other not in said
+    monkeypatch.setenv(VARIABLE, key)
+    assert main(["stop", url, "--cancel"]) == 0
+    assert asyncio.run(gm.open_mailbox(url).get("manifest.json")) == manifest
