@@ -38,20 +38,22 @@ PROGRESS_SECONDS = 0.5
 
 
 class Progress:
-    """A progress line on a terminal that counts the records read, and is erased at the end."""
+    """A progress line on a terminal that counts what has been read, and is erased at the end."""
 
     def __init__(self, stream: TextIO) -> None:
         """If ``stream`` is not a terminal, nothing is written."""
         self._stream = stream
         self._is_seen = stream.isatty()
         self._told_at = time.monotonic()
+        self._what = "records"
 
-    def show(self, read: int, of: int) -> None:
-        """Print the numbers, at most every ``PROGRESS_SECONDS``."""
-        now = time.monotonic()
-        if self._is_seen and now - self._told_at > PROGRESS_SECONDS:
-            self._told_at = now
-            print(f"\rrecords read: {read:,} of {of:,}", end="", file=self._stream, flush=True)
+    def show(self, read: int, of: int, what: str = "records") -> None:
+        """Print the numbers every ``PROGRESS_SECONDS`` at most, and whenever ``what`` changes."""
+        now, erase = time.monotonic(), "\r\x1b[K" * (what != self._what)
+        if self._is_seen and (erase or now - self._told_at > PROGRESS_SECONDS):
+            self._told_at, self._what = now, what
+            line = f"{erase}\r{what} read: {read:,} of {of:,}"
+            print(line, end="", file=self._stream, flush=True)
 
     def __enter__(self) -> Self:
         return self

@@ -10,6 +10,7 @@ import json
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 
 from gradientmail import backend as backends
 from gradientmail.backend.base import Backend
@@ -88,8 +89,15 @@ def run(arguments: argparse.Namespace) -> int:
     mailbox = open_to_read(arguments.url, at_once=AT_ONCE)  # first: reports a wrong path at once
     name, backend = choose(arguments.backend)
     with Progress(sys.stderr) as progress:
+        payloads = partial(progress.show, what="payloads")
         report = asyncio.run(
-            check(mailbox, backend, since=arguments.since, on_progress=progress.show)
+            check(
+                mailbox,
+                backend,
+                since=arguments.since,
+                on_progress=progress.show,
+                on_payload=payloads,
+            )
         )
     if arguments.json:
         print(_as_json(arguments.url, name, report))
@@ -120,13 +128,19 @@ async def check(
     pause: float | None = None,
     since: int = 0,
     on_progress: Callable[[int, int], object] | None = None,
+    on_payload: Callable[[int, int], object] | None = None,
 ) -> Report:
     """Verify. After a violation, wait ``pause`` seconds and retry to drop transient ones."""
 
     async def look() -> Report:
         swept = not was_never_swept(await all_keys(mailbox))
         return await verify(
-            mailbox, backend=backend, swept=swept, since=since, on_progress=on_progress
+            mailbox,
+            backend=backend,
+            swept=swept,
+            since=since,
+            on_progress=on_progress,
+            on_payload=on_payload,
         )
 
     report = await look()

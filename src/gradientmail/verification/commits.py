@@ -23,12 +23,23 @@ type Tell = Callable[[Violation], None]
 class Commits:
     """Reads versions of fragments and checks each against the one before."""
 
-    def __init__(self, run: Run, exchange: Exchange, backend: Backend | None, tell: Tell) -> None:
-        """Without a ``backend`` no number is checked. ``tell`` is called with each violation."""
+    def __init__(
+        self,
+        run: Run,
+        exchange: Exchange,
+        backend: Backend | None,
+        tell: Tell,
+        on_fetch: Callable[[int], object] = lambda _: None,
+    ) -> None:
+        """Without a ``backend`` no number is checked. ``tell`` is called with each violation.
+
+        ``on_fetch`` is called before each download with the number of payloads read so far.
+        """
         self._run = run
         self._exchange = exchange
         self._arithmetic = None if backend is None else Arithmetic(run, backend)
         self._tell = tell
+        self._on_fetch = on_fetch
         self.counts = Counter[str]()
         """The numbers of objects checked, by their names in ``Report``."""
 
@@ -42,6 +53,7 @@ class Commits:
         self, ref: Ref, payload_layout: PayloadLayout, invariant: str | None
     ) -> Payload | None:
         """Fetch a payload. If it is missing or damaged, that violates ``invariant``, if any."""
+        self._on_fetch(self.counts["payloads"])
         try:
             payload, fault = await self._exchange.fetch(ref, payload_layout), "it does not exist"
         except PayloadCorrupt as error:

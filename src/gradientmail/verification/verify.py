@@ -36,6 +36,7 @@ async def verify(
     swept: bool = True,
     since: int = 0,
     on_progress: Callable[[int, int], object] | None = None,
+    on_payload: Callable[[int, int], object] | None = None,
 ) -> Report:
     """Check a mailbox, or its objects by key, against every invariant that it can show.
 
@@ -45,19 +46,33 @@ async def verify(
 
     ``since`` skips the records of earlier rounds, except those whose payloads must still exist.
     ``on_progress`` is called with the number of records read so far, and their total.
+    ``on_payload`` is called before each download with the number of payloads read so far, and the
+    number in the mailbox. Some of those may not be needed.
 
     It holds two versions of one fragment and the deltas of one round in memory. Errors of the
     mailbox propagate, including ``MailboxUnavailable``.
     """
     mailbox = FrozenMailbox(source) if isinstance(source, Mapping) else source
-    verification = _Verification(mailbox, backend, swept=swept)
-    return await verification.report(since, on_progress or (lambda _read, _total: None))
+    verification = _Verification(mailbox, backend, on_payload or _ignore, swept=swept)
+    return await verification.report(since, on_progress or _ignore)
+
+
+def _ignore(_read: int, _total: int) -> None:
+    pass
 
 
 class _Verification:
-    def __init__(self, mailbox: Mailbox, backend: Backend | None, *, swept: bool) -> None:
+    def __init__(
+        self,
+        mailbox: Mailbox,
+        backend: Backend | None,
+        on_payload: Callable[[int, int], object],
+        *,
+        swept: bool,
+    ) -> None:
         self._exchange = reading_exchange(mailbox)
         self._backend = backend
+        self._on_payload = on_payload
         self._swept = swept
         self._violations: list[Violation] = []
         self._strays: list[str] = []
@@ -136,7 +151,14 @@ class _Verification:
         self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int
     ) -> Counter[str]:
         doubtful: list[Violation] = []
-        commits = Commits(run, self._exchange, self._backend, doubtful.append)
+        listed = sum(layout.parse_blob_key(key) is not None for key in keys)
+        commits = Commits(
+            run,
+            self._exchange,
+            self._backend,
+            doubtful.append,
+            lambda read: self._on_payload(read, max(listed, read)),
+        )
         for fragment in run.fragments:
             old = await commits.initial(fragment)
             for number, record in records.items():
