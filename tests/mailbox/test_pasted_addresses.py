@@ -1,10 +1,10 @@
-"""Pasted addresses are refused with the URL to write. Nothing here opens a store."""
+"""Pasted addresses are refused with the URL to write, or get a warning. No server is contacted."""
 
 import re
 
 import pytest
 
-from gradientmail.mailbox.urls import parse_s3_url, path_of
+from gradientmail.mailbox.urls import open_mailbox, parse_s3_url, path_of
 
 CONSOLE = "https://123456789012-ab3d.eu-west-1.console.aws.amazon.com/s3/buckets/b"
 GOOGLE = "'s3://b/x?endpoint=https://storage.googleapis.com"
@@ -43,3 +43,36 @@ def test_the_refusal_says_what_to_write(address, advice):
 def test_a_bucket_may_be_named_like_a_host(bucket):
     assert path_of(f"s3://{bucket}/x") is None
     assert parse_s3_url(f"s3://{bucket}/x").bucket == bucket
+
+
+@pytest.mark.parametrize(
+    ("address", "advice"),
+    [
+        ("s3.hf.co/me/b/x", "'s3://b/x?endpoint=https://s3.hf.co/me&"),
+        ("storage.eu-north1.nebius.cloud/b/x", "?endpoint="),
+        ("s3api-eu-ro-1.runpod.io/b/x", "?endpoint="),
+    ],
+)
+def test_a_host_without_a_scheme_is_no_new_folder(address, advice, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ValueError, match=re.escape(advice)):
+        path_of(address)
+    (tmp_path / address).mkdir(parents=True)
+    assert path_of(address) == address
+
+
+@pytest.mark.parametrize(
+    ("path", "warns"),
+    [
+        ("myremote:bucket/runs", True),
+        ("s3.example.org/bucket/runs", True),
+        ("./other:bucket/runs", False),
+        ("runs/model:large", False),
+        ("lr0.001:32/run", False),
+        ("storage.old/run", False),
+    ],
+)
+def test_a_folder_named_like_a_remote_gets_a_warning(path, warns, tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    assert open_mailbox(path).path == str(tmp_path / path)
+    assert ("on this machine alone" in caplog.text) == warns

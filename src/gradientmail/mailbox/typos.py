@@ -14,6 +14,12 @@ VARIABLE = r"\$[A-Za-z_]\w*|\$[{(][^/]*[})]|\{[A-Za-z_][\w.]*\}|%[A-Z_]{3,}%|%[j
 VARIABLE_ADVICE = "expand the variable first, with os.path.expandvars or an f-string"
 PASTED = r"[\u00a0\u200b\u2060\ufeff]|[\"'`\u2019\u201d\\*]$| --[a-z]+|/manifest\.json$"
 """Matches text that gets copied along with an address, such as quotes and invisible characters."""
+REMOTE = r"[A-Za-z][\w-]+:(?=[A-Za-z])|(s3|oss|storage)[\w-]*(\.[\w-]+)+\.[a-z]{2,}(?=/)"
+"""Matches the start of a relative path that looks like a remote of rclone, or a store's host."""
+REMOTE_ADVICE = (
+    "write s3://bucket/prefix?endpoint=https://host for a bucket, or an absolute path for a folder "
+    "on this machine alone"
+)
 ADVICE = {OPTION: OPTION_ADVICE, VARIABLE: VARIABLE_ADVICE, PASTED: "remove it on every node"}
 
 
@@ -22,6 +28,12 @@ def warn_of_typos(place: str) -> None:
     for pattern, advice in ADVICE.items():
         if found := re.search(pattern, place):
             _warn(found[0], advice)
+
+
+def warn_of_remote(path: str) -> None:
+    """Log a warning for a folder's path that looks like the address of a bucket."""
+    if found := re.match(REMOTE, path):
+        _warn(found[0], REMOTE_ADVICE)
 
 
 def warn_of_spelling(prefix: str) -> None:

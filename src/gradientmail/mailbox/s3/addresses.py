@@ -10,6 +10,10 @@ AWS = (
 )
 CONSOLE = r"(?:aws\.amazon\.com|amazonaws\.cn|amazonaws-us-gov\.com)"
 
+HUGGING_FACE = (
+    "endpoint=https://s3.hf.co/{owner}&region=us-east-1&addressing=path&checksums=when_required"
+)
+
 KNOWN = {
     rf"arn:[\w-]+:s3:::{BUCKET}{PREFIX}": "",
     rf"(?P<bucket>arn:[\w-]+:s3:[\w-]+:\d+:accesspoint/[\w-]+){PREFIX}": "",
@@ -27,8 +31,9 @@ KNOWN = {
         "endpoint=https://{account}.r2.cloudflarestorage.com&region=auto"
     ),
     rf"(?:hf|huggingface)\.co/buckets/(?P<owner>[\w.-]+)/{BUCKET}(?:/tree(?=/|$))?{PREFIX}": (
-        "endpoint=https://s3.hf.co/{owner}&region=us-east-1&addressing=path&checksums=when_required"
+        HUGGING_FACE
     ),
+    rf"s3\.hf\.co/(?P<owner>[\w.-]+)/{BUCKET}{PREFIX}": HUGGING_FACE,
 }
 """Patterns of addresses without their scheme, and the options that the mailbox's URL needs."""
 
@@ -37,6 +42,7 @@ OTHERS = re.compile(
     r"|(localhost|\d+(\.\d+){3}|[\w.-]+\.[a-z]{2,}):\d+(/|$)"
     r"|[\w.-]+\.(amazonaws|googleapis|backblazeb2|wasabisys|digitaloceanspaces)\.com(/|$)"
     r"|[\w.-]+\.(tigris\.dev|storage\.dev|scw\.cloud|your-objectstorage\.com)(/|$)"
+    r"|(s3\.hf\.co|s3api-[\w-]+\.runpod\.io|([\w.-]+\.)?storage\.[\w-]+\.nebius\.cloud)(/|$)"
 )
 """Beginnings of other addresses of stores, from which no mailbox URL can be derived."""
 
