@@ -287,3 +287,9 @@ def test_a_reader_retries_three_times(failures, monkeypatch):
     with pytest.raises(gm.MailboxUnavailable) if failures > 3 else nullcontext():
         assert asyncio.run(open_to_read("memory://busy", at_once=1).get("a")) == b"x"
     assert not left
+
+
+def test_a_url_that_an_ascii_locale_could_not_decode():
+    typed = "läufe".encode().decode("ascii", "surrogateescape")
+    assert parse_file_url(f"file:///{typed}") == "/läufe"
+    assert parse_s3_url(f"s3://b/{typed}").prefix == "läufe"

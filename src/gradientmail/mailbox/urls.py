@@ -300,9 +300,12 @@ def _decoded(text: str, url: str, *, slashes: bool = False) -> str:
     if not slashes and re.search(r"%2[fF]|%00", text):
         raise ValueError(f"{_shown(url)}: an encoded slash or NUL cannot be part of a name")
     try:
-        return unquote_to_bytes(text).decode()
-    except UnicodeDecodeError:
-        raise ValueError(f"{_shown(url)}: the percent-encoded bytes are not UTF-8") from None
+        # In an ASCII locale, Python keeps the other bytes of an argument as surrogates.
+        return unquote_to_bytes(text.encode(errors="surrogateescape")).decode()
+    except UnicodeError:
+        raise ValueError(
+            f"{_shown(url)}: its plain or percent-encoded bytes are not UTF-8"
+        ) from None
 
 
 def _shown(url: str) -> str:
