@@ -58,9 +58,12 @@ keep_earlier_paths()
 
 
 def __getattr__(name: str) -> str:
-    """Read ``__version__`` from the installed package on demand."""
+    """Read ``__version__`` from the installed package on demand; ``0+unknown`` without one."""
     if name == "__version__":
-        from importlib.metadata import version
+        from importlib.metadata import PackageNotFoundError, version
 
-        return version("gradientmail")
+        try:
+            return version("gradientmail")
+        except PackageNotFoundError:
+            return "0+unknown"
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

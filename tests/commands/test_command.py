@@ -102,3 +102,13 @@ def test_a_malformed_url_is_one_line(capsys: pytest.CaptureFixture[str]) -> None
     assert shown.out == ""
     assert shown.err.startswith("gradientmail: s3:/ needs two slashes")
     assert shown.err.count("\n") == 1
+
+
+def test_the_version_of_a_source_tree_that_is_not_installed(monkeypatch, capsys):
+    def missing(name):
+        raise importlib.metadata.PackageNotFoundError(name)
+
+    monkeypatch.setattr(importlib.metadata, "version", missing)
+    with pytest.raises(SystemExit, match="0"):
+        main(["--version"])
+    assert capsys.readouterr().out == "gradientmail 0+unknown\n"
