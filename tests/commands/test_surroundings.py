@@ -7,7 +7,7 @@ import shutil
 import sys
 import threading
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -105,3 +105,21 @@ def test_the_doctor_does_not_wait_to_clean_a_store_that_it_never_reached():
     box = AsyncMock()
     assert asyncio.run(cleaned(Examination((box, box)))) == ()
     assert not box.mock_calls
+
+
+@pytest.mark.parametrize(
+    ("line", "seconds"),
+    [("--watch run", 10), ("run --watch", 10), ("--watch 2 run", 2), ("--watch run --json", 10)],
+)
+def test_watch_may_stand_before_the_url(line, seconds, monkeypatch, capsys):
+    clock = Mock(time=lambda: 0.0, sleep=Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("gradientmail.commands.status.time", clock)
+    assert main(["status", *line.split()]) == 130
+    clock.sleep.assert_called_once_with(seconds)
+    assert "parameters" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("line", ["", "--watch", "--watch 2", "run --watch often"])
+def test_status_needs_one_url(line):
+    with pytest.raises(SystemExit, match="2"):
+        main(["status", *line.split()])

@@ -25,6 +25,8 @@ CLEAR = "\x1b[H\x1b[J"
 """The escape sequence that moves the cursor to the top of a terminal and clears it."""
 STYLES = {"^PROBLEM|  silent ": "bold red", "  late ": "yellow", "  live |^nothing is .*": "green"}
 """The color of each pattern under ``--watch``."""
+WATCH_SECONDS = 10.0
+"""The default interval of ``--watch``, in seconds."""
 MOST_ABSENT = 20
 """The most rows for learners that are silent, unknown or have left."""
 
@@ -38,21 +40,42 @@ def add_to(subcommands: Subcommands) -> None:
         "and what is wrong. Some forty requests, however long the run. Exit status: 0 if nothing "
         "is wrong, 1 if something is, or no run is there, 2 for a wrong command line.",
     )
-    parser.add_argument("url", help="s3://bucket/prefix, file:///folder, or the path of a folder")
+    url = parser.add_argument(
+        "url", help="s3://bucket/prefix, file:///folder, or the path of a folder"
+    )
+    url.required = False  # in ``status --watch URL``, argparse gives it to the option
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument(
         "--watch",
-        type=float,
+        type=_seconds_or_url,
         nargs="?",
-        const=10.0,
+        const=WATCH_SECONDS,
         metavar="SECONDS",
         help="show it again every so many seconds (default: 10), until Ctrl-C",
     )
-    parser.set_defaults(run=run)
+    parser.set_defaults(run=run, misused=parser.error)
+
+
+def _seconds_or_url(text: str) -> float | str:
+    try:
+        return float(text)
+    except ValueError:
+        return text
+
+
+def _settle_url(arguments: argparse.Namespace) -> None:
+    """Take the URL from ``--watch`` if it went there. Exits if there is not exactly one."""
+    if isinstance(arguments.watch, str):
+        if arguments.url is not None:
+            arguments.misused(f"argument --watch: {arguments.watch!r} is not a number of seconds")
+        arguments.url, arguments.watch = arguments.watch, WATCH_SECONDS
+    if arguments.url is None:
+        arguments.misused("the following arguments are required: url")
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the state of the run, once or until Ctrl-C; return the exit status."""
+    _settle_url(arguments)
     if arguments.watch is not None and not 0.5 <= arguments.watch < 1e6:
         raise ValueError("--watch takes from 0.5 to under a million seconds")
     exchange = reading_exchange(open_to_read(arguments.url, at_once=AT_ONCE))
