@@ -120,7 +120,7 @@ def _bucket(url: str, **more: Any) -> S3Mailbox:
     arguments = asdict(parse_s3_url(url))
     if key := os.environ.get(KEY_VARIABLE):
         secret = {"SSECustomerKey": key, "SSECustomerAlgorithm": "AES256"}
-        arguments["parameters"] = secret | arguments["parameters"]
+        arguments["parameters"] = {**secret, **arguments["parameters"]}
     return S3Mailbox(**arguments, **more)
 
 
