@@ -30,8 +30,9 @@ def warn_of_typos(place: str) -> None:
             _warn(found[0], advice)
 
 
-def warn_of_remote(path: str) -> None:
-    """Log a warning for a folder's path that looks like the address of a bucket."""
+def warn_of_path(path: str) -> None:
+    """Log the likely mistakes in a folder's path, including a likeness to a bucket's address."""
+    warn_of_typos(path)
     if found := re.match(REMOTE, path):
         _warn(found[0], REMOTE_ADVICE)
 

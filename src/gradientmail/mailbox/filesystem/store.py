@@ -49,7 +49,7 @@ from gradientmail.mailbox.filesystem.permissions import (
 from gradientmail.mailbox.filesystem.placing import TRIES, can_link, link_once, rename_once
 from gradientmail.mailbox.filesystem.staging import Staging, flush_folder
 from gradientmail.mailbox.filesystem.synchronized import synchronized_cautions
-from gradientmail.mailbox.typos import warn_of_remote, warn_of_typos
+from gradientmail.mailbox.typos import warn_of_path
 from gradientmail.runtime.buffers import HOST
 
 URL_AS_PATH = re.compile(r"(s3[an]?|gs|hf|https?|file|memory):/", re.IGNORECASE)
@@ -92,8 +92,7 @@ class FilesystemMailbox:
                 f"{os.fspath(path)!r}: ~ is expanded by a shell, not here; write the whole path (a "
                 f"folder that is really called so is ./{os.fspath(path)})"
             )
-        warn_of_typos(os.fspath(path))
-        warn_of_remote(os.fspath(path))
+        warn_of_path(os.fspath(path))
         self.path = as_spelled_there(os.path.abspath(os.fspath(path)))
         self._staging = Staging(self.path)
         self._pool = HOST
