@@ -8,7 +8,7 @@ import pytest
 from tests.exchange.wire import recorded
 
 import gradientmail as gm
-from gradientmail.commands import main
+from gradientmail.commands import checks, main
 from gradientmail.mailbox.s3.errors import translate
 
 VARIABLE = "GRADIENTMAIL_SSE_CUSTOMER_KEY"
@@ -73,4 +73,6 @@ def test_commands_take_the_customer_key_from_the_environment(
         assert other not in said
     monkeypatch.setenv(VARIABLE, key)
     assert main(["stop", url, "--cancel"]) == 0
-    assert asyncio.run(gm.open_mailbox(url).get("manifest.json")) == manifest
+    monkeypatch.setattr(checks, "RACES", 0)
+    assert main(["doctor", url, "--keys", "1", "--samples", "1", "--large", "1"]) == 0
+    assert "one is here already" in capsys.readouterr().out

@@ -12,6 +12,8 @@ from typing import Self, TextIO
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.nearby import other_runs
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_to_read
 from gradientmail.node.joining import find_manifest
 from gradientmail.run import Run, read_run
@@ -63,9 +65,19 @@ class Progress:
             print("\r\x1b[K", end="", file=self._stream, flush=True)
 
 
+def customer_key() -> str:
+    """The ``SSECustomerKey`` from the environment, or empty. An argument would show in ``ps``."""
+    return os.environ.get(KEY_VARIABLE, "")
+
+
+def open_store(url: str) -> Mailbox:
+    """The existing store at ``url``, as the commands read it."""
+    return open_to_read(url, at_once=AT_ONCE, customer_key=customer_key())
+
+
 def open_run(url: str) -> tuple[Exchange, Run]:
     """The run at ``url``; ``ProtocolError`` if there is none."""
-    exchange = reading_exchange(open_to_read(url, at_once=AT_ONCE))
+    exchange = reading_exchange(open_store(url))
     manifest = asyncio.run(find_manifest(exchange))
     if manifest is None:
         raise ProtocolError(no_run(url))

@@ -13,13 +13,13 @@ from functools import partial
 from pathlib import Path
 
 from gradientmail.arguments import scratch_of
-from gradientmail.commands.base import FAULTY, FINE, Subcommands, amount, table
+from gradientmail.commands.base import FAULTY, FINE, Subcommands, amount, customer_key, table
 from gradientmail.commands.checks import Examination, Finding
 from gradientmail.commands.examining import CLEAN_SECONDS, Extent, Report, cleaned, examine
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted
 from gradientmail.exchange.nearby import other_runs
-from gradientmail.mailbox.urls import open_mailbox, path_of
+from gradientmail.mailbox.urls import open_with_key, path_of
 from gradientmail.memory.budget import Budget, broken_link, default_folder, estimate
 from gradientmail.memory.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.memory.mapped_files import MappedFiles
@@ -224,7 +224,7 @@ def examined(url: str, extent: Extent, *, quiet: bool = True) -> Report:
     new = _new_folders(url)
     thread = LoopThread("gradientmail-doctor")
     try:
-        boxes = (open_mailbox(url), open_mailbox(url))
+        boxes = (open_with_key(url, customer_key()), open_with_key(url, customer_key()))
         store = Examination(boxes)
         if not quiet:
             said = f"examining the store, for {extent.seconds:g} s at most"

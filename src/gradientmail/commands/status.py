@@ -12,14 +12,13 @@ from datetime import datetime
 from importlib.util import find_spec
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.commands.base import FAULTY, FINE, Subcommands, no_run, table
+from gradientmail.commands.base import FAULTY, FINE, Subcommands, no_run, open_store, table
 from gradientmail.errors import MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.mailbox.urls import open_to_read
 from gradientmail.operations.diagnosis import problems, shown_seconds
 from gradientmail.operations.status import LearnerStatus, Status, read_status
-from gradientmail.verification.reading import AT_ONCE, reading_exchange
+from gradientmail.verification.reading import reading_exchange
 
 CLEAR = "\x1b[H\x1b[J"
 """The escape sequence that moves the cursor to the top of a terminal and clears it."""
@@ -78,7 +77,7 @@ def run(arguments: argparse.Namespace) -> int:
     _settle_url(arguments)
     if arguments.watch is not None and not 0.5 <= arguments.watch < 1e6:
         raise ValueError("--watch takes from 0.5 to under a million seconds")
-    exchange = reading_exchange(open_to_read(arguments.url, at_once=AT_ONCE))
+    exchange = reading_exchange(open_store(arguments.url))
     if arguments.watch is None:
         text, is_fine = _read(exchange, arguments)
         print(text)

@@ -14,15 +14,14 @@ from functools import partial
 
 from gradientmail import backend as backends
 from gradientmail.backend.base import Backend
-from gradientmail.commands.base import FAULTY, FINE, Progress, Subcommands, whole_number
+from gradientmail.commands.base import FAULTY, FINE, Progress, Subcommands, open_store, whole_number
 from gradientmail.errors import MissingExtra
 from gradientmail.events.base import counted
 from gradientmail.exchange import layout
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.urls import open_to_read
 from gradientmail.verification import Report, verify
-from gradientmail.verification.reading import AT_ONCE, all_keys
+from gradientmail.verification.reading import all_keys
 
 BACKENDS = {"numpy": "NumpyBackend", "torch": "TorchBackend", "mlx": "MlxBackend"}
 """The class of each backend, in the order in which ``auto`` tries them."""
@@ -86,7 +85,7 @@ def add_to(subcommands: Subcommands) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Check the mailbox, print the findings, and return the exit status."""
-    mailbox = open_to_read(arguments.url, at_once=AT_ONCE)  # first: reports a wrong path at once
+    mailbox = open_store(arguments.url)  # first: reports a wrong path at once
     name, backend = choose(arguments.backend)
     with Progress(sys.stderr) as progress:
         payloads = partial(progress.show, what="payloads")

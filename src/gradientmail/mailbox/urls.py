@@ -30,7 +30,6 @@ from gradientmail.mailbox.s3.client import (
     check_endpoint,
     did_you_mean,
 )
-from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.typos import OPTION, OPTION_ADVICE
 from gradientmail.runtime.clock import MonotonicClock
@@ -83,7 +82,6 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
     ``endpoint`` (``http://`` or ``https://``), ``region``, ``checksums`` (``when_supported`` or
     ``when_required``), ``addressing`` (``auto``, ``path`` or ``virtual``) and its ``parameters`` by
     their names (``RequestPayer=requester``). Credentials come from boto3, never from the URL.
-    ``SSECustomerKey`` comes from the environment variable ``GRADIENTMAIL_SSE_CUSTOMER_KEY``.
     ``create=False`` is for readers: a missing folder is then a ``FileNotFoundError``.
 
     Raises ``ValueError`` for a malformed URL, ``TypeError`` for anything but a string or a path,
@@ -99,29 +97,29 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
     if (folder := path_of(url)) is not None:
         return FilesystemMailbox(folder, create=create)
     scheme, rest = _split_scheme(url)
-    return _memory(rest) if scheme == "memory" else _bucket(url)
+    return _memory(rest) if scheme == "memory" else S3Mailbox(**asdict(parse_s3_url(url)))
 
 
-def open_to_read(url: str, *, at_once: int) -> Mailbox:
+def open_to_read(url: str, *, at_once: int, customer_key: str = "") -> Mailbox:
     """Open the store at ``url`` for reading, with up to ``at_once`` requests at a time.
 
     A user is waiting, so it gives up after a few seconds in which no call has succeeded.
     """
-    if _split_scheme(url)[0] == "s3":
-        store = _bucket(url, max_concurrency=at_once)
-    else:
-        store = open_mailbox(url, create=False)
+    store = open_with_key(url, customer_key, create=False, max_concurrency=at_once)
     return RetryingMailbox(
         store, clock=MonotonicClock(), random=Random(), retries=3, while_others_succeed=True
     )
 
 
-def _bucket(url: str, **more: Any) -> S3Mailbox:
+def open_with_key(url: str, customer_key: str, *, create: bool = True, **options: Any) -> Mailbox:
+    """``open_mailbox``, but a bucket gets ``options``, and ``customer_key`` if not empty."""
+    if _split_scheme(url)[0] != "s3":
+        return open_mailbox(url, create=create)
     arguments = asdict(parse_s3_url(url))
-    if key := os.environ.get(KEY_VARIABLE):
-        secret = {"SSECustomerKey": key, "SSECustomerAlgorithm": "AES256"}
+    if customer_key:
+        secret = {"SSECustomerKey": customer_key, "SSECustomerAlgorithm": "AES256"}
         arguments["parameters"] = {**secret, **arguments["parameters"]}
-    return S3Mailbox(**arguments, **more)
+    return S3Mailbox(**arguments, **options)
 
 
 def _memory(name: str) -> MemoryMailbox:

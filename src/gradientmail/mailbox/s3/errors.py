@@ -167,7 +167,7 @@ ADVICE = {
 """Advice on a code that means ``REFUSED`` or ``EXPIRED``."""
 
 KEY_VARIABLE = "GRADIENTMAIL_SSE_CUSTOMER_KEY"
-"""The environment variable that holds the ``SSECustomerKey`` of a mailbox opened by its URL."""
+"""The environment variable from which the commands take an ``SSECustomerKey``."""
 NO_CHECKSUMS = 'request_checksums="when_required" (in a URL: checksums=when_required)'
 
 ADVICE_BY_WORDS = {
@@ -185,8 +185,9 @@ ADVICE_BY_WORDS = {
             "encryption parameters did not match",
             "MD5 hash of the key",
         ),
-        "the customer key is missing, or is not the one that the run is encrypted with: put it "
-        f"into {KEY_VARIABLE} as base64 text, or pass SSECustomerKey in S3Mailbox's parameters",
+        "the customer key is missing, or is not the one that the run is encrypted with: pass "
+        "SSECustomerKey in S3Mailbox's parameters, or for a command put its base64 text into "
+        f"{KEY_VARIABLE}",
     ),
     "made to API port": "this is the port of the store's web console: put the port of its S3 API "
     "into the endpoint (MinIO's default is 9000)",
