@@ -76,7 +76,7 @@ class Status:
     metrics: Mapping[str, float]
     """The means of the other metrics in the newest rounds."""
     first_cosine: float | None
-    """The least cosine of the first rounds, while their learners are still live."""
+    """The median cosine of the first rounds, while their learners are still live."""
     grace_share: float
     """The share of the newest rounds' time in which they waited for slower learners."""
     stop: tuple[str, int] | None
@@ -169,12 +169,12 @@ async def _read(exchange: Exchange, numbers: Sequence[int]) -> list[RoundRecord]
 
 
 async def _first_cosine(exchange: Exchange, learners: Sequence[LearnerStatus]) -> float | None:
-    """The least cosine of the first rounds, when learners on the same data are still in step."""
+    """The median cosine of the first rounds, when learners on the same data are mostly in step."""
     first = await _read(exchange, range(3))
     live = {one.learner for one in learners if one.state == "live"}
     if any(part.learner not in live for one in first for part in one.participants):
         return None
-    return min((one.cosine or 0.0 for one in first), default=None)
+    return statistics.median_low(one.cosine or 0.0 for one in first) if first else None
 
 
 def mean_metrics(records: Sequence[RoundRecord]) -> dict[str, float]:
