@@ -75,7 +75,7 @@ class MailboxCaution(Event):
     """The store works, but its setup causes an avoidable cost or risk."""
 
     subject: str
-    """The topic in one word: ``versions``, ``synchronized``, ``address`` or ``damage``."""
+    """The topic in one word: ``versions``, ``synchronized``, ``permissions``, ``address``, …."""
     detail: str
     advice: str
 
