@@ -122,18 +122,3 @@ def passes_only(ours, naive):
         return both
 
     return decorate
-
-
-class ScheduleFree(torch.optim.SGD):
-    """Has other weights for evaluation than for training."""
-
-    is_training = False
-
-    def train(self, mode=True):
-        for group in self.param_groups:
-            for parameter in group["params"]:
-                parameter.data += 0.25 * (mode - self.is_training)
-        self.is_training = mode
-
-    def eval(self):
-        self.train(mode=False)

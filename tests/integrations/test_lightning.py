@@ -219,18 +219,3 @@ def test_the_package_pytorch_lightning():
     trainer = pl.Trainer(callbacks=[GradientMailCallback(RUN, **LOCKSTEP)], max_epochs=2, **QUIET)
     trainer.fit(Older(), DataLoader(rows(6), 2))
     assert same(saved(trainer.checkpoint_callback.best_model_path), commit(Module()))
-
-
-def test_an_optimizer_with_weights_for_evaluation_leaves_the_commit_alone():
-    class Switching(Module):
-        def configure_optimizers(self):
-            return kit.ScheduleFree(self.parameters())
-
-        def on_train_batch_start(self, *_):
-            self.trainer.optimizers[0].train()
-
-        def on_validation_start(self):
-            self.trainer.optimizers[0].eval()
-
-    trainer = fitted(GradientMailCallback(RUN, **LOCKSTEP), module=Switching())
-    assert same(saved(trainer.checkpoint_callback.best_model_path), commit(Module()))

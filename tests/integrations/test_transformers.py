@@ -333,7 +333,19 @@ def test_trainers_of_trl(kind, steps):
 
 
 def test_an_optimizer_with_weights_for_evaluation_leaves_the_commit_alone():
+    class ScheduleFree(torch.optim.SGD):
+        is_training = False
+
+        def train(self, mode=True):
+            for group in self.param_groups:
+                for parameter in group["params"]:
+                    parameter.data += 0.25 * (mode - self.is_training)
+            self.is_training = mode
+
+        def eval(self):
+            self.train(mode=False)
+
     trainer = trainer_with(GradientMailCallback(RUN, **LOCKSTEP), eval_strategy="epoch")
-    trainer.optimizer = kit.ScheduleFree(trainer.model.parameters())
+    trainer.optimizer = ScheduleFree(trainer.model.parameters())
     trainer.train()
     assert same(weights(trainer.model), commit(language_model()))

@@ -100,8 +100,8 @@ class LightningHooks:
         if self._stepped or trainer.global_step != self._global_step:
             self._stepped, self._global_step = False, trainer.global_step
             self._step(trainer)
-        if _is_last_batch(trainer):  # before the last validation, and before ModelCheckpoint saves
-            self._member.close(trainer.optimizers)
+        if _is_last_batch(trainer):
+            self._member.close()  # before the last validation, and before ModelCheckpoint saves
 
     def _step(self, trainer: Any) -> None:
         losses, self._losses = self._losses, list[Any]()
@@ -124,7 +124,7 @@ class LightningHooks:
             return
         self._unhook()
         late = self.session is not None
-        self._member.close(trainer.optimizers)
+        self._member.close()
         self._log(trainer)
         for saver in trainer.checkpoint_callbacks:
             saved_at = getattr(saver, "_last_global_step_saved", None)

@@ -1,7 +1,7 @@
 """A trainer's part in a run, whatever the framework: joining, counting, state, metrics, leaving."""
 
 import inspect
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -101,14 +101,8 @@ class Membership:
         """Whether ``gradientmail stop`` has ended the run."""
         return self.session is not None and self.session.stopping
 
-    def close(self, optimizers: Iterable[object]) -> None:
-        """Leave the run, with the newest commit in the model.
-
-        A schedule-free optimizer rewrites the weights in ``eval``, so that is called first.
-        """
-        if self.session is not None:
-            for optimizer in optimizers:
-                getattr(optimizer, "eval", lambda: None)()
+    def close(self) -> None:
+        """Leave the run, with the newest commit in the model."""
         session, self.session = self.session, None
         if session is not None:
             session.close()

@@ -120,7 +120,10 @@ class GradientMailCallback(TrainerCallback):
 
     def _finish(self, args: Any, state: Any, control: Any) -> None:
         """Close, and have the commit evaluated and saved. Per-epoch strategies do that anyway."""
-        self._member.close([self._trainer.optimizer])
+        # A schedule-free optimizer rewrites the weights in ``eval``. Call it before closing, so
+        # that the model ends with the last commit.
+        getattr(self._trainer.optimizer, "eval", lambda: None)()
+        self._member.close()
         control.should_training_stop = True
         if args.eval_strategy == "steps" and state.global_step >= (args.eval_delay or 0):
             control.should_evaluate = True
