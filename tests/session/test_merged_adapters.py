@@ -29,3 +29,15 @@ def test_joining_warns(caplog):
     with gm.Session(model, gm.MemoryMailbox()):
         model.merged = False
     assert caplog.text.count("are merged") == 1
+
+
+def test_close_writes_no_raw_values_into_a_weight_whose_parametrization_was_removed():
+    model = nn.utils.parametrizations.spectral_norm(nn.Linear(3, 3))
+    session = gm.Session(model, gm.MemoryMailbox())
+    nn.utils.parametrize.remove_parametrizations(model, "weight")
+    finished = model.weight.tolist()
+    with pytest.raises(
+        ValueError, match=r"parametrization of 'parametrizations\.weight\.original'"
+    ):
+        session.close()
+    assert model.weight.tolist() == finished

@@ -287,9 +287,9 @@ class TrainedSet:
     def _check_modules(self) -> None:
         """Walk the model again. Wrapping or regrouping modules is fine if the tensors stay."""
         known = {id(parameter) for _, _, _, parameter, _ in self._places}
-        found: set[int] = set()
+        found: dict[int, str] = {}
         for place in places(self._model, "parameter"):
-            found.add(id(place.tensor))
+            found[id(place.tensor)] = place.name
             if id(place.tensor) not in known and place.tensor.requires_grad:
                 if place.name in self.parameters:
                     raise ValueError(_replaced("parameter", place.name, place.tensor))
@@ -300,6 +300,12 @@ class TrainedSet:
         for name, parameter in self.parameters.items():
             if id(parameter) not in found:
                 raise ValueError(_replaced("parameter", name, None))
+            # PyTorch keeps the object, which then holds the finished weight instead of the raw one.
+            if "parametrizations." in name and "parametrizations." not in found[id(parameter)]:
+                raise ValueError(
+                    f"the parametrization of {name!r} was removed since the session began, so a "
+                    f"commit no longer fits the tensor. {_BEFORE}"
+                )
         self._check_buffers()
         self._note_tables()
 
