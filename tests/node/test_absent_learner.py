@@ -7,7 +7,7 @@ from tests.node.history import check_history
 from tests.node.worlds import World
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.events import TookOver
+from gradientmail.events import RoundWaits, TookOver
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.watching.watch import Watch
 
@@ -75,3 +75,36 @@ def test_a_flush_does_not_wait_in_each_round_for_a_learner_that_is_absent():
     gap_seconds = 12.5 * 5.0
     *_, took = beside_an_idle_one(DiLoCo(100, 8, flush_on_close=True), 5.0, 300, 200)
     assert took < 3 * gap_seconds
+
+
+@pytest.mark.parametrize("steps", [200, 205, 208, 210])
+def test_the_patience_allows_for_a_step_time_that_an_evaluation_has_inflated(steps):
+    async def main():
+        world = World(DiLoCo(100, 8, flush_on_close=True))
+        a, b = (world.node(name, step_seconds=1.0, poll=1.0) for name in "ab")
+        await asyncio.gather(a.join(), b.join())
+        await asyncio.gather(a.train(steps), b.train(steps))
+        await asyncio.sleep(300)
+        await a.train(2)
+        closing = asyncio.ensure_future(a.close(patience=10_000))
+        await asyncio.sleep(5)
+        patience = a.node.patience()
+        await closing
+        await b.close()
+        return max(one["grace_seconds"] for one in check_history(world.archive)), patience
+
+    grace, patience = run_virtual(main, limit_seconds=50_000)
+    assert grace < patience
+
+
+def test_a_round_that_waits_for_its_quorum_says_so_long_before_a_takeover():
+    async def main():
+        world = World(DiLoCo(500, 1, quorum_size=2))
+        a, b = (world.node(name, step_seconds=1.0, poll=1.0) for name in "ab")
+        await a.join()
+        await b.join()
+        await a.train(540)
+        await asyncio.gather(a.kill(), b.kill())
+        return [one.missing for one in a.events if isinstance(one, RoundWaits)]
+
+    assert run_virtual(main, limit_seconds=5000) == [("b",)]

@@ -164,7 +164,7 @@ class Syncer:
 
     def _tell_if_it_waits(self, collector: Collector, waiting: Waiting, now: float) -> None:
         """Report a round that has snapshots and has long been held up by other learners."""
-        patience = self._watch.takeover_seconds()
+        patience = self._watch.overdue_seconds()
         waited = waiting.overdue(now, patience) if collector.reported else None
         if waited is not None:
             event = RoundWaits(

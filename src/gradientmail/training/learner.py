@@ -271,6 +271,7 @@ class Learner:
         number = next_round(self._standing())
         fragment = self._schedule.fragment(number)
         started = perf_counter()
+        self._handoff.step_seconds = self._step_seconds  # the round's grace will follow from it
         self._handoff.publishing = number  # set first, or the loop would replace the blank
         blank = self._handoff.blanks.pop(fragment, None) or self._make_blank(fragment)
         ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)

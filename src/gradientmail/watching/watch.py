@@ -123,16 +123,22 @@ class Watch:
         """Mean seconds between two records; one poll interval while that is unknown."""
         return self._rhythm.round_seconds or self.poll_interval
 
+    def overdue_seconds(self) -> float:
+        """Seconds after which a wait is unusual: 30 polls, or three rounds if longer."""
+        return max(30 * self.poll_interval, 3 * self._usual_seconds())
+
     def takeover_seconds(self) -> float:
-        """Seconds that a follower waits for a record: 30 polls, or three rounds if longer.
+        """Seconds that a follower waits for a record; at least ``overdue_seconds``.
 
         It also outlasts a round that takes a gap to reach its quorum, and then the longest grace.
         """
-        known = self.estimates
-        usual = sum(value or 0.0 for value in (known.step, known.quorum, known.sync))
-        step = max(known.step or 0.0, self.own_step_seconds)
+        step = max(self.estimates.step or 0.0, self.own_step_seconds)
         grace = first_grace_seconds(step, gap=self.gap, poll_interval=self.poll_interval)
-        return max(30 * self.poll_interval, 3 * usual, usual + 2 * grace)
+        return max(self.overdue_seconds(), self._usual_seconds() + 2 * grace)
+
+    def _usual_seconds(self) -> float:
+        known = self.estimates
+        return sum(value or 0.0 for value in (known.step, known.quorum, known.sync))
 
     def others_in(self, number: int) -> int:
         """How many other learners' snapshots were found in the round."""
