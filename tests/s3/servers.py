@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import sysconfig
+import threading
 import time
 import urllib.error
 import urllib.request
@@ -137,7 +138,17 @@ def await_answer(endpoint: str, process: "subprocess.Popen[bytes]", log: Path) -
 def moto() -> Generator[str]:
     """Run moto's server in a thread; its endpoint."""
     from moto import backends
+    from moto.s3.responses import S3Response
     from moto.server import ThreadedMotoServer
+
+    # moto checks for an object and then creates it, so two threads could both win a race.
+    lock, put_object = threading.Lock(), S3Response.put_object
+
+    def put_in_turn(self):
+        with lock:
+            return put_object(self)
+
+    S3Response.put_object = put_in_turn
 
     # moto would list its own folders for every request.
     services = tuple(backends.list_of_moto_modules())
