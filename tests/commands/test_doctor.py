@@ -446,3 +446,51 @@ def test_json_has_the_estimates_of_the_text(capsys: pytest.CaptureFixture[str]) 
     assert f"closes rounds {links['closer']:,.0f} Mbit/s" in text
     assert f"{found['stored_bytes'] / 1e9:.2f} GB are kept" in text
     assert f"A round is {found['round']['puts']:.0f} PUT" in text
+
+
+class Throttled(WrappedMailbox):
+    """Takes eight calls a second."""
+
+    free_at = 0.0
+
+    @override
+    async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
+        now = asyncio.get_running_loop().time()
+        if now < self.free_at - 1:
+            raise MailboxUnavailable("SlowDown")
+        self.free_at = max(self.free_at, now) + 1 / 8
+        return await act()
+
+
+def test_a_throttled_store_is_slow_and_not_faulty():
+    async def main():
+        box = Throttled(MemoryMailbox())
+        store = Examination((box, box))
+        report = await examine(store, Extent(large_bytes=2**17, seconds=60.0))
+        box.free_at += 0.5
+        return report, await cleaned(store)
+
+    report, left = run_virtual(main, limit_seconds=1000)
+    assert {one.check: one.state for one in report.findings}["many keys"] == "skipped"
+    assert (report.usable, left) == (True, ())
+
+
+def test_an_upload_that_outlasts_the_doctor_is_mentioned():
+    class Endless(MemoryMailbox):
+        @override
+        async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
+            if "blobs/" in key:
+                await asyncio.sleep(10_000)
+            return await super().put_if_absent(key, data)
+
+    async def main():
+        box = Endless()
+        store = Examination((box, box))
+        await examine(store, SMALL)
+        left = await cleaned(store)
+        for call in tuple(store.running):
+            call.cancel()
+        return left
+
+    (finding,) = run_virtual(main, limit_seconds=1000)
+    assert (finding.state, "still under way" in finding.detail) == ("warning", True)

@@ -6,6 +6,7 @@ They alternate between two instances of the store, so that a cache in one cannot
 
 import asyncio
 import hashlib
+import math
 import random
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -63,6 +64,8 @@ class Examination:
     """The message of each ``MailboxUnavailable`` that caused a retry."""
     failing: set[object] = field(default_factory=set)
     """The calls of the present check that have failed and not succeeded since."""
+    answered_at: float = -math.inf
+    """The event loop's time of the last call that succeeded."""
     running: set[asyncio.Future[Any]] = field(default_factory=set)
     """Calls that the store has not answered yet, including those of checks that timed out."""
 
@@ -114,13 +117,22 @@ class Examination:
         """
         if self.running:
             await asyncio.wait(self.running, timeout=LAST_CALLS_SECONDS)
-        box = self.boxes[0]
-        await box.delete(sorted(self.written))
-        left = list(await box.list(self.folder))
+        await self._twice_more(self.boxes[0].delete, sorted(self.written))
+        left = list(await self._twice_more(self.boxes[0].list, self.folder))
         if left:
-            await box.delete(left)
-            left = list(await box.list(self.folder))
+            await self._twice_more(self.boxes[0].delete, left)
+            left = list(await self._twice_more(self.boxes[0].list, self.folder))
         return left
+
+    @staticmethod
+    async def _twice_more[A, T](call: Callable[[A], Awaitable[T]], argument: A) -> T:
+        """Retry twice: enough for a throttled store, and quick for one that is down."""
+        for _ in range(2):
+            try:
+                return await call(argument)
+            except MailboxUnavailable:
+                await asyncio.sleep(PAUSE_SECONDS)
+        return await call(argument)
 
     def _ended(self, call: asyncio.Future[Any]) -> None:
         self.running.discard(call)
@@ -136,6 +148,7 @@ class Examination:
             try:
                 result = await asyncio.shield(running)
                 self.failing.discard(call)
+                self.answered_at = asyncio.get_running_loop().time()
                 return result
             except MailboxUnavailable as error:
                 self.failing.add(call)

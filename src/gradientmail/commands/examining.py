@@ -15,6 +15,8 @@ from gradientmail.mailbox.base import Cautious, Mailbox
 
 REACH_SECONDS = 20.0
 """Seconds without an answer after which a store counts as unreachable."""
+SILENT_SECONDS = 10.0
+"""If calls fail and none has succeeded for this many seconds, running out of time is a fault."""
 CLEAN_SECONDS = 30.0
 
 type Check = Callable[[Examination], Awaitable[str]]
@@ -113,7 +115,8 @@ async def _tried(store: Examination, name: str, check: Check, limit: float) -> F
     except Fault as fault:
         return Finding(name, fault.state, str(fault), fault.advice)
     except TimeoutError:
-        if store.failing:
+        silent = asyncio.get_running_loop().time() - store.answered_at
+        if store.failing and silent >= min(limit / 2, SILENT_SECONDS):  # else it is only busy
             return Finding(name, "fault", f"no usable answer: {store.failures[-1]}", UNREACHED)
         if name == "reachable":
             return Finding(name, "fault", f"no answer within {limit:.0f} s", UNREACHED)
@@ -162,8 +165,10 @@ async def cleaned(store: Examination) -> tuple[Finding, ...]:
     except (GradientMailError, OSError, TimeoutError) as error:
         detail = f"objects below {store.folder} may be left, which could not be removed ({error})"
     else:
-        if not left:
+        if not left and not store.running:
             return ()
         objects = "1 object" if len(left) == 1 else f"{len(left)} objects"
         detail = f"{objects} below {store.folder} could not be removed"
+        if not left:
+            detail = f"a call was still under way, and may leave an upload below {store.folder}"
     return (Finding("tidy", "warning", detail, "remove that folder by hand"),)
