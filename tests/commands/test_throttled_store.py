@@ -7,7 +7,9 @@ from tests.verification.long_runs import long_run
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox import urls
-from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.mailbox.download import Download, current_download, downloading
+from gradientmail.mailbox.urls import open_to_read
+from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.operations.report import read_report
 from gradientmail.run import read_run
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
@@ -78,3 +80,26 @@ def test_it_slows_down_and_finishes(opened, command):
 def test_it_gives_up_when_nothing_succeeds(opened, fails, seconds):
     with pytest.raises(MailboxUnavailable):
         run_virtual(lambda: verify(opened(fails)), limit_seconds=seconds)
+
+
+def test_a_download_is_retried_while_its_parts_arrive():
+    async def main():
+        tries = iter(range(10))
+
+        async def act():
+            if (part := next(tries, None)) is None:
+                return b"whole"
+            current_download().parts[part] = 1
+            raise MailboxUnavailable("SlowDown")
+
+        box = open_to_read("memory://parts", at_once=1)
+        box._clock = VirtualClock()
+        with downloading(Download()):
+            return await box.around(Call("get", ("a",)), act)
+
+    assert run_virtual(main, limit_seconds=100) == b"whole"
+
+
+def test_many_records_at_once_do_not_mean_as_many_ranges():
+    box = open_to_read("s3://bucket/run?endpoint=http://127.0.0.1:9", at_once=64)
+    assert box.inner._here().lanes.bulk_width == 6

@@ -259,7 +259,9 @@ async def _read_body(reader: asyncio.StreamReader, message: Message) -> bytes:
 def _error(fault: Fault, method: str) -> Message:
     error = f"<Error><Code>{fault.code}</Code><Message>injected</Message></Error>"
     body = (fault.body if fault.status < 300 else fault.body or error).encode()
-    headers = ["Content-Type: application/xml", *fault.headers]
+    headers = list(fault.headers)
+    if not any(line.lower().startswith("content-type:") for line in headers):
+        headers.append("Content-Type: application/xml")
     if not any(line.lower().startswith("transfer-encoding:") for line in headers):
         headers.append(f"Content-Length: {len(body)}")
     return Message(f"HTTP/1.1 {fault.status} Injected", headers, b"" if method == "HEAD" else body)

@@ -60,3 +60,10 @@ def test_the_answer_to_a_head_request_never_has_a_code(proxy, box):
     assert asyncio.run(box.get("a")) is None
     with pytest.raises(MailboxRefused, match="nothing is there"):
         asyncio.run(box.ask_store("asking", "head_object", Key="p/a"))
+
+
+def test_an_object_that_appears_before_the_listing_is_read(proxy, box):
+    listing, found = Fault("answer", 200, body=LISTING), Fault("answer", 200, body="{}")
+    answers = iter([BARE["text"], listing, found])
+    proxy.decide = lambda _: next(answers)
+    assert asyncio.run(box.get("there")) == b"{}"

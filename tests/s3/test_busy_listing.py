@@ -15,7 +15,7 @@ def page(key, more=""):
 
 
 def test_a_throttled_page_does_not_restart_the_listing(monkeypatch):
-    monkeypatch.setattr(requests, "PAUSES_SECONDS", (0.001, 0.001))
+    monkeypatch.setattr(requests, "COMPLETION_PAUSES_SECONDS", (0.001, 0.001))
     answers = iter([page("a", MORE), Fault("answer", 503, "SlowDown"), page("b")])
     with FaultProxy("http://127.0.0.1:9", lambda _: next(answers), connects=False) as proxy:
         box = S3Mailbox("tests", "p", endpoint_url=proxy.endpoint, region="us-east-1")

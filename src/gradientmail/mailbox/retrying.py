@@ -5,6 +5,7 @@ from random import Random
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.runtime.clock import Clock
 from gradientmail.runtime.daemon_calls import uncancelled
@@ -40,8 +41,9 @@ class RetryingMailbox(WrappedMailbox):
     ) -> None:
         """Wait on ``clock``, with jitter from ``random``. ``retries`` is the limit per call.
 
-        With ``while_others_succeed``, a call's count starts over whenever another call succeeds:
-        the store is then busy, not down. The delay doubles at most ``retries`` times.
+        With ``while_others_succeed``, a call's count starts over whenever another call succeeds or
+        a part of its download arrives: the store is then busy, not down. The delay doubles at most
+        ``retries`` times.
         """
         super().__init__(mailbox)
         self._clock = clock
@@ -53,15 +55,19 @@ class RetryingMailbox(WrappedMailbox):
         self.answered = False
         """Whether the store has answered any call yet, even with a refusal."""
 
+    def _progress(self) -> int:
+        """A count that changes when a call succeeds, or a part of this download arrives."""
+        return self._successes + len(current_download().parts) if self._while_others_succeed else 0
+
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         """Retry ``act`` until the store answers."""
-        delay, retried, doubled, successes = FIRST_DELAY_SECONDS, 0, 0, self._successes
+        delay, retried, doubled, successes = FIRST_DELAY_SECONDS, 0, 0, self._progress()
         while True:
             try:
                 answer = await uncancelled(act())
             except MailboxUnavailable as error:
-                if self._while_others_succeed and successes != self._successes:
-                    retried, successes = 0, self._successes
+                if successes != self._progress():
+                    retried, successes = 0, self._progress()
                 if retried == self._retries:
                     raise
                 retried += 1

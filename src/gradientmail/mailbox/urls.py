@@ -38,6 +38,8 @@ from gradientmail.runtime.fork_safety import lock_over_forks
 CHOICES = {"checksums": get_args(Checksums.__value__), "addressing": get_args(Addressing.__value__)}
 URL_PARAMETERS = tuple(name for name in PARAMETERS if name not in SECRET_PARAMETERS)
 S3_OPTIONS = ("endpoint", "region", *CHOICES, *URL_PARAMETERS)
+RANGES_AT_ONCE = 6
+"""A command reads this many ranges of payloads at a time, as many as a session by default."""
 EXAMPLE = "s3://bucket/prefix, file:///folder, memory://name or the path of a folder"
 NOT_LOCAL = re.compile(
     r"[\w.-]+@[\w.-]+:(?!\d\d)|\d+(\.\d+){3}:/"
@@ -106,6 +108,8 @@ def open_to_read(url: str, *, at_once: int, customer_key: str = "") -> Mailbox:
     A user is waiting, so it gives up after a few seconds in which no call has succeeded.
     """
     store = open_with_key(url, customer_key, create=False, max_concurrency=at_once)
+    if isinstance(store, S3Mailbox):
+        store.limit_ranges(RANGES_AT_ONCE)
     return RetryingMailbox(
         store, clock=MonotonicClock(), random=Random(), retries=3, while_others_succeed=True
     )

@@ -1,10 +1,33 @@
-"""Parses the byte range of a GET response."""
+"""Reads the byte range of a GET response, and tells a store's answers from a web server's."""
 
 import re
 from dataclasses import dataclass
 from typing import Any
 
 _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,16})-([0-9]{1,16})/([0-9]{1,16})")
+
+
+class WebPage(Exception):
+    """A web server answered with success where a store should have."""
+
+
+def refuse_web_page(event_name: str, response_dict: Any, **_: Any) -> None:
+    """Raise ``WebPage`` for a 2xx answer that cannot be S3's. botocore calls this for each one.
+
+    Otherwise a proxy's maintenance page would count as a stored object.
+    """
+    if response_dict is None or not 200 <= response_dict["status_code"] < 300:
+        return
+    headers, body = response_dict["headers"], response_dict["body"]
+    is_foreign = not any(name.lower().startswith("x-amz") for name in headers)
+    if isinstance(body, bytes):
+        is_write = event_name.endswith((".PutObject", ".UploadPart"))  # S3 sends no body then
+        is_page = re.match(rb"(?i)\s*<(!doctype\s+)?html", body) is not None
+        if is_page or (is_write and is_foreign and body.strip()[:1] not in (b"", b"<")):
+            raise WebPage
+    elif is_foreign and headers.get("content-type", "").startswith("text/html"):
+        body.close()
+        raise WebPage
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ class Meaning(Enum):
     CLOCK = "this machine's clock is wrong"
     REDIRECTED = "a web server or a gateway points to another address"
     BARE_404 = "a 404 that bears no sign of S3, so it may be a proxy's"
+    WEB_PAGE = "a web server answered with a page of its own"
     UNSUPPORTED = "the store does not know this request, or a header of it"
     REFUSED = "the store will not do it, however often it is asked"
 
@@ -99,6 +100,7 @@ CLASSES = {
     "ClientError": Meaning.REFUSED,  # one without code and status
     "BotoCoreError": Meaning.REFUSED,  # wrong arguments and configuration
     "UndefinedModelAttributeError": Meaning.REFUSED,
+    "WebPage": Meaning.WEB_PAGE,
     "Abandoned": Meaning.UNAVAILABLE,
     # urllib3's: addresses that cannot be used.
     **_all(
@@ -215,7 +217,7 @@ ADVICE_BY_STATUS = {
     f"{NO_CHECKSUMS}; check region and endpoint, too",
     403: "these credentials may not do that: a run needs to get, put, delete and list objects "
     "under its prefix",
-    404: "nothing is there: check bucket and endpoint",
+    404: "nothing is there: check bucket and endpoint. The endpoint must not end in the bucket",
     411: ADVICE["MissingContentLength"],
     413: "the store, or a proxy on the way, takes no object of this size",
     507: "the store is full: free space there, or move the run",
@@ -239,6 +241,10 @@ REDIRECT_ADVICE = (
 BARE_404_ADVICE = (
     "the answer has no error code of S3, so it may be a proxy's or a web server's: check the "
     "endpoint and the bucket's name, and that the store behind it is up"
+)
+WEB_PAGE_ADVICE = (
+    "a web server answered, not S3. Check that the endpoint's host and port are those of the S3 "
+    "API, not of a console or a sign-in page, and that the store behind any proxy is up"
 )
 TLS_ADVICE = {
     "CERTIFICATE_VERIFY_FAILED": (
@@ -323,6 +329,8 @@ def translate(error: Exception, doing: str, *, answered: bool) -> Exception:
 def _said(error: BaseException) -> str:
     if quotes_header(error):
         return "the access key, the session token or a parameter contains a line break"
+    if type(error).__name__ == "WebPage":
+        return "the answer is a page"
     code, status = code_of(error)
     if not code and not status:
         return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
@@ -343,6 +351,8 @@ def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
             return REDIRECT_ADVICE.format(target=target[:200])
         case Meaning.BARE_404:
             return BARE_404_ADVICE
+        case Meaning.WEB_PAGE:
+            return WEB_PAGE_ADVICE
         case _:
             return ""
 

@@ -30,7 +30,7 @@ from gradientmail.mailbox.s3.parts import Body
 PAUSES_SECONDS = (0.2, 0.4)
 """Seconds, before jitter, between tries of a part, a range, a page, a conflict or a deletion."""
 COMPLETION_PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0)
-"""Seconds between tries to complete an upload. Giving up would mean sending all parts again."""
+"""Seconds between tries to complete an upload or a listing. Giving up means starting over."""
 BUSY_PAUSES_SECONDS = (1.0, 2.0, 4.0, 8.0, 8.0)
 """Seconds between further tries of a part or a completion, while the store asks for patience."""
 
@@ -285,7 +285,8 @@ class Requests:
             ask = partial(
                 self.call, f"listing {prefix!r}", "list_objects_v2", Prefix=prefix, **params
             )
-            answer = self._persist(ask) if seen else ask()  # the caller's retry would start over
+            # The caller's retry would start from the first page.
+            answer = self._persist(ask, COMPLETION_PAUSES_SECONDS) if seen else ask()
             names.extend(one["Key"] for one in answer.get("Contents", ()))
             token = answer.get("NextContinuationToken")
             if not answer.get("IsTruncated"):
@@ -359,8 +360,10 @@ class Requests:
                 meaning = meaning_of(error)
                 if meaning is Meaning.BARE_404 and Meaning.MISSING in expected:
                     # Some stores answer so for a missing object. A proxy would fail a listing too.
-                    is_listed = params["Key"] in self.list_names(params["Key"], "")
-                    meaning = meaning if is_listed else Meaning.MISSING
+                    if params["Key"] not in self.list_names(params["Key"], ""):
+                        meaning = Meaning.MISSING
+                    elif not last:
+                        continue  # the object may have been created since the request
                 if meaning in expected:
                     self._answered = True
                     return meaning

@@ -232,6 +232,11 @@ class S3Mailbox:
         here = self._here()
         return await here.lanes.run(partial(here.requests.call, doing, operation, **parameters))
 
+    def limit_ranges(self, most: int) -> None:
+        """In this process, transfer at most so many parts of payloads at a time."""
+        lanes = self._here().lanes
+        lanes.bulk_width = min(lanes.bulk_width, most)
+
     # This process's threads and connections
 
     def _begin(self) -> "_Process":

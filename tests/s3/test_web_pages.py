@@ -1,0 +1,52 @@
+"""A web server's "200 OK" is no answer of the store: it neither stores nor holds an object."""
+
+import asyncio
+
+import pytest
+from tests.s3.conftest import BUCKET
+from tests.s3.fault_proxy import Fault, FaultProxy
+
+from gradientmail.errors import MailboxRefused, MailboxUnavailable
+from gradientmail.mailbox.s3.store import S3Mailbox
+
+HTML = ("Content-Type: text/html; charset=utf-8",)
+PAGES = {
+    "well-formed": Fault("answer", 200, body="<html><body>maintenance</body></html>", headers=HTML),
+    "static": Fault("answer", 200, body="\n<!DOCTYPE html><p>soon", headers=(*HTML, 'ETag: "1"')),
+}
+
+
+@pytest.fixture
+def proxy(moto):
+    with FaultProxy(moto) as running:
+        yield running
+
+
+@pytest.fixture
+def box(proxy, prefix):
+    return S3Mailbox(BUCKET, prefix, endpoint_url=proxy.endpoint, region="us-east-1")
+
+
+@pytest.mark.parametrize("page", PAGES.values(), ids=PAGES)
+def test_a_page_is_refused_at_first_and_retried_in_a_run(proxy, box, page):
+    calls = (box.get, "a"), (box.list, ""), (box.delete, ["a"]), (box.put_if_absent, "a", b"")
+    for error in (MailboxRefused, MailboxUnavailable):
+        proxy.decide = lambda _: page
+        for call, *arguments in calls:
+            with pytest.raises(error, match="a web server answered"):
+                asyncio.run(call(*arguments))
+        proxy.decide = lambda _: None
+        asyncio.run(box.put_if_absent("b", b""))
+    assert asyncio.run(box.list("")) == ["b"]
+
+
+def test_a_put_that_is_answered_with_text_is_not_stored(proxy, box):
+    assert asyncio.run(box.put_if_absent("a", b""))
+    proxy.decide = lambda _: Fault("answer", 200, body="OK")
+    with pytest.raises(MailboxUnavailable, match="a web server answered"):
+        asyncio.run(box.put_if_absent("b", b""))
+
+
+def test_an_object_may_hold_a_page(box):
+    assert asyncio.run(box.put_if_absent("a", b"<html></html>"))
+    assert asyncio.run(box.get("a")) == b"<html></html>"
