@@ -1,4 +1,4 @@
-"""The arguments of ``Session``, ``align`` and ``step``, checked in words that say what to pass."""
+"""Checks the arguments of ``Session``, ``align`` and ``step``. Each error says what to pass."""
 
 import operator
 from collections.abc import Callable, Mapping
@@ -21,14 +21,14 @@ from gradientmail.node.node import Settings
 from gradientmail.schema import Schema
 
 MOST_SAMPLES = 2**40
-"""The most samples in one step: more is a mistake, and its sums would not fit into a record."""
+"""A step may have at most this many samples. Sums of larger counts would not fit into a record."""
 
 MOST_SECONDS = 1e300
 """The largest duration accepted, in seconds: sums of durations stay finite."""
 
 
 def refusing_run_options[**P](init: Callable[P, None]) -> Callable[P, None]:
-    """Make ``init`` explain where options of ``DiLoCo`` belong. Its signature stays checkable."""
+    """Make ``init`` reject ``DiLoCo`` options with advice. It keeps its type signature."""
     names = {option.name for option in fields(DiLoCo)}
 
     @wraps(init)
@@ -57,7 +57,7 @@ def positive_integer(samples: object, *, or_zero: bool = False) -> int:
 
 
 def count_of(name: str, value: int) -> int:
-    """``value`` of the argument ``name`` if it is an integer from 1 on, else an error naming it."""
+    """Return ``value`` if it is a positive integer; else raise an error that names ``name``."""
     try:
         count = operator.index(value)
     except TypeError:
@@ -70,7 +70,7 @@ def count_of(name: str, value: int) -> int:
 
 
 def seconds_of(name: str, value: float) -> float:
-    """``value`` of the argument ``name`` as positive finite seconds, else an error naming it."""
+    """Return ``value`` as positive, finite seconds; else raise an error that names ``name``."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise TypeError(f"{name} must be a number of seconds, not {value!r}")
     if not 0 < value <= MOST_SECONDS:
@@ -98,7 +98,7 @@ def numbers_of(loss: object, metrics: object) -> dict[str, object]:
 
 
 def share_of(name: str, value: float) -> float:
-    """``value`` of the argument ``name`` if it is a number from 0 to 1, else an error naming it."""
+    """Return ``value`` if it is a number from 0 to 1; else raise an error that names ``name``."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise TypeError(f"{name} must be a number from 0 to 1, not {value!r}")
     if not 0 <= value <= 1:
@@ -188,9 +188,9 @@ def bound(backend: Backend, model: object, buffers: object) -> Parameters:
 def in_the_runs_names[T](parameters: Parameters, attempt: Callable[[], T]) -> T:
     """Run ``attempt``, which compares schemas; on a mismatch, adapt the binding and retry.
 
-    It tries the run's choice of buffers, since one that is infinite at times may have looked like a
-    mask to either node. Then it tries version 0.1.0's names. If all fail, it raises the first
-    ``SchemaMismatch``.
+    The first retry averages the same buffers as the run. This node and the run's creator may have
+    chosen differently, because a buffer looks like a mask while it holds infinities. Later retries
+    use the names of version 0.1.0. If all fail, the first ``SchemaMismatch`` is raised.
     """
 
     def choose(averaged: frozenset[str]) -> bool:

@@ -1,9 +1,9 @@
 """The interface to a framework, which reads and writes a model and does the arithmetic.
 
 ``Parameters`` is one model, used by its training thread. ``Backend`` is arithmetic over host
-memory; any thread may call it, one call at a time on the same arrays. Arrays are views of buffers
-that the caller owns, and results go into arrays that the caller passes. A tensor thus stays in one
-place from the model to the store.
+memory. Any thread may call it, but two calls must not use the same array at once. Arrays are views
+of buffers that the caller owns, and results go into arrays that the caller passes. A tensor thus
+stays in one place from the model to the store.
 
 Arrays are contiguous. Large ones are worked on in chunks that stay in the processor's cache, on
 the calling thread alone: the exchange leaves the other cores to the training. Sums are float64.
@@ -22,24 +22,27 @@ type Array = Any
 """A tensor of the backend's framework (``torch.Tensor``, ``numpy.ndarray``, …)."""
 
 type Combination = Sequence[tuple[float, Array]]
-"""The tensor ``Σ cᵢ·xᵢ``, one or two terms; no term is the zero tensor."""
+"""The tensor ``Σ cᵢ·xᵢ``, with up to two terms. An empty sequence stands for the zero tensor."""
 
 type Sums = Mapping[str, tuple[Any, int]]
 """Metrics by name: the sum of the numbers, and their count."""
 
 
 class Parameters(ABC):
-    """The exchanged parameters of one model: trainable ones, tied ones once."""
+    """The parameters that one model exchanges: all trainable ones. Tied parameters count once.
+
+    "Training thread" in a method's docstring means that the method is called on that thread.
+    """
 
     schema: Schema
     identity: frozenset[int] = frozenset()
     """Ids of objects that identify the model under any wrapper. This object keeps them alive."""
     averaged: frozenset[str] = frozenset()
-    """Names in ``schema`` of buffers, which are averaged and not trained."""
+    """The names of the buffers in ``schema``. Buffers are averaged, not trained."""
     unset_flags: tuple[str, ...] = ()
     """Integer or boolean buffers that said "not initialized yet" when the model was bound."""
     local_buffers: tuple[str, ...] = ()
-    """Names of floating-point buffers that a checkpoint holds and the exchange does not."""
+    """Names of floating-point buffers that are saved in checkpoints but not exchanged."""
 
     def check(self) -> None:  # noqa: B027 - optional if ``apply`` detects changes
         """``ValueError`` if the model's set of tensors has changed. Training thread."""
@@ -66,7 +69,7 @@ class Parameters(ABC):
         return False
 
     def average_only(self, names: frozenset[str]) -> None:
-        """Average just the buffers ``names``, if the model has them all and the backend can."""
+        """Average only the buffers in ``names``, if the model has all and the backend allows it."""
         del names
 
     @abstractmethod
@@ -79,7 +82,7 @@ class Parameters(ABC):
         """
 
     def snapshot(self, arrays: Mapping[str, Array], sums: Sums) -> tuple[Callable[[], None], Sums]:
-        """``capture``, and ``sums`` in a form that any thread can read after the copy."""
+        """Call ``capture``, and also return ``sums`` so that any thread can read them afterward."""
         ready = self.capture(arrays)
         return ready, {name: (self.readable(total), count) for name, (total, count) in sums.items()}
 
@@ -211,7 +214,8 @@ class Backend(ABC):
     def dot_squares(self, x: Array, y: Array) -> tuple[float, float]:
         """``dot`` of both and ``sum_of_squares`` of ``y``; a backend may do it in one pass.
 
-        ``x`` is finite. If ``y`` is not, its squares are not finite and the dot is undefined.
+        ``x`` must be finite. If ``y`` is not, the sum of squares is not finite, and the dot product
+        is undefined.
         """
         squares = self.sum_of_squares(y)
         return (self.dot(x, y) if math.isfinite(squares) else math.nan), squares
@@ -249,21 +253,25 @@ class Backend(ABC):
 
         Returns whether all of ``master'`` is finite.
         ``momentum=None`` is zero. ``master`` may be F32, F16 or BF16 (read as fp32); the outputs
-        are F32. ``new_momentum`` may be ``momentum``, and ``new_master`` an F32 ``master`` or one
-        of the F32 arrays of ``delta``: an element's inputs are read before it is written. They
-        share no other memory.
+        are F32. Each element's inputs are read before it is written, so outputs may reuse inputs.
+        ``new_momentum`` may be ``momentum``. ``new_master`` may be ``master`` or an array of
+        ``delta``, if that array is F32. No other arguments may share memory.
         """
 
     @abstractmethod
     def encode(self, x: Array, dtype: str, data: Array, scale: Array | None) -> None:
         """Write the F32 array ``x`` as ``dtype`` into ``data``, rounded to nearest even.
 
-        ``F32``, ``F16``, ``BF16``: no ``scale``. The others store ``x / 2^k``. ``F8_E4M3``:
-        ``scale`` is ``2^k``, F32 of shape (), with ``k = ⌊log2 max|x|⌋ − 7``. ``F4`` (E2M1, as in
-        the OCP Microscaling formats): ``x`` is flattened and zero-padded to blocks of 32, each
-        with its ``k = ⌊log2 max|x|⌋ − 2`` as the byte ``k + 127`` in ``scale``; ``data`` holds two
-        elements a byte, the first in the low half, as codes 0 to 7 for 0, ½, 1, 1½, 2, 3, 4, 6
-        (more counts as 6) plus 8 when ``x < 0``. ``k`` is 0 for zeros, else from −126 to 127.
+        ``F32``, ``F16`` and ``BF16`` have no ``scale``. The other formats store ``x / 2^k``. If all
+        elements are zero, ``k`` is 0. Otherwise it is clamped to the range from −126 to 127.
+
+        For ``F8_E4M3``, ``k = ⌊log2 max|x|⌋ − 7``, and ``scale`` is ``2^k`` as an F32 of shape ().
+
+        ``F4`` is E2M1, as in the OCP Microscaling formats. ``x`` is flattened and zero-padded to
+        blocks of 32. Each block has its own ``k = ⌊log2 max|x|⌋ − 2``, stored in ``scale`` as the
+        byte ``k + 127``. Each byte of ``data`` holds two elements, the first in its low half. The
+        codes 0 to 7 stand for the magnitudes 0, ½, 1, 1½, 2, 3, 4 and 6; larger ones become 6. A
+        negative element adds 8 to its code.
         """
 
     @abstractmethod
@@ -298,7 +306,10 @@ class Backend(ABC):
         out: Array,
         blank: Callable[[], Array],
     ) -> None:
-        """``out = base + decoded``, of a quantized ``dtype``; ``blank`` as above."""
+        """Decode the quantized ``data``, and write ``out = base + decoded``.
+
+        ``blank`` allocates an F32 scratch array of the shape of ``base``.
+        """
         decoded = blank()
         self.decode(data, dtype, scale, decoded)
         self.add(base, decoded, out)

@@ -63,7 +63,7 @@ class Examination:
     failures: list[str] = field(default_factory=list)
     """The message of each ``MailboxUnavailable`` that caused a retry."""
     failing: set[object] = field(default_factory=set)
-    """The calls of the present check that have failed and not succeeded since."""
+    """The current check's calls whose latest attempt failed."""
     answered_at: float = -math.inf
     """The event loop's time of the last call that succeeded."""
     running: set[asyncio.Future[Any]] = field(default_factory=set)
@@ -90,7 +90,10 @@ class Examination:
             return bytes(view)
 
     async def race(self, name: str, body: bytes, *, box: int) -> bool:
-        """``put``, without a retry once the object exists: R2 takes one write a key and second."""
+        """Like ``put``, but do not retry once the object exists.
+
+        Cloudflare R2 allows only one write per second to a key.
+        """
         key = self.folder + name
         self.written.add(key)
 
@@ -156,7 +159,7 @@ class Examination:
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def list(self, prefix: str = "", *, after: str = "", box: int = 1) -> list[str]:
-        """Names below ``prefix`` and beyond ``after``, all in the folder."""
+        """List the folder's names that begin with ``prefix`` and sort after ``after``."""
         start = self.folder + after if after else ""
         keys = await self.persist(lambda: self.boxes[box].list(self.folder + prefix, after=start))
         return [key.removeprefix(self.folder) for key in keys]

@@ -4,8 +4,8 @@ Keys are relative to the run's prefix. A builder raises ``ValueError`` for an ar
 be part of a key. A parser returns None for any key that its builder could not have made, such as a
 user's notes, a folder marker, a number of another width or an invalid id.
 
-Rounds and beats have ten digits, so that the byte order of their keys is the numeric order;
-fragments and claims have three digits, more only from 1000 on.
+Round and beat numbers have ten digits, so that their keys sort in numeric order. Fragment and claim
+numbers are padded to three digits, and grow longer from 1000 on.
 """
 
 import os
@@ -25,7 +25,8 @@ SNAPSHOTS = "snapshots/"
 CLAIMS = "claims/"
 LEASES = "leases/"
 SWEPT = "leases/_swept/"
-"""Notes of the highest beat number swept. No learner has this prefix: ids cannot contain ``_``."""
+"""The prefix of the notes that record the highest beat number that a sweep has deleted. It cannot
+clash with a learner's prefix, because ids cannot contain ``_``."""
 STOPS = "leases/_stop/"
 """The prefix of stop requests. Every node sees them when it lists the leases."""
 BLOBS = "blobs/"
@@ -221,7 +222,7 @@ def stop_key(after: Literal["round", "samples"], number: int) -> str:
 
 
 def parse_stop_key(key: str) -> tuple[str, int] | None:
-    """``round`` or ``samples``, and the number after which ``key`` asks to stop."""
+    """The unit (``round`` or ``samples``) and the number in a stop request's key."""
     match = _STOP.fullmatch(key)
     return (match[1], int(match[2])) if match else None
 
@@ -248,7 +249,7 @@ def blobs_round_prefix(r: int) -> str:
 
 
 def init_blob_key(p: int, sha256: str, ext: str) -> str:
-    """A Θ⁰ payload of fragment ``p``; ``sha256`` is of the stored bytes."""
+    """The payload with fragment ``p``'s initial parameters; ``sha256`` is of the stored bytes."""
     return f"{BLOBS_INIT}{_short(p, 'fragment', 0)}/{_stored(sha256, ext)}"
 
 

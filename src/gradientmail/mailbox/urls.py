@@ -39,14 +39,14 @@ CHOICES = {"checksums": get_args(Checksums.__value__), "addressing": get_args(Ad
 URL_PARAMETERS = tuple(name for name in PARAMETERS if name not in SECRET_PARAMETERS)
 S3_OPTIONS = ("endpoint", "region", *CHOICES, *URL_PARAMETERS)
 RANGES_AT_ONCE = 6
-"""A command reads this many ranges of payloads at a time, as many as a session by default."""
+"""A command downloads this many byte ranges at a time. A session's default is the same."""
 EXAMPLE = "s3://bucket/prefix, file:///folder, memory://name or the path of a folder"
 NOT_LOCAL = re.compile(
     r"[\w.-]+@[\w.-]+:(?!\d\d)|\d+(\.\d+){3}:/"
     r"|(r2|b2|gcs|minio|remote|g?drive|dropbox|onedrive):\w"
     r"|(s3|gs|https?)//|\$\{?[A-Z_][A-Z\d_]*\}?(/|$)"
 )
-"""The forms of scp, NFS and rclone, a URL without its colon, and an unexpanded variable."""
+"""Matches scp, NFS and rclone addresses, a URL without its colon, and an unexpanded variable."""
 OTHER_SCHEMES = {
     "gs": "Google Cloud Storage is reached by its S3 interface: "
     "s3://bucket/prefix?endpoint=https://storage.googleapis.com",
@@ -105,7 +105,7 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
 def open_to_read(url: str, *, at_once: int, customer_key: str = "") -> Mailbox:
     """Open the store at ``url`` for reading, with up to ``at_once`` requests at a time.
 
-    A user is waiting, so it gives up after a few seconds in which no call has succeeded.
+    Since a user is waiting, the returned mailbox gives up if no call succeeds for a few seconds.
     """
     store = open_with_key(url, customer_key, create=False, max_concurrency=at_once)
     if isinstance(store, S3Mailbox):
@@ -116,7 +116,7 @@ def open_to_read(url: str, *, at_once: int, customer_key: str = "") -> Mailbox:
 
 
 def open_with_key(url: str, customer_key: str, *, create: bool = True, **options: Any) -> Mailbox:
-    """``open_mailbox``, but a bucket gets ``options``, and ``customer_key`` if not empty."""
+    """Like ``open_mailbox``, but pass ``options`` and any ``customer_key`` to an S3 store."""
     if _split_scheme(url)[0] != "s3":
         return open_mailbox(url, create=create)
     arguments = asdict(parse_s3_url(url))

@@ -29,7 +29,7 @@ class Budget:
     outer: int
     """The outer state of all fragments, which only the closer holds."""
     theta: int
-    """The largest fragment. ``delta`` and ``fp32`` are its sizes in those forms."""
+    """Bytes of the largest fragment. ``delta`` and ``fp32`` are its bytes as a delta and in F32."""
     delta: int
     fp32: int
     in_flight: int
@@ -71,7 +71,10 @@ class Budget:
 
 
 def plan_memory(budget: Budget, where: Where) -> tuple[MappedFiles | None, list[Event]]:
-    """The node's scratch files, None for memory, and the events that report the plan. Blocks."""
+    """Return the node's scratch files (None to use memory) and the events that report the plan.
+
+    This call blocks.
+    """
     available, events = available_memory(), list[Event]()
     folder = default_folder(budget, available) if where == "auto" else where
     if folder is not None and (fault := _prepare(folder)):
@@ -91,7 +94,7 @@ def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -
         with suppress(OSError):
             room = room_in(files.folder)
     lacking = max(budget.disk - room, 0)
-    # Outer state that finds no room stays in the mailbox; the rest stays in memory.
+    # If the disk lacks room, outer state stays in the mailbox. Other data then stays in memory.
     closer = budget.closer(files) + min(lacking, budget.disk - budget.outer)
     kind = MemoryShort if available is not None and available < closer else MemoryPlanned
     return kind(
@@ -107,7 +110,8 @@ def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -
 def default_folder(budget: Budget, available: int | None) -> Path | None:
     """The system's folder for temporary files, if the model is large and the folder has room.
 
-    If the state would also fit in memory, half of the room stays free for the user's checkpoints.
+    If the state would also fit in memory, the folder is chosen only if half of its free space would
+    remain for the user's checkpoints.
     """
     fits = available is None or budget.closer(None) <= available
     if fits and budget.anchors + budget.outer < SCRATCH_FROM:

@@ -107,7 +107,7 @@ PLAIN = Formats()
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A simulation's script: faults for ``seconds``, after which the nodes settle and leave."""
+    """A simulation's script. Faults occur for ``seconds``; then the nodes converge and leave."""
 
     algorithm: DiLoCo
     nodes: tuple[NodePlan, ...]
@@ -199,10 +199,10 @@ def faulty_plan(seed: int) -> Plan:
 
 
 def long_plan(seed: int) -> Plan:
-    """Hours of a run that one or two nodes live through, while others come and are killed.
+    """A run of several hours. One or two nodes stay throughout; others join and are killed.
 
     Each short-lived node has a unique id, like a session with the default id. One node sleeps until
-    its lease is swept. Rounds take minutes, so that hours need few of them.
+    its lease is swept. Each round takes minutes, which keeps the number of rounds small.
     """
     random = Random(f"long plan {seed}")
     settled, passing = random.choice((1, 2)), random.choice((8, 20))

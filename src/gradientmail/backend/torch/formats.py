@@ -1,4 +1,4 @@
-"""The formats of payloads on CPU tensors, bit by bit as ``Backend.encode`` states them.
+"""Encodes and decodes CPU tensors in exactly the formats that ``Backend.encode`` specifies.
 
 Encoders read an array piece by piece, and decoders write it piece by piece. Intermediate results
 stay in the cache, in scratch memory that every piece reuses.
@@ -38,7 +38,7 @@ def _encode_e4m3(pieces: Pieces, size: int, data: Tensor, scale: Tensor) -> bool
         if not math.isfinite(top):
             return False
         largest = max(largest, top)
-    # A subnormal's exponent field reads -127; its true exponent is less, and both are clamped.
+    # A subnormal's exponent field reads -127, and its true exponent is lower. Both clamp to -126.
     exponent = min(max(math.frexp(largest)[1] - 1 - 7, -126), 127) if largest else 0
     scale.fill_(2.0**exponent)
     inverse = constant(2.0**-exponent)
@@ -60,18 +60,20 @@ def _decode_e4m3(
         yield target.mul_(scale)
 
 
-# F4 is rounded by one cast to F16. In units of its smallest number, F16 has steps of 1 up to 2^11,
-# then of 2, then of 4. E2M1's steps of 1/2, 1 and 2 double in the same way. Scale 1/2 to 509 units:
-# then every midpoint between two E2M1 values is a midpoint between two F16 numbers. Since 509 mod 4
-# is 1, the even F16 number is on the side of the even code, so the cast breaks ties as E2M1 does.
-# After a multiplication by 1 + 12/2^11, the bits are at least 512 * i - 256 exactly if the value
-# rounds to code i or higher.
+# F4 is rounded by one cast to F16. Call the smallest positive F16 number a unit. F16 numbers are
+# 1 unit apart up to 2^11 units, then 2 apart, then 4. E2M1 values are 1/2, then 1, then 2 apart, so
+# their spacing doubles in the same way. The input is scaled so that 1/2 becomes 509 units. Every
+# midpoint between two E2M1 values is then a midpoint between two F16 numbers. Since 509 mod 4 is 1,
+# the even F16 number is on the side of the even code, so the cast breaks ties as E2M1 does.
+# The F16 number is then multiplied by 1 + 12/2^11, and its bits are read as an integer. That
+# integer is at least 512 * i - 256 if and only if the value rounds to code i or higher.
 _STEP = 2 * 509 * 2.0**-24
 _EVEN_OUT = constant(1 + 12 / 2**11, torch.float16)
 _HALF_A_CODE = constant(256, torch.int16)
 _LARGEST_CODE = constant(8 * 512 - 1 - 256, torch.int16)
-# The code is then in bits 9 to 11. Subtracting the bits of an F16 1.0 four times sets bit 12, the
-# sign. One multiplication joins the codes of two elements in bits 21 to 28.
+# Adding 256 puts the code into bits 9 to 11. Bit 12 is the code's sign. For a negative element, it
+# is set by subtracting the bit pattern of an F16 1.0 four times. One multiplication then joins the
+# codes of two elements in bits 21 to 28.
 _TO_BIT_12 = -4
 _CODES, _TOGETHER = constant(0x1E001E00, torch.int32), constant(1 + (1 << 12), torch.int32)
 _TO_BYTE = constant(21, torch.int32)
@@ -85,7 +87,8 @@ _ZEROS_FIELD = 127 + 2 << 23
 _HALVED, _HALVED_TO_STEPS = constant(255 << 23, torch.int32), constant(2 * _STEP)
 _STEPS = int(constant(_STEP).view(torch.int32)) + (256 - 127 << 23)
 _IN_STEPS, _TOO_LARGE = constant(_STEPS, torch.int32), _STEPS & _INFINITE
-"""From ``_TOO_LARGE`` on, a block's factor would be subnormal, so it is applied as two factors."""
+"""If a block's exponent field is ``_TOO_LARGE`` or more, its factor would be subnormal. The encoder
+then applies it as two factors."""
 
 
 class _BlockEncoder:

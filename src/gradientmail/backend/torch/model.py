@@ -1,4 +1,4 @@
-"""A PyTorch model as the exchange reads and writes it."""
+"""Reads and writes a PyTorch model's tensors for the exchange."""
 
 import math
 import operator
@@ -23,9 +23,9 @@ It batches all others, because each call launches a kernel or releases the inter
 class TorchParameters(Parameters):
     """Parameters and buffers on any devices. Copies from and to CUDA devices use side streams.
 
-    They are read and written through ``parameter.data``, taken anew each time: ``model.to(...)``
-    replaces it. A write through it leaves the version counters of autograd alone, so a commit
-    between a forward and a backward pass does not make the backward pass fail.
+    Every read and write looks up ``parameter.data`` again, because ``model.to(...)`` replaces it.
+    Writing to ``data`` leaves autograd's version counters alone, so a commit between a forward and
+    a backward pass does not make the backward pass fail.
 
     For a ``DTensor`` the schema has the whole shape, and arrays have the local piece's shape.
     """
@@ -49,7 +49,7 @@ class TorchParameters(Parameters):
         ``torch`` is the module, or a test's stand-in that simulates a CUDA device.
         ``buffers`` are looked up anew each time: a module may put another tensor in their place.
         ``masks`` are buffers that only runs of version 0.1.0 exchange.
-        ``traced_names`` has the names in those runs, where they differ.
+        ``traced_names`` maps a tensor's name to its name in those runs, if the two differ.
         ``others`` gives the fingerprints of the tensors that are not exchanged.
         ``check`` is called before each snapshot, and raises if the model has changed.
         """
@@ -82,7 +82,7 @@ class TorchParameters(Parameters):
         return self._others()
 
     def bind_as_before(self) -> bool:
-        """Include the masks and use the traced names; return whether that changes anything."""
+        """Switch to the masks and names of version 0.1.0; return whether that changes anything."""
         names, is_other = dict(self._traced_names), bool(self._traced_names or self._masks)
         self._traced_names.clear()
         self._buffers |= {place.name: place for place in self._masks}
@@ -94,7 +94,7 @@ class TorchParameters(Parameters):
         return is_other
 
     def average_only(self, names: frozenset[str]) -> None:
-        """Average just the buffers and masks ``names``; do nothing if the model lacks one."""
+        """Average only the buffers and masks in ``names``; do nothing if the model lacks any."""
         known = self._buffers | {place.name: place for place in self._masks}
         if not names <= known.keys():
             return
@@ -124,7 +124,7 @@ class TorchParameters(Parameters):
         return wait_for_all
 
     def stage(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
-        """``arrays`` themselves, or copies on the device of a CUDA parameter if it has room."""
+        """Copy each array to its parameter's CUDA device if there is room; return others as is."""
         staged = dict(arrays)
         moved: dict[Any, list[str]] = defaultdict(list)
         for name in arrays:
@@ -267,7 +267,8 @@ class TorchParameters(Parameters):
 def _uninterrupted(*operations: Callable[[], object]) -> None:
     """Call built-in functions with no bytecode between them, so that no signal handler runs.
 
-    Between them a parameter holds a bare difference, which a handler must not save or leave behind.
+    Between the calls, a parameter holds only a difference instead of its value. A handler must not
+    save the model in that state, or leave it so by raising.
     """
     list(map(operator.call, operations))
 
@@ -279,7 +280,7 @@ def _is_direction(name: str, buffer: Any) -> bool:
 
 
 def stored_once(x: Any, source: Any) -> tuple[Any, Any]:
-    """``x`` and ``source`` without the repetitions of an expanded ``x``, so that it can be written.
+    """Narrow ``x`` and ``source`` to size 1 in each dimension along which ``x`` is expanded.
 
     Elements of an expanded tensor share memory, so PyTorch refuses to copy into it.
     """

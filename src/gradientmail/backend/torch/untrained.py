@@ -52,7 +52,7 @@ def _dense_parts(name: str, tensor: Tensor) -> dict[str, Tensor]:
 
 
 def sharded_samples(model: object) -> dict[str, Sample]:
-    """The sampled elements that this process holds of each frozen sharded parameter."""
+    """For each frozen sharded parameter, the sampled elements that are in this process's shard."""
     found: dict[str, Sample] = {}
     for place in places(model, "parameter"):
         if is_sharded(place.tensor) and not place.tensor.requires_grad:
@@ -62,7 +62,7 @@ def sharded_samples(model: object) -> dict[str, Sample]:
 
 
 def joined_fingerprints(samples: Sequence[Mapping[str, Sample]]) -> dict[str, str]:
-    """Fingerprints of the tensors whose sampled elements are all in the processes' ``samples``."""
+    """Join all processes' ``samples`` into fingerprints; skip tensors that lack an element."""
     found: dict[str, str] = {}
     for name, (shape, _, dtype) in samples[0].items():
         with suppress(KeyError):
