@@ -1,8 +1,8 @@
-"""The options of a run, checked once, when they are made.
+"""The options of a run. They are validated once, on construction.
 
-They are the published DiLoCo options: fragments exchanged in turn (streaming DiLoCo), merged by
-radial-directional averaging (decoupled DiLoCo, arXiv 2604.21428), applied by an outer Nesterov
-step (DiLoCo, arXiv 2311.08105).
+They follow the published methods. Fragments are exchanged in turn (streaming DiLoCo). Deltas are
+merged by radial-directional averaging (decoupled DiLoCo, arXiv 2604.21428). An outer Nesterov step
+applies the merged delta (DiLoCo, arXiv 2311.08105).
 """
 
 # A bad option is a ValueError whatever its type is, so that one `except` catches them all.
@@ -17,13 +17,13 @@ from numbers import Real
 from typing import Any, cast
 
 LARGEST_COUNT = 2**53
-"""The largest whole number that an option may be: every JSON reader keeps it exactly."""
+"""An integer option may be at most this large, so that every JSON reader keeps it exact."""
 
 MOMENTUM_WARMUP = 60
 """The ``momentum_warmup`` of new runs, in commits of a fragment: see docs/quality.md."""
 
 LARGEST_SYNC_WARMUP = 1000
-"""The largest ``sync_warmup``: every node lists all periods of the warmup."""
+"""``sync_warmup`` may be at most this large, since every node keeps a list of warmup periods."""
 
 PAYLOAD_DTYPES = (None, "F32", "F16", "BF16", "F8_E4M3", "F4")
 """The values of ``delta_dtype`` and ``commit_dtype``.
@@ -34,7 +34,7 @@ an update.
 
 
 class _Default(int):
-    """A default that can be told from an equal number that the user gave."""
+    """A default value that can be distinguished from the same number passed by the user."""
 
 
 _SYNC_EVERY = _Default(100)
@@ -67,9 +67,9 @@ class ByBytes:
 
 @dataclass(frozen=True, slots=True)
 class Strided:
-    """Blocks (layers) go to the fragments in turn, so that each holds a stride of the depth.
+    """Blocks (layers) go to the fragments in turn, so that each gets layers from all depths.
 
-    ``block_pattern`` is searched in a tensor's name; its first group is the block's number.
+    Each tensor's name is searched for ``block_pattern``, whose first group is the block's number.
     """
 
     block_pattern: str = r"\.(\d+)\."
@@ -96,29 +96,34 @@ class DiLoCo:
 
     Defaults adapt to the given options, so that ``in_flight <= fragments <= sync_every``.
 
-    sync_every: local steps in which every fragment is exchanged once (H); 100 by default.
-    fragments: parts that the parameters are cut into (at most this many; P); 8 by default.
-    in_flight: rounds that a learner may have published and not yet seen committed; 2 by default, or
-        1 with one fragment.
-    overlap_steps: steps to train on while a round is under way before waiting; None never waits.
-    mixing: share of the learner's own parameters kept when it aligns, in [0, 1).
-    quorum_size: contributions that let a round close.
+    sync_every: the number of local steps in which every fragment is exchanged once (H); 100 by
+        default.
+    fragments: the parameters are cut into at most this many parts (P); 8 by default.
+    in_flight: the most rounds that a learner may have published while it still waits for their
+        commits; 2 by default, or 1 with one fragment.
+    overlap_steps: if a round's commit has not arrived this many steps after its snapshot, the
+        learner waits for it. With None it never waits.
+    mixing: the share of its own parameters that a learner keeps when it writes a commit into its
+        model, in [0, 1).
+    quorum_size: the number of contributions that a round needs to close.
     outer_lr, outer_momentum: η > 0 and β in [0, 1) of the outer Nesterov step.
-    sync_warmup: at the start of a run, fragments are exchanged more often: in a ``sync_warmup``-th
-        of the steps so far, until that is ``sync_every``. 0 for always ``sync_every``. Default:
-        what the run has; 0 in a new one.
-    momentum_warmup: commits of a fragment over which β grows evenly from 0 to ``outer_momentum``;
-        0 for none. Default: what the run has; 60 in a new one.
-    merge: how contributions become one delta. partition: how tensors become fragments.
+    sync_warmup: makes a run exchange more often at first. The period in which every fragment is
+        exchanged once is then the number of steps so far divided by ``sync_warmup``, up to
+        ``sync_every``. 0 turns this off. The default is the run's value, or 0 in a new run.
+    momentum_warmup: β grows linearly from 0 to ``outer_momentum`` over this many commits of each
+        fragment. 0 turns this off. The default is the run's value, or 60 in a new run.
+    merge: how contributions become one delta.
+    partition: how tensors are assigned to fragments.
     global_batch_size: the total that ``Session.batch_size`` divides among the live learners.
-    delta_dtype: precision of snapshots: "F32", "F16", "BF16", "F8_E4M3" or "F4"; None is each
-        parameter's own dtype.
-    commit_dtype: precision of the updates that commits carry; with None they carry only parameters.
+    delta_dtype: the precision of snapshots: "F32", "F16", "BF16", "F8_E4M3" or "F4". None means
+        each parameter's own dtype.
+    commit_dtype: the precision of the update that each commit carries. With None, commits carry
+        only parameters.
     flush_on_close: whether a clean close publishes the steps since the last snapshot first.
     """
 
     sync_every: int = _SYNC_EVERY
-    fragments: int = cast("int", None)  # until ``__post_init__``
+    fragments: int = cast("int", None)  # ``__post_init__`` replaces None
     in_flight: int = cast("int", None)
     overlap_steps: int | None = None
     mixing: float = 0.0
@@ -178,12 +183,12 @@ class DiLoCo:
             )
 
     def momentum_after(self, commits: int) -> float:
-        """β of a fragment's outer step after so many commits of it."""
+        """The momentum β for the outer step of a fragment that has had ``commits`` commits."""
         warmup = self._of_new_run("momentum_warmup")
         return self.outer_momentum * min(1.0, commits / warmup) if warmup else self.outer_momentum
 
     def _of_new_run(self, name: str) -> int:
-        """The value of an option whose default depends on the run, for a new one."""
+        """The value that the warmup option ``name`` has in a new run: as given, or its default."""
         default = MOMENTUM_WARMUP if name == "momentum_warmup" else 0
         value = getattr(self, name)
         return default if value is None else value
@@ -191,8 +196,9 @@ class DiLoCo:
     def to_json(self, *, has_buffers: bool = False) -> dict[str, Any]:
         """The options as the manifest of a new run holds them; ``from_json`` reads them back.
 
-        An option that has a warmup is an object, which versions without warmups refuse. If the run
-        averages buffers, a dtype that would round them is an object too: see ``has_exact_buffers``.
+        An option with a warmup is written as a JSON object instead of a number, so versions that do
+        not know warmups refuse the run. If the run averages buffers, a dtype option that would
+        round them is also written as an object: see ``has_exact_buffers``.
         """
         row = {option.name: getattr(self, option.name) for option in fields(self)}
         for name, warmup in _WARMUPS.items():
@@ -208,8 +214,8 @@ class DiLoCo:
     def from_json(cls, row: Mapping[str, Any]) -> "DiLoCo":
         """Read a manifest's ``algorithm``; absent options have the defaults of version 0.1.0.
 
-        Raises ``ValueError`` naming the option that is missing, wrong or unknown: a node that
-        ignored one would train or merge in another way than the rest.
+        Raises ``ValueError`` if an option is missing, wrong or unknown. A node that ignored an
+        unknown option would train or merge differently from the others.
         """
         if not isinstance(row, Mapping):
             raise ValueError(f"algorithm is not an object of options: {row!r}")
@@ -234,7 +240,7 @@ class DiLoCo:
         return cls(**known)
 
     def differences(self, other: "DiLoCo") -> list[str]:
-        """One line for each option that differs: the value here, and ``other``'s (the run's)."""
+        """Describe each option that differs from ``other``, the run's options, in one line."""
         free = {warmup for warmup in _WARMUPS.values() if getattr(self, warmup) is None}
         free |= set() if self.outer_momentum else {"momentum_warmup"}
         return [
@@ -245,7 +251,10 @@ class DiLoCo:
 
 
 def has_exact_buffers(row: Mapping[str, Any]) -> bool:
-    """Whether a manifest's ``algorithm`` exempts averaged buffers from both of its dtypes."""
+    """Whether a manifest's ``algorithm`` keeps the changes of averaged buffers in F32.
+
+    If so, ``delta_dtype`` and ``commit_dtype`` apply only to parameters.
+    """
     return any(isinstance(row.get(name), Mapping) for name in _DTYPES)
 
 
@@ -261,7 +270,7 @@ _COUNTS = {
     "momentum_warmup": (0, True),
     "sync_warmup": (0, True),
 }
-"""Options that are whole numbers: the least allowed, and whether they may be None."""
+"""For each integer option: its minimum, and whether it may be None."""
 
 _FRACTIONS = {
     "mixing": (0.0, True, 1.0),
@@ -271,13 +280,13 @@ _FRACTIONS = {
 """For each float option: its lower bound, whether that is inclusive, its exclusive upper bound."""
 
 _WARMUPS = {"outer_momentum": "momentum_warmup", "sync_every": "sync_warmup"}
-"""The options that have a warmup, and the option that says how long it is."""
+"""Maps each option that has a warmup to the option that sets the warmup's length."""
 
 _CHOICES: dict[str, dict[str, type]] = {
     "merge": {"rda": Rda, "weighted_mean": WeightedMean},
     "partition": {"by_bytes": ByBytes, "strided": Strided},
 }
-"""The options that are one of several classes, by their ``kind`` in JSON."""
+"""For each option that takes one of several classes: those classes, by their ``kind`` in JSON."""
 
 _KINDS = {choice: kind for kinds in _CHOICES.values() for kind, choice in kinds.items()}
 

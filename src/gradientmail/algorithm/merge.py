@@ -1,19 +1,21 @@
 """How the contributions to a round become one delta (decoupled DiLoCo, arXiv 2604.21428).
 
-A contribution's weight is ``w = tokens² / steps``. Per tensor, norms Euclidean and float64:
+A *contribution* is one learner's delta ``v``, with the weight ``w = tokens² / steps``. Each tensor
+is merged separately. Norms are Euclidean and computed in float64.
 
 * weighted mean: ``Δ = Σ wᵢ·vᵢ / Σ wᵢ``
 * RDA: ``Δ = (Σ wᵢ‖vᵢ‖ / Σ wᵢ) · φ(Σ wᵢ·φ(vᵢ) / Σ wᵢ)`` with ``φ(x) = x / max(‖x‖, 1e-12)``
 
-Both are linear in the tensors once the norms are known, so a contribution is folded in when it
-arrives and released. Written with ``pᵢ = wᵢ / Σ wᵢ``, ``αᵢ = pᵢ / max(‖vᵢ‖, 1e-12)`` and
-``S = Σ αᵢ·vᵢ``, RDA is ``Δ = (Σ pᵢ‖vᵢ‖ / max(‖S‖, 1e-12)) · S``.
+Once the norms are known, both formulas are linear in the tensors. So each contribution can be added
+to a running sum (*folded in*) when it arrives, and then released. With ``pᵢ = wᵢ / Σ wᵢ``,
+``αᵢ = pᵢ / max(‖vᵢ‖, 1e-12)`` and ``S = Σ αᵢ·vᵢ``, RDA is ``Δ = (Σ pᵢ‖vᵢ‖ / max(‖S‖, 1e-12)) · S``.
 
-``S`` is summed in fp32. If its length is within that sum's rounding error, the directions cancel
-and it counts as zero. Otherwise ``φ`` would blow the noise up to full length.
+``S`` is summed in fp32. If its length is below the rounding error of that sum, the directions have
+canceled, and ``S`` counts as zero. Otherwise ``φ`` would scale rounding noise up to full length.
 
-The record's ``cosine`` is the mean over pairs of the cosine between whole fragments. With ``uᵢ``
-the unit vectors (zero for a zero vector), ``k`` of them not zero, and ``U = Σ uᵢ``, that is
+A round's record holds a ``cosine``: the mean cosine similarity over all pairs of the ``n``
+contributions, each taken as one vector over the whole fragment. Let ``uᵢ`` be their unit vectors
+(zero for a zero contribution), ``k`` the number of nonzero ones, and ``U = Σ uᵢ``. The mean is then
 ``(‖U‖² − k) / (n(n−1))``.
 """
 
@@ -31,10 +33,10 @@ EPSILON = 1e-12
 """The smallest norm that ``φ`` divides by."""
 
 NOISE = 2.0**-23
-"""Rounding error per term: an fp32 sum of ``n`` unit vectors is within ``(n + 1)·NOISE``."""
+"""An fp32 sum of ``n`` unit vectors has a rounding error of at most ``(n + 1)·NOISE``."""
 
 WEIGHTS = (1e-100, 1e100)
-"""The least and the largest weight; ``tokens² / steps`` of 64-bit counts lies well within."""
+"""A weight must lie between these bounds. ``tokens² / steps`` of 64-bit counts is well inside."""
 
 KEPT = 2
 """The number of contributions that a fold keeps without summing them."""
@@ -43,11 +45,12 @@ type SumIn = Callable[[Mapping[str, Array]], Mapping[str, Array]]
 """Takes the first contribution's arrays, and returns F32 arrays to hold the sum."""
 
 CANCELLING = 0.5
-"""If ``‖S‖`` is below this share of its maximum, deriving it from a dot product is too inexact."""
+"""If ``‖S‖`` is below this share of its largest possible value, the sum is computed and measured.
+Deriving ``‖S‖`` from a dot product would be too inaccurate there."""
 
 
 def contribution_weight(tokens: int, steps: int) -> float:
-    """``tokens² / steps``; 0 for a contribution that counts nothing."""
+    """``tokens² / steps``, or 0 for a contribution without tokens or without steps."""
     return tokens * tokens / steps if steps > 0 and tokens > 0 else 0.0
 
 
@@ -64,7 +67,11 @@ class Merged:
 
 
 class Measured(NamedTuple):
-    """By tensor: a contribution's ``Σ x²`` and, for the second one, ``Σ x·y`` with the first."""
+    """A contribution's sums, by tensor name.
+
+    ``squares`` holds ``Σ x²``. For a fold's second contribution, ``dots`` holds its dot products
+    with the first. For all others it is empty.
+    """
 
     squares: Mapping[str, float]
     dots: Mapping[str, float]
@@ -87,10 +94,10 @@ class _Contribution:
 class Fold:
     """The contributions to one round of one fragment, folded into one delta as they arrive.
 
-    The first two are kept as they are, and their merge is a combination of their own arrays. From
-    the third on, all are summed into two accumulators, so memory stays constant. Equal
-    contributions in the same order give equal bytes, unless ``sum_up`` was called for a third that
-    was never added. Not thread-safe.
+    The first two are kept as they are, and their merge is a linear combination of their own arrays.
+    From the third on, all are summed into two accumulators, so memory stays constant. Equal
+    contributions in the same order give equal bytes. The exception is a fold on which ``sum_up``
+    was called for a third contribution that was never added. A fold is not thread-safe.
     """
 
     def __init__(
@@ -102,9 +109,9 @@ class Fold:
         *,
         averaged: Container[str] = (),
     ) -> None:
-        """Fold contributions to ``specs``, in buffers of ``take``.
+        """Start an empty fold of the tensors ``specs``. It gets its buffers from ``take``.
 
-        The tensors named in ``averaged`` take the weighted mean whatever ``merge`` is.
+        The tensors named in ``averaged`` always use the weighted mean, whatever ``merge`` is.
         """
         self._specs = tuple(specs)
         self._backend = backend
@@ -122,10 +129,12 @@ class Fold:
     ) -> bool:
         """Fold in one contribution: F32, F16 or BF16 arrays by name, and its weight.
 
-        The fold keeps the arrays of the first two and only reads them; later ones are free when
-        this returns. ``measured`` must come from a ``measure`` since the last ``add``. If a value
-        is NaN or infinite, it returns False and changes nothing. Raises ``ValueError`` for a weight
-        outside ``WEIGHTS``.
+        The fold keeps the arrays of the first two contributions, and only reads them. The caller
+        may reuse the arrays of later ones once this returns. ``measured``, if given, must come from
+        a call of ``measure`` after the last ``add``.
+
+        If a value is NaN or infinite, this returns False and changes nothing. Raises ``ValueError``
+        for a weight outside ``WEIGHTS``.
         """
         if not WEIGHTS[0] <= weight <= WEIGHTS[1]:
             raise ValueError(
@@ -170,12 +179,15 @@ class Fold:
 
     @property
     def keeps_next(self) -> bool:
-        """Whether ``add`` will only keep the next contribution, which takes no time."""
+        """Whether the next ``add`` will keep its contribution instead of summing it.
+
+        Keeping takes no time.
+        """
         return self._sums is None and self.count < KEPT
 
     @property
     def holds_contributions(self) -> bool:
-        """Whether arrays that were added are still needed."""
+        """Whether the fold still refers to the arrays of a contribution that it has not summed."""
         return bool(self._kept)
 
     @property
@@ -210,7 +222,7 @@ class Fold:
         return Merged(deltas, self._pair_cosine())
 
     def finish(self) -> Merged:
-        """Return ``merged()`` and empty the fold, releasing the memory that it does not use."""
+        """Return ``merged()`` and empty the fold, releasing what the result does not need."""
         merged = self.merged()
         self._kept.clear()
         self._sums, self.count = None, 0
@@ -226,7 +238,7 @@ class Fold:
         return {spec.name: fp32_array(self._backend, spec, self._take) for spec in self._specs}
 
     def _combination(self, spec: TensorSpec, shares: list[float]) -> Combination:
-        """The merge of one tensor of the one or two contributions kept."""
+        """Merge one tensor of the kept contributions, of which there are one or two."""
         name = spec.name
         norms = [kept.norms[name] for kept in self._kept]
         arrays = [kept.arrays[name] for kept in self._kept]
@@ -252,9 +264,9 @@ class Fold:
 class _Sums:
     """Running sums by tensor, for three contributions or more.
 
-    Each coefficient is ``w / reference``. The reference is a power of two between two and four
-    times the total weight so far. So even the largest values do not overflow, and rescaling is
-    exact.
+    A contribution of weight ``w`` is added with the coefficient ``w / reference``. The reference is
+    a power of two, between two and four times the total weight so far. So even the largest values
+    do not overflow, and rescaling the sums to a new reference is exact.
     """
 
     def __init__(
@@ -264,7 +276,10 @@ class _Sums:
         totals: Mapping[str, Array],
         units: Mapping[str, Array],
     ) -> None:
-        """``totals`` may be the first contribution's own arrays; ``units`` must not be."""
+        """``totals`` and ``units`` receive the weighted sum and the sum ``U`` of unit vectors.
+
+        ``totals`` may be the first contribution's own arrays; ``units`` must not be.
+        """
         self._direct = direct
         self._backend = backend
         self._totals = totals
@@ -315,7 +330,8 @@ class _Sums:
 def _is_direct(merge: Rda | WeightedMean, spec: TensorSpec) -> bool:
     """Whether a tensor takes the weighted mean.
 
-    A single element has only its sign as direction, so with RDA the heavier learner would decide.
+    A tensor of one element always does. Its direction is just its sign, so under RDA the learner
+    with the larger weight would decide that alone.
     """
     if isinstance(merge, WeightedMean) or spec.count == 1:
         return True
@@ -323,7 +339,7 @@ def _is_direct(merge: Rda | WeightedMean, spec: TensorSpec) -> bool:
 
 
 def _terms(scales: Sequence[float], norms: Sequence[float], arrays: Sequence[Array]) -> Combination:
-    """The combination without the tensors that are zero."""
+    """Pair each scale with its array, leaving out the arrays whose norm is zero."""
     terms = zip(scales, norms, arrays, strict=True)
     return tuple((scale, array) for scale, norm, array in terms if norm)
 
@@ -331,9 +347,9 @@ def _terms(scales: Sequence[float], norms: Sequence[float], arrays: Sequence[Arr
 def _directed(
     total: Array, norm: float, radius: float, most: float, count: int, back: float = 1.0
 ) -> Combination:
-    """``radius·φ(S)`` for ``S = back·total`` of length ``norm``; zero if S is rounding noise.
+    """Return ``radius·φ(S)`` for ``S = back·total``, or zero if S is only rounding noise.
 
-    ``most`` is the length that S would have if all directions agreed.
+    ``norm`` is the length of S. ``most`` is the length that S would have if all directions agreed.
     """
     if norm <= (count + 1) * NOISE * most:
         return ()
@@ -342,8 +358,8 @@ def _directed(
 
 
 def _headroom(radius: float, count: int) -> float:
-    """A factor that keeps rounding from making an infinity at the end of fp32's range.
+    """A factor that keeps a merged value near the largest fp32 number from rounding to infinity.
 
-    No merged value exceeds ``radius``, so the factor is 1 unless ``radius`` is near that end.
+    No merged value exceeds ``radius``, so the factor is 1 unless ``radius`` is near that limit.
     """
     return 1.0 if radius < 2.0**127 else 1.0 - (count + 4) * NOISE

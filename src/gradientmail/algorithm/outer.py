@@ -29,10 +29,11 @@ from gradientmail.schema import TensorSpec
 
 @dataclass(frozen=True, slots=True)
 class FragmentState:
-    """A committed version of one fragment, by payload names.
+    """A committed version of one fragment. Its arrays have the same names as in the payloads.
 
-    ``theta``: the parameters in their own dtypes. ``outer``: ``momentum.<name>`` and, where theta
-    is not the master itself, ``master.<name>``; empty for Θ⁰ (zero momentum, theta the master).
+    ``theta`` holds the parameters in their own dtypes. ``outer`` holds ``momentum.<name>``, and
+    also ``master.<name>`` unless theta is itself the master (the unrounded fp32 value). For the
+    initial version, ``outer`` is empty: the momentum is zero, and theta serves as the master.
     """
 
     theta: Mapping[str, Array]
@@ -47,7 +48,7 @@ class FragmentState:
         return self.outer.get(f"master.{name}", self.theta[name])
 
     def part(self, backend: Backend, name: str, start: int, stop: int) -> "FragmentState":
-        """One parameter's elements from ``start`` to ``stop``, flat, in the same memory."""
+        """A flat view of one parameter's state, from element ``start`` to ``stop``."""
         outer = (f"momentum.{name}", f"master.{name}")
         return FragmentState(
             {name: backend.part(self.theta[name], start, stop)},
@@ -59,9 +60,11 @@ class FragmentState:
 class Transition:
     """The inputs and outputs of an outer step, from one version of a fragment to the next.
 
-    ``new.theta`` has the arrays of the fragment, ``new.outer`` those of ``outer_specs`` and
-    ``update``, when commits carry one, those of ``update_specs``. With ``final`` the step is
-    ``master − Δ`` and the momentum stays.
+    ``new.theta`` holds the fragment's arrays, and ``new.outer`` those of ``outer_specs``. If
+    commits carry an update, ``update`` holds the arrays of ``update_specs``.
+
+    ``final`` means that all snapshots of the round come from learners that are leaving. The step is
+    then simply ``master − Δ``, and the momentum stays unchanged.
 
     Without ``final`` the step may work in place: ``new.outer`` may be ``old.outer``, and
     ``new.theta`` may be the arrays of one contribution in ``deltas``. With ``final`` the new arrays
@@ -75,7 +78,10 @@ class Transition:
     final: bool
 
     def part(self, backend: Backend, name: str, start: int, stop: int) -> "Transition":
-        """The transition of one parameter's elements ``start`` to ``stop``, without an update."""
+        """This transition for one parameter, from element ``start`` to ``stop``.
+
+        The result has no ``update``.
+        """
         delta = tuple((c, backend.part(x, start, stop)) for c, x in self.deltas[name])
         return Transition(
             self.old.part(backend, name, start, stop),
@@ -109,10 +115,10 @@ class OuterStep:
     def move(
         self, backend: Backend, specs: Sequence[TensorSpec], change: Transition
     ) -> tuple[str, ...]:
-        """Write momentum and master of ``specs``, or of the part of each that ``change`` has.
+        """Write the new momentum and master of ``specs``.
 
-        If theta is the master, this writes ``new.theta``. Returns the names of the parameters that
-        were clamped to fp32's range.
+        ``change`` may be a ``Transition.part`` of one tensor. If theta is the master, this writes
+        ``new.theta``. Returns the names of the parameters that were clamped to fp32's range.
         """
         beyond = []
         for spec in specs:
@@ -135,7 +141,8 @@ class OuterStep:
         """After ``move``, write Θ (unless it is the master) and the update (if there is one).
 
         ``beyond`` names the masters that ``move`` clamped. The outputs must be separate from
-        ``old.theta``. Returns the names of all clamped parameters, including ``beyond``.
+        ``old.theta``. Returns the names of the parameters that this call clamped. These include the
+        ``specs`` in ``beyond``, unless their theta is the master.
         """
         held = []
         new = change.new
@@ -146,7 +153,8 @@ class OuterStep:
                 self._commit_update(backend, spec, change, take)
             else:
                 backend.encode(new.master(spec.name), spec.dtype, new.theta[spec.name], None)
-            # Theta is the master rounded, or moved by an update that may have saturated.
+            # Theta may have overflowed. Or the master was clamped while theta is still finite,
+            # because the update saturated.
             if spec.name in beyond or not backend.is_finite(new.theta[spec.name]):
                 self._hold(backend, spec, change, take)
                 held.append(spec.name)
@@ -155,7 +163,8 @@ class OuterStep:
     def _hold(self, backend: Backend, spec: TensorSpec, change: Transition, take: Take) -> None:
         """Clamp the update and theta to their largest finite values.
 
-        A node that rebuilds this theta from the update gets another digest, and fetches theta.
+        A node that rebuilds theta from the update may then get a different hash. In that case it
+        fetches theta instead.
         """
         old, new = change.old, change.new
         if self.commit_dtype is not None:
@@ -168,7 +177,7 @@ class OuterStep:
         backend.clamp(new.theta[spec.name], LARGEST[spec.dtype])
 
     def _nesterov_step(self, backend: Backend, name: str, change: Transition) -> bool:
-        """Take the step; whether the new master is finite, which implies that the momentum is."""
+        """Take the step. Return whether the new master is finite; if so, the momentum is too."""
         return backend.nesterov(
             change.deltas[name],
             change.old.momentum(name),
@@ -204,12 +213,12 @@ class OuterStep:
 def outer_steps(
     algorithm: DiLoCo, specs: Sequence[TensorSpec], averaged: Container[str], commits: int
 ) -> list[tuple[OuterStep, list[TensorSpec]]]:
-    """The outer step of a run's parameters, and that of its buffers, with the ``specs`` of each.
+    """Return two outer steps, each with its ``specs``: one for parameters and one for buffers.
 
     ``commits`` counts the fragment's earlier commits; the momentum depends on it.
 
-    Buffers are statistics, not trained: they become their weighted mean (η = 1, β = 0). Momentum
-    would carry a running variance past zero.
+    Buffers are statistics and are not trained, so they are set to the learners' weighted mean
+    (η = 1, β = 0). Momentum could push a running variance below zero.
     """
     mean = OuterStep(1.0, 0.0, algorithm.commit_dtype)
     trained = OuterStep(
@@ -230,7 +239,10 @@ def apply_update(
     out: Mapping[str, Array],
     take: Take,
 ) -> None:
-    """``Θ_new = Θ_old + decoded update`` in the parameters' dtypes, equal bytes on every node."""
+    """Write ``theta + decoded update`` into ``out``, in the parameters' dtypes.
+
+    Every node gets the same bytes.
+    """
     for spec in specs:
         old, data, new = theta[spec.name], update[spec.name], out[spec.name]
         if (form := format_of(spec, commit_dtype)) in QUANTIZED:

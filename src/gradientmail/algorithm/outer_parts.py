@@ -12,7 +12,8 @@ from gradientmail.backend.base import Backend
 from gradientmail.schema import TensorSpec
 
 PART = 2**23
-"""Elements in a part: enough to outweigh a thread switch, few compared with a fragment."""
+"""A part has about this many elements. That is enough to outweigh the cost of a thread switch, and
+small compared with a fragment."""
 
 type Range = tuple[TensorSpec, int, int]
 """A parameter, and the start and stop of a range of its elements."""
@@ -25,9 +26,10 @@ class Part:
     write: Callable[[], tuple[str, ...]]
     """Computes the part; returns the names of the parameters that it clamped."""
     written: Mapping[str, Mapping[str, int]]
-    """By payload (``theta``, ``outer``, ``update``) and tensor: the elements complete after it.
+    """How many of a tensor's elements are complete after this part, by payload and tensor name.
 
-    Payloads are kept apart because a parameter may be named like another one's scales.
+    The payloads are ``theta``, ``outer`` and ``update``. They have separate mappings because a
+    parameter may have the same name as the scales of another.
     """
 
 
@@ -52,9 +54,9 @@ class OuterParts:
         self.beyond: set[str] = set()
         """The names of the parameters clamped so far. The caller adds what parts return."""
         self.moves: deque[Part] = deque()
-        """The parts that write masters and momenta, and theta where it is the master."""
+        """The parts that write masters and momenta. If theta is the master, they write theta."""
         self.follows: deque[Part] = deque()
-        """The parts that derive the update and any other theta from the masters."""
+        """The parts that compute the update from the masters, and theta if it is not the master."""
         dtype = algorithm.commit_dtype
         moved = replace(change, deltas={})  # lets the deltas be released before ``follows`` run
         for outer, those in outer_steps(algorithm, specs, averaged, commits):
@@ -70,7 +72,7 @@ class OuterParts:
 def _move(
     outer: OuterStep, backend: Backend, change: Transition, ranges: Sequence[Range]
 ) -> tuple[str, ...]:
-    """``outer.move`` of some tensors, or of some elements of one."""
+    """Run ``outer.move`` on several whole tensors, or on a range of one tensor."""
     spec, start, stop = ranges[0]
     if stop - start < spec.count:
         change = change.part(backend, spec.name, start, stop)
@@ -78,7 +80,7 @@ def _move(
 
 
 def _moved(ranges: Sequence[Range], commit_dtype: str | None) -> dict[str, dict[str, int]]:
-    """The elements that ``OuterStep.move`` writes."""
+    """The ``Part.written`` of a part that runs ``OuterStep.move`` on ``ranges``."""
     outer: dict[str, int] = {}
     theta: dict[str, int] = {}
     for spec, _, stop in ranges:
@@ -89,7 +91,10 @@ def _moved(ranges: Sequence[Range], commit_dtype: str | None) -> dict[str, dict[
 
 
 def _followed(specs: Sequence[TensorSpec], commit_dtype: str | None) -> dict[str, dict[str, int]]:
-    """The elements that ``OuterStep.follow`` writes; none where theta is the master."""
+    """The ``Part.written`` of a part that runs ``OuterStep.follow`` on ``specs``.
+
+    It has no entry for a tensor whose theta is the master.
+    """
     theta = {spec.name: spec.count for spec in specs if not theta_is_master(spec, commit_dtype)}
     update = {one.name: one.count for one in update_specs(specs, commit_dtype)}
     return _without_empty(theta=theta, update=update)
@@ -100,7 +105,7 @@ def _without_empty(**written: dict[str, int]) -> dict[str, dict[str, int]]:
 
 
 def _some_at_a_time(specs: Sequence[TensorSpec]) -> Iterator[list[TensorSpec]]:
-    """The tensors in order, in groups of at least ``PART`` elements except the last."""
+    """Yield the tensors in order, in groups. All but the last have ``PART`` elements or more."""
     some: list[TensorSpec] = []
     count = 0
     for spec in specs:
@@ -115,7 +120,7 @@ def _some_at_a_time(specs: Sequence[TensorSpec]) -> Iterator[list[TensorSpec]]:
 
 
 def _cut(specs: Sequence[TensorSpec]) -> Iterator[list[Range]]:
-    """The small tensors as one part, then each large one in ranges of ``PART`` elements."""
+    """Yield all small tensors as one part, then each large one in ranges of ``PART`` elements."""
     small: list[Range] = [(spec, 0, spec.count) for spec in specs if spec.count <= PART]
     if small:
         yield small

@@ -1,4 +1,4 @@
-"""Which parameters make up which fragment: a function of the schema alone."""
+"""Assigns parameters to fragments. The result depends only on the schema and the options."""
 
 import heapq
 import re
@@ -15,9 +15,11 @@ type Plan = tuple[tuple[str, ...], ...]
 def partition(schema: Sequence[TensorSpec], how: ByBytes | Strided, fragments: int) -> Plan:
     """Cut the tensors into at most ``fragments`` parts, none of them empty.
 
-    ``ByBytes``: largest first (ties by name), each into the lightest part so far (ties to the
-    lowest index). ``Strided``: blocks in the order of their numbers to parts 0, 1, …, P-1, 0, …;
-    then the other tensors as ``ByBytes`` does, onto those loads.
+    ``ByBytes`` takes the tensors from largest to smallest, with ties ordered by name. It puts each
+    into the part that has the fewest bytes so far; on a tie, the lowest index wins.
+
+    ``Strided`` first deals the blocks, in the order of their numbers, to parts 0, 1, …, P-1, 0, ….
+    It then adds the remaining tensors to those parts as ``ByBytes`` does.
 
     Raises ``ValueError`` for an empty schema, and for a block number that is not an integer.
     """

@@ -15,28 +15,28 @@ QUANTIZED = ("F8_E4M3", "F4")
 """The formats that need a scale."""
 
 LARGEST_QUANTIZED = 2.0**127
-"""The magnitude up to which quantizing never rounds a value beyond fp32's range."""
+"""Quantizing a value of at most this magnitude never rounds it beyond fp32's range."""
 
 LARGEST = {"F32": 3.4028234663852886e38, "F16": 65504.0, "BF16": 3.3895313892515355e38}
 """The largest finite value of each plain format."""
 
 
 class ExactSpec(TensorSpec):
-    """A tensor whose deltas and updates are F32 where the run rounds those of the others.
+    """A tensor whose deltas and updates stay F32, even if the run rounds those of other tensors.
 
     Rounding the change of a running variance could make the variance negative.
     """
 
 
 def format_of(spec: TensorSpec, dtype: str | None) -> str:
-    """The format of one tensor in a payload at ``dtype``; None means the tensor's own dtype."""
+    """The format of one tensor in a payload of precision ``dtype``. None means its own dtype."""
     if dtype is None:
         return spec.dtype
     return "F32" if isinstance(spec, ExactSpec) else dtype
 
 
 def largest(dtype: str) -> float:
-    """The largest magnitude that is finite once it is encoded at ``dtype`` and decoded."""
+    """The largest magnitude that stays finite when it is encoded as ``dtype`` and decoded."""
     return LARGEST.get(dtype, LARGEST_QUANTIZED)
 
 
@@ -46,9 +46,9 @@ def scale_name(name: str) -> str:
 
 
 def delta_specs(specs: Iterable[TensorSpec], dtype: str | None) -> tuple[TensorSpec, ...]:
-    """The tensors in a delta payload at ``dtype``; None means each parameter's own dtype.
+    """The tensors in a delta payload of precision ``dtype``. None means each parameter's own dtype.
 
-    Raises ``ValueError`` when a parameter has the name that another one's scales need.
+    Raises ``ValueError`` if a parameter has the same name as the scales of another.
     """
     found = [part for spec in specs for part in _encoded_specs(spec, format_of(spec, dtype))]
     names = [spec.name for spec in found]
@@ -62,7 +62,7 @@ def delta_specs(specs: Iterable[TensorSpec], dtype: str | None) -> tuple[TensorS
 
 
 def update_specs(specs: Iterable[TensorSpec], dtype: str | None) -> tuple[TensorSpec, ...]:
-    """The payload of a commit's update; no tensor when commits carry none (``None``)."""
+    """The tensors in a commit's update. If ``dtype`` is None, commits carry no update."""
     return () if dtype is None else delta_specs(specs, dtype)
 
 
@@ -72,7 +72,7 @@ def theta_is_master(spec: TensorSpec, commit_dtype: str | None) -> bool:
 
 
 def outer_specs(specs: Iterable[TensorSpec], *, commit_dtype: str | None) -> tuple[TensorSpec, ...]:
-    """The tensors of the outer state: fp32 momentum, and an fp32 master if Θ is not its own."""
+    """The outer state's tensors: an fp32 momentum, and an fp32 master unless Θ is the master."""
     found = []
     for spec in specs:
         found.append(TensorSpec(f"momentum.{spec.name}", "F32", spec.shape))
@@ -88,7 +88,7 @@ def encode_tensors(
     dtype: str | None,
     out: Mapping[str, Array],
 ) -> None:
-    """Write F32 ``arrays`` at ``dtype`` into ``out``, the arrays of ``delta_specs``."""
+    """Encode the F32 ``arrays`` as ``dtype`` into ``out``, which has the ``delta_specs`` layout."""
     for spec in specs:
         form = format_of(spec, dtype)
         scale = out[scale_name(spec.name)] if form in QUANTIZED else None
@@ -104,7 +104,7 @@ def encode_difference(
     out: Mapping[str, Array],
     take: Take,
 ) -> list[str]:
-    """Write ``left − right`` at ``dtype`` into ``out``, the arrays of ``delta_specs``.
+    """Encode ``left − right`` as ``dtype`` into ``out``, which has the ``delta_specs`` layout.
 
     ``left`` and ``right`` are F32, F16 or BF16. Without quantization ``out`` may be ``right``.
     With quantization it returns the names of the tensors whose difference is not finite; their
@@ -134,7 +134,7 @@ def decode_tensors(
     specs: Sequence[TensorSpec],
     blank: Callable[[TensorSpec], Array],
 ) -> dict[str, Array]:
-    """The tensors of a payload of ``delta_specs``, as arrays that the arithmetic takes.
+    """Decode a payload with the ``delta_specs`` layout into F32, F16 or BF16 arrays.
 
     Arrays of an F32, F16 or BF16 payload are returned without a copy. All tensors of a quantized
     payload are written into F32 arrays from ``blank``.

@@ -1,10 +1,12 @@
-"""When each round is due. Whole numbers only.
+"""Computes the step at which each round is due, in integer arithmetic.
 
-Round ``r`` exchanges fragment ``r mod P``. Every fragment is exchanged once in ``H = sync_every``
-steps, evenly spread, as in streaming DiLoCo (arXiv 2501.18512).
+Round ``r`` exchanges fragment ``r mod P``. A *period* is the number of steps in which every
+fragment is exchanged once, normally ``H = sync_every``. Its rounds are evenly spaced, as in
+streaming DiLoCo (arXiv 2501.18512).
 
-At the beginning of a run, while the learners' directions still agree, shorter periods pay: with a
-``warmup`` of ``w`` the period is a ``w``-th of the steps so far, until that is ``H``.
+Early in a run the learners still move in similar directions, and shorter periods train better. With
+a ``warmup`` of ``w``, the period is the number of steps so far divided by ``w``, but at least ``P``
+and at most ``H``.
 """
 
 import math
@@ -14,7 +16,10 @@ from functools import cached_property
 
 @dataclass(frozen=True)
 class Schedule:
-    """``sync_every`` steps (H), the fragments that the partition gave (P <= H), and the warmup."""
+    """The rounds of a run, given its period ``sync_every`` (H) and its ``warmup``.
+
+    ``fragments`` (P) is the number of fragments that the partition produced, at most H.
+    """
 
     sync_every: int
     fragments: int
@@ -29,7 +34,7 @@ class Schedule:
 
     @cached_property
     def _starts(self) -> tuple[int, ...]:
-        """The steps at which the periods of the warmup begin, and the first one of H steps."""
+        """The start step of each warmup period, then that of the first full period of H steps."""
         starts = [0]
         while self.warmup and (period := starts[-1] // self.warmup) < self.sync_every:
             starts.append(starts[-1] + max(period, self.fragments))
@@ -40,9 +45,10 @@ class Schedule:
         return round_ // self.fragments < len(self._starts) - 1
 
     def is_short(self, round_: int, steps: int) -> bool:
-        """Whether the warmup cut this round's deltas, of ``steps`` steps, below two thirds of H.
+        """Whether this round is in the warmup, and its deltas span less than two thirds of H.
 
-        Quick steps or a slow link stretch the periods of the warmup, up to H.
+        ``steps`` is the number of steps that the deltas really span. It can exceed the scheduled
+        period: fast steps or a slow link stretch the periods of the warmup, up to H.
         """
         return self.warms_up(round_) and 3 * steps < 2 * self.sync_every
 
@@ -65,9 +71,10 @@ class Schedule:
         return start + (place + 1) * period // self.fragments
 
     def gap(self, round_: int, least: float = 0.0) -> int:
-        """Steps between the previous round and this one, at least 1; those of a period add up.
+        """The number of steps between the previous round and this one, at least 1.
 
-        During the warmup the gap is raised to ``least``, but never above the regular gap.
+        The scheduled gaps of a period add up to its length. During the warmup a gap is raised to
+        ``least``, but never above the gap that the round would have after the warmup.
         """
         gap = self.due_step(round_) - (self.due_step(round_ - 1) if round_ else 0)
         if gap >= least:
@@ -78,9 +85,9 @@ class Schedule:
 
 
 ROUND_POLLS = 3
-"""The fewest poll intervals that a round should last, so that learners miss none."""
+"""A round should last at least this many poll intervals, so that learners miss no round."""
 
 
 def least_gap(poll_interval: float, step_seconds: float | None) -> float:
-    """The steps that a round should take; infinity while their duration is unknown."""
+    """The fewest steps that a round should last; infinity while ``step_seconds`` is unknown."""
     return ROUND_POLLS * poll_interval / step_seconds if step_seconds else math.inf

@@ -1,8 +1,9 @@
 """One backend per framework: it reads and writes models, and does the exchange's arithmetic.
 
-A backend and its framework are imported on first use: for a model of that framework, or by
-``from gradientmail.backend import NumpyBackend``. Any backend can be the ``backend=`` of any
-``Session``.
+A backend and its framework are imported on first use: when a model of that framework is passed, or
+when the backend is imported by name, as in ``from gradientmail.backend import NumpyBackend``. To
+choose a backend yourself, pass it to ``Session`` as ``backend=``. Any backend works with any model
+that a session accepts.
 """
 
 import sys
@@ -37,18 +38,18 @@ _NAMES = {
 """The module of each backend."""
 
 _BACKENDS = {"torch": "TorchBackend", "mlx": "MlxBackend"}
-"""The package that a model's class comes from, and the backend for it."""
+"""Maps the package that defines a model's class to the backend for that model."""
 
 
 def __getattr__(name: str) -> Any:
-    """Import a backend; ``MissingExtra`` if its framework is not installed."""
+    """Import a backend. Raises ``MissingExtra`` if its framework is not installed."""
     if name not in _NAMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(_NAMES[name]), name)
 
 
 def backend_for(model: object) -> Backend:
-    """A backend for ``model``, chosen by where its class and its bases are defined.
+    """Choose a backend by the package that defines the class of ``model``, or a base class.
 
     A mapping that holds a NumPy array gets ``NumpyBackend``. Only the model's own framework is
     imported. Raises ``TypeError`` for an unsupported model.
@@ -72,7 +73,7 @@ def _is_numpys(value: object) -> bool:
 
 
 def _held_by(model: object) -> str:
-    """The types in a mapping that holds no arrays, for an error message."""
+    """For an error message: the types of the values in ``model``, if it is a mapping."""
     if not isinstance(model, Mapping):
         return ""
     kinds = sorted({_class_of(value) for value in model.values()})

@@ -1,7 +1,7 @@
 """Finds the attributes that a model's forward pass may read, without running it.
 
-A plain list may hold constants or collected results, and its values do not show which. If the
-forward pass never names the list, it is taken for results.
+A plain list on a module may hold constants, or results that the program collects. The values do not
+show which. If the code of the forward pass never mentions the list, it is assumed to hold results.
 """
 
 import inspect
@@ -10,7 +10,10 @@ from types import CodeType
 
 
 def named_by(method: str, modules: Iterable[object]) -> set[str]:
-    """The names in the code of the modules' ``method``, and of their methods that it names."""
+    """Collect the names that appear in the code of ``method``, in the classes of ``modules``.
+
+    If such a name is a method or property of one of these classes, its code is searched too.
+    """
     kinds = {base for module in modules for base in type(module).__mro__}
     found, pending = set[str](), {method}
     while pending:

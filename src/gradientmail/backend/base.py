@@ -1,12 +1,12 @@
-"""The interface to a framework, which reads and writes a model and does the arithmetic.
+"""The interface to a framework: reading and writing a model, and arithmetic on its tensors.
 
 ``Parameters`` is one model, used by its training thread. ``Backend`` is arithmetic over host
 memory. Any thread may call it, but two calls must not use the same array at once. Arrays are views
 of buffers that the caller owns, and results go into arrays that the caller passes. A tensor thus
 stays in one place from the model to the store.
 
-Arrays are contiguous. Large ones are worked on in chunks that stay in the processor's cache, on
-the calling thread alone: the exchange leaves the other cores to the training. Sums are float64.
+Arrays are contiguous. A backend processes large ones in chunks that fit into the processor's cache.
+It computes on the calling thread alone, which leaves the other cores to training. Sums are float64.
 Equal inputs give equal bytes.
 """
 
@@ -25,7 +25,7 @@ type Combination = Sequence[tuple[float, Array]]
 """The tensor ``Σ cᵢ·xᵢ``, with up to two terms. An empty sequence stands for the zero tensor."""
 
 type Sums = Mapping[str, tuple[Any, int]]
-"""Metrics by name: the sum of the numbers, and their count."""
+"""Maps each metric's name to the sum of its values and their count."""
 
 
 class Parameters(ABC):
@@ -36,16 +36,18 @@ class Parameters(ABC):
 
     schema: Schema
     identity: frozenset[int] = frozenset()
-    """Ids of objects that identify the model under any wrapper. This object keeps them alive."""
+    """The ``id`` values of objects that identify the model, however it is wrapped. This instance
+    keeps those objects alive, so that the ids stay unique."""
     averaged: frozenset[str] = frozenset()
     """The names of the buffers in ``schema``. Buffers are averaged, not trained."""
     unset_flags: tuple[str, ...] = ()
-    """Integer or boolean buffers that said "not initialized yet" when the model was bound."""
+    """The names of the "initialized" flags that were still zero when the model was bound. These are
+    integer or boolean buffers of layers that initialize themselves from their first batch."""
     local_buffers: tuple[str, ...] = ()
     """Names of floating-point buffers that are saved in checkpoints but not exchanged."""
 
     def check(self) -> None:  # noqa: B027 - optional if ``apply`` detects changes
-        """``ValueError`` if the model's set of tensors has changed. Training thread."""
+        """Raise ``ValueError`` if the model's set of tensors has changed. Training thread."""
 
     def end_training(self) -> None:  # noqa: B027 - most frameworks have no use for it
         """Note that no step follows, so that the user may freeze the model. Training thread."""
@@ -74,7 +76,7 @@ class Parameters(ABC):
 
     @abstractmethod
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
-        """Copy the parameters named by ``arrays`` into them (same dtypes and shapes).
+        """Copy each parameter named in ``arrays`` into its array, of the same dtype and shape.
 
         Training thread. Later changes to the parameters do not affect the copy. The returned
         function waits until the copy is complete, and any thread may call it. On CUDA the copy is
@@ -82,44 +84,48 @@ class Parameters(ABC):
         """
 
     def snapshot(self, arrays: Mapping[str, Array], sums: Sums) -> tuple[Callable[[], None], Sums]:
-        """Call ``capture``, and also return ``sums`` so that any thread can read them afterward."""
+        """Call ``capture``; return its result, and ``sums`` in a form that any thread can read."""
         ready = self.capture(arrays)
         return ready, {name: (self.readable(total), count) for name, (total, count) in sums.items()}
 
     @abstractmethod
     def stage(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
-        """Bring host ``arrays`` to where ``apply`` needs them. Any thread; may take a while."""
+        """Return host ``arrays``, copied if necessary to where ``apply`` needs them.
+
+        Any thread may call this. It may be slow.
+        """
 
     @abstractmethod
     def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
-        """Write ``mixing·θ + (1−mixing)·Θ`` into the parameters, Θ being what was staged.
+        """Write ``mixing·θ + (1−mixing)·Θ`` into the parameters θ, where Θ is ``staged``.
 
-        Training thread. In place: storage, ``requires_grad`` and optimizer state stay as they
-        are, and autograd does not notice. Does not wait for the device.
+        Training thread. It writes in place: storage, ``requires_grad`` and optimizer state stay as
+        they are, and autograd does not notice. It does not wait for the device.
         """
 
     def carry_over(
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
     ) -> bool:
-        """Write ``Θ + share·(θ − origin)`` like ``apply``. Both inputs come from ``stage``.
+        """Write ``Θ + share·(θ − origin)`` into the parameters θ, in the same way as ``apply``.
 
-        Buffers are statistics, and become Θ. Returns False if it fell back to writing only Θ.
+        Θ is ``staged``. Both ``staged`` and ``origin`` come from ``stage``. Buffers are statistics,
+        so they are simply set to Θ. Returns False if it fell back to writing Θ everywhere.
         """
         del origin, share
         self.apply(staged)
         return False
 
     def add_number(self, total: Any, value: Any) -> Any:
-        """``total + value``, for a number on any device, without waiting for the device.
+        """Return ``total + value``, without waiting for the device that ``value`` is on.
 
-        ``total`` is None at first. Training thread. ``TypeError`` or ``ValueError`` unless
-        ``value`` is one number.
+        Training thread. For a metric's first value, ``total`` is None. Raises ``TypeError`` or
+        ``ValueError`` unless ``value`` is a single number.
         """
         number = float(value.item() if hasattr(value, "item") else value)
         return number if total is None else total + number
 
     def readable(self, total: Any) -> Any:
-        """``total`` in a form that any thread can pass to ``float``, which may block."""
+        """Return ``total`` so that any thread can call ``float`` on it. ``float`` may block."""
         return total
 
     @abstractmethod
@@ -136,7 +142,7 @@ class Backend(ABC):
     def bind(self, model: object) -> Parameters:
         """The exchanged parameters of ``model``.
 
-        ``ValueError`` or ``TypeError`` naming what is wrong.
+        Raises ``ValueError`` or ``TypeError`` with a message that says what is wrong.
         """
 
     def bind_with_buffers(self, model: object) -> Parameters:
@@ -152,10 +158,11 @@ class Backend(ABC):
 
     @abstractmethod
     def array(self, buffer: memoryview, dtype: str, shape: tuple[int, ...]) -> Array:
-        """A view of ``buffer``, which is exactly the data of a tensor of this dtype and shape.
+        """View ``buffer``, which holds exactly one tensor of this dtype and shape, as an array.
 
-        It keeps ``buffer`` alive. For ``F4`` the shape counts elements, two a byte, and the array
-        is one of bytes. The buffer may be read-only; then the array is only read.
+        The array keeps ``buffer`` alive. For ``F4``, ``shape`` counts elements, but the result is
+        an array of bytes with two elements in each. ``buffer`` may be read-only if nothing is
+        written to the array.
         """
 
     def part(self, array: Array, start: int, stop: int) -> Array:
@@ -178,11 +185,11 @@ class Backend(ABC):
 
     @abstractmethod
     def add(self, left: Array, right: Array, out: Array) -> None:
-        """``out = left + right``, as ``subtract`` computes it."""
+        """``out = left + right``, with the same rounding and requirements as ``subtract``."""
 
     @abstractmethod
     def sum_of_squares(self, x: Array) -> float:
-        """``Σ x²`` in float64 of an F32, F16 or BF16 array.
+        """``Σ x²`` of an F32, F16 or BF16 array, in float64.
 
         The result is finite if and only if every element is finite.
         """
@@ -193,26 +200,26 @@ class Backend(ABC):
 
     @abstractmethod
     def clamp(self, x: Array, limit: float) -> None:
-        """Bring an F32, F16 or BF16 array into [−limit, limit], in place; NaN becomes 0.
+        """Clamp an F32, F16 or BF16 array to [−limit, limit], in place; NaN becomes 0.
 
-        ``limit`` is positive and a value of the array's dtype.
+        ``limit`` must be positive and exactly representable in the array's dtype.
         """
 
     @abstractmethod
     def dot(self, x: Array, y: Array) -> float:
-        """``Σ x·y`` in float64 of two F32, F16 or BF16 arrays with finite elements."""
+        """``Σ x·y`` of two F32, F16 or BF16 arrays with finite elements, in float64."""
 
     def sum_of_products(self, x: Array, y: Array) -> float:
         """Another name for ``dot``."""
         return self.dot(x, y)
 
     def subtract_squares(self, left: Array, right: Array, out: Array) -> float:
-        """``subtract``, and ``sum_of_squares`` of what it wrote; possibly in one pass."""
+        """``subtract``, then return ``sum_of_squares(out)``. A backend may do both in one pass."""
         self.subtract(left, right, out)
         return self.sum_of_squares(out)
 
     def dot_squares(self, x: Array, y: Array) -> tuple[float, float]:
-        """``dot`` of both and ``sum_of_squares`` of ``y``; a backend may do it in one pass.
+        """Return ``dot(x, y)`` and ``sum_of_squares(y)``. A backend may do both in one pass.
 
         ``x`` must be finite. If ``y`` is not, the sum of squares is not finite, and the dot product
         is undefined.
@@ -222,17 +229,19 @@ class Backend(ABC):
 
     @abstractmethod
     def accumulate(self, out: Array, x: Array, *, keep: float, scale: float) -> None:
-        """``out = keep·out + scale·x`` for an F32 ``out``; with ``keep == 0`` out is not read.
+        """``out = keep·out + scale·x``, where ``out`` is F32.
 
-        With ``keep == 0`` an F32 ``x`` may be ``out``; otherwise they share no memory.
+        If ``keep`` is 0, ``out`` is not read, and an F32 ``x`` may be ``out`` itself. Otherwise the
+        two must not share memory.
+
         ``keep``, ``scale`` and each product are rounded to fp32 before the sum, so that exact
-        opposites cancel exactly.
-        ``scale`` may exceed fp32's range; a result within that range must still be correct.
+        opposites cancel exactly. ``scale`` may exceed fp32's range; a result within that range must
+        still be correct.
         """
 
     @abstractmethod
     def combine(self, delta: Combination, out: Array) -> None:
-        """``out = Σ cᵢ·xᵢ`` (F32 ``out``), each product rounded before the sum.
+        """``out = Σ cᵢ·xᵢ``, where ``out`` is F32. Each product is rounded before the sum.
 
         An empty sum is zero. The ``cᵢ`` may lie outside fp32's range, here and in ``nesterov``.
         """
@@ -287,10 +296,10 @@ class Backend(ABC):
         scale: Array,
         blank: Callable[[], Array],
     ) -> bool:
-        """``encode`` of ``left − right`` in a quantized ``dtype``; possibly in one pass.
+        """Encode ``left − right`` in a quantized ``dtype``. A backend may do it in one pass.
 
-        ``blank`` allocates an F32 scratch array of their shape. Returns False if an element of the
-        difference is not finite; ``data`` and ``scale`` are then undefined.
+        ``blank`` allocates an F32 scratch array of the shape of ``left``. Returns False if an
+        element of the difference is not finite; ``data`` and ``scale`` are then undefined.
         """
         difference = blank()
         self.subtract(left, right, difference)
@@ -316,10 +325,10 @@ class Backend(ABC):
 
 
 def fp32_factors(scale: float) -> list[float]:
-    """Fp32 factors with the product ``scale``; multiplying by each in turn stays in range.
+    """Split ``scale`` into factors that each fit into fp32, to be applied one after another.
 
-    This handles a coefficient outside fp32's range whose products are within it. Raises
-    ``ValueError`` if ``scale`` is not finite.
+    A coefficient may lie outside fp32's range while its products with an array lie within it.
+    Raises ``ValueError`` if ``scale`` is not finite.
     """
     if not math.isfinite(scale):
         raise ValueError(f"a coefficient must be finite, not {scale!r}")

@@ -1,9 +1,13 @@
 """Short hashes of the tensors that are not exchanged, to compare them between nodes.
 
-A run does not carry frozen parameters, permutations or tables. If they differ between nodes, equal
-commits give different outputs. A sample of elements suffices, since random tensors differ almost
-everywhere. Floats are rounded to bfloat16 first, so that a bfloat16 copy counts as equal.
-A float16 copy is rounded twice, so it is compared with other precisions by a coarser sketch.
+A run does not exchange frozen parameters, permutations or tables. If these differ between nodes,
+the same commit gives different outputs. A sample of elements suffices, since random tensors differ
+almost everywhere. Floats are rounded to bfloat16 first, so that a bfloat16 copy counts as equal.
+
+A float16 copy ends up rounded twice, so its hash may differ from the original's. It is therefore
+compared with other dtypes by a coarser summary, the *sketch*.
+
+A tensor may have several entries. Each is stored under the tensor's name plus a suffix.
 """
 
 import hashlib
@@ -16,24 +20,29 @@ from typing import Any
 SAMPLED = 1024
 """A fingerprint covers up to this many evenly spaced elements of a tensor."""
 LAST = 16
-"""A second fingerprint covers this many final elements of a large tensor, where new tokens go."""
+"""A larger tensor gets a second fingerprint, which covers this many elements at its end. That is
+where an embedding holds added tokens."""
 SCATTERED = 256
-"""Further elements that the second one covers: evenly spaced ones may all lie in one column."""
+"""The second fingerprint also covers this many scattered elements, because the evenly spaced ones
+may all lie in one column."""
 GOLDEN = 0x9E3779B97F4A7C15
-"""2**64 over the golden ratio. Its multiples scatter evenly (Fibonacci hashing)."""
+"""2**64 divided by the golden ratio. Its multiples scatter evenly (Fibonacci hashing)."""
 END = "[+]"
 """The suffix of the second fingerprint's name. Earlier versions ignore unknown names."""
 SKETCH = "[~]"
-"""The suffix of a sketch's name. A sketch is the dtype, a hash of the signs and some magnitudes."""
+"""The suffix of a sketch's name. A sketch holds the dtype, a hash of the sampled elements' signs,
+and a few of their magnitudes."""
 BLANK = "[=]"
-"""The suffix of the mark on zeros and on vectors of ones, with which statistics begin."""
+"""The suffix of an entry that marks a tensor of zeros or a vector of ones. Running statistics start
+with these values."""
 SHAPE = "[#]"
-"""The suffix for the shape of a cache, which grows with use: only equal shapes are compared."""
+"""The suffix of the entry that holds a cache's shape. A cache grows with use, so its values are
+compared only if the shapes are equal."""
 VALUES, INDICES = "[v]", "[i]"
-"""The suffixes for the parts of sparse tensors. MLX's complex arrays also take ``VALUES``, because
-earlier versions store another hash under their plain names."""
+"""The suffixes for the values and the indices of a sparse tensor. MLX's complex arrays also get
+``VALUES``, because earlier versions store a different hash under their plain names."""
 MOST_HELD = 64
-"""The most items that are read of a plain list or dict, which may hold a whole data set."""
+"""At most this many items of a plain list or dict are read, since it may hold a whole data set."""
 TRANSIENT = re.compile(
     r"cache|history|example|running|moving|outputs?$"
     r"|(?<![a-z])(state|last|prev|best|loss(es)?|step|count(er)?|ema|rng)s?(?![a-z])"
@@ -42,11 +51,11 @@ TRANSIENT = re.compile(
 ONE = 0x3F80
 """The bfloat16 bit pattern of 1."""
 FLOAT16_RANGE = 0x3880, 0x4780
-"""The bfloat16 bit patterns of 2**-14 and 2**16, between which float16 has its full precision."""
+"""The bfloat16 bit patterns of 2**-14 and 2**16. In this range, float16 has full precision."""
 
 
 def sampled(count: int) -> list[int]:
-    """The flat indices to read of a tensor of ``count`` elements."""
+    """The flat indices to sample from a tensor of ``count`` elements."""
     if count <= SAMPLED:
         return list(range(count))
     spaced = (index * count // SAMPLED for index in range(SAMPLED))
@@ -55,13 +64,19 @@ def sampled(count: int) -> list[int]:
 
 
 def coordinates(shape: Sequence[int], flat: Sequence[int]) -> list[list[int]]:
-    """Flat indices as one list for each axis. Flattening a broadcast tensor would copy it whole."""
+    """Convert flat indices into one list of indices per axis.
+
+    This avoids flattening the tensor, which would copy all of a broadcast one.
+    """
     axes = [(math.prod(shape[axis + 1 :]), size) for axis, size in enumerate(shape)]
     return [[index // stride % size for index in flat] for stride, size in axes]
 
 
 def numpy_sample(value: Any) -> Any:
-    """The ``sampled`` elements of a NumPy array of real numbers, in float32; else None."""
+    """If ``value`` is a NumPy array of real numbers, its ``sampled`` elements in float32.
+
+    Returns None for any other value, and for a 0-d array.
+    """
     is_array = (type(value).__module__, type(value).__name__) == ("numpy", "ndarray")
     if is_array and value.ndim and value.dtype.kind in "iubf":
         with sys.modules["numpy"].errstate(all="ignore"):
@@ -72,7 +87,10 @@ def numpy_sample(value: Any) -> Any:
 def fingerprints(
     name: str, shape: Sequence[int], values: Sequence[int], dtype: object = None
 ) -> dict[str, str]:
-    """Hash a tensor's shape and the bit patterns of its ``sampled`` elements (two if complex)."""
+    """Return all entries of one tensor: its fingerprints and any sketch, shape or blank mark.
+
+    ``values`` are the bit patterns of the ``sampled`` elements. A complex element has two.
+    """
     parts = {name: values}
     if math.prod(shape) > SAMPLED:
         cut = len(values) * SAMPLED // (SAMPLED + SCATTERED + LAST)
@@ -91,7 +109,7 @@ def fingerprints(
 
 
 def differing(ours: Mapping[str, str], theirs: Mapping[str, str]) -> tuple[str, ...]:
-    """The sorted names of the tensors that both have, and whose values differ."""
+    """The sorted names of the tensors that are in both mappings, but with different values."""
     keys = {key for key, own in ours.items() if own != theirs.get(key, own)}
     names = {
         name.removesuffix(VALUES).removesuffix(INDICES)
@@ -103,7 +121,7 @@ def differing(ours: Mapping[str, str], theirs: Mapping[str, str]) -> tuple[str, 
 
 
 def _is_float16_copy(ours: list[str], theirs: list[str]) -> bool:
-    """Whether exactly one sketch is of float16, and rounding explains how the two differ."""
+    """Whether exactly one of two sketches comes from float16, and they differ only by rounding."""
     if (ours[0] == "float16") == (theirs[0] == "float16") or ours[1:2] != theirs[1:2]:
         return False
     pairs = zip(ours[2:], theirs[2:], strict=False)

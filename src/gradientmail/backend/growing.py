@@ -8,10 +8,10 @@ from gradientmail.events import Callback, ParametersStayLocal
 
 
 class GrowingParameters(Parameters):
-    """The parameters of a model that may gain others without an error."""
+    """The parameters of a model in which adding a parameter gives a warning, not an error."""
 
     announce: Callback | None = None
-    """Receives the warning; set by the session."""
+    """The callback that receives the ``ParametersStayLocal`` warning. The session sets it."""
     _reported: frozenset[str] = frozenset()
 
     @abstractmethod

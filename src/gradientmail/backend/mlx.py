@@ -4,10 +4,10 @@ MLX arrays are immutable: a model changes by getting new arrays. So a snapshot c
 thread only a second reference, and writing a commit replaces each array in the module tree.
 
 Since version 0.31.2, MLX gives each thread its own streams. Only the thread that made a lazy array
-can evaluate it. Reading an array that another thread is computing is a race. A thread that has
-computed leaves a worker thread behind forever. Therefore MLX computes only on the training thread.
-Arrays are evaluated before they leave it, and arrays that come to it are plain copies from the
-host.
+can evaluate it, and reading an array while another thread computes it is a race. Also, every thread
+that computes in MLX starts a worker thread that never ends. Therefore only the training thread
+computes in MLX. It evaluates arrays before it passes them to another thread, and the arrays that it
+receives are plain copies from the host.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -45,15 +45,15 @@ type Path = tuple[Any, ...]
 
 
 class MlxBackend(HostArithmetic):
-    """Parameters of MLX modules; arithmetic in NumPy over buffers of host memory."""
+    """Binds MLX modules, and does arithmetic in NumPy over buffers of host memory."""
 
     name = "mlx"
 
     def bind(self, model: object) -> "MlxParameters":
         """The trainable float32, float16 and bfloat16 parameters of an ``mlx.nn.Module``.
 
-        Names are MLX's dotted paths, such as ``layers.0.weight``. Raises ``TypeError`` for
-        another object, ``ValueError`` naming what cannot be exchanged.
+        Names are MLX's dotted paths, such as ``layers.0.weight``. Raises ``TypeError`` if ``model``
+        is not a module, and ``ValueError`` if a parameter cannot be exchanged.
         """
         if not isinstance(model, nn.Module):
             raise TypeError(f"a model is an mlx.nn.Module, not a {type(model).__qualname__}")
@@ -61,10 +61,13 @@ class MlxBackend(HostArithmetic):
 
 
 class MlxParameters(GrowingParameters):
-    """The parameters that are trainable now; a later ``freeze`` or ``unfreeze`` keeps the set."""
+    """The parameters that were trainable when the model was bound.
+
+    A later ``freeze`` or ``unfreeze`` does not change which ones are exchanged.
+    """
 
     def __init__(self, model: nn.Module) -> None:
-        """Check the parameters; ``ValueError`` naming one that cannot be exchanged."""
+        """Check the parameters. Raises ``ValueError`` if one cannot be exchanged."""
         self._model = model
         self._paths: dict[str, Path] = {}
         self._specs: dict[str, TensorSpec] = {}
@@ -99,17 +102,19 @@ class MlxParameters(GrowingParameters):
             may_count = mx.issubdtype(x.dtype, mx.integer) or TRANSIENT.search(name.split(".")[-1])
             if name not in known and (x.ndim or not may_count):
                 key = name + VALUES if x.dtype == mx.complex64 else name
-                with suppress(Exception):  # left by `mx.compile`, or another thread
+                # An array cannot be evaluated if it leaked from `mx.compile` or another thread.
+                with suppress(Exception):
                     found |= fingerprints(key, x.shape, _patterns(x), x.dtype)
         return found
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Keep references to the current parameters; the returned function copies them.
 
-        Lazy parameters are evaluated first. Later updates make new arrays, so these stay unchanged,
-        and take extra memory until they are copied.
+        Lazy parameters are evaluated first. Later updates create new arrays, so the referenced ones
+        stay unchanged. They take extra memory until they are copied.
         """
-        # `contiguous` shares row-contiguous memory, through a new object that `+=` cannot change.
+        # `contiguous` does not copy a row-contiguous array. But it returns a new object, which a
+        # later `+=` on the parameter does not change.
         held = {name: mx.contiguous(self._leaf(name)) for name in arrays}
         _evaluate(list(held.values()))
 
@@ -124,11 +129,11 @@ class MlxParameters(GrowingParameters):
         return copy
 
     def stage(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
-        """MLX arrays with the values of ``arrays``; on any thread, as nothing is computed."""
+        """Copy ``arrays`` into MLX arrays. This computes nothing, so any thread may call it."""
         return {name: mx.array(array) for name, array in arrays.items()}
 
     def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
-        """Put ``mixing·θ + (1−mixing)·Θ`` in the parameters' places."""
+        """Replace each parameter θ with ``mixing·θ + (1−mixing)·Θ``."""
         old = {name: self._leaf(name) for name in staged}
         new = dict(staged)
         if mixing:
@@ -138,7 +143,7 @@ class MlxParameters(GrowingParameters):
     def carry_over(
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
     ) -> bool:
-        """Put ``Θ + share·(θ − origin)`` in the parameters' places."""
+        """Replace each parameter θ with ``Θ + share·(θ − origin)``."""
         self._put({n: _moved(x, self._leaf(n), origin[n], share) for n, x in staged.items()})
         return True
 
@@ -176,7 +181,10 @@ class MlxParameters(GrowingParameters):
         return found
 
     def _leaf(self, name: str) -> Any:
-        """The parameter's current array; ``ValueError`` if it is gone or its type has changed."""
+        """The parameter's current array.
+
+        Raises ``ValueError`` if it is gone, or if its dtype or shape has changed.
+        """
         spec = self._specs[name]
         try:
             array = self._at(self._paths[name])
@@ -195,7 +203,7 @@ class MlxParameters(GrowingParameters):
 
 
 def _arrays(tree: Any, path: Path) -> Iterator[tuple[Path, Any]]:
-    """Every array of nested dicts and lists, with its place."""
+    """Yield the path and the array of every array in nested dicts and lists."""
     if isinstance(tree, mx.array):
         yield path, tree
     elif isinstance(tree, (dict, list)):
@@ -210,7 +218,11 @@ def _name(path: Path) -> str:
 def _unregistered(
     tree: Any, path: Path, seen: set[int], read: set[str], *, wanted: bool = True
 ) -> Iterator[tuple[str, Any]]:
-    """The arrays that are not in ``seen``. Scalars and containers need a name in ``read``."""
+    """Yield the name and value of each array in ``tree`` whose id is not in ``seen``.
+
+    ``read`` holds the attribute names that the forward pass uses. A module's scalars, and the
+    arrays in its lists and dicts, are yielded only if their attribute is in ``read``.
+    """
     if id(tree) in seen:
         return
     if isinstance(tree, (dict, list, tuple)):
@@ -270,14 +282,14 @@ def _spec(name: str, array: Any) -> TensorSpec:
 
 
 def _mixed(theta: Any, committed: Any, mixing: float) -> Any:
-    """``mixing·θ + (1−mixing)·Θ`` in fp32, then θ's dtype. Exact where θ equals Θ."""
+    """``mixing·θ + (1−mixing)·Θ`` in fp32, cast to θ's dtype. It is exact where θ equals Θ."""
     old, new = theta.astype(mx.float32), committed.astype(mx.float32)
     mean = mixing * old + (1.0 - mixing) * new
     return mx.where(old == new, new, mean).astype(theta.dtype)
 
 
 def _moved(committed: Any, theta: Any, origin: Any, share: float) -> Any:
-    """``Θ + share·(θ − origin)`` in fp32, then θ's dtype."""
+    """``Θ + share·(θ − origin)`` in fp32, cast to θ's dtype."""
     way = theta.astype(mx.float32) - origin.astype(mx.float32)
     return (committed.astype(mx.float32) + share * way).astype(theta.dtype)
 

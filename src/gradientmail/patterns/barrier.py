@@ -16,7 +16,7 @@ from gradientmail.mailbox.blocking import Store
 from gradientmail.runtime.clock import Clock
 
 GRACE_SECONDS = 1.0
-"""Extra seconds after the timeout for a call that the store has not answered yet."""
+"""After the timeout, ``wait`` allows this many more seconds for a pending store call to finish."""
 
 
 @dataclass(slots=True)
@@ -37,7 +37,8 @@ class Meeting:
     async def complete(self, seconds: float) -> bool:
         """Arrive, then poll until all parties have arrived; False if ``seconds`` pass first."""
         ends = self.clock.now() + seconds
-        # False is fine, too: an earlier try, wait or process of this learner has arrived.
+        # The result does not matter. False means that this learner has already arrived: in a
+        # retried request, an earlier wait or an earlier process.
         await self.mailbox.put_if_absent(layout.arrival_key(self.name, self.learner), b"")
         self.present = True
         while True:
@@ -54,7 +55,8 @@ class Barrier:
 
     Args:
         mailbox: where the run is.
-        learner_id: this node's id, 1 to 64 of ``a-z``, ``0-9`` and ``-``. Each id counts once.
+        learner_id: this node's id, 1 to 64 characters from ``a-z``, ``0-9`` and ``-``. Each id
+            counts once.
         poll_interval: seconds between listings while waiting.
 
     """
@@ -68,14 +70,15 @@ class Barrier:
         self._poll_interval = seconds_of("poll_interval", poll_interval)
 
     def wait(self, name: str, *, parties: int, timeout: float | None = None) -> frozenset[str]:
-        """Arrive at the barrier ``name`` and wait until ``parties`` learners or more have.
+        """Arrive at the barrier ``name``, and wait until at least ``parties`` learners are there.
 
         Returns the ids of all learners that have arrived. Calls to an unreachable store are
         retried. The mailbox is polled at least once, however short the ``timeout``.
 
         Raises:
-            TimeoutError: too few arrived within ``timeout`` seconds; the message lists them. This
-                node's arrival stays, so that a later wait or another node counts it.
+            TimeoutError: too few learners arrived within ``timeout`` seconds. The message lists
+                those that did. This node's arrival stays, so it counts for other nodes and for a
+                later wait.
             ValueError: the name is empty, or holds ``/`` or control characters; ``parties`` is
                 below 1, or ``timeout`` below 0.
 

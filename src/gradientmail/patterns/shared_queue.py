@@ -23,7 +23,7 @@ from gradientmail.mailbox.blocking import STOP_SECONDS, Store
 from gradientmail.runtime.clock import Clock
 
 CLOSE_SECONDS = 5.0
-"""Seconds that leaving the context waits for a running ``load`` before abandoning its thread."""
+"""On exit, the queue waits this many seconds for a running ``load``, then abandons its thread."""
 
 
 def shared_queue[V, T](
@@ -34,7 +34,7 @@ def shared_queue[V, T](
     load: Callable[[V], T],
     prefetch: int = 8,
 ) -> "SharedQueue[V, T]":
-    """A context manager that iterates over the units that this node claims, already loaded.
+    """Return a context manager that claims units for this node, loads them, and yields the items.
 
     Units are claimed one at a time, in the order of the mapping, by whichever node comes first. A
     background thread loads up to ``prefetch`` items ahead. The iterator ends when nothing is left
@@ -42,15 +42,17 @@ def shared_queue[V, T](
     claimed, and a later node with the same ``learner_id`` gets them again.
 
     Args:
-        units: the argument of ``load`` by unit id. Ids must be the same on all nodes; arguments,
-            such as paths, may differ. An id is claimed once in a run, so give each epoch its own.
+        units: maps each unit's id to the argument for ``load``. Ids must be the same on all nodes;
+            arguments, such as paths, may differ. An id can be claimed only once in a run, so give
+            each epoch its own ids.
         mailbox: where the run is. While it cannot be reached, claims are retried.
         learner_id: this node's id.
-        load: makes the item of a unit; called on the background thread, one call at a time.
-        prefetch: how many units are claimed ahead of the one consumed last.
+        load: turns a unit's argument into an item. It runs on the background thread, one call at a
+            time.
+        prefetch: the most units that may be claimed but not yet consumed.
 
     Raises:
-        ValueError, TypeError: an argument is not usable; says which and why.
+        ValueError, TypeError: an argument is invalid. The message says which one and why.
 
     If ``load`` or the mailbox fails, the iterator yields the loaded items, then raises the error.
 
@@ -69,10 +71,11 @@ def shared_queue[V, T](
 
 
 async def claim_unit(mailbox: Mailbox, clock: Clock, unit: str, learner: str) -> bool:
-    """Claim a unit; whether it is this learner's now.
+    """Try to claim a unit; return whether it now belongs to this learner.
 
-    The claim is read back even if the put returned False. It may come from an earlier try whose
-    answer was lost, or from an earlier process with this id.
+    The claim is read back even if the put returned False, because the existing claim may be this
+    learner's own. It may come from a request whose answer was lost, or from an earlier process with
+    this id.
     """
     key, as_it_is = layout.unit_key(unit), layout.UNITS + unit
     if as_it_is != key and await mailbox.get(as_it_is) is not None:  # claimed by version 0.1.0
@@ -85,7 +88,7 @@ async def claim_unit(mailbox: Mailbox, clock: Clock, unit: str, learner: str) ->
             return False
         if holder is not None:
             return bytes(holder) == learner.encode()
-        await clock.sleep(1.0)  # deleted in between, so that it is free again
+        await clock.sleep(1.0)  # the claim was deleted after the put, so the unit is free again
 
 
 @dataclass(frozen=True, slots=True)

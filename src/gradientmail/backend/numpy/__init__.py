@@ -1,4 +1,4 @@
-"""NumPy: the reference for every payload format, and dicts of arrays as models."""
+"""The NumPy backend: the reference for every payload format. Its models are dicts of arrays."""
 
 from gradientmail.backend.numpy.backend import NumpyBackend
 

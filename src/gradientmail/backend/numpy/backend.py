@@ -1,6 +1,6 @@
-"""The NumPy backend: it is the reference arithmetic, and takes dicts of arrays as models.
+"""The NumPy backend. Its arithmetic is the reference, and its models are dicts of arrays.
 
-A node needs no other framework to close rounds, to train arrays of its own and to read a run.
+With NumPy alone, a node can close rounds, train its own arrays and read a run.
 """
 
 import math
@@ -22,7 +22,10 @@ class HostArithmetic(Backend):
     """
 
     def array(self, buffer: memoryview, dtype: str, shape: tuple[int, ...]) -> Values:
-        """An array over ``buffer``. F8_E4M3, F8_E8M0 and F4 give bytes; two F4 values share one."""
+        """View ``buffer`` as an array. F8_E4M3, F8_E8M0 and F4 give an array of bytes.
+
+        For F4, each byte holds two elements.
+        """
         if dtype == "F4":
             shape = (math.prod(shape) // 2,)
         kind = bfloat16() if dtype == "BF16" else np.dtype(_DTYPES[dtype])
@@ -69,7 +72,7 @@ class HostArithmetic(Backend):
 
     @quiet
     def subtract_squares(self, left: Values, right: Values, out: Values) -> float:
-        """``subtract`` and ``sum_of_squares`` of the result, piece by piece in the cache."""
+        """``subtract``, then return ``sum_of_squares(out)``. It does both in one pass."""
         operate, product, total = _Elementwise(np.subtract, out), _Product(out), 0.0
         for x, y, o in chunks(left, right, out):
             operate(x, y, o)
@@ -78,7 +81,7 @@ class HostArithmetic(Backend):
 
     @quiet
     def dot_squares(self, x: Values, y: Values) -> tuple[float, float]:
-        """``dot`` and ``sum_of_squares`` of ``y``, piece by piece in the cache."""
+        """Return ``dot(x, y)`` and ``sum_of_squares(y)``, computed in one pass."""
         product, dot, squares = _Product(x), 0.0, 0.0
         for a, b in chunks(x, y):
             squares += product(b, b)
@@ -117,7 +120,7 @@ class HostArithmetic(Backend):
         new_momentum: Values,
         new_master: Values,
     ) -> bool:
-        """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, each chunk read once."""
+        """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, in one pass."""
         factors = [_factors(scale) for scale, _ in delta]
         decay, rate = np.float32(beta), np.float32(lr)
         products, steps, finite = scratch(master), scratch(master), True
@@ -194,12 +197,12 @@ class HostArithmetic(Backend):
 
 
 class NumpyBackend(HostArithmetic):
-    """Models are dicts of NumPy arrays."""
+    """The backend for models that are dicts of NumPy arrays."""
 
     name = "numpy"
 
     def bind(self, model: object) -> NumpyParameters:
-        """The floating arrays of a dict (or another mapping) of NumPy arrays by name.
+        """The floating-point arrays of ``model``, a mapping from names to NumPy arrays.
 
         Raises ``TypeError`` or ``ValueError`` that names what cannot be exchanged, and what to do.
         """
@@ -207,7 +210,7 @@ class NumpyBackend(HostArithmetic):
 
 
 class _Elementwise:
-    """``operation`` on pieces, in fp32 and rounded once."""
+    """Applies ``operation`` to two pieces. It computes in fp32 and rounds the result once."""
 
     def __init__(self, operation: np.ufunc, like: Values) -> None:
         self._operation = operation
@@ -223,7 +226,7 @@ class _Elementwise:
 
 
 class _Product:
-    """``Σ x·y`` of pieces in float64, on the calling thread alone: no BLAS."""
+    """Computes ``Σ x·y`` of two pieces in float64. It avoids BLAS, which may use other threads."""
 
     def __init__(self, like: Values) -> None:
         self._scratch = [scratch(like, np.float64) for _ in range(2)]
@@ -248,7 +251,7 @@ def _fp32(x: Values, memory: Values) -> Values:
 
 
 def _scaled(x: Values, factors: Sequence[np.float32], out: Values) -> Values:
-    """``out = x`` times all factors, ``out`` being F32."""
+    """Multiply ``x`` by all ``factors``, and write the result into the F32 array ``out``."""
     x = _fp32(x, out)
     for factor in factors:
         x = np.multiply(x, factor, out=out)

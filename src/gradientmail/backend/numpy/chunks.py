@@ -1,4 +1,4 @@
-"""NumPy arrays in pieces that stay in the processor's second-level cache.
+"""Cuts NumPy arrays into pieces that fit into the processor's second-level cache.
 
 This module imports NumPy and ``ml_dtypes`` for the backend. ``ml_dtypes`` defines bfloat16, and is
 imported only when that is needed.
@@ -20,12 +20,12 @@ except ModuleNotFoundError as error:
 type Values = NDArray[Any]
 
 CHUNK = 2**15
-"""Elements worked on at a time: whole F4 blocks, and a quarter of a megabyte in float64."""
+"""A piece has this many elements. That is a whole number of F4 blocks, and 256 KiB in float64."""
 
 
 @cache
 def bfloat16() -> np.dtype[Any]:
-    """The dtype of bfloat16 arrays. ``MissingExtra`` without the package that defines it."""
+    """The dtype of bfloat16 arrays. Raises ``MissingExtra`` if ``ml_dtypes`` is not installed."""
     try:
         import ml_dtypes
     except ModuleNotFoundError as error:
@@ -34,7 +34,10 @@ def bfloat16() -> np.dtype[Any]:
 
 
 def chunks(*arrays: Values) -> Iterator[tuple[Values, ...]]:
-    """Corresponding flat pieces of contiguous arrays of equal size; none for empty arrays."""
+    """Yield tuples of matching flat pieces of contiguous arrays of equal size.
+
+    Empty arrays yield nothing.
+    """
     flat = [array.reshape(-1) for array in arrays]
     for start in range(0, flat[0].size, CHUNK):
         yield tuple(array[start : start + CHUNK] for array in flat)

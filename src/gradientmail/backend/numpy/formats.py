@@ -1,6 +1,6 @@
-"""The formats of payloads on NumPy arrays, bit by bit as ``Backend.encode`` states them.
+"""Encodes and decodes NumPy arrays in exactly the formats that ``Backend.encode`` specifies.
 
-E4M3 and E2M1 are arrays of bytes here, and need no package beside NumPy.
+E4M3 and E2M1 data are arrays of bytes here, so they need no package other than NumPy.
 """
 
 import math
@@ -11,7 +11,7 @@ from gradientmail.backend.numpy.chunks import CHUNK, Values, chunks, np, scratch
 from gradientmail.schema import BLOCK
 
 type Pieces = Callable[[], Iterator[Values]]
-"""Iterates over a tensor from its start, in flat fp32 pieces of ``CHUNK`` elements."""
+"""Each call iterates over a tensor from its start, in flat fp32 pieces of ``CHUNK`` elements."""
 
 
 def pieces_of(x: Values) -> Pieces:
@@ -20,7 +20,7 @@ def pieces_of(x: Values) -> Pieces:
 
 
 def convert(source: Values, target: Values, dtype: str) -> None:
-    """Convert between F32, F16 and BF16. ``ValueError`` for another ``dtype``."""
+    """Convert between F32, F16 and BF16. Raises ``ValueError`` for any other ``dtype``."""
     if dtype not in ("F32", "F16", "BF16"):
         raise ValueError(f"unknown format {dtype!r}, or its scale is missing")
     for x, out in chunks(source, target):
@@ -36,7 +36,7 @@ def _encode_e4m3(pieces: Pieces, data: Values, scale: Values) -> bool:
         if not math.isfinite(most):
             return False
         largest = max(largest, most)
-    # A subnormal's exponent field reads -127; its true exponent is less, and both are clamped.
+    # A subnormal's exponent field reads -127, and its true exponent is lower. Both clamp to -126.
     exponent = min(max(math.frexp(largest)[1] - 1 - 7, -126), 127) if largest else 0
     scale.fill(2.0**exponent)
     inverse = np.float32(2.0**-exponent)
@@ -54,13 +54,17 @@ def _encode_e4m3(pieces: Pieces, data: Values, scale: Values) -> bool:
 
 
 def _e4m3_codes(scaled: Values, code: Values, other: Values) -> Values:
-    """Write the codes of magnitudes up to 256 into ``code``. Overwrites ``scaled`` and ``other``.
+    """Write the E4M3 codes of ``scaled``, which holds magnitudes up to 256, into ``code``.
 
-    Below 2^-6 the values are multiples of 2^-9. That is fp32's step at 2^14, so adding 2^14 leaves
-    the code in the last bits. From 2^-6 on, the code is the fp32 bits without the last 20, less the
-    difference of the biases. Adding half a unit minus one, plus the last kept bit, rounds it to
-    even. With the second result raised to at least 8, the smaller of the two is always the right
-    one.
+    Overwrites ``scaled`` and ``other``. It computes two candidates for each code:
+
+    * Below 2^-6, E4M3 values are multiples of 2^-9. That is also the spacing of fp32 at 2^14, so
+      adding 2^14 leaves the code in the lowest bits.
+    * From 2^-6 on, the code is the fp32 bit pattern without its lowest 20 bits, adjusted for the
+      different exponent bias. To round to nearest even, 2^19 - 1 and the lowest kept bit are added
+      before the shift.
+
+    The second candidate is raised to at least 8. The smaller of the two is then always correct.
     """
     bits = scaled.view(np.int32)
     np.right_shift(bits, 20, out=code)
@@ -76,7 +80,7 @@ def _e4m3_codes(scaled: Values, code: Values, other: Values) -> Values:
 
 @cache
 def _e4m3_values() -> Values:
-    """The value of every byte."""
+    """A table of the value that each of the 256 bytes stands for in E4M3."""
     code = np.arange(128)
     exponent, mantissa = code >> 3, code & 7
     leading = np.where(exponent > 0, 8, 0)
@@ -108,7 +112,8 @@ def _encode_e2m1(pieces: Pieces, data: Values, scale: Values) -> bool:
     return finite
 
 
-# 2**23, where fp32 has steps of 1, plus the offsets of the codes with steps of 1/2, 1 and 2.
+# Each is 2**23 plus an offset. Where E2M1 values are 1/2, 1 or 2 apart, a value's code is
+# value / spacing + offset, with the offset 0, 2 or 4.
 _STEP_HALF, _STEP_1, _STEP_2 = (np.float32(2.0**23 + offset) for offset in (0, 2, 4))
 _LARGEST_CODE = np.float32(2.0**23 + 7)
 _HALF, _TWO = np.float32(0.5), np.float32(2.0)
@@ -122,8 +127,9 @@ def _encode_blocks(x: Values, packed: Values, scales: Values) -> bool:
     inverse = ((254 - field) << 23).astype(np.int32).view(np.float32)
     blocks = magnitude.reshape(-1, BLOCK)
     np.multiply(blocks, inverse[:, None], out=blocks)
-    # Codes 0-4 are steps of 1/2, 4-6 of 1, 6-7 of 2: a code is the least of three roundings. From
-    # 2**23 on fp32 has steps of 1, so a sum there rounds to nearest even, once, to a whole number.
+    # Values are 1/2 apart for codes 0-4, 1 apart for codes 4-6, and 2 apart for codes 6-7. Each
+    # spacing gives a candidate code, and the smallest is correct. From 2**23 on, fp32 numbers are
+    # 1 apart, so adding 2**23 rounds to a whole number, with ties to even.
     code = np.multiply(magnitude, _TWO)
     np.add(code, _STEP_HALF, out=code)
     other = np.add(magnitude, _STEP_1)
@@ -140,7 +146,7 @@ def _encode_blocks(x: Values, packed: Values, scales: Values) -> bool:
 
 
 def _exponent_fields(magnitude: Values) -> Values:
-    """``k + 127`` of each block; 127 for a block of zeros."""
+    """The scale byte ``k + 127`` of each block; 127 for a block of zeros."""
     largest = magnitude
     for _ in range(BLOCK.bit_length() - 1):  # in pairs: a reduction of short rows is slow
         largest = np.maximum(largest[::2], largest[1::2])
@@ -151,7 +157,7 @@ def _exponent_fields(magnitude: Values) -> Values:
 
 @cache
 def _e2m1_pairs() -> Values:
-    """Both values of a byte as one 64-bit word, so that one look-up gives two elements."""
+    """A table of each byte's two values as one 64-bit word, so that a look-up gives both."""
     magnitudes = np.array([0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0], np.float32)
     values = np.concatenate([magnitudes, -magnitudes])
     return np.stack([np.tile(values, 16), values.repeat(16)], axis=1).view(np.uint64).reshape(-1)
@@ -181,10 +187,11 @@ ENCODERS: dict[str, Callable[[Pieces, Values, Values], bool]] = {
     "F8_E4M3": _encode_e4m3,
     "F4": _encode_e2m1,
 }
-"""Each writes data and scale, or returns False with undefined output if a value is not finite."""
+"""Each encoder writes data and scale. If a value is not finite, it returns False, and its output is
+undefined."""
 
 DECODERS: dict[str, Callable[[Values, Values, Iterator[Values]], Iterator[Values]]] = {
     "F8_E4M3": _decode_e4m3,
     "F4": _decode_e2m1,
 }
-"""Each decodes data and scale into the given pieces, and yields each piece once it is written."""
+"""Each decoder fills the given pieces from data and scale, and yields each once it is written."""

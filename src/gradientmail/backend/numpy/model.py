@@ -15,17 +15,17 @@ from gradientmail.backend.numpy.chunks import CHUNK, Values, np, quiet
 from gradientmail.schema import Schema, TensorSpec
 
 _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
-"""Formats by dtype name, so that any byte order matches and ``ml_dtypes`` need not be imported."""
+"""Maps dtype names to formats. A name matches any byte order, and needs no ``ml_dtypes`` import."""
 
 _MOST_WORK = 100_000
-"""``max_work`` for ``np.shares_memory``. If it cannot decide, two arrays count as overlapping."""
+"""The ``max_work`` of ``np.shares_memory``. If it gives up, the two arrays count as overlapping."""
 
 
 class NumpyParameters(GrowingParameters):
-    """The floating arrays of one mapping."""
+    """The floating-point arrays of one mapping."""
 
     def __init__(self, model: object) -> None:
-        """Check the arrays; ``TypeError`` or ``ValueError`` naming what cannot be exchanged."""
+        """Check the arrays. Raises ``TypeError`` or ``ValueError`` if one cannot be exchanged."""
         if not isinstance(model, Mapping):
             raise TypeError(
                 f"a model is a dict of NumPy arrays, not a {type(model).__module__}."
@@ -48,7 +48,7 @@ class NumpyParameters(GrowingParameters):
                 yield str(name)
 
     def fingerprints(self) -> Mapping[str, str]:
-        """Fingerprints of integer and boolean arrays, except counters without dimensions."""
+        """Fingerprints of the integer and boolean arrays, except 0-d ones, which are counters."""
         found: dict[str, str] = {}
         for name, x in self._model.items():
             if isinstance(x, np.ndarray) and x.dtype.kind in "iub" and x.ndim:
@@ -57,13 +57,13 @@ class NumpyParameters(GrowingParameters):
         return found
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
-        """Copy arrays of the model into ``arrays``; complete at once."""
+        """Copy the model's arrays into ``arrays``. The copy is complete when this returns."""
         for name, host in arrays.items():
             np.copyto(host, self._array(name))
         return lambda: None
 
     def stage(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
-        """``arrays`` themselves."""
+        """Return ``arrays`` unchanged: the model is in host memory too."""
         return arrays
 
     @quiet
@@ -95,7 +95,10 @@ class NumpyParameters(GrowingParameters):
         return [spec.name for spec in self.schema if not _is_finite(self._array(spec.name))]
 
     def _array(self, name: str) -> Values:
-        """The model's current array; ``ValueError`` if it is gone or its type has changed."""
+        """The model's current array. Raises ``ValueError`` if it is gone or has changed.
+
+        Only its dtype and shape must stay the same; the array object may be a new one.
+        """
         value = self._model.get(name)
         spec = self._specs[name]
         if isinstance(value, np.generic) and isinstance(self._model, MutableMapping):
@@ -224,7 +227,10 @@ def _share(x: Values, y: Values) -> bool:
 
 
 def _pieces(access: Sequence[Literal["readonly", "readwrite"]], *arrays: Values) -> Iterator[Any]:
-    """Corresponding fp32 pieces of arrays of any layout. ``readwrite`` ones are written back."""
+    """Yield matching fp32 pieces of arrays with any memory layout.
+
+    ``access`` has one mode per array. Changes to a ``readwrite`` piece are written back.
+    """
     pieces: Any = np.nditer(
         arrays,
         flags=["external_loop", "buffered", "zerosize_ok"],
@@ -240,7 +246,8 @@ def _pieces(access: Sequence[Literal["readonly", "readwrite"]], *arrays: Values)
 def _mix(array: Values, source: Values, mixing: float) -> None:
     """``array = mixing·array + (1−mixing)·source``, exact where the two are equal.
 
-    It interpolates from the nearer end, and uses half the difference, which cannot overflow.
+    It starts from the operand with the larger weight. It computes only half the difference between
+    the two, which cannot overflow.
     """
     half, share = np.float32(0.5), np.float32(2.0 * min(mixing, 1.0 - mixing))
     for x, y in _pieces(["readwrite", "readonly"], array, source):

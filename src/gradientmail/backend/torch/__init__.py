@@ -1,4 +1,4 @@
-"""PyTorch: reads and writes its modules, and does the arithmetic of the exchange in tensors."""
+"""The PyTorch backend. It reads and writes modules, and does the exchange's arithmetic."""
 
 from gradientmail.backend.torch.backend import TorchBackend
 

@@ -38,7 +38,8 @@ _DTYPES = {
 }
 
 with warnings.catch_warnings():
-    # PyTorch warns once a process about a buffer that is read-only. Ours are only read.
+    # PyTorch warns about a read-only buffer once per process. Trigger that warning here, silenced:
+    # this backend never writes to such a buffer.
     warnings.simplefilter("ignore")
     torch.frombuffer(b"\0", dtype=torch.uint8)
 
@@ -49,13 +50,14 @@ class TorchBackend(Backend):
     name = "torch"
 
     def __init__(self) -> None:
-        """Bound to no model yet."""
+        """Create a backend that is not bound to a model yet."""
         self._pinned: BufferPool | None = None
 
     def bind(self, model: object) -> "TorchParameters":
         """The trainable F32, F16 and BF16 parameters of a ``torch.nn.Module``.
 
-        ``TypeError`` for another object, ``ValueError`` naming what cannot be exchanged.
+        Raises ``TypeError`` if ``model`` is not a module, and ``ValueError`` if a parameter cannot
+        be exchanged.
         """
         return self._bind(model, averaged=False)
 
@@ -70,7 +72,8 @@ class TorchBackend(Backend):
         buffers = [place for place in places(model, "buffer") if place.tensor.is_floating_point()]
         masks = [place for place in buffers if averaged and _is_mask(local(place.tensor))]
         exchanged = [place for place in buffers if averaged and place not in masks]
-        # A buffer without any finite value is no mask, but the start of a minimum or maximum.
+        # The user is warned that the buffers in ``named`` stay local. This includes a "mask" of
+        # only infinities, which is really the initial value of a running minimum or maximum.
         named = [one for one in masks if local(one.tensor).isinf().all()] if averaged else buffers
         trained = TrainedSet(model, exchanged)
         if not trained.parameters:
@@ -113,11 +116,14 @@ class TorchBackend(Backend):
         return parameters
 
     def pool(self) -> BufferPool:
-        """The process's host memory; pinned memory once a model with CUDA parameters is bound."""
+        """The process's shared pool, or a pool of pinned memory once a CUDA model is bound."""
         return HOST if self._pinned is None else self._pinned
 
     def array(self, buffer: memoryview, dtype: str, shape: tuple[int, ...]) -> Tensor:
-        """A tensor over ``buffer``; of bytes for F4 (two elements each) and F8_E8M0."""
+        """View ``buffer`` as a tensor. F8_E8M0 and F4 give a tensor of bytes.
+
+        For F4, each byte holds two elements.
+        """
         if torch.is_inference_mode_enabled():  # threads outside that mode will write into it
             with torch.inference_mode(mode=False):
                 return self.array(buffer, dtype, shape)
@@ -140,7 +146,7 @@ class TorchBackend(Backend):
         _compute(torch.add, left, right, out)
 
     def sum_of_squares(self, x: Tensor) -> float:
-        """``Σ x²``: in float64, large tensors by rows in fp32 unless that could lose digits."""
+        """``Σ x²``, computed as ``dot(x, x)``."""
         return self.dot(x, x)
 
     def is_finite(self, x: Tensor) -> bool:
@@ -154,7 +160,11 @@ class TorchBackend(Backend):
             piece.clamp_(-limit, limit)
 
     def dot(self, x: Tensor, y: Tensor) -> float:
-        """``Σ x·y``: in float64, large tensors by rows in fp32 unless that could lose digits."""
+        """``Σ x·y`` in float64.
+
+        A large tensor is first summed by rows in fp32. If that may have overflowed or underflowed,
+        the sum is computed again, entirely in float64.
+        """
         if x.numel() < ROWS_FROM:
             return exact_dot(x, y)
         size = piece_size()
@@ -169,7 +179,7 @@ class TorchBackend(Backend):
         return exact_dot(x, y) if total is None else total
 
     def subtract_squares(self, left: Tensor, right: Tensor, out: Tensor) -> float:
-        """``subtract`` and ``sum_of_squares`` of the result, piece by piece in the cache."""
+        """``subtract``, then return ``sum_of_squares(out)``. A large tensor takes one pass."""
         if out.numel() < ROWS_FROM:
             return super().subtract_squares(left, right, out)
         size = piece_size()
@@ -183,7 +193,7 @@ class TorchBackend(Backend):
         return exact_dot(out, out) if total is None else total
 
     def dot_squares(self, x: Tensor, y: Tensor) -> tuple[float, float]:
-        """``dot`` and ``sum_of_squares`` of ``y``, which is read once."""
+        """Return ``dot(x, y)`` and ``sum_of_squares(y)``. Large tensors take one pass."""
         if y.numel() < ROWS_FROM:
             return super().dot_squares(x, y)
         size = piece_size()
@@ -227,10 +237,11 @@ class TorchBackend(Backend):
         new_momentum: Tensor,
         new_master: Tensor,
     ) -> bool:
-        """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, each chunk read once."""
+        """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, in one pass."""
         scales, finite, size = [factors(scale) for scale, _ in delta], True, piece_size()
         products = again(scratch(master, size=size), master)
-        steps: Iterable[Tensor] = pieces(new_master, size)  # less to keep in the cache
+        # The output doubles as scratch memory, which saves cache, unless it is also an input.
+        steps: Iterable[Tensor] = pieces(new_master, size)
         read_later = (master, *(x for _, x in delta[1:]))
         if any(x.data_ptr() == new_master.data_ptr() for x in read_later):
             steps = again(scratch(master, size=size), master)
@@ -311,7 +322,7 @@ class TorchBackend(Backend):
 
 
 def _is_mask(buffer: Tensor) -> bool:
-    """Whether a buffer has infinities but no NaN. Such a mask is constant and is not averaged."""
+    """Whether a buffer has infinities but no NaN. It then counts as a mask, and is not averaged."""
     try:
         return bool(buffer.isinf().any()) and not bool(buffer.isnan().any())
     except RuntimeError:  # an unsupported tensor, which ``tensor_spec`` refuses later
@@ -325,16 +336,16 @@ def _exhaust(steps: Iterable[object]) -> None:
 
 
 def _is_finite(piece: Tensor) -> bool:
-    """Whether all elements are finite. Checks them one by one only if their sum is not."""
+    """Whether all elements are finite. If their sum is finite, no further check is needed."""
     total = piece.sum(dtype=torch.float32)
     return math.isfinite(total.item()) or bool(piece.isfinite().all())
 
 
 def _compute(operation: Callable[..., Tensor], left: Tensor, right: Tensor, out: Tensor) -> None:
-    """``operation`` in fp32, rounded once."""
+    """``out = operation(left, right)``, computed in fp32 and rounded once."""
     size = piece_size()
     if out.numel() <= size and left.dtype == right.dtype == out.dtype:
-        operation(left, right, out=out)  # a small array's views cost more than this
+        operation(left, right, out=out)  # for a small array, cutting pieces costs more than this
     else:
         _exhaust(_elementwise(operation, left, right, out, size))
 
@@ -342,7 +353,7 @@ def _compute(operation: Callable[..., Tensor], left: Tensor, right: Tensor, out:
 def _elementwise(
     operation: Callable[..., Tensor], left: Tensor, right: Tensor, out: Tensor, size: int
 ) -> Iterator[Tensor]:
-    """``operation`` in fp32, rounded once; yields each piece of ``out`` once it is written."""
+    """Like ``_compute``, but yield each piece of ``out`` as soon as it is written."""
     if left.dtype == right.dtype == out.dtype:  # PyTorch itself computes in fp32 and rounds once
         for x, y, o in chunks(left, right, out, size=size):
             yield operation(x, y, out=o)
@@ -358,7 +369,7 @@ def _elementwise(
 
 
 def _scaled(x: Tensor, scales: Sequence[Tensor], out: Tensor) -> Tensor:
-    """``out = x`` times all ``scales``, ``out`` being F32."""
+    """Multiply ``x`` by all ``scales``, and write the result into the F32 tensor ``out``."""
     if x.dtype != torch.float32:
         x = out.copy_(x)
     for scale in scales:

@@ -1,7 +1,8 @@
-"""CPU tensors in pieces that stay in the processor's second-level cache.
+"""Cuts CPU tensors into pieces that fit into the processor's second-level cache.
 
-Below 32,768 elements PyTorch computes on the calling thread, however many threads it has. If it has
-only one thread, pieces are four times as large, which saves calls.
+For fewer than 32,768 elements, PyTorch computes on the calling thread and leaves its other threads
+idle. Pieces therefore stay below that size. If PyTorch has only one thread anyway, they are four
+times as large, which saves calls.
 """
 
 from collections.abc import Iterable, Iterator
@@ -18,11 +19,12 @@ except ModuleNotFoundError as error:
 
 
 CHUNK = 31 * 1024
-"""Elements per piece: below PyTorch's 32,768, and a multiple of F4 blocks and rows of sums."""
+"""A piece has this many elements. That is below PyTorch's threshold of 32,768, and a multiple of
+both the F4 block size and the row sizes in ``sums.py``."""
 
 
 VIEWS = 32
-"""The number of views made per call. Making them one by one takes nearly twice as long."""
+"""``cut`` makes this many views at a time. Making them one by one takes nearly twice as long."""
 
 
 def piece_size() -> int:
@@ -34,7 +36,7 @@ def piece_size() -> int:
 
 
 def cut(flat: Tensor, size: int) -> Iterator[Tensor]:
-    """Pieces of ``size`` of a flat array, made as they are needed, ``VIEWS`` at a time.
+    """Cut a flat array into pieces of ``size`` elements. It makes ``VIEWS`` of them at a time.
 
     Making all at once would create thousands of objects and trigger the garbage collector.
     """
@@ -51,7 +53,7 @@ def pieces(x: Tensor, size: int = CHUNK) -> Iterable[Tensor]:
 
 
 def chunks(*arrays: Tensor, size: int = CHUNK) -> Iterator[tuple[Tensor, ...]]:
-    """Corresponding pieces of arrays of equal size."""
+    """Yield tuples of matching pieces of arrays of equal size."""
     return zip(*(pieces(array, size) for array in arrays), strict=True)
 
 
@@ -63,7 +65,7 @@ def scratch(like: Tensor, dtype: torch.dtype = torch.float32, size: int = CHUNK)
 def again(memory: Tensor, like: Tensor) -> Iterable[Tensor]:
     """Yield the scratch ``memory`` once for each piece of ``like``, cut to that piece's size.
 
-    It makes at most one view, since a view costs a quarter as much as adding two pieces.
+    It makes at most one view, since making a view takes a quarter as long as adding two pieces.
     """
     whole, rest = divmod(like.numel(), max(memory.numel(), 1))
     return chain(repeat(memory, whole), (memory[:rest],) if rest else ())
@@ -77,10 +79,10 @@ def fp32_pieces(x: Tensor, size: int = CHUNK) -> Iterable[Tensor]:
 
 
 def constant(value: float, dtype: torch.dtype = torch.float32) -> Tensor:
-    """An operand for many chunks; a Python number would be converted anew for each of them."""
+    """``value`` as a tensor. PyTorch would convert a Python number again for every piece."""
     return torch.tensor(value, dtype=dtype, device="cpu")
 
 
 def factors(scale: float) -> list[Tensor]:
-    """``fp32_factors`` of a coefficient, as operands."""
+    """The ``fp32_factors`` of ``scale``, as tensors."""
     return [constant(factor) for factor in fp32_factors(scale)]

@@ -1,18 +1,19 @@
-"""Copies between one CUDA device and host memory that overlap with training.
+"""Copies tensors between one CUDA device and host memory while training continues.
 
 Streams and events keep the order, so that the training thread does not wait for the device.
 
-* Download: the training's stream clones the parameters, between two optimizer steps. A side stream
-  waits for the clones and copies them out while the training goes on. If the device has no room for
-  clones, the training's stream waits for the whole transfer, 20 to 50 times as long.
+* Download: between two optimizer steps, the training stream clones the parameters. A side stream
+  waits for the clones and copies them to the host while training continues. If the device has no
+  room for clones, the training stream waits for the whole transfer, which takes 20 to 50 times as
+  long as cloning.
 * Upload: a side stream copies into new device tensors, and the calling thread waits for it. During
-  training that is a background thread, except in a repair. The training's stream then needs no
-  event; it only records its use with the allocator. If the device has no room, the training copies
-  from the host arrays and waits for that.
+  training the caller is a background thread, except when a learner repairs a NaN. Since the copy is
+  complete, the training stream needs no event. It only registers its use of the tensors with the
+  allocator. If the device has no room, the training thread copies from the host arrays and waits.
 
-Waits block instead of spinning, which leaves the processor to the training. Every call first makes
-the copies' device the current one. Otherwise leaving a stream would switch back to device 0 and
-create a context there: hundreds of MB on a GPU that may belong to another process.
+Waits block instead of spinning, which leaves the processor to training. Every copy first makes its
+device the current one. Otherwise leaving a stream would switch back to device 0 and create a
+context there. That takes hundreds of MB, on a GPU that may belong to another process.
 
 ``torch.cuda`` is an argument, so that a test can pass a stand-in that records the calls.
 """
@@ -31,8 +32,8 @@ class DeviceCopies:
         self._device = device
         self._down = cuda.Stream(device)
         self._up = cuda.Stream(device)
-        # The targets of running copies, by completion event. This prevents their reuse even if
-        # nobody waits for them.
+        # The host arrays of running downloads, by completion event. Holding them keeps their memory
+        # from being reused, even if nobody waits for the copy.
         self._under_way: dict[Any, Sequence[Any]] = {}
 
     def download(self, sources: Sequence[Any], hosts: Sequence[Any]) -> Callable[[], None]:
@@ -48,7 +49,7 @@ class DeviceCopies:
             current = self._cuda.current_stream(self._device)
             clones = self._clones(sources)
             self._down.wait_stream(current)
-            # Register both first: an error or Ctrl-C may come between two copies.
+            # Register the clones and the hosts first: an error or Ctrl-C may interrupt the copies.
             self._used_on(clones or (), self._down)
             self._under_way[done] = hosts
             try:
@@ -68,9 +69,9 @@ class DeviceCopies:
         return wait
 
     def upload(self, hosts: Sequence[Any]) -> list[Any]:
-        """Device copies of ``hosts``, complete on return; ``hosts`` if the device has no room.
+        """Return device copies of ``hosts``, or ``hosts`` themselves if the device has no room.
 
-        Any thread; it waits for the copies.
+        Any thread may call this. It waits until the copies are complete.
         """
         done = self._cuda.Event(blocking=True)
         with self._cuda.device(self._device):
@@ -88,7 +89,7 @@ class DeviceCopies:
         self._used_on(staged, self._cuda.current_stream(self._device))
 
     def _clones(self, sources: Sequence[Any]) -> list[Any] | None:
-        """Contiguous copies on the current stream, None when the device has no room for them."""
+        """Make contiguous copies on the current stream; return None if the device has no room."""
         try:
             return [source.new_empty(source.shape).copy_(source) for source in sources]
         except self._cuda.OutOfMemoryError:

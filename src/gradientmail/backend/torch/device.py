@@ -11,14 +11,15 @@ from gradientmail.backend.torch.chunks import Tensor, chunks, factors, torch
 from gradientmail.backend.torch.sums import exact_dot
 
 PIECE = 2**22
-"""Elements on the device at a time. With intermediate results they take about 100 MB."""
+"""The device processes this many elements at a time. With intermediate results, that takes about
+100 MB."""
 
 type Found = Tensor | list[float] | None
-"""The result for one piece, if it has one, on the device or on the host."""
+"""The result of computing one piece: a tensor on the device, a list on the host, or None."""
 
 
 class TorchDeviceBackend(TorchBackend):
-    """``TorchBackend`` that merges on a CUDA device, for ``backend=`` of a session.
+    """A ``TorchBackend`` that merges on a CUDA device. Pass it to a session as ``backend=``.
 
     It saves CPU time on a node that closes rounds, at the cost of transfers: arrays stay in host
     memory, and each piece goes to the device and back. The work runs on its own stream, so the
@@ -28,7 +29,7 @@ class TorchDeviceBackend(TorchBackend):
     """
 
     def __init__(self, device: str | torch.device = "cuda", *, cuda: Any = torch.cuda) -> None:
-        """Merge on ``device``; ``ValueError`` where PyTorch sees no CUDA device.
+        """Merge on ``device``. Raises ``ValueError`` if PyTorch sees no CUDA device.
 
         ``cuda`` is ``torch.cuda`` or stands in for it.
         """
@@ -36,7 +37,7 @@ class TorchDeviceBackend(TorchBackend):
         if not cuda.is_available():
             raise ValueError(f"cannot merge on {str(device)!r}: PyTorch sees no CUDA device here")
         found = torch.device(device)
-        # Fix the index, since another thread may have another current device.
+        # Resolve the index now, since another thread may have a different current device.
         index = cuda.current_device() if found.index is None else found.index
         self._device = torch.device(found.type, index)
         self._cuda = cuda
@@ -51,13 +52,13 @@ class TorchDeviceBackend(TorchBackend):
 
     @override
     def subtract_squares(self, left: Tensor, right: Tensor, out: Tensor) -> float:
-        """``subtract``, on the host, and ``sum_of_squares`` of the result."""
+        """``subtract`` on the host, then compute ``sum_of_squares(out)`` on the device."""
         self.subtract(left, right, out)
         return self.sum_of_squares(out)
 
     @override
     def dot_squares(self, x: Tensor, y: Tensor) -> tuple[float, float]:
-        """``dot`` of both and ``sum_of_squares`` of ``y``; each is moved once."""
+        """Return ``dot(x, y)`` and ``sum_of_squares(y)``. Each array goes to the device once."""
         dot, square = self._sums((x, y), ((0, 1), (1, 1)))
         return (dot if math.isfinite(square) else math.nan), square
 
@@ -92,7 +93,7 @@ class TorchDeviceBackend(TorchBackend):
         new_momentum: Tensor,
         new_master: Tensor,
     ) -> bool:
-        """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``; each is moved once."""
+        """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, in one pass on the device."""
         scales = [scale for scale, _ in delta]
 
         def there(m: Tensor, base: Tensor, new_m: Tensor, new: Tensor, *terms: Tensor) -> Found:
@@ -121,7 +122,7 @@ class TorchDeviceBackend(TorchBackend):
         return all(finite for (finite,) in self._in_pieces(there, here, *arrays))
 
     def _sums(self, arrays: Sequence[Tensor], pairs: Sequence[tuple[int, int]]) -> list[float]:
-        """``Σ x·y`` for each pair of indices into ``arrays``. Each array is moved once."""
+        """``Σ x·y`` for each pair of indices into ``arrays``. Each array is uploaded once."""
 
         def there(*parts: Tensor) -> Found:
             moved = [self._there(part).double() for part in parts]

@@ -20,7 +20,8 @@ from gradientmail.backend.torch.chunks import (
 from gradientmail.schema import BLOCK
 
 type Pieces = Callable[[], Iterable[Tensor]]
-"""Iterates over an F32 array from its start in flat pieces, each valid until the next."""
+"""Each call iterates over an F32 array from its start, in flat pieces. A piece is valid only until
+the next one is taken."""
 
 
 def convert(source: Tensor, target: Tensor, dtype: str) -> None:
@@ -147,9 +148,10 @@ def _encode_e2m1(pieces: Pieces, size: int, data: Tensor, scale: Tensor) -> bool
 def _encode_blocks(
     pieces: Iterable[Tensor], size: int, data: Tensor, scale: Tensor, *, any_scale: bool
 ) -> tuple[int, int]:
-    """Write codes and scales; return the least and greatest block maximum, as fp32 bits.
+    """Write codes and scales. Return the lowest and highest of the blocks' maxima, as fp32 bits.
 
-    Without ``any_scale`` it is faster, but the codes of very small or large blocks are wrong.
+    Without ``any_scale`` it is faster, but it gives wrong codes for blocks whose maximum is very
+    small or very large.
     """
     encoder: _BlockEncoder | None = None
     each, each_packed = iter(pieces), cut(data, size // 2)
@@ -168,7 +170,10 @@ def _encode_blocks(
 
 
 def _write_scales(largest: Tensor, scales: Tensor) -> tuple[int, int]:
-    """Write each block's byte ``k + 127``; return the range of ``largest`` without zeros."""
+    """Write each block's byte ``k + 127``; return the minimum and maximum of ``largest``.
+
+    Zeros in ``largest`` are first replaced by the bits of 4.0, which gives those blocks ``k = 0``.
+    """
     largest.masked_fill_(largest.eq(0), _ZEROS_FIELD)
     low, high = torch.aminmax(largest)
     scales.copy_(largest.clamp_min(_LEAST_FIELD).bitwise_right_shift_(23).sub_(2))
@@ -179,7 +184,7 @@ _E2M1 = torch.tensor(  # an explicit dtype, since the user may have changed the 
     [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0], dtype=torch.float32, device="cpu"
 )
 _E2M1_SIGNED = torch.cat([_E2M1, -_E2M1])
-# Both values of a byte as one 64-bit word, so that one look-up gives two elements.
+# A table of each byte's two values as one 64-bit word, so that a look-up gives both.
 _E2M1_PAIRS = torch.stack([_E2M1_SIGNED.repeat(16), _E2M1_SIGNED.repeat_interleave(16)], 1)
 _E2M1_WORDS = _E2M1_PAIRS.view(torch.int64).view(-1)
 _E8M0_VALUES = (torch.arange(256, dtype=torch.int32, device="cpu") << 23).view(torch.float32)
@@ -204,7 +209,7 @@ def _decode_e2m1(
             words = torch.index_select(_E2M1_WORDS, 0, index)
             values = words.view(torch.float32).view(-1, BLOCK).mul_(factors.view(-1, 1))
             target.copy_(values.view(-1)[: target.numel()])
-        else:  # twice as quick
+        else:  # writing straight into the target is twice as fast
             torch.index_select(_E2M1_WORDS, 0, index, out=target.view(torch.int64))
             target.view(-1, BLOCK).mul_(factors.view(-1, 1))
         yield target
@@ -214,10 +219,11 @@ ENCODERS: dict[str, Callable[[Pieces, int, Tensor, Tensor], bool]] = {
     "F8_E4M3": _encode_e4m3,
     "F4": _encode_e2m1,
 }
-"""Each encodes pieces of the given size into data and scale, and returns whether all are finite."""
+"""Each encoder reads pieces of the given size, and writes data and scale. It returns whether all
+values are finite."""
 
 DECODERS: dict[str, Callable[[Tensor, Tensor, Iterable[Tensor], int], Iterator[Tensor]]] = {
     "F8_E4M3": _decode_e4m3,
     "F4": _decode_e2m1,
 }
-"""Each decodes into F32 pieces of the given size, and yields each piece once it is written."""
+"""Each decoder fills F32 pieces of the given size, and yields each once it is written."""

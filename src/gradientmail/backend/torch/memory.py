@@ -8,15 +8,15 @@ from gradientmail.backend.torch.chunks import torch
 type Tensors = Mapping[str, torch.Tensor]
 
 type _Place = tuple[int, int, str]
-"""The addresses of a tensor's first element and of its end, and its name."""
+"""A tensor's start address, end address and name."""
 
 
 BYTE_ADDRESSED = ("cpu", "cuda")
-"""Devices on which ``data_ptr`` is an address; on others it may be a handle of a storage."""
+"""On these devices ``data_ptr`` is an address. On others it may be a handle to a storage."""
 
 
 class SeparateMemory:
-    """Checks that no two tensors of a model share memory, when made and at each ``check``."""
+    """Checks that no two tensors of a model share memory, on creation and at each ``check``."""
 
     def __init__(self, tensors: Callable[[], Tensors]) -> None:
         """Run the first check. ``tensors`` returns the model's current tensors."""
@@ -34,10 +34,10 @@ class SeparateMemory:
 
 
 def check_memory(tensors: Tensors) -> None:
-    """``ValueError`` when two of ``tensors`` share an element.
+    """Raise ``ValueError`` if two of ``tensors`` share an element.
 
-    Views that lie beside each other, as a recurrent network's weights do, are fine. Tensors without
-    memory of their own, as those of some subclasses, are skipped.
+    Adjacent views of one storage, such as a recurrent network's weights, are fine. Tensors of some
+    subclasses have no memory of their own, and are skipped.
     """
     by_space: dict[tuple[torch.device, int], list[_Place]] = defaultdict(list)
     for name, tensor in tensors.items():
@@ -62,7 +62,7 @@ def _address(tensor: torch.Tensor) -> int:
 
 
 def _length(tensor: torch.Tensor) -> int:
-    """The bytes from its first element to the end of its last one."""
+    """The number of bytes from the tensor's first element to the end of its last one."""
     sizes = zip(tensor.shape, tensor.stride(), strict=True)
     return (sum(stride * (size - 1) for size, stride in sizes) + 1) * tensor.element_size()
 
@@ -80,7 +80,11 @@ def _reaching_into_each_other(places: Sequence[_Place]) -> Iterator[list[_Place]
 
 
 def _check_group(group: Sequence[_Place], tensors: Tensors) -> None:
-    """Mark each tensor's bytes: ranges may overlap without sharing, as a matrix's columns do."""
+    """Raise ``ValueError`` if two tensors of ``group`` share a byte.
+
+    Address ranges can overlap without a shared byte, as the columns of a matrix do. So this marks
+    the bytes that each tensor really uses.
+    """
     if len(group) < 2:
         return
     begin, end = group[0][0], max(stop for _, stop, _ in group)
@@ -100,7 +104,7 @@ def _check_group(group: Sequence[_Place], tensors: Tensors) -> None:
 
 
 def _marks_of(marks: torch.Tensor, tensor: torch.Tensor, start: int) -> torch.Tensor:
-    """A view with one mark for each distinct byte of a tensor that begins at ``start``."""
+    """The view of ``marks`` that covers each byte of ``tensor`` once, from the offset ``start``."""
     width, strides = tensor.element_size(), tensor.stride()
     sizes = (size if stride else 1 for size, stride in zip(tensor.shape, strides, strict=True))
     return marks.as_strided((*sizes, width), (*(stride * width for stride in strides), 1), start)

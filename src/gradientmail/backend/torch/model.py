@@ -16,8 +16,9 @@ from gradientmail.backend.torch.shards import Piece, is_sharded, local, piece_of
 from gradientmail.schema import Schema
 
 TWO_PASSES_FROM = 2**16
-"""``carry_over`` handles CPU tensors of at least this many elements one by one, which saves a pass.
-It batches all others, because each call launches a kernel or releases the interpreter's lock."""
+"""``carry_over`` handles CPU tensors of at least this many elements one by one, in two passes over
+memory instead of three. It batches all other tensors, because each separate call would launch a
+kernel or release the GIL."""
 
 
 class TorchParameters(Parameters):
@@ -44,11 +45,11 @@ class TorchParameters(Parameters):
         resume_training: Callable[[], None] = lambda: None,
         merged_adapters: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
-        """Check the tensors; ``ValueError`` naming one that cannot be exchanged.
+        """Check the tensors. Raises ``ValueError`` if one cannot be exchanged.
 
-        ``torch`` is the module, or a test's stand-in that simulates a CUDA device.
-        ``buffers`` are looked up anew each time: a module may put another tensor in their place.
-        ``masks`` are buffers that only runs of version 0.1.0 exchange.
+        ``torch`` is the ``torch`` package, or a test's stand-in that simulates a CUDA device.
+        ``buffers`` are looked up on every use, since a module may replace their tensors.
+        ``masks`` are buffers with infinities. By default, only runs of version 0.1.0 exchange them.
         ``traced_names`` maps a tensor's name to its name in those runs, if the two differ.
         ``others`` gives the fingerprints of the tensors that are not exchanged.
         ``check`` is called before each snapshot, and raises if the model has changed.
@@ -74,7 +75,7 @@ class TorchParameters(Parameters):
         )
 
     def pieces(self) -> dict[str, Piece]:
-        """This process's piece of each tensor; ``ValueError`` naming one that has none."""
+        """This process's piece of each tensor. Raises ``ValueError`` as ``piece_of`` does."""
         return {spec.name: piece_of(spec.name, self._whole(spec.name)) for spec in self.schema}
 
     def fingerprints(self) -> Mapping[str, str]:
@@ -106,7 +107,7 @@ class TorchParameters(Parameters):
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Copy parameters into ``arrays``. On CUDA the copies overlap with training.
 
-        ``ValueError`` if the model has changed since the session began.
+        Raises ``ValueError`` if the model has changed since the session began.
         """
         self.check()
         waits = []
@@ -148,7 +149,8 @@ class TorchParameters(Parameters):
                 self._torch._foreach_copy_(written, sources)
                 continue
             for target, source in zip(written, sources, strict=True):
-                # ``lerp_`` needs both on one device, which may have room for only one source.
+                # ``lerp_`` needs both tensors on one device. Move the sources one at a time, since
+                # the device may have room for only one.
                 target.lerp_(source.to(device), 1.0 - mixing)
         for name in self._directions & staged.keys():
             data = self._tensor(name).data
@@ -214,7 +216,7 @@ class TorchParameters(Parameters):
                 self._copies_of(device).use(arrays)
 
     def not_finite(self) -> list[str]:
-        """Names of parameters with a NaN or an infinity; one wait for each device."""
+        """Names of parameters with a NaN or an infinity. It waits once for each device."""
         found: list[str] = []
         by_device: dict[Any, dict[str, Array]] = defaultdict(dict)
         for spec in self.schema:
@@ -228,7 +230,7 @@ class TorchParameters(Parameters):
         return sorted(found)
 
     def _by_device(self, arrays: Mapping[str, Array]) -> dict[Any, list[tuple[Array, Array]]]:
-        """Pairs of a parameter and its array, by the parameters' device."""
+        """Pair each array with its parameter, and group the pairs by the parameter's device."""
         pairs: dict[Any, list[tuple[Array, Array]]] = defaultdict(list)
         for name, array in arrays.items():
             data = self._tensor(name).data
@@ -267,14 +269,17 @@ class TorchParameters(Parameters):
 def _uninterrupted(*operations: Callable[[], object]) -> None:
     """Call built-in functions with no bytecode between them, so that no signal handler runs.
 
-    Between the calls, a parameter holds only a difference instead of its value. A handler must not
-    save the model in that state, or leave it so by raising.
+    Between the calls, a parameter holds only a difference instead of its value. A handler that ran
+    then could save the model in that state, or raise and leave it there.
     """
     list(map(operator.call, operations))
 
 
 def _is_direction(name: str, buffer: Any) -> bool:
-    """Whether the buffer looks like a spectral norm's unit vector, whose mean needs rescaling."""
+    """Whether the buffer looks like one of spectral norm's unit vectors.
+
+    The mean of unit vectors is shorter than 1, so ``apply`` normalizes such a buffer again.
+    """
     is_named = name.endswith(("_u", "_v")) and buffer.dim() == 1 and len(buffer) > 1
     return is_named and abs(float(buffer.float().norm()) - 1) < 0.01
 

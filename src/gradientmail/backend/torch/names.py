@@ -1,11 +1,15 @@
-"""The places of a PyTorch model's tensors, and the names under which they are exchanged.
+"""Finds the tensors of a PyTorch model, and the names under which they are exchanged.
 
-A learner may wrap the model (``torch.compile``, ``DistributedDataParallel``, activation
-checkpointing) and another may not: wrappers leave no trace in the names. A wrapper is known by its
-class alone, so that an attribute that a user called ``module`` keeps its place in the names.
+One learner may wrap its model (``torch.compile``, ``DistributedDataParallel``, activation
+checkpointing) while another does not. The names therefore leave out the attribute in which a
+wrapper holds its module. Wrappers are recognized by class alone, so a user's own attribute called
+``module`` stays in the names.
 
-Works on the modules' own tables and imports no framework: a wrapper whose class was never imported
-cannot be part of a model.
+In runs of version 0.1.0, the attribute of some wrappers is part of the names. Names in that form
+are called *traced names* here; they have nothing to do with ``torch.jit.trace``.
+
+This file reads each module's *tables*: the dicts ``_parameters``, ``_buffers`` and ``_modules``. It
+imports no framework, since a wrapper whose class was never imported cannot be part of a model.
 """
 
 import re
@@ -32,7 +36,8 @@ _WRAPPERS = (
         "_checkpoint_wrapped_module",
     ),
 )
-"""Where a wrapper's class is defined, its name, and the attribute that holds the wrapped module."""
+"""For each wrapper: the Python module that defines it, its class name, and the attribute that holds
+the wrapped module."""
 
 _TRACED_WRAPPERS = (
     ("lightning.fabric.wrappers", "_FabricModule", "_forward_module"),
@@ -42,7 +47,7 @@ _TRACED_WRAPPERS = (
     ("timm.utils.model_ema", "ModelEmaV3", "module"),
     ("deepspeed.runtime.engine", "DeepSpeedEngine", "module"),
 )
-"""Wrappers, as in ``_WRAPPERS``, whose attribute is a part of the names in version 0.1.0's runs."""
+"""More wrappers, in the format of ``_WRAPPERS``. Traced names include their attribute."""
 
 _SHARDING = ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel")
 """FSDP1's wrapper class, whose parameters are shards even if they look whole."""
@@ -50,7 +55,7 @@ _SHARDING = ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullySharded
 _SCRIPTED = ("torch.jit._script", "ScriptModule")
 
 type Wrappers = list[tuple[type, str]]
-"""Classes of wrappers, and the attribute that holds the wrapped module."""
+"""Pairs of a wrapper's class and the attribute that holds the wrapped module."""
 type Kind = Literal["parameter", "buffer"]
 
 
@@ -66,15 +71,16 @@ class Place:
 
     @property
     def tensor(self) -> Any:
-        """The tensor there now, None if it was removed."""
+        """The tensor that is in this place now, or None if it was removed."""
         return self.table.get(self.key)
 
 
 def places(model: Any, kind: Kind) -> Iterator[Place]:
-    """Each tensor of a ``torch.nn.Module`` once, under its first name, in torch's order.
+    """Yield the place of each parameter or each buffer of ``model``, in PyTorch's order.
 
-    Buffers that ``state_dict`` leaves out (``persistent=False``) are left out here, too. Raises
-    ``ValueError`` when two tensors have the same name once wrappers are left out, and for FSDP1.
+    A tied tensor appears once, under its first name. Buffers with ``persistent=False`` are left
+    out, as in ``state_dict``. Raises ``ValueError`` if two tensors have the same name once wrappers
+    are left out, or if the model uses FSDP1.
     """
     names: set[str] = set()
     tensors: set[int] = set()
@@ -96,7 +102,7 @@ def places(model: Any, kind: Kind) -> Iterator[Place]:
 
 
 def modules(model: Any) -> Iterator[tuple[str, str, Any]]:
-    """Each module once, with the prefix of its tensors' names and traced names; parents first.
+    """Yield ``(prefix of names, prefix of traced names, module)`` once per module, parents first.
 
     Raises ``ValueError`` for a module that is scripted and trainable, or sharded by FSDP1.
     """
@@ -141,7 +147,10 @@ def _modules(
 
 
 def _scripted_tables(name: str, module: Any) -> Any:
-    """A stand-in with an eager module's tables for a frozen scripted one. Buffers stay local."""
+    """Return a stand-in for a frozen scripted module, with the tables that an eager one has.
+
+    Its buffers are marked as not persistent, so they stay local.
+    """
     parameters, buffers = dict(module.named_parameters()), dict(module.named_buffers())
     if any(one.requires_grad for one in parameters.values()):
         raise ValueError(
@@ -157,7 +166,7 @@ def _scripted_tables(name: str, module: Any) -> Any:
 
 
 def _inner(module: Any, wrappers: Wrappers) -> str | None:
-    """The attribute that holds the wrapped module, None if ``module`` is no wrapper."""
+    """The attribute that holds the wrapped module, or None if ``module`` is not a wrapper."""
     return next((attribute for kind, attribute in wrappers if isinstance(module, kind)), None)
 
 
@@ -168,7 +177,7 @@ _USE_FSDP2 = (
 
 
 def tensor_spec(name: str, tensor: Any, kind: Kind = "parameter") -> TensorSpec:
-    """Name, dtype and shape of a tensor; ``ValueError`` naming one that cannot be exchanged."""
+    """A tensor's name, dtype and shape. Raises ``ValueError`` if it cannot be exchanged."""
     of_class = type(tensor)
     if of_class.__name__.startswith("Uninitialized"):
         raise ValueError(
@@ -186,7 +195,8 @@ def tensor_spec(name: str, tensor: Any, kind: Kind = "parameter") -> TensorSpec:
             f"the parameter {name!r} is {tensor.dtype}; trainable parameters can be float32, "
             "float16 or bfloat16. Convert it, or leave it out with requires_grad=False"
         )
-    # DDP over tensor parallelism, and DeepSpeed's ZeRO 3, mark plain tensors that are pieces.
+    # DeepSpeed's ZeRO 3, and DDP over tensor parallelism, keep shards in plain tensors. These
+    # attributes mark such shards.
     is_marked = hasattr(tensor, "_st_info") or hasattr(tensor, "ds_tensor")
     if not is_sharded(tensor) and (is_marked or "torch.distributed." in of_class.__module__):
         raise ValueError(
@@ -212,8 +222,11 @@ def tensor_spec(name: str, tensor: Any, kind: Kind = "parameter") -> TensorSpec:
 
 
 def unset_flags(model: Any) -> tuple[str, ...]:
-    """The zero flags of layers that initialize themselves from their first batch, like ActNorm."""
-    # An unset flag makes ema_pytorch's EMA copy the trained model, as it should.
+    """The names of the model's "initialized" flags that are still zero.
+
+    Layers such as ActNorm set this flag once they have initialized themselves from a first batch.
+    """
+    # Skip the flag of ema_pytorch's EMA: while it is unset, the EMA rightly copies the model.
     emas = {f"{prefix}initted" for prefix, _, one in modules(model) if hasattr(one, "ema_model")}
     return tuple(
         place.name
@@ -227,7 +240,7 @@ def unset_flags(model: Any) -> tuple[str, ...]:
 
 
 class TrainedSet:
-    """Which parameters of a model are trained, and whether that has changed since.
+    """Records which parameters of a model are trained, and detects later changes.
 
     ``check`` runs with every snapshot, and takes about 0.3 µs for each tensor and module. It walks
     the model again only if a module's children or parameters have changed.
@@ -255,9 +268,9 @@ class TrainedSet:
         self._is_training = True
 
     def check(self) -> None:
-        """Raise ``ValueError`` naming a parameter that was frozen, unfrozen, replaced or added.
+        """Raise ``ValueError`` if a parameter was frozen, unfrozen, replaced, added or removed.
 
-        Also for a parameter that was removed, and for a buffer whose module was replaced.
+        It also raises if the module of an exchanged buffer was replaced.
         """
         for place, table, key, parameter, trained in self._places:
             now = table.get(key)
@@ -300,7 +313,8 @@ class TrainedSet:
         for name, parameter in self.parameters.items():
             if id(parameter) not in found:
                 raise ValueError(_replaced("parameter", name, None))
-            # PyTorch keeps the object, which then holds the finished weight instead of the raw one.
+            # When a parametrization is removed, PyTorch keeps the parameter object. But the object
+            # then holds the computed weight instead of the raw one.
             if "parametrizations." in name and "parametrizations." not in found[id(parameter)]:
                 raise ValueError(
                     f"the parametrization of {name!r} was removed since the session began, so a "
@@ -319,7 +333,8 @@ class TrainedSet:
     def _note_tables(self) -> None:
         """Record every module's tables of parameters and children, with sizes and contents.
 
-        Includes empty tables and tied parameters. Also notes frozen parameters added since.
+        This includes empty tables and tied parameters. It also records the frozen parameters that
+        were added after the model was bound.
         """
         found = [module for _, _, module in modules(self._model)]
         self._tables: tuple[list[dict[str, Any]], list[dict[str, Any]]] = (

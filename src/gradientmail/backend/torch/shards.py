@@ -1,6 +1,6 @@
-"""Tensors that are spread over processes (``DTensor``), and the piece that this process holds.
+"""Finds the piece that this process holds of a tensor that is spread over processes (``DTensor``).
 
-Imports no framework: a model can only hold classes that its program has imported.
+It imports no framework: a model can only hold classes that its program has imported.
 """
 
 import sys
@@ -36,7 +36,7 @@ def local(tensor: Any) -> Any:
 
 
 def piece_of(name: str, tensor: Any) -> Piece:
-    """The position of ``local(tensor)`` in ``tensor``; ``ValueError`` unless it is a single box."""
+    """Locate ``local(tensor)`` in ``tensor``. Raises ``ValueError`` unless it is a single box."""
     if not is_sharded(tensor):
         return Piece((0,) * tensor.dim(), tuple(tensor.shape))
     if any(placement.is_partial() for placement in tensor.placements):
@@ -45,7 +45,7 @@ def piece_of(name: str, tensor: Any) -> Piece:
             "to Shard or Replicate before the session"
         )
     shape = tuple(local(tensor).shape)
-    chunk, *more = tensor.__create_chunk_list__()  # as torch.distributed.checkpoint asks for it
+    chunk, *more = tensor.__create_chunk_list__()  # the hook that torch.distributed.checkpoint uses
     if more or len(shape) != tensor.dim() or (all(shape) and tuple(chunk.sizes) != shape):
         raise ValueError(
             f"this rank's piece of {name!r} has the shape {shape}, which does not follow from its "
@@ -58,8 +58,8 @@ def piece_of(name: str, tensor: Any) -> Piece:
 def resharding(model: Any) -> Callable[[], None]:
     """A function that makes FSDP2 free the unsharded parameters left by an evaluation.
 
-    Otherwise the next forward pass would use those, and miss a commit. All ranks must call it at
-    the same step, as the next forward pass then gathers the parameters again.
+    Without it, the next forward pass would use those copies and miss a commit. All ranks must call
+    it at the same step, because the next forward pass then gathers the parameters again.
     """
     homes = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
     kinds = tuple(filter(None, (getattr(sys.modules.get(at), "FSDPModule", None) for at in homes)))

@@ -5,22 +5,26 @@ import math
 from gradientmail.backend.torch.chunks import Tensor, chunks, pieces, scratch, torch
 
 ROW = 256
-"""Products in a row that is summed in fp32. The total's relative error is 1e-10 to 1e-8, and up to
-3e-7 if all values are equal, since their sums all round the same way."""
+"""A dot product is summed in fp32 in rows of this many products. The total's relative error is
+1e-10 to 1e-8. If all values are equal, it can reach 3e-7, since every row rounds the same way."""
 
 NORM = 64
-"""Elements in a row whose norm is taken in fp32. This is as exact as ``ROW``, because PyTorch adds
-at most eight of them in sequence."""
+"""A sum of squares takes fp32 norms of rows of this many elements. That is as accurate as the dot
+product with ``ROW``, because PyTorch adds at most eight of the elements in sequence."""
 
 ROWS_FROM = 2**16
 """Tensors with fewer than this many elements are summed entirely in float64."""
 
 
 class RowSums:
-    """``Σ x·y`` over pieces of large tensors: each row in fp32, their sum in float64."""
+    """Accumulates ``Σ x·y`` over pieces. It sums each row in fp32, and the rows in float64."""
 
     def __init__(self, like: Tensor, size: int, *, squares: bool = False) -> None:
-        """With ``squares``, y must be x. Row norms then take one pass and store no products."""
+        """Prepare to sum tensors as large as ``like``, in pieces of ``size`` elements.
+
+        With ``squares``, ``add`` must get the same piece as ``x`` and ``y``. It then takes the
+        norms of the rows, which needs one pass and no memory for products.
+        """
         self._product = None if squares else scratch(like, size=size)
         self._row = NORM if squares else ROW
         self._rows = torch.empty(like.numel() // self._row, dtype=torch.float32, device="cpu")
@@ -30,7 +34,7 @@ class RowSums:
     def add(self, x: Tensor, y: Tensor) -> None:
         """Add the products of the next two F32 pieces."""
         whole = x.numel() // self._row * self._row
-        if whole < x.numel():  # the last piece has less than a row left
+        if whole < x.numel():  # the last piece ends with an incomplete row
             self._tail += exact_dot(x[whole:], y[whole:])
             x, y = x[:whole], y[:whole]
         if not whole:

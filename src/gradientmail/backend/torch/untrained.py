@@ -23,7 +23,7 @@ from gradientmail.backend.torch.names import modules, places
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of
 
 type Sample = tuple[tuple[int, ...], dict[int, int], str]
-"""A tensor's shape, the bit patterns of some sampled elements by flat index, and its dtype."""
+"""A tensor's shape, a dict from flat index to bit pattern for sampled elements, and its dtype."""
 
 _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 """Matches the names of buffers that training changes: averages, and spectral norm's vectors."""
@@ -62,7 +62,7 @@ def sharded_samples(model: object) -> dict[str, Sample]:
 
 
 def joined_fingerprints(samples: Sequence[Mapping[str, Sample]]) -> dict[str, str]:
-    """Join all processes' ``samples`` into fingerprints; skip tensors that lack an element."""
+    """Join all processes' ``samples`` into fingerprints. Skip a tensor with incomplete samples."""
     found: dict[str, str] = {}
     for name, (shape, _, dtype) in samples[0].items():
         with suppress(KeyError):
@@ -86,7 +86,7 @@ def _sample(name: str, tensor: Tensor) -> Sample:
 
 
 def _compared(model: object) -> Iterator[tuple[str, Any]]:
-    """The modules with their prefixes, except TorchMetrics' metrics, which hold results."""
+    """Yield each module with its prefix. Skip TorchMetrics' metrics, which hold results."""
     for prefix, _, module in modules(model):
         if all(base.__module__ != "torchmetrics.metric" for base in type(module).__mro__):
             yield prefix, module
@@ -107,7 +107,7 @@ def _others(model: object, seen: set[int]) -> Iterator[tuple[str, Tensor]]:
 
 
 def _unregistered(model: object) -> Iterator[tuple[str, Tensor]]:
-    """The tensors that ``_others`` passes over: scalar attributes, and those in lists and dicts."""
+    """Yield the tensors that ``_others`` skips: scalars, NumPy arrays, and those in containers."""
     found = list(_compared(model))
     read = named_by("forward", (module for _, module in found))
     seen = {
@@ -128,7 +128,7 @@ def _unregistered(model: object) -> Iterator[tuple[str, Tensor]]:
                 for name, one in islice(_held(prefix + key, value), MOST_HELD):
                     is_counter = not (one.dim() or one.is_floating_point())
                     if one.is_leaf and not is_counter and _memory(one) not in seen:
-                        seen[_memory(one)] = one  # held, so that no other tensor gets its memory
+                        seen[_memory(one)] = one  # kept alive, so that its address is not reused
                         yield name, one
 
 
@@ -148,7 +148,7 @@ def _held(name: str, value: object, depth: int = 3) -> Iterator[tuple[str, Tenso
 
 
 def _memory(tensor: Tensor) -> int:
-    """A number that a tensor shares with its views."""
+    """Identify the tensor's storage by a number, which is the same for all its views."""
     with suppress(Exception):
         return tensor.untyped_storage().data_ptr()
     return id(tensor)
@@ -159,7 +159,7 @@ def _changes(module: Any, key: str, buffer: Tensor) -> bool:
     if not buffer.is_floating_point():
         return not buffer.dim()
     if key in module._non_persistent_buffers_set:  # noqa: SLF001
-        # A module keeps the original of a buffer that it recomputes, as dynamic RoPE does.
+        # If the module also holds ``original_<key>``, it recomputes this buffer (dynamic RoPE).
         others = {*module._buffers.keys(), *vars(module)} - {key}  # noqa: SLF001
         return any(name.replace("original_", "") == key for name in others)
     is_observer = type(module).__module__.startswith("torch.ao.quantization")
@@ -169,7 +169,7 @@ def _changes(module: Any, key: str, buffer: Tensor) -> bool:
 def _attributes(module: object, parameters: Iterable[str]) -> dict[str, Tensor]:
     """Plain tensor attributes, except those computed from parameters (``weight_orig``, say)."""
     derived = {name.rpartition("_")[0] for name in parameters}
-    skipped = derived | {"_example_input_array"}  # Lightning's, often drawn at random
+    skipped = derived | {"_example_input_array"}  # Lightning's example input, often random
     return {
         key: one
         for key, one in vars(module).items()
