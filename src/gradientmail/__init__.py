@@ -58,7 +58,7 @@ keep_earlier_paths()
 
 
 def __getattr__(name: str) -> str:
-    """Read ``__version__`` from the installed package on demand; ``0+unknown`` without one."""
+    """Look up ``__version__`` on demand. It is ``0+unknown`` if the package is not installed."""
     if name == "__version__":
         from importlib.metadata import PackageNotFoundError, version
 

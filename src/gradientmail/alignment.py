@@ -28,17 +28,18 @@ def align(
 ) -> int:
     """Load the newest committed parameters of the run under ``mailbox`` into ``model``.
 
-    Writes nothing to the mailbox. Returns the newest committed round. Before the first commit it
-    loads the run's initial parameters and returns −1. Without a run it warns and returns −1.
+    Writes nothing to the mailbox. Returns the number of the newest committed round. Before the
+    first commit, it loads the run's initial parameters and returns −1. If the mailbox holds no run,
+    it logs a warning and returns −1.
 
-    With ``group``, or a sharded model, all ranks call it, and only the first reads the mailbox.
+    With ``group`` or a sharded model, all ranks must call it. Only the first reads the mailbox.
 
     Raises:
         RuntimeError: the model is in an open session, which keeps it aligned by itself.
         SchemaMismatch: the run there trains a model with other parameters.
         PayloadCorrupt: its parameters cannot be read.
         ProtocolError: another object of the run cannot be read.
-        MailboxRefused, OSError: the store refuses. If it is unavailable, this logs and retries.
+        MailboxRefused, OSError: the store refuses a call. An outage is logged and retried.
 
     """
     leader, follower = connect(model, group, buffers)

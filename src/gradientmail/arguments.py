@@ -41,7 +41,7 @@ def refusing_run_options[**P](init: Callable[P, None]) -> Callable[P, None]:
 
 
 def positive_integer(samples: object, *, or_zero: bool = False) -> int:
-    """``samples`` of one optimizer step as an int, whatever integer type it has."""
+    """Check the ``samples`` of one step, of any integer type, and return it as an int."""
     if isinstance(samples, bool):
         raise TypeError("samples must be a positive integer, not a bool")
     try:
@@ -81,7 +81,7 @@ def seconds_of(name: str, value: float) -> float:
 
 
 def numbers_of(loss: object, metrics: object) -> dict[str, object]:
-    """The loss and the metrics of one step by name. ``add_metrics`` checks the values."""
+    """Return one step's loss and metrics in one dict. ``add_metrics`` checks the values later."""
     named = {} if loss is None else {"loss": loss}
     if metrics is None:
         return named
@@ -107,7 +107,7 @@ def share_of(name: str, value: float) -> float:
 
 
 def scratch_of(scratch: object) -> Where:
-    """``scratch`` as an absolute path, ``"auto"`` or None, else an error naming it."""
+    """Return ``scratch`` as an absolute path, ``"auto"`` or None; raise if it is unusable."""
     if scratch is None:
         return None
     if not isinstance(scratch, str | Path):
@@ -129,7 +129,7 @@ def options_for(schema: Schema) -> DiLoCo:
 
 
 def store_at(mailbox: Mailbox | str | Path, *, create: bool = True) -> Mailbox:
-    """``mailbox``, or the store at that address; ``TypeError`` for anything else."""
+    """Return ``mailbox`` if it is a store, or open it if it is an address; else ``TypeError``."""
     if isinstance(mailbox, str | Path):
         return open_mailbox(mailbox, create=create)
     if isinstance(mailbox, type):
@@ -150,7 +150,7 @@ def check_arguments(algorithm: object, compression: object, backend: object) -> 
     if not isinstance(compression, str) or compression not in ("off", "zstd"):
         raise ValueError(f'compression must be "off" or "zstd", not {compression!r}')
     if compression == "zstd":
-        require_zstandard()  # at once: a node that joins compresses nothing until it publishes
+        require_zstandard()  # fail now, not when the node first publishes
     if backend is not None and not isinstance(backend, Backend):
         raise TypeError(
             "backend must be None, or a backend such as NumpyBackend() of gradientmail.backend, "
@@ -159,7 +159,7 @@ def check_arguments(algorithm: object, compression: object, backend: object) -> 
 
 
 def check_formats(backend: Backend, schema: Schema, algorithm: DiLoCo) -> None:
-    """Raise ``MissingExtra`` now, and not in a round, when a format of the run needs a package."""
+    """Raise ``MissingExtra`` now, not mid-round, if a dtype of the run needs a missing package."""
     own = {spec.dtype for spec in schema}
     for dtype in sorted(own | {algorithm.delta_dtype or "F32", algorithm.commit_dtype or "F32"}):
         backend.array(memoryview(b""), dtype, (0,))
@@ -219,7 +219,7 @@ def settings_of(
     carry: float,
     scratch: object,
 ) -> Settings:
-    """This node's own settings, checked."""
+    """Check this node's own settings, and return them as ``Settings``."""
     timeout = seconds_of("lease_timeout", lease_timeout)
     return Settings(
         learner=default_learner_id() if learner_id is None else check_learner_id(learner_id),

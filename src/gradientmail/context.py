@@ -23,13 +23,14 @@ class Context:
     exchange: Exchange
     watch: Watch
     backend: Backend
-    """Does the arithmetic: the model's backend for the courier, the merging one for the syncer."""
+    """Does the arithmetic. The courier gets the model's backend. The syncer gets the ``backend``
+    that was passed to ``Session``, by default also the model's."""
     clock: Clock
     offload: Offload
     """Runs work on tensors away from the event loop."""
     announce: Callable[[Event], None]
     deltas: dict[int, Payload] = field(default_factory=dict)
-    """This learner's deltas by round, until they are merged here or their round has closed."""
+    """This learner's deltas by round, each kept until this node merges it or its round closes."""
     scratch: Scratch | None = None
     """None if this node keeps everything in memory."""
 

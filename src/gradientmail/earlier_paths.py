@@ -1,7 +1,8 @@
 """Keeps the import paths of earlier releases working, as aliases of the current modules.
 
-``from gradientmail.clock import MonotonicClock`` imports ``gradientmail.runtime.clock``: one module
-object under two names, so that classes stay equal whichever path a program uses.
+For example, ``from gradientmail.clock import MonotonicClock`` imports from
+``gradientmail.runtime.clock``. Both names refer to one module object, so a class is the same
+whichever path a program uses.
 """
 
 import sys
@@ -66,7 +67,7 @@ PATHS = {
     "versions": "node.versions",
     "watch": "watching.watch",
 }
-"""Today's path for each earlier one, both below ``gradientmail``."""
+"""Maps each earlier module path to the current one. Both are relative to ``gradientmail``."""
 
 
 class EarlierPaths(MetaPathFinder, Loader):
@@ -83,7 +84,7 @@ class EarlierPaths(MetaPathFinder, Loader):
         return ModuleSpec(fullname, self)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Replace the empty module with today's: ``import`` returns what ``sys.modules`` holds."""
+        """Put the current module into ``sys.modules``, so that ``import`` returns that one."""
         today = PATHS[module.__name__.removeprefix("gradientmail.")]
         sys.modules[module.__name__] = import_module(f"gradientmail.{today}")
 

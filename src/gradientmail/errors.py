@@ -1,4 +1,4 @@
-"""Every error that GradientMail raises on purpose.
+"""GradientMail's own error classes.
 
     GradientMailError
     ├── MailboxUnavailable      the store cannot be reached now; the call may be repeated
@@ -8,10 +8,10 @@
     │   ├── SchemaMismatch      the run there trains another model
     │   └── PayloadCorrupt      an object's bytes are not what its record says
     ├── LearnerReplaced         a newer session joined with this learner's id
-    ├── SessionClosed           step() on a session that has been closed, or entering it
+    ├── SessionClosed           a closed session was used, by step() or a with statement
     └── MissingExtra            an optional dependency is not installed (also an ImportError)
 
-Bad arguments are ``ValueError`` or ``TypeError``; a full disk and the like stay ``OSError``.
+Bad arguments raise ``ValueError`` or ``TypeError``. A full disk and the like raise ``OSError``.
 """
 
 
@@ -24,9 +24,9 @@ class MailboxUnavailable(GradientMailError):
 
 
 class MailboxRefused(GradientMailError):
-    """The store refuses this call, and would again: no bucket, no permission, no such feature.
+    """The store refuses this call, and a retry will not help.
 
-    The message says what to do about it.
+    For example, the bucket, a permission or a feature is missing. The message says what to do.
     """
 
 
@@ -46,7 +46,7 @@ class SchemaMismatch(ProtocolError):
 
 
 class PayloadCorrupt(ProtocolError):
-    """A payload's bytes do not match the record that refers to it. Names the key."""
+    """A payload's bytes do not match the record that refers to it. The message names the key."""
 
 
 class LearnerReplaced(GradientMailError):
@@ -63,7 +63,8 @@ class MissingExtra(GradientMailError, ImportError):
     def __init__(self, extra: str, module: str) -> None:
         """Name the extra to install and the module whose import failed.
 
-        The message names the dependency, not our extra: an index may have another ``gradientmail``.
+        The message recommends the dependency itself and not ``gradientmail[extra]``, because a
+        package index may hold a different project named ``gradientmail``.
         """
         package = {"ml_dtypes": "ml-dtypes", "mlx": "'mlx[cpu]'"}.get(module, module)
         super().__init__(f"{module} is not installed; install it with: pip install {package}")

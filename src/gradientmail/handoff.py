@@ -1,10 +1,12 @@
 """The only state that the training thread and the loop's thread share.
 
-The training thread posts snapshots and takes arrivals; the loop does the reverse. Most fields have
-one writer. The others change only by atomic operations. The loop adds to ``repairs`` and
-``blanks``, and the training thread removes from them. Both remove from ``arrivals``; the loop
-removes superseded ones. The loop sets ``news`` after each change, and the training thread clears it
-before reading. So the training thread may read a change twice, but never misses one.
+The training thread posts snapshots and takes arrivals (fetched commits); the loop does the reverse.
+Most fields have one writer. The rest change only by atomic operations. The loop adds to ``repairs``
+and ``blanks``, and the training thread removes from them. Both threads remove from ``arrivals``:
+the loop does so when a newer commit supersedes one.
+
+The loop sets ``news`` after each change, and the training thread clears it before reading. So the
+training thread may read a change twice, but never misses one.
 """
 
 import contextlib
@@ -22,7 +24,10 @@ from gradientmail.exchange.sealing import Payload
 
 @dataclass(frozen=True, slots=True)
 class Blank:
-    """A payload buffer for one fragment's parameters, warm, with arrays over it."""
+    """A payload buffer for one fragment's parameters, and arrays that view it.
+
+    Its pages are already mapped, so a copy into it causes no page faults.
+    """
 
     buffer: memoryview
     arrays: Mapping[str, Array]
@@ -30,7 +35,7 @@ class Blank:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One committed version of a fragment as this node holds it; on the host, never written."""
+    """One committed version of a fragment, held on the host. Its values are never modified."""
 
     number: int
     """0 for the initial parameters."""
@@ -58,7 +63,7 @@ class Outgoing:
     started: float
     """``time.perf_counter`` at the copy."""
     metrics: Mapping[str, tuple[Any, int]] = field(default_factory=dict)
-    """Sum and count of each metric since the last snapshot. ``float`` reads a sum on any thread."""
+    """Each metric's sum and count since the last snapshot. Any thread may call ``float(sum)``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +75,7 @@ class Origin:
     staged: Mapping[str, Array]
     """The parameters at the snapshot that was merged, or those of ``anchor`` if none was."""
     steps: int
-    """The steps from ``anchor`` to ``staged``, which a commit has merged."""
+    """The number of steps from ``anchor`` to ``staged``. A commit has merged these steps."""
     tokens: int
 
 
@@ -80,10 +85,11 @@ class Arrival:
 
     record: RoundRecord
     version: Version | None
-    """None when its parameters cannot be read: the round is over, and the fragment unchanged."""
+    """None if the commit's parameters cannot be read. The round then counts as seen, and the
+    fragment stays unchanged."""
     staged: Mapping[str, Array]
     origin: Origin | None = None
-    """None if local steps are overwritten."""
+    """None if ``carry`` does not apply to this commit."""
 
 
 @dataclass(slots=True)
@@ -98,7 +104,8 @@ class Handoff:
     step_seconds: float = 0.0
     """The learner's average seconds per step, updated whenever it plans its next round."""
     exchange_share: float = 0.0
-    """The share of the learner's time that ``step`` spends on the exchange, updated likewise."""
+    """The share of the learner's time that ``step`` spends on the exchange. It is updated together
+    with ``step_seconds``."""
     publishing: int = -1
     """The round whose snapshot the learner copies, or has copied last."""
     is_copying: bool = False
@@ -106,7 +113,8 @@ class Handoff:
     waits_for: int | None = None
     """The round that the learner publishes next; None while it waits for a commit."""
     due_seconds: float = 0.0
-    """Seconds from the last update until that round is due; others' snapshots can shorten it."""
+    """Seconds until round ``waits_for`` is due, counted from when the learner set this field. Other
+    learners' snapshots can make the round due sooner."""
 
     news: bool = False
     arrivals: deque[Arrival] = field(default_factory=deque)
@@ -115,9 +123,9 @@ class Handoff:
     others: tuple[int, int] = (-1, 0)
     """A round and how many other learners' snapshots are in it."""
     live: int = 1
-    """Live learners, this one included."""
+    """The number of live learners, including this one."""
     repairs: deque[tuple[int, int, tuple[str, ...]]] = field(default_factory=deque)
-    """Snapshots to be taken again: round, local step, and the tensors that were not finite."""
+    """The snapshots to retake, each as its round, its local step and its non-finite tensors."""
     failure: BaseException | None = None
     """Why this node cannot go on; ``step`` raises it."""
     tell_here: Callable[[Event], None] | None = None
@@ -127,7 +135,8 @@ class Handoff:
     """The round after which the run stops; None unless a stop was requested."""
 
     _bell: queue.SimpleQueue[None] = field(default_factory=queue.SimpleQueue)
-    """Wakes a waiting learner. A queue, since Ctrl-C could leave a lock held and hang the loop."""
+    """Wakes a waiting learner. It is a queue because Ctrl-C could leave a lock held, which would
+    hang the loop."""
 
     def let_go(self) -> None:
         """Release all buffers. Call it after both threads have ended."""
@@ -159,7 +168,7 @@ class Handoff:
 
     @contextlib.contextmanager
     def copying(self) -> Generator[None]:
-        """Leave the cores to this thread: events and heavy background work wait for the block."""
+        """Hold back events and heavy background work in this block, so the copy gets the cores."""
         try:
             self.is_copying = True
             yield

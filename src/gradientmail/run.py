@@ -1,4 +1,4 @@
-"""The constants of a run: schema, plan, options, and the layout of every payload."""
+"""The constants of a run: its schema, its fragments, its options, and every payload's layout."""
 
 import re
 from collections.abc import Collection, Mapping, Sequence
@@ -39,7 +39,8 @@ class Fragment:
         self.is_quantized = algorithm.delta_dtype in QUANTIZED
         """Whether deltas have to be decoded."""
         self.is_fp32 = self.fp32.slots == self.theta.slots
-        """Whether theta has the float32 layout, so that it can overwrite a decoded delta or sum."""
+        """Whether theta has the float32 layout. If so, a new theta can reuse the buffer of a
+        decoded delta or of a sum."""
 
 
 def fragments_of(
@@ -77,7 +78,8 @@ class Run:
             if sum(spec.count for spec in one.specs) <= 1
             or any(spec.name in self.averaged for spec in one.specs)
         )
-        """Fragments whose deltas can be parallel on any data: single elements, or with buffers."""
+        """The fragments in which learners' deltas may point the same way even if their data differ:
+        those that have at most one element, and those that contain buffers."""
         self.schedule = Schedule(
             algorithm.sync_every, len(self.fragments), algorithm.sync_warmup or 0
         )
@@ -139,16 +141,20 @@ def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:
 def untrained_difference(
     manifest: Manifest, untrained: Mapping[str, str], changing: Collection[str] = ()
 ) -> UntrainedPartsDiffer | None:
-    """The event for tensors outside ``changing`` that differ from the creator's, if any do."""
+    """Return a warning if tensors that are not exchanged differ from those of the run's creator.
+
+    ``untrained`` holds this model's fingerprints of them. Tensors in ``changing`` are ignored.
+    """
     found = differing(untrained, dict(manifest.untrained))
     parts = tuple(name for name in found if name not in changing)
     return UntrainedPartsDiffer(parts=parts, created_by=manifest.created_by) if parts else None
 
 
 def probable_statistics(manifest: Manifest, *, averages: bool = True) -> set[str]:
-    """Guess from initial values and names which tensors outside the schema training changes.
+    """Guess which unexchanged tensors change during training, by their names and initial values.
 
-    ``averages`` includes those named ``ema``, which may begin as copies of random weights.
+    With ``averages``, tensors named ``ema`` count too. Their initial values may not reveal them,
+    since they can start as copies of random weights.
     """
     return {
         key.removesuffix(BLANK)
@@ -162,7 +168,10 @@ def probable_statistics(manifest: Manifest, *, averages: bool = True) -> set[str
 def matching_run(
     manifest: Manifest, schema: Schema, algorithm: DiLoCo | None, averaged: frozenset[str]
 ) -> Run:
-    """The run of a manifest; ``SchemaMismatch`` or ``RunConfigMismatch`` listing what differs."""
+    """Return the manifest's run, after checking that ``schema`` and ``algorithm`` match it.
+
+    Raises ``SchemaMismatch`` or ``RunConfigMismatch``, which list the differences.
+    """
     run = read_run(manifest)
     check_schema(run, schema, averaged)
     tensors = len(schema)
@@ -187,7 +196,7 @@ def arrays_over(backend: Backend, buffer: memoryview, layout: PayloadLayout) -> 
 
 
 def payload_arrays(backend: Backend, payload: Payload) -> dict[str, Array]:
-    """The tensors of a payload, by name; its order may differ from ours."""
+    """The tensors of a payload, by name. The payload may store them in any order."""
     return {
         name: backend.array(payload.data(name), slot.dtype, slot.shape)
         for name, slot in payload.slots.items()

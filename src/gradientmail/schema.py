@@ -10,7 +10,7 @@ BITS = {"F32": 32, "F16": 16, "BF16": 16, "F8_E4M3": 8, "F8_E8M0": 8, "F4": 4}
 """Bits per element, by the safetensors name of the format."""
 
 BLOCK = 32
-"""Elements of an ``F4`` tensor that share one scale."""
+"""In an ``F4`` tensor, this many elements share one scale."""
 PARAMETER_DTYPES = ("F32", "F16", "BF16")
 """The dtypes that a parameter of a run can have."""
 
@@ -25,12 +25,12 @@ class TensorSpec:
 
     @property
     def count(self) -> int:
-        """Elements; 1 for a 0-d tensor, 0 for an empty one."""
+        """The number of elements: 1 for a 0-d tensor, 0 for an empty one."""
         return math.prod(self.shape)
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the data. ``F4`` packs two elements into one."""
+        """The size of the data in bytes. ``F4`` packs two elements into one byte."""
         return self.count * BITS[self.dtype] // 8
 
     def __str__(self) -> str:

@@ -1,4 +1,4 @@
-"""The user's object: a node around a model and a mailbox, with the thread of its loop half."""
+"""``Session``, the main entry point: builds a node around a model and runs its loop thread."""
 
 import atexit
 import gc
@@ -66,49 +66,49 @@ EXIT_CALLBACKS_SECONDS = 5.0
 
 
 class Session:
-    """A node of a run: one model in training, in exchange with others through a mailbox.
+    """A node of a run: one model that trains and exchanges its changes through a mailbox.
 
-    Constructing it joins: it creates the run from the model's parameters or loads the newest
-    committed ones into the model, and returns with this learner's lease held. Use it as a context
-    manager around the training loop and call ``step`` after every optimizer step. When it has
-    ended, the model holds the newest committed parameters.
+    The constructor creates the run from the model's parameters or, if the run exists, loads its
+    newest commit into the model. When it returns, this learner holds its lease. Use the session as
+    a context manager around the training loop, and call ``step`` after every optimizer step. After
+    the ``with`` block, the model holds the newest committed parameters.
 
     Args:
         model: a ``torch.nn.Module``, an ``mlx.nn.Module``, or a dict of NumPy arrays by name.
-            Its trainable parameters, or its floating-point arrays, are exchanged and written in
-            place. An MLX module gets new arrays instead.
-        mailbox: where the run is: a store, or the address of one as ``open_mailbox`` takes it.
-        algorithm: the run's options. Default: those of the run there; for a new one
+            A module's trainable parameters or a dict's floating-point arrays are exchanged. They
+            are updated in place, except that an MLX module gets new arrays.
+        mailbox: the store that holds the run, or an address that ``open_mailbox`` accepts.
+        algorithm: the run's options. Default: those of the existing run. A new run gets
             ``DiLoCo(sync_every=100, fragments=8, sync_warmup=10)``, with no more fragments than
             the model has tensors.
-        learner_id: 1 to 64 of ``a-z``, ``0-9``, ``-``, unique among the run's live nodes. A
-            restarted node may reuse its id. Default: the host name and a suffix, new for each
-            process; the ranks of a ``group`` keep theirs when ``torchrun`` restarts them.
+        learner_id: 1 to 64 characters from ``a-z``, ``0-9`` and ``-``, unique among the run's live
+            nodes. A restarted node may reuse its id. Default: the host name plus a suffix that is
+            new for each process. A ``group`` keeps its id when ``torchrun`` restarts its ranks.
         poll_interval: seconds between polls of the mailbox. Shorter ones cost more requests.
         backend: computes the rounds that this node closes. Default: the model's own framework, on
             the host; ``TorchDeviceBackend()`` computes on a CUDA device.
         compression: ``"off"`` or ``"zstd"``, for this node's uploads.
-        lease_every: seconds between signs of life; half of ``lease_timeout`` at most.
-        lease_timeout: seconds without a sign of life after which a learner counts as gone.
-        callbacks: called with every event (``gradientmail.events``); see there for the thread.
-        buffers: ``"average"`` exchanges floating-point buffers too, such as batch norm's: a commit
-            holds their weighted mean. The same on all nodes. ``"local"``: an event names them.
-        carry: a learner trains on while a commit is on its way, and keeps this share of those
-            steps, 0 to 1. Without effect if the run has ``mixing`` or ``overlap_steps=0``.
+        lease_every: seconds between renewals of the lease, capped at half of ``lease_timeout``.
+        lease_timeout: a learner counts as gone after this many seconds without a renewal.
+        callbacks: called with every event. ``gradientmail.events`` says on which thread.
+        buffers: ``"average"`` exchanges floating-point buffers, such as batch norm's, by weighted
+            mean. ``"local"`` only lists them in an event. All nodes must pass the same value.
+        carry: a learner trains on while a commit is on its way, and keeps this share (0 to 1) of
+            those steps. It has no effect if the run has ``mixing`` or ``overlap_steps=0``.
         scratch: a folder on a local disk for the committed parameters and the outer state, so that
-            they take no host memory. ``"auto"``: for a large model the system's folder for
-            temporary files, if it has room. None: memory.
+            they take no host memory. ``"auto"`` uses the system's temporary folder if the model is
+            large and the folder has room. None keeps everything in memory.
         group: a ``torch.distributed`` process group whose ranks are one node. Default: the ranks
             that the model is sharded over, if it has ``DTensor`` parameters. All ranks make the
-            session and call its methods together. The first one uses the mailbox, and its options
-            count. The callbacks of the others get only ``ParametersNotFinite``.
+            session and call its methods together. Only the first rank uses the mailbox, and its
+            options apply. On the other ranks, callbacks get only ``ParametersNotFinite``.
 
     Raises:
         SchemaMismatch: the run there trains a model with other parameters.
         RunConfigMismatch: the run there has other options.
-        PayloadCorrupt, ProtocolError: its parameters, or other objects of it, cannot be read.
+        PayloadCorrupt, ProtocolError: the run's parameters or its other objects cannot be read.
         MailboxRefused, OSError: the store refuses. If it is unavailable, the session retries.
-        ValueError, TypeError: an argument is not usable; says which and why.
+        ValueError, TypeError: an argument is not usable; the message says which and why.
 
     """
 
@@ -165,7 +165,7 @@ class Session:
         self._begin(buffers)
 
     def _together[T](self, call: "Call", work: Callable[[], T]) -> T:
-        """Run ``work``; in a node of several ranks on the first one, while the others take part."""
+        """Run ``work``. In a group, the first rank runs it while the others take part."""
         return work() if self._rank is None else self._rank.meet(call, work)
 
     # Joining
@@ -239,7 +239,7 @@ class Session:
         self._untrained = UntrainedCheck(
             manifest, parameters.fingerprints(), self._handoff.announce
         )
-        open_sessions.give_way_to(self)  # only now is it certain that this one can join
+        open_sessions.give_way_to(self)  # only now is it certain that this session can join
         call(self._node.hold_lease())
         for version in versions:
             self._parameters.apply(self._parameters.stage(version.arrays))
@@ -306,15 +306,15 @@ class Session:
         takes microseconds, otherwise it copies a fragment. It waits only if the algorithm has
         ``overlap_steps``.
 
-        ``loss`` and ``metrics`` (by name) are numbers, or tensors of one number; it does not wait
-        for their device. Snapshots record their means, which ``gradientmail status`` shows.
+        ``loss`` and the values of ``metrics`` are numbers or one-element tensors. ``step`` does not
+        wait for a tensor's device. Snapshots record the means, which ``gradientmail status`` shows.
 
         In a group each rank passes its own samples, and they are summed. If several ranks see the
         same batch, all but one pass 0. Metrics are averaged over the ranks that pass them.
 
         Raises:
-            ValueError, TypeError: ``samples`` is no positive integer, or the model has changed.
-            LearnerReplaced, or whatever else ended the work in the background for good.
+            ValueError, TypeError: ``samples`` is not a positive integer, or the model has changed.
+            LearnerReplaced, or any other error that has stopped the background work for good.
             SessionClosed: the session has been closed, or another rank of its group has left.
 
         """
@@ -345,7 +345,7 @@ class Session:
     def stopping(self) -> bool:
         """Whether the model holds the round at which ``gradientmail stop`` ends the run.
 
-        Leave the training loop then; ``step`` goes on working.
+        Leave the training loop once this is true. If you stay, ``step`` still works.
         """
         return self._outlook().stopping
 
@@ -361,7 +361,7 @@ class Session:
     # Stopping and starting again
 
     def state_dict(self) -> dict[str, Any]:
-        """This node's state that no commit holds, to be saved beside model and optimizer.
+        """Return the node's uncommitted state. Save it along with the model and the optimizer.
 
         It holds text, numbers, lists, dicts, and host copies of parameters, at most the model's
         size. ``torch.load`` reads it with ``weights_only=True``. Call it between steps, on the
@@ -381,16 +381,16 @@ class Session:
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on where ``state_dict`` was called, as if this node had been paused since.
+        """Resume from a saved ``state_dict``, as if this node had only been paused.
 
         Call it before the first step. Each fragment gets the parameters in ``state``, or the run's
-        commit if that is newer (``StateRestored`` reports which). ``mixing`` applies as usual.
-        If the ``learner_id`` has changed, rounds in flight stay with the old one. In a group all
-        ranks call it, and only the first one's ``state`` is read.
+        commit if that is newer (``StateRestored`` reports which). ``mixing`` applies as usual. If
+        the ``learner_id`` has changed, snapshots in flight still count for the old id. In a group
+        all ranks call it, and only the first rank's ``state`` is read.
 
         Raises:
-            ValueError, TypeError: ``state`` is not usable, or another run's; nothing has changed.
-            RuntimeError: this session has made a step.
+            ValueError, TypeError: ``state`` is malformed or from another run. Nothing is loaded.
+            RuntimeError: this session has already made a step.
             SessionClosed: the session has been closed.
 
         """
@@ -410,18 +410,18 @@ class Session:
     # Leaving
 
     def close(self) -> None:
-        """Leave the run: wait for this learner's rounds in flight, then hold the newest commit.
+        """Leave the run: wait for this learner's rounds in flight, then load the newest commit.
 
-        Local steps since a fragment's last snapshot are dropped, or with ``flush_on_close``
-        published first. Gives up if no commit arrives for ``lease_timeout`` plus the takeover
-        timeout. Closing twice is no error.
+        Steps since a fragment's last snapshot are dropped; ``flush_on_close`` publishes them
+        instead. The wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout.
+        Closing twice is not an error.
 
         Raises:
-            PayloadCorrupt: a newest commit cannot be read, after some tries: the model then holds
-                the newest ones that can.
+            PayloadCorrupt: a fragment's newest commit is still unreadable after retries. The model
+                then holds the newest commits that could be read.
             ValueError: parameters have left the model, as when an adapter was merged into it.
-            LearnerReplaced, or whatever else has ended the work in the background for good.
-            MailboxRefused, OSError: the store will not give the newest commits.
+            LearnerReplaced, or any other error that has stopped the background work for good.
+            MailboxRefused, OSError: the store refuses to return the newest commits.
 
         """
         if self._closed or self._closing_thread == threading.get_ident():  # a signal handler's call
@@ -434,7 +434,7 @@ class Session:
             self._closing_thread = threading.get_ident()
             self._together("close", self._close)
         finally:
-            self._end(clean=False)  # on a follower, or if the ranks could not meet
+            self._end(clean=False)  # needed on the other ranks, or if the ranks could not meet
 
     def _close(self) -> None:
         try:
@@ -473,7 +473,7 @@ class Session:
         self._announce(event)
 
     def _end(self, *, clean: bool, joined: bool = True) -> None:
-        """Stop the node and its thread. Waits little unless ``clean``."""
+        """Stop the node and its thread. Unless ``clean``, wait only briefly for the store."""
         if self._closed:
             return
         self._closed, self._step = True, self._refuse  # so that no other thread does the same
@@ -496,15 +496,15 @@ class Session:
                     self._announce(Closed(learner=name, rounds_seen=seen, clean=clean))
             finally:
                 self._thread.stop(0.3)
-                self._node.let_go()  # the user's variable outlives the ``with`` block
-                if joined and self._thread.was_made_here():  # elsewhere a step may be under way
+                self._node.let_go()  # the user still holds the session after the ``with`` block
+                if joined and self._thread.was_made_here():  # else another thread may be in a step
                     self._learner.let_go()
                 else:
-                    self._handoff.fail(SessionClosed(self._closed_because))  # in case it waits
+                    self._handoff.fail(SessionClosed(self._closed_because))  # in case a step waits
                 self._pool.trim()
 
     def _drop(self, error: BaseException | None) -> None:
-        """Leave at once. The lease goes first, as ``torchrun`` kills all ranks when one ends."""
+        """Leave at once. Delete the lease first: ``torchrun`` kills all ranks when one exits."""
         try:
             self._end(clean=False)
         finally:
@@ -512,7 +512,7 @@ class Session:
                 self._rank.leave(error)
 
     def _withdraw(self, error: SessionClosed) -> None:
-        """Delete the lease when a rank is lost, whatever the training thread does. Any thread."""
+        """Delete the lease when a rank is lost, even during a step. Safe on any thread."""
         if not self._closed:
             self._handoff.fail(error)
             leave = partial(self._node.leave, patience=LEAVE_SECONDS, finish=False)
@@ -547,12 +547,12 @@ class Session:
                 self._limit_callbacks()
                 self._announce(NeverClosed(learner=self.learner_id))
             self._drop(None)
-            gc.collect()  # cancelled calls hold views of buffers, whose classes are about to go
+            gc.collect()  # free cancelled calls' buffer views before shutdown removes their classes
 
     def _refuse(self, _: int) -> None:
         raise SessionClosed(self._closed_because)
 
-    # Towards other sessions of this process
+    # Called through ``open_sessions``
 
     def give_way(self) -> None:
         """Close at once: a new session takes over the model."""

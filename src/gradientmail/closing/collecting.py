@@ -1,4 +1,7 @@
-"""One round's contributions: judged, fetched, checked and folded in as they appear."""
+"""Collects one round's snapshots: checks, fetches and merges each one as it appears.
+
+An accepted snapshot is called a contribution. To fold one in is to add it to the running merge.
+"""
 
 import asyncio
 from collections.abc import Mapping
@@ -17,11 +20,12 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, payload_arrays
 
 LONGEST_STEP = 86_400.0
-"""Step times over this many seconds are ignored: one such record would stretch every grace."""
+"""Step times over this many seconds are ignored. A single such value would lengthen the grace of
+later rounds too."""
 
 
 def judge(record: SnapshotRecord, *, digest: str, base_version: int) -> tuple[str, str] | None:
-    """Why a snapshot cannot be merged, as its record alone shows: reason and detail, or None."""
+    """Check a snapshot's record. If it cannot be merged, return reason and detail; else None."""
     if record.steps <= 0 or record.tokens <= 0:
         return "zero_steps", (
             f"it counts {record.steps} steps and {record.tokens} samples, probably because its "
@@ -73,7 +77,7 @@ class Collector:
 
     @property
     def all_final(self) -> bool:
-        """Whether every contribution is a learner's last."""
+        """Whether there are contributions, and all come from learners that are leaving."""
         return bool(self.accepted) and all(record.final for record in self.accepted.values())
 
     def participants(self) -> tuple[Participant, ...]:
@@ -97,9 +101,10 @@ class Collector:
         return sum(seconds / len(known) for seconds in known) if known else None
 
     async def take_new(self) -> bool:
-        """Judge the snapshots that the watch has newly found; whether there were any.
+        """Judge the snapshots that the watch has newly found; return whether there were any.
 
-        This node's own comes first: its delta is in memory already, and is released once folded in.
+        This node's own snapshot goes first, because its delta is already in memory and can be
+        released once it is folded in.
         """
         found = self._node.watch.snapshots.get(self.number, {})
         mine = self._node.learner if self.number in self._node.deltas else None
@@ -114,11 +119,11 @@ class Collector:
         return bool(fresh)
 
     async def settle(self) -> bool:
-        """End the collection. False if another node has committed the round and swept it.
+        """End the collection. Return False if another node has committed the round and swept it.
 
-        If two contributions were summed to make room for a third that was then rejected, both are
-        fetched again, so that equal contributions give equal bytes. Raises ``PayloadCorrupt`` if
-        one is gone from an open round.
+        Two contributions are summed early to make room for a third. If the third was then rejected,
+        the two are fetched and merged again, so that the same contributions always give the same
+        bytes. If one of them is gone while the round is still open, raises ``PayloadCorrupt``.
         """
         if self.fold.sums_too_few:
             accepted = self._begin_anew()
@@ -132,7 +137,7 @@ class Collector:
         return True
 
     def _begin_anew(self) -> dict[str, SnapshotRecord]:
-        """Begin again with no contribution; returns those accepted before."""
+        """Restart the merge with no contributions, and return those that had been accepted."""
         accepted, self.accepted = self.accepted, dict[str, SnapshotRecord]()
         for learner in accepted:
             self._judged.pop(learner, None)

@@ -39,7 +39,7 @@ class _Step:
     """An outer step under way."""
 
     sealings: Mapping[str, Sealing]
-    """By payload: where it is written, and how far it is hashed."""
+    """By payload name, the buffer that is being written and how much of it has been hashed."""
     parts: OuterParts
     cosine: float | None
 
@@ -125,7 +125,7 @@ class Committer:
                 sealings[name].written.update(counts)
 
     def _prepare(self, collector: Collector, state: Held) -> _Step:
-        """Set up the outer step to write straight into the new payloads. Off the loop."""
+        """Set up the outer step to write straight into the new payloads. Runs on a worker."""
         backend, specs, final = self._node.backend, collector.fragment.specs, collector.all_final
         merged = collector.fold.finish()
         sealings = collector.buffers.commit_into(state.outer, state.spare, final=final)
@@ -139,9 +139,11 @@ class Committer:
         return _Step(sealings, parts, merged.cosine)
 
     def _samples(self, closing: Closing) -> int | None:
-        """The samples that all learners have trained on; None if the last record lacks the count.
+        """The run's total of samples, including this round; None if the last record has no total.
 
-        Each learner adds its steps since its last contribution, times its current samples per step.
+        Each contributor adds its steps since its previous contribution, times its current samples
+        per step. One that has restarted or has no recent contribution adds the samples of its
+        snapshot.
         """
         progress, left = self._node.watch.progress, dict(closing.collector.accepted)
         total = 0 if progress.latest is None else progress.latest.samples
@@ -164,4 +166,4 @@ async def all_ended[T](uploads: Iterable[Awaitable[T]]) -> list[T]:
             raise failure
         return [result for result in results if not isinstance(result, BaseException)]
     finally:
-        del results, failure  # an error refers to this frame, a cycle that would keep payloads
+        del results, failure  # break the cycle from error to frame, which keeps payloads alive

@@ -1,11 +1,11 @@
 """The election of the node that closes a round.
 
 The holder of the newest claim closes the round. A closer that commits a round claims the next one
-at once, and so keeps the role while it lives. The others wait for the record, and read the claims
-once to know the claimant. A node takes over when the claimant's lease is gone or stale, or when no
-record has come for the takeover timeout on its own clock.
+at once, so it keeps the role as long as it lives. The other nodes wait for the round's record, and
+read the claims once to learn who the claimant is. A node takes over if the claimant's lease is gone
+or stale, or if no record has appeared within the takeover timeout, measured on its own clock.
 
-Claims only save work: if two nodes close one round, the record that was created first counts.
+Claims only avoid duplicate work: if two nodes close one round, the first record created counts.
 """
 
 from gradientmail.context import Context
@@ -17,7 +17,7 @@ class Election:
     """This node's part in the election. Used on the loop's thread."""
 
     def __init__(self, node: Context, stopping: Flag) -> None:
-        """``stopping`` ends the wait for a round."""
+        """When ``stopping`` is set, ``wait`` returns early."""
         self._node = node
         self._stopping = stopping
         self._fresh = True
@@ -55,11 +55,11 @@ class Election:
                 again, mine = await self._take_over(number, claim, reason, began)
                 if mine and again is not None:
                     return again[0]
-                if again != claim:  # another node took over and has the full time to close
+                if again != claim:  # another node took over, so the timeout starts again
                     claim, began = again, self._node.clock.now()
                     continue
             pause = self._node.watch.poll_interval
-            if looked and claim is not None:  # the watch reports the claimant's death
+            if looked and claim is not None:  # no need to poll: the watch signals a lost lease
                 ends = began + self._node.watch.takeover_seconds()
                 pause = max(pause, ends - self._node.clock.now())
             await wait_or_sleep(self._node.clock, pause, changed, self._stopping)
@@ -78,9 +78,10 @@ class Election:
     async def _take_over(
         self, number: int, claim: tuple[int, str | None] | None, reason: str, began: float
     ) -> tuple[tuple[int, str | None] | None, bool]:
-        """Check again, then claim. Returns the newest claim, and whether this node made it.
+        """Recheck the leases and claims, then try to claim the round.
 
-        The listing of leases may be older than the claim of a node that has just joined.
+        Returns the newest claim, and whether this node made it. The leases are listed again because
+        the claimant may have joined after the last listing.
         """
         previous = self._closer
         if reason == "lease" and previous not in (None, self._node.learner):

@@ -1,4 +1,4 @@
-"""The state of the fragments that a closer holds, and how a new closer reads it."""
+"""Holds the closer's parameters and outer state for each fragment, and loads them on demand."""
 
 from dataclasses import dataclass, replace
 
@@ -23,7 +23,8 @@ class Held:
     version: int
     theta: Payload
     outer: Payload | None
-    """None before the first commit: zero momentum, the master is theta."""
+    """None before the first commit, or if the outer state was lost. The momentum is then zero, and
+    theta serves as the master."""
     spare: memoryview | None = None
     """A scratch file for the next outer state, if ``outer`` cannot be overwritten."""
 
@@ -36,7 +37,8 @@ class Held:
 class Holding:
     """The closer's state of each fragment, read when it is needed. Used on the loop's thread.
 
-    It holds only what the newest records name, so that any node can take over after any commit.
+    It holds only payloads that the newest records refer to, so any node can take over after any
+    commit.
     """
 
     def __init__(self, node: Context) -> None:
@@ -50,7 +52,7 @@ class Holding:
         self._held[fragment] = held
 
     def pop(self, fragment: int) -> Held:
-        """Hand over the fragment that ``read`` has made ready."""
+        """Remove and return the fragment's state, which ``read`` has loaded."""
         return self._held.pop(fragment)
 
     def clear(self) -> None:
@@ -60,10 +62,10 @@ class Holding:
             self._node.scratch.trim()
 
     async def read(self, number: int) -> bool:
-        """Make the fragment of round ``number`` ready, from the scratch folder or the mailbox.
+        """Load the state for round ``number``, from the scratch folder or the mailbox if needed.
 
-        Returns False if reading fails and the round is already committed: a sweep may have deleted
-        the previous version.
+        If reading fails and the round is already committed, returns False instead of raising: a
+        sweep may have deleted the previous version.
         """
         fragment = self._node.run.fragments[self._node.run.schedule.fragment(number)]
         record = self._node.watch.progress.newest(fragment.index)
@@ -89,7 +91,7 @@ class Holding:
     async def _turn_to(self, fragment: Fragment, scratch: Scratch) -> None:
         """Move the outer state of all other fragments into files, and page in this one's.
 
-        State that the folder cannot take or give back is dropped: the mailbox has it too.
+        State that cannot be written to the folder or read back is dropped. The mailbox has a copy.
         """
         for index, held in tuple(self._held.items()):
             if held.outer is None:

@@ -25,7 +25,7 @@ class RoundBuffers:
         self._own: Payload | None = None
         """This node's own delta, while the merge reads it."""
         self._first: Payload | memoryview | None = None
-        """The first contribution's memory, if the sum may be able to reuse it."""
+        """The first contribution's memory, if it is a candidate for holding the sum."""
         self._decoded: memoryview | None = None
         """Where the newest contribution was decoded."""
         self._summed: memoryview | None = None
@@ -44,7 +44,7 @@ class RoundBuffers:
             self._first = self._decoded or self._own
 
     def sum_into(self, first: Mapping[str, Array]) -> Mapping[str, Array]:
-        """F32 arrays for the sum. Reuses ``first``, the first contribution's, if possible."""
+        """F32 arrays for the sum. Reuses the first contribution's arrays, ``first``, if it can."""
         fp32, lies = self._fragment.fp32, self._first
         self._summed = self._spent(lies, fp32) if isinstance(lies, Payload) else lies
         if self._summed is not None:
@@ -53,7 +53,10 @@ class RoundBuffers:
         return arrays_over(self._node.backend, self._summed, fp32)
 
     def release_own(self) -> None:
-        """Release this node's own delta after the merge has read it. A newer delta stays."""
+        """Release this node's own delta after the merge has read it.
+
+        If the learner has since published a newer delta for the round, that one is kept.
+        """
         own, self._own = self._own, None
         if own is not None and self._node.deltas.get(self._number) is own:
             self._node.deltas.pop(self._number)
@@ -61,12 +64,15 @@ class RoundBuffers:
     def commit_into(
         self, outer: Payload | None, spare: memoryview | None = None, *, final: bool
     ) -> dict[str, Sealing]:
-        """Where the new theta, outer state and update are written; ``outer`` is the old state.
+        """Choose the buffers for the new theta, outer state and update.
 
-        The outer step reads each element before it overwrites it. If the commit fails, the closer
-        redoes the round from the mailbox. A ``final`` step overwrites nothing, because it uses the
-        new momentum's buffer as temporary space for the delta.
-        ``spare`` is a blank for the new outer state, if one was prepared.
+        ``outer`` is the old outer state. ``spare`` is an empty buffer for the new one, if one was
+        prepared.
+
+        Inputs can serve as outputs, because the outer step reads each element before it overwrites
+        it. If the commit fails, the closer redoes the round from the mailbox. If all snapshots are
+        ``final``, no input is reused: that outer step uses the new momentum's buffer as temporary
+        space for the delta.
         """
         fragment, over = self._fragment, dict[str, memoryview | None]()
         if not final:
@@ -84,7 +90,7 @@ class RoundBuffers:
         }
 
     def _spent(self, payload: Payload | None, form: PayloadLayout) -> memoryview | None:
-        """Claim the payload's buffer for overwriting; None if it is shared or has another form."""
+        """Take the payload's buffer to overwrite it; None if it is shared or its layout differs."""
         if payload is None or not payload.sole or payload.slots != form.slots:
             return None
         self._node.exchange.forget(payload)

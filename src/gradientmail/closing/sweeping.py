@@ -1,11 +1,13 @@
 """Deletes objects that no node needs any more, so that only a run's records accumulate.
 
-The commit of round r frees the snapshots, deltas and claims of rounds up to r, and the commit
-payloads of rounds up to r − 2P. The manifest, initial payloads and round records stay.
+Once round r is committed, the snapshots, deltas and claims of rounds up to r can be deleted. So can
+the commit payloads of rounds up to r − 2P, where P is the number of fragments. The manifest, the
+initial payloads and the round records stay.
 
-Usually the closer deletes by keys that it knows, which costs no listing. A thorough sweep lists
-three prefixes to find the rest: late snapshots, leftovers of a crash, a lost race's payloads. It
-runs when a node becomes the closer, after late snapshots, and once in 4·P rounds.
+Usually the closer deletes keys that it already knows, which needs no listing. A thorough sweep
+lists three prefixes to find the rest: late snapshots, leftovers of a crash, and the payloads of a
+closer that lost a race. It runs when a node becomes the closer, after late snapshots, and once in
+4·P rounds.
 """
 
 from collections.abc import Iterable
@@ -28,7 +30,9 @@ def known_keys(
 ) -> list[str]:
     """The keys to delete without a listing: the round's inputs and the payloads of ``expired``.
 
-    ``snapshots`` are the learners whose records are there, ``payloads`` the keys of their deltas.
+    ``claims`` is the closer's claim number. ``snapshots`` names the learners that have a snapshot
+    record in the round, and ``payloads`` holds the keys of their deltas. ``expired`` is the commit
+    from 2P rounds earlier.
     """
     keys = [layout.snapshot_key(number, learner) for learner in snapshots]
     keys += payloads

@@ -1,8 +1,8 @@
-"""The half of a node that closes rounds: collects, merges, commits, recovers, sweeps.
+"""The part of a node that closes rounds: collects and merges snapshots, commits, and sweeps.
 
 It imports no framework: the backend handles tensors, the exchange handles bytes, and the watch
-tracks the mailbox. The syncer holds only payloads that the newest records name, so that any node
-can take its place after any record.
+tracks the mailbox. The syncer holds only payloads that the newest records refer to, so any node can
+take over after any commit.
 """
 
 import asyncio
@@ -57,11 +57,12 @@ class Syncer:
         self._election = Election(node, self._stopping)
         self._holding = Holding(node)
         self._claim: tuple[int, int] | None = None
-        """Round and number of the claim that this node holds."""
+        """The claim that this node holds, as its round and its number within that round."""
         self._committed: tuple[int, float] | None = None
-        """The last round that this node committed, and the seconds from close to record."""
+        """The last round that this node committed, and its sync time: the seconds from the end of
+        collecting until the record was stored."""
         self._syncs: deque[float] = deque(maxlen=RECENT)
-        """The seconds from close to record of the last rounds."""
+        """The sync times of the last rounds that this node committed."""
         self._commits_in_a_row = 0
         self._collectors: dict[int, Collector] = {}
         """The collector of each open round. During a commit, the next round already collects."""
@@ -90,7 +91,7 @@ class Syncer:
                 self._sweeping.cancel()
 
     async def _attend(self) -> None:
-        """See the next round through, as its closer or by waiting for its record."""
+        """Close the next round, or wait until another node has committed it."""
         number = self._watch.next_round
         if self._claim is None or self._claim[0] != number:
             self._claim = None
@@ -118,7 +119,7 @@ class Syncer:
         finally:
             state.cancel()
             await asyncio.gather(state, return_exceptions=True)
-            del state  # its error refers to this frame, a cycle that would keep the deltas alive
+            del state  # break the cycle from its error to this frame, which keeps deltas alive
             self._watch.seek("syncer", None)
             self._watch.undisputed = None
             self._collectors.pop(number, None)
@@ -126,7 +127,10 @@ class Syncer:
     # Collecting
 
     async def _collect(self, number: int, claim: int) -> Closing | None:
-        """Collect snapshots until the round may close; None if superseded or stopping."""
+        """Collect snapshots until the round may close.
+
+        Returns None if another node has committed the round, or if this node is stopping.
+        """
         collector = self._collector(number)
         began, quorum_at, waiting = self._node.clock.now(), None, Waiting()
         while True:
@@ -201,7 +205,7 @@ class Syncer:
         algorithm, estimates = self._node.run.algorithm, self._watch.estimates
         # Use the full gap even in the warmup: a slow learner may finish no step in a shorter one.
         gap = self._node.run.schedule.gap(number, least=math.inf)
-        # A leaving learner publishes early, before the others look for snapshots.
+        # A leaving learner publishes early, before the others poll for the round's snapshots.
         is_final = any(record.final for record in collector.accepted.values())
         if self._is_beginning(number) or (is_final and self._awaits_regular(collector)):
             step = collector.step_seconds()
@@ -214,7 +218,7 @@ class Syncer:
             sync=outlived(estimates.sync, self._syncs),
         )
         least = least_grace_seconds(estimates, gap=gap, poll_interval=poll_interval)
-        if is_final:  # a ``close`` waits for this round, and the missing learners are idle
+        if is_final:  # a leaving learner is waiting, and the missing learners were idle lately
             return least
         grace = grace_seconds(
             estimates,
@@ -233,7 +237,7 @@ class Syncer:
     # Committing
 
     async def _commit(self, closing: Closing) -> None:
-        """Merge, upload, create the record; then keep the role and sweep.
+        """Merge, upload, create the record; then claim the next round and sweep.
 
         The next round's snapshots are collected while this commit uploads.
         """
@@ -244,7 +248,7 @@ class Syncer:
         try:
             record, held = await self._committer.make(
                 closing,
-                # This attempt uses the old state up, even if it fails.
+                # This attempt consumes the old state, even if it fails.
                 self._holding.pop(closing.collector.fragment.index),
                 self._estimates(closing),
                 merged=merged,
@@ -260,7 +264,8 @@ class Syncer:
             self._committed = (number, sync_seconds)
             self._syncs.append(sync_seconds)
             self._holding.put(record.fragment, held)
-            # Report the stored record: another closer may have got equal bytes from more snapshots.
+            # Report the stored record. It may be another closer's, with the same payloads as ours
+            # but more snapshots.
             self._node.announce(_committed(stored, sync_seconds))
             self._claim = None
             if await self._election.claim_next(number + 1):
@@ -295,7 +300,11 @@ class Syncer:
         self._watch.seek("syncer, next round", None)
 
     def _estimates(self, closing: Closing) -> Estimates:
-        """Update the last record's averages. Only its closer knows how long that commit took."""
+        """Update the timing averages of the last record with this round's measurements.
+
+        A commit's sync time is known only after its record is stored. So it enters the next round's
+        record, and only if the same node closes both rounds.
+        """
         number = closing.collector.number
         old = self._watch.estimates
         last = self._committed
@@ -309,7 +318,7 @@ class Syncer:
     async def _sweep(self, closing: Closing) -> None:
         """Delete the objects that the commit made unnecessary, by known keys or by listing.
 
-        After a failure a later sweep removes the rest.
+        If this fails, a later sweep deletes what is left.
         """
         number, fragments = closing.collector.number, len(self._node.run.fragments)
         expired = self._watch.progress.history.get(number - 2 * fragments)

@@ -37,7 +37,8 @@ FIRST_SUMMARY_SECONDS, SUMMARY_SECONDS = 5.0, 60.0
 SAMPLED = 32
 """A progress report is computed from this many learners at most."""
 REPLACEMENTS = 4
-"""Attempts to replace this learner's unusable snapshot. Bounded, as a store may ignore deletes."""
+"""A node tries this many times to replace an unusable snapshot of its own in the mailbox. There is
+a limit because a store may ignore deletes."""
 
 
 class Courier:
@@ -54,7 +55,8 @@ class Courier:
     ) -> None:
         """``versions`` lists the model's anchors. The learner owns the list and keeps it current.
 
-        With ``carry`` the learner keeps a share of its steps, and arrivals need an ``origin``.
+        If ``carry`` is above 0, the learner keeps a share of its steps when a commit arrives, so
+        arrivals need an ``origin``.
         """
         self._node = node
         self._handoff = handoff
@@ -67,7 +69,7 @@ class Courier:
         self._failures = Failures(node.announce)
         self._movement = Movement(len(versions))
         self._posted = dict.fromkeys(range(len(versions)), rounds_held(versions))
-        """By fragment, the newest round whose commit the learner was given."""
+        """By fragment, the newest round whose commit was posted to the learner."""
         self._last_published = self._paged_in = -1
         self._upload_seconds = 0.0
         """The duration of the last upload; infinite while the first is under way."""
@@ -82,9 +84,9 @@ class Courier:
         self._tries: dict[int, int] = {}
         """By round, the number of failed attempts to read its parameters."""
         self._left_out: dict[int, PayloadCorrupt] = {}
-        """Why the model lacks the newest commit of a fragment."""
+        """By fragment, the error that made this node skip the fragment's newest commit."""
         self._told_at = node.clock.now()
-        """The time of the oldest news that the learner has not read yet."""
+        """The time at which the oldest unread news was posted to the learner."""
         self._summary_at, self._summary_pause = node.clock.now(), FIRST_SUMMARY_SECONDS
         node.watch.explain = self._explain
 
@@ -145,8 +147,8 @@ class Courier:
     def _next_round(self) -> tuple[int | None, float]:
         """The round that the learner publishes next, and in how many seconds.
 
-        Commits that wait in the handoff count as seen: the step that applies them must already know
-        of the others' snapshots for the next round.
+        Commits that wait in the handoff count as seen. The step that applies them may also publish
+        the next round, so it must already know about other learners' snapshots for that round.
         """
         handoff = self._handoff
         number, due_seconds = handoff.waits_for, handoff.due_seconds
@@ -174,7 +176,7 @@ class Courier:
         self._handoff.tell()
 
     def _explain(self) -> str:
-        """Why this learner is in none of the last rounds."""
+        """Explain why none of the recent commits includes this learner."""
         now = self._node.clock.now()
         return explain_silence(
             round_seconds=self._node.watch.round_seconds,
@@ -237,9 +239,9 @@ class Courier:
                 return
 
     async def _delta(self, outgoing: Outgoing) -> Delta | None:
-        """Compute the delta, or have the learner make another snapshot.
+        """Compute the delta. If that fails or is not finite, request a new snapshot.
 
-        A failed attempt is not retried: it may have overwritten half of the parameters' copy.
+        A failed attempt is not retried: it may have overwritten part of the parameters' copy.
         """
         try:
             delta = await self._node.offload(self._make_delta, outgoing)
@@ -306,7 +308,10 @@ class Courier:
     async def _put_record(
         self, outgoing: Outgoing, record: SnapshotRecord, *, healthy: bool
     ) -> bytes | None:
-        """Create the snapshot's record; return the stored bytes, perhaps an earlier record's."""
+        """Create the snapshot's record, and return the bytes that are stored under its key.
+
+        These are the bytes of an earlier record if one exists and was not replaced.
+        """
         data: bytes | None = None
         for _ in range(REPLACEMENTS):
             if await self._node.exchange.put_snapshot(record):
@@ -356,14 +361,14 @@ class Courier:
 
     @property
     def cannot_fetch(self) -> bool:
-        """Whether the last fetch failed for another reason than an outage. Any thread."""
+        """Whether the last fetch failed for a reason other than an outage. Safe on any thread."""
         return self._failures.is_failing("fetch")
 
     async def bring_newest(self) -> Exception | None:
         """Poll for commits a last time, with a few retries, and post the new ones.
 
-        Returns the last error, or the reason why the model lacks a commit. The caller raises it
-        after applying the commits that could be read.
+        Returns the error of the last attempt, or else the error of a skipped commit, or else None.
+        The caller raises it after applying the commits that could be read.
         """
         failed: Exception | None = None
         self._posted |= dict.fromkeys(self._left_out, -1)  # retry the skipped commits
@@ -382,7 +387,7 @@ class Courier:
         return failed or next(iter(self._left_out.values()), None)
 
     def _fresh(self) -> list[RoundRecord]:
-        """The newest commit of each fragment if it was not posted, the oldest first."""
+        """The newest commit of each fragment, oldest first, without those already posted."""
         newest = filter(None, map(self._node.watch.progress.newest, self._posted))
         return sorted(filter(self._is_new, newest), key=lambda record: record.round)
 
@@ -399,10 +404,10 @@ class Courier:
         unreadable = ""
         for record in self._fresh():
             if self._node.watch.progress.newest(record.fragment) is not record:
-                continue  # superseded while others were fetched, which wakes this task again
+                continue  # superseded during an earlier fetch; the new commit wakes this task again
             try:
                 payload = await self._versions.theta(record)
-            except PayloadCorrupt as error:  # keep only its text: its frames hold the bytes
+            except PayloadCorrupt as error:  # keep only the text: the traceback holds the payload
                 unreadable = unreadable or str(error)
                 if not self._is_new(record):
                     continue
@@ -421,10 +426,11 @@ class Courier:
     async def _deliver(self, record: RoundRecord, payload: Payload) -> Version:
         """Stage a commit for the model and post it."""
         if (scratch := self._node.scratch) is not None:
-            if self._handoff.arrivals:  # or a whole model would pile up while training pauses
+            if self._handoff.arrivals:  # else commits fill the memory while training pauses
                 await scratch.set_aside(payload)
             if self._carry and all(p.learner != self._node.learner for p in record.participants):
-                await scratch.page_in(self._aligned[record.fragment].payload.buffer)  # its origin
+                # The commit lacks this learner, so the anchor is the origin of its steps.
+                await scratch.page_in(self._aligned[record.fragment].payload.buffer)
         version, arrival = await self._node.offload(self._stage, record, payload)
         await self.blanks.prepare(max(record.round, self._newest_posted()))
         if self._is_new(record):

@@ -24,14 +24,14 @@ class Delta:
 
     buffer: memoryview
     squares: Mapping[str, float] | None
-    """``Σ x²`` of each tensor as it is in the payload, if that was computed on the way."""
+    """``Σ x²`` of each tensor in the payload; None unless it was computed along with the delta."""
     not_finite: tuple[str, ...]
     """The tensors whose delta is not finite. If there are any, the whole payload is zero."""
     metrics: Metrics = ()
 
 
 def make_delta(node: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
-    """``anchor − θ``. Unless ``delta_dtype`` or ``keep`` is set, it overwrites the copy of θ.
+    """Compute ``anchor − θ``. This overwrites θ's copy unless ``delta_dtype`` or ``keep`` is set.
 
     If a difference overflows the payload's precision, its tensor counts as not finite, because the
     closer would reject it.

@@ -29,7 +29,7 @@ STALLED_POLLS = 30
 SLOWEST_UPLOAD = 2**20
 """The slowest upload rate expected of a run's creator, in bytes per second."""
 DOWNLOADS = 4
-"""Fragments that a joining node downloads at a time."""
+"""A joining node downloads up to this many fragments at a time."""
 FIRST_REPORT_SECONDS, REPORT_SECONDS = 2.0, 30.0
 """The first and the longest interval between reports of the download, in seconds."""
 
@@ -82,7 +82,7 @@ async def find_manifest(exchange: Exchange) -> Manifest | None:
 
 
 async def _has_rounds(exchange: Exchange) -> bool:
-    """Whether any round is committed. After round 0, only a readable record counts as proof."""
+    """Whether any round is committed. Rounds after 0 count only if their record is readable."""
     found = await exchange.rounds_from(0)
     if 0 in found:
         return True
@@ -107,8 +107,9 @@ async def create_run(
 ) -> tuple[Manifest, list[Payload]]:
     """Upload the initial parameters, one fragment after the other, then the manifest.
 
-    Returns the winning manifest and the uploaded payloads. Initial payloads that the manifest
-    does not name are deleted: those of creators that died, or this node's own if it lost.
+    Returns the manifest that was stored first, and the payloads that this node uploaded. Initial
+    payloads that the manifest does not name are deleted. They come from creators that died, or from
+    this node if another node's manifest was stored first.
     """
     payloads: list[Payload] = []
     for fragment, buffer in zip(fragments, buffers, strict=True):
@@ -156,9 +157,9 @@ async def newest_versions(
 ) -> list[Version]:
     """Fetch the newest version of every fragment, and advance ``progress`` to the newest record.
 
-    A fast run may sweep a payload before this node fetches it. The node then catches up, but keeps
-    the versions that it has fetched, even if newer ones exist: see ``rounds_held``.
-    ``downloads`` is filled by fragment. Raises ``PayloadCorrupt`` naming the key.
+    If a sweep deletes a payload first, the node reads the new records and tries again. It keeps the
+    versions already fetched, even if newer ones exist (see ``rounds_held``). ``downloads`` receives
+    each fragment's progress. A lost or damaged payload raises ``PayloadCorrupt`` with its key.
     """
     begun = {} if downloads is None else downloads
     versions: dict[int, Version] = {}
@@ -193,12 +194,15 @@ async def newest_versions(
         if progress.next_round == before:
             missing = next(one.index for one in wanted if one.index not in versions)
             ref = _newest_ref(run, progress, missing)
-            damage = await exchange.damage_of(before)  # it would hide the newer commits
+            damage = await exchange.damage_of(before)  # a damaged record would hide newer commits
             raise PayloadCorrupt(f"{ref.key} is missing from the mailbox. {damage or REPAIR}")
 
 
 def rounds_held(versions: Sequence[Version]) -> int:
-    """The newest round up to which ``versions``, one for each fragment, hold every commit."""
+    """The newest round such that ``versions`` include its commit and all earlier ones.
+
+    ``versions`` has one entry for each fragment.
+    """
     return min(one.number * len(versions) + p for p, one in enumerate(versions)) - 1
 
 

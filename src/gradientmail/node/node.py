@@ -1,7 +1,7 @@
 """The loop half of a node: joins the run, runs the background tasks, and leaves.
 
-Its mailbox, clock, random numbers and worker threads are arguments. A session runs one node on a
-thread of its own; a simulated world runs many in one thread.
+The mailbox, clock, random numbers and worker threads are passed in. A session runs one node on a
+dedicated thread; a simulated world runs many nodes on one thread.
 """
 
 import asyncio
@@ -61,7 +61,7 @@ from gradientmail.schema import Schema
 from gradientmail.watching.watch import Watch
 
 CAUTIONS_SECONDS = 2.0
-"""Seconds that a clean exit waits for the mailbox's cautions, if they have not come yet."""
+"""A clean exit waits up to this many seconds for the store's warnings about its own setup."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,7 @@ class Node:
             retrying, settings.learner, token, self._observe_leases, now=clock.now, wall=clock.wall
         )
         self.rounds_seen = -1
-        """The round that the model holds when it has joined, −1 for a fresh run."""
+        """The newest round that the model holds right after joining; −1 in a fresh run."""
         self._tasks: list[asyncio.Task[None]] = []
         self._serving: list[asyncio.Task[None]] = []
         self._closing: asyncio.Task[None] | None = None
@@ -147,9 +147,10 @@ class Node:
         return manifest
 
     async def make_room(self, manifest: Manifest | None, schema: Schema, algorithm: DiLoCo) -> None:
-        """Choose the scratch folder and report the memory needed, before anything large is held.
+        """Choose the scratch folder and report the memory needed, before any large allocation.
 
-        The plan is for the run of ``manifest``, or without one for a new run with ``algorithm``.
+        It plans for the run of ``manifest``. If that is None, it plans for a new run with
+        ``algorithm``.
         """
         if manifest is None:
             budget = Budget.of_run(planned(schema, algorithm), algorithm.in_flight)
@@ -182,7 +183,7 @@ class Node:
         )
 
     async def set_aside(self, buffer: memoryview) -> memoryview:
-        """A buffer for ``create``, moved into the scratch folder if there is one."""
+        """Return ``buffer`` for ``create``, moved into the scratch folder if there is one."""
         return buffer if self._scratch is None else await self._scratch.copy(buffer)
 
     async def find(self, largest: int) -> Manifest | None:
@@ -209,8 +210,8 @@ class Node:
     ) -> Manifest:
         """Create the run from ``buffers``: a theta payload for each fragment of ``planned``.
 
-        ``averaged`` are the names in ``schema`` that are a model's buffers, ``untrained`` the
-        fingerprints of the model's tensors outside ``schema``.
+        ``averaged`` names the tensors in ``schema`` that are buffers of the model, such as batch
+        norm's. ``untrained`` holds the fingerprints of the model's tensors outside ``schema``.
         """
         fragments = planned(schema, algorithm)
 
@@ -283,7 +284,10 @@ class Node:
         return run, versions
 
     async def hold_lease(self) -> None:
-        """Take the lease, once, and keep renewing it. Older processes with this id then end."""
+        """Take the lease unless already held, and keep renewing it.
+
+        An older session with the same learner id then stops.
+        """
         if self._keeping is None:
             self._holds_lease = True  # set first: a cancelled ``acquire`` may leave a beat
             await self._lease.acquire()
@@ -331,7 +335,8 @@ class Node:
     def carry(self, algorithm: DiLoCo) -> float:
         """The share of its unmerged steps that the learner keeps when a commit arrives.
 
-        Zero with ``mixing``, which keeps a share of all steps, and with ``overlap_steps=0``.
+        It is 0 if the run has ``overlap_steps=0``. It is also 0 with ``mixing``, which already
+        keeps a share of all steps.
         """
         return 0.0 if algorithm.mixing or algorithm.overlap_steps == 0 else self.settings.carry
 
@@ -348,7 +353,7 @@ class Node:
     async def leave(self, *, patience: float, finish: bool) -> None:
         """Stop all tasks and delete the lease, within ``patience`` seconds.
 
-        With ``finish`` a commit under way is completed first, sweep included.
+        If ``finish`` is set, a commit under way and its sweep are completed first.
         """
         try:
             async with asyncio.timeout(patience):
@@ -389,7 +394,7 @@ class Node:
     # Tasks
 
     async def _tell_cautions(self, mailbox: Cautious) -> None:
-        with contextlib.suppress(GradientMailError, OSError):  # nothing depends on it
+        with contextlib.suppress(GradientMailError, OSError):  # the warnings are optional
             for one in await mailbox.cautions():
                 event = MailboxCaution(subject=one.subject, detail=one.detail, advice=one.advice)
                 self._announce(event)
@@ -417,14 +422,14 @@ class Node:
             try:
                 held = await self._lease.renew()
             except Exception as error:
-                # Retry soon: after another ``lease_every`` the others would call this node lost.
+                # Retry soon: after another ``lease_every`` the lease might have expired.
                 pause = min(self.settings.poll_interval, every)
                 failures.failed("lease", error)
                 continue
             pause = every
             if self._lease.untidy is None:
                 failures.worked("lease")
-            else:  # the lease holds all the same
+            else:  # the cleanup of old beats failed, but the lease was renewed
                 failures.failed("lease", self._lease.untidy)
             if not held:
                 self._step_aside()
@@ -440,7 +445,8 @@ class Node:
     def _look_for_own(self, leases: Sequence[str]) -> None:
         """Renew at once if this process's beat is gone: a newer process may have deleted it.
 
-        A beat counts as gone only if it was listed before: a listing may be older than the beat.
+        A beat counts as gone only if an earlier listing showed it. Otherwise this listing may
+        simply predate the beat.
         """
         if self._lease.is_among(leases):
             self._listed_beat = self._lease.beat
@@ -448,7 +454,10 @@ class Node:
             self.check_lease()
 
     def check_lease(self) -> None:
-        """Renew the lease now, which shows whether another process has it. On the loop's thread."""
+        """Renew the lease now, to find out whether another process has taken it.
+
+        Call it on the loop's thread.
+        """
         self._lease_due.set()
 
     def _step_aside(self) -> None:
@@ -479,6 +488,6 @@ class Node:
 
 
 def planned(schema: Schema, algorithm: DiLoCo) -> tuple[Fragment, ...]:
-    """The fragments that a run of this model and these options has."""
+    """The fragments that a new run with this schema and these options would have."""
     plan = partition(schema, algorithm.partition, algorithm.fragments)
     return fragments_of(schema, plan, algorithm)

@@ -1,4 +1,7 @@
-"""Finds the parameters at which a learner's unmerged steps began, so that it can carry them."""
+"""Finds the origin of a learner's unmerged steps: the parameters at which they began.
+
+With ``carry``, the learner keeps a share of its movement since the origin when a commit arrives.
+"""
 
 from collections.abc import Sequence
 
@@ -39,11 +42,12 @@ class Origins:
         self._anchors = ()
 
     def stage(self, record: RoundRecord) -> Origin | None:
-        """The staged origin for a commit. Runs on the worker thread for tensors.
+        """Find the origin for a commit and stage it for the model. Runs on a worker thread.
 
-        Returns None, which drops the unmerged steps, in two cases. If a commit since the anchor may
-        hold a snapshot that this node no longer has, steps could count twice. If the warmup has
-        shortened the round, dropping the steps trains better (docs/quality.md).
+        Returns None if the unmerged steps are to be dropped. That happens without ``carry``, and in
+        two other cases. If a commit since the anchor may have merged a snapshot that this node no
+        longer has, carried steps could count twice. If the warmup has shortened the round, the
+        model trains better without them (docs/quality.md).
         """
         steps = max((one.steps for one in record.participants), default=0)
         if not self._carry or self._node.run.schedule.is_short(record.round, steps):

@@ -1,4 +1,4 @@
-"""Warm memory for the next snapshot, so that ``step`` only copies."""
+"""Prepares the next snapshot's buffer in advance, so that ``step`` only has to copy into it."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ class Blanks:
         self._preparing = asyncio.Lock()
 
     def next_round(self, seen: int) -> int | None:
-        """The round that the learner publishes next, once it has seen ``seen``.
+        """The round that the learner publishes next, once it has seen round ``seen``.
 
         None if the learner needs another commit first.
         """
@@ -41,7 +41,7 @@ class Blanks:
             blanks[fragment] = await self._node.offload(self.make, fragment)
 
     def make(self, fragment: int) -> Blank:
-        """A buffer for a fragment's parameters with every page touched. Any thread."""
+        """Allocate a buffer for a fragment and touch all its pages. Safe on any thread."""
 
         def warm(nbytes: int) -> memoryview:
             buffer = self._node.exchange.take(nbytes)

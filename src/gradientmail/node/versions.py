@@ -15,7 +15,7 @@ from gradientmail.run import Fragment, arrays_over, payload_arrays
 
 
 class Versions:
-    """The committed versions, to which updates are added. Used on the loop's thread."""
+    """Each fragment's newest version, the base for its next update. Used on the loop's thread."""
 
     def __init__(self, node: Context, versions: Sequence[Version]) -> None:
         """``versions`` are the commits that the model holds."""
@@ -37,10 +37,10 @@ class Versions:
         self._newest.clear()
 
     async def theta(self, record: RoundRecord) -> Payload | None:
-        """The parameters of a commit: held, or rebuilt from the update, or fetched.
+        """Return a commit's parameters from memory, from its update, or else from the mailbox.
 
-        None when a newer commit has replaced them. ``PayloadCorrupt`` naming the key when they
-        cannot be read, or are missing although no commit has replaced them.
+        Returns None if they were deleted because a newer commit has replaced them. If they cannot
+        be read, or are missing without a newer commit, raises ``PayloadCorrupt`` with their key.
         """
         fragment = self._node.run.fragments[record.fragment]
         held = self._node.exchange.held(record.theta)

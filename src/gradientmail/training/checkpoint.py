@@ -1,9 +1,9 @@
 """``Session.state_dict`` and ``load_state_dict``: a restarted node resumes as if it had paused.
 
-The state holds the node's counters, the parameters that differ from the commits, and the versions
-that those started from. On loading, a fragment without a newer commit keeps its local steps. Any
-other fragment gets the newest commit, and ``mixing`` keeps its share of the local parameters.
-``carry`` does not apply there: the state lacks the snapshot from which its steps would count.
+The state holds the node's counters, its locally trained parameters, and the number of the version
+that each fragment started from. On loading, a fragment without a newer commit keeps its local
+steps. Any other fragment gets the newest commit, mixed with the saved parameters if ``mixing`` is
+set. ``carry`` does not apply on loading, because it needs the last snapshot, which the state lacks.
 """
 
 import hashlib
@@ -78,7 +78,7 @@ class Checkpoint:
 
     def _copied(self, fragment: Fragment) -> tuple[memoryview, dict[str, Array]]:
         """Copy a fragment's current parameters; return the buffer and the arrays over it."""
-        buffer = memoryview(bytearray(fragment.theta.nbytes))  # it may be kept for ever: not pooled
+        buffer = memoryview(bytearray(fragment.theta.nbytes))  # not pooled: the user may keep it
         arrays = arrays_over(self.backend, buffer, fragment.theta)
         self.parameters.capture(arrays)()
         return buffer, arrays
@@ -94,7 +94,10 @@ class Checkpoint:
         return not self.learner.local_step and any(map(self._has_moved, self.run.fragments))
 
     def unshared(self, *, unseen: bool, reached: bool) -> NothingShared | StepsDropped | None:
-        """The event for a fragment or a majority of steps that reached no round; else None.
+        """Return a warning if this session's training is lost in part or in full; else None.
+
+        ``NothingShared`` means that some fragment contributed to no round. ``StepsDropped`` means
+        that most of the session's steps came after its last snapshot.
 
         ``unseen`` is the result of ``has_moved_unseen`` before the last commits were applied.
         ``reached`` is whether any snapshot of this node was in time for its round.
@@ -129,8 +132,8 @@ class Checkpoint:
     ) -> StateRestored:
         """Put ``state`` into the model and the learner, which has made no step yet.
 
-        ``history`` are the run's newest records. If the state is malformed or another run's, it
-        raises ``ValueError`` or ``TypeError`` and changes nothing.
+        ``history`` holds the run's newest records. If the state is malformed or from another run,
+        this raises ``ValueError`` or ``TypeError`` and changes nothing.
         """
         if self.learner.local_step:
             raise RuntimeError(
@@ -139,7 +142,7 @@ class Checkpoint:
             )
         rows = list(self._checked(state))
         saved = [self._saved(p, state["parameters"]) for p in range(len(rows))]
-        replaced: dict[int, int] = {}  # local steps of each fragment that loses them
+        replaced: dict[int, int] = {}  # by fragment, the local steps that a commit replaces
         for p, version in enumerate(self.learner.versions):
             share = 1.0  # the weight of the saved parameters
             if not self._is_kept(p, rows[p], state):
@@ -169,7 +172,7 @@ class Checkpoint:
         )
 
     def _checked(self, state: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """Check that ``save`` wrote the state, in this run; return its rows of fragments."""
+        """Check that ``save`` wrote the state in this run; return its entry for each fragment."""
         _check("state", state, _STATE)
         if state["format"] != FORMAT:
             raise ValueError(f"the state has format {state['format']}; this version reads {FORMAT}")
@@ -211,7 +214,9 @@ class Checkpoint:
     def _is_kept(self, p: int, row: Mapping[str, Any], state: Mapping[str, Any]) -> bool:
         """Whether the fragment keeps its local steps.
 
-        If the learner id has changed, the run may still merge the old id's snapshots in flight.
+        It loses them if it has a newer commit. It also loses them if the learner id has changed
+        while the fragment has a snapshot in flight. The run may still merge that snapshot under the
+        old id, and the steps would count twice.
         """
         if row["version"] != self.learner.versions[p].number:
             return False

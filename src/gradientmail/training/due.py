@@ -10,7 +10,7 @@ NEVER = math.inf
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """A learner's position, on which the decision to publish depends."""
+    """The counters from which a learner decides when to publish."""
 
     local_step: int
     rounds_seen: int
@@ -29,14 +29,15 @@ def next_round(standing: Standing) -> int:
 def due_at(
     standing: Standing, schedule: Schedule, in_flight: int, *, closing: bool, least: float = 0.0
 ) -> float:
-    """The local step at which the next round is due, infinity while it waits for a commit.
+    """The local step at which the next round is due; infinity if a commit must arrive first.
 
-    ``closing`` says that the round is about to close without this learner, which makes it due as
-    soon as its fragment has been trained for a step. A model of few tensors has fewer
-    fragments than were asked for, and one fragment cannot be in flight twice: the second snapshot
-    would start from a version that the first replaces.
+    ``closing`` means that the round is about to close without this learner. The round is then due
+    as soon as its fragment has been trained for one step. ``least`` is the shortest gap between
+    rounds that this learner can use (``Schedule.gap``).
 
-    ``least`` is the shortest gap between rounds that this learner can use (``Schedule.gap``).
+    ``in_flight`` is capped at the number of fragments, which can be smaller if the model has few
+    tensors. One fragment cannot be in flight twice: the second snapshot would start from a version
+    that the first replaces.
     """
     number = next_round(standing)
     if number > standing.rounds_seen + min(in_flight, schedule.fragments):
@@ -48,5 +49,5 @@ def due_at(
 
 
 def enough_others(quorum_size: int, live: int) -> int:
-    """The number of other learners' snapshots at which a round is about to close."""
+    """A round counts as about to close once this many other learners have published it."""
     return max(min(quorum_size, live) - 1, 1)

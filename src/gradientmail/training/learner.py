@@ -1,4 +1,4 @@
-"""The training half of a node: counts, decides what is due, snapshots, aligns.
+"""The training half of a node: counts steps, takes snapshots, and writes commits into the model.
 
 Everything here runs on the training thread, without I/O or an event loop. The module ``due``
 decides when to publish. If nothing is due, ``step`` only reads a clock and updates its counters.
@@ -22,12 +22,13 @@ from gradientmail.training.metrics import add_metrics
 DECAY = 0.1
 """Weight of the newest step in the moving average of the time between steps."""
 LATE_SHARE = 2
-"""The shortest period of a fragment, in multiples of the steps that a commit takes.
-A learner loses part of the steps that it makes while a commit travels."""
+"""The warmup never shortens a fragment's period below this multiple of the commit delay, in steps.
+The delay runs from a snapshot to its commit, and a learner loses part of the steps made in it."""
 LATE_DECAY = 0.3
-"""Weight of the newest commit in the moving average of the steps that a commit takes."""
+"""Weight of the newest commit in the moving average of the steps from a snapshot to its commit."""
 WARN_SHARE = 0.2
-"""The share of its patience after which ``close`` warns. Healthy rounds may take many seconds."""
+"""``close`` warns once it has waited this share of its timeout for a commit. It does not warn
+sooner because healthy rounds may take many seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +42,8 @@ class Counts:
     steps: tuple[int, ...]
     tokens: tuple[int, ...]
     trained: tuple[int, ...]
-    """Local steps since the fragment was overwritten; ``steps`` may count some that mixing kept."""
+    """Local steps since the fragment was last overwritten. ``steps`` can be higher, because it
+    includes earlier steps that ``mixing`` or ``carry`` kept."""
 
 
 class Outlook(NamedTuple):
@@ -57,7 +59,7 @@ class Learner:
 
     _is_acting = _has_left = False
     _settled: tuple[Version, ...] = ()
-    """The versions with which the session closed while a step was under way."""
+    """The final versions, if the session closed during a step. That step writes them last."""
 
     def __init__(
         self,
@@ -95,7 +97,7 @@ class Learner:
         self._base_tokens = [0] * fragments
         self._overwritten_at = [0] * fragments
         self._last_published = self._furthest = -1
-        """The last published round, which a repair sets back; and the highest one ever."""
+        """The last published round (a repair lowers it), and the highest round ever published."""
         self._published_at = 0
         self._published: tuple[tuple[int, int], ...] = ()
         """The round and local step of the last ``in_flight`` snapshots."""
@@ -115,7 +117,7 @@ class Learner:
     def step(self, samples: int, acts: bool = True) -> None:
         """Count one optimizer step over ``samples`` samples; align and publish when it is time.
 
-        A node of several ranks passes ``acts=False``, and calls ``act`` when they meet.
+        A node of several ranks passes ``acts=False``, and calls ``act`` when the ranks meet.
         """
         entered = self._now()
         since = entered - self._entered
@@ -130,7 +132,10 @@ class Learner:
             self.act()
 
     def needs_model(self) -> bool:
-        """Whether ``act`` has work to do. Consumes news that only changes when a round is due."""
+        """Whether ``act`` has work to do.
+
+        News that affects only the next round's due step is handled here, without ``act``.
+        """
         handoff = self._handoff
         if handoff.news:
             self._take_notice()
@@ -179,11 +184,14 @@ class Learner:
         return self._step_seconds
 
     def steps_to_count(self) -> float:
-        """Steps up to and including the next one that acts, unless news comes earlier."""
+        """The steps until the next call of ``act``, at least 1. News can make it come sooner."""
         return max(self._act_at - self.local_step, 1)
 
     def _take_notice(self) -> None:
-        """Clear the news. Until ``_plan`` has ended, every step acts: Ctrl-C may come between."""
+        """Clear the news flag, and make every step act until ``_plan`` sets a new due step.
+
+        That way no news is lost if Ctrl-C interrupts before ``_plan`` has finished.
+        """
         self._act_at = 0
         self._handoff.news = False
 
@@ -206,7 +214,7 @@ class Learner:
         self._act_at = due if overlap_steps is None else min(due, self._waits_at(overlap_steps))
 
     def take_news(self) -> None:
-        """Raise the loop's failure if it has one; else repair, and apply the arrived commits."""
+        """Make the requested repairs and apply new commits. If the loop failed, raise its error."""
         try:
             self._take_notice()
             self._take_all(self._handoff)
@@ -250,10 +258,11 @@ class Learner:
         return max(due, self._held_back_until(next_round(standing)))
 
     def _held_back_until(self, number: int) -> float:
-        """The first local step at which a request to stop lets round ``number`` be published.
+        """The first local step at which round ``number`` may be published, given a stop request.
 
-        The round after the stop round waits a whole period after that commit. All nodes that leave
-        meanwhile end with the same model. A node that stays then resumes the exchange.
+        Only the round after the stop round is held back. It waits for ``sync_every`` steps after
+        the stop round's commit, so all nodes that leave in that time end with the same model. A
+        node that stays longer resumes the exchange.
         """
         last = self._handoff.stop_round
         if last is None or number != last + 1:
@@ -263,7 +272,7 @@ class Learner:
         return self._overwritten_at[self._schedule.fragment(last)] + self._schedule.sync_every
 
     def _least_gap(self) -> float:
-        """The fewest steps between rounds with which the learner keeps most of its steps."""
+        """The shortest usable gap in steps. A shorter one would waste steps or outrun polling."""
         late = LATE_SHARE * self._late / self._schedule.fragments
         return max(late, least_gap(self._poll_interval, self._step_seconds))
 
@@ -271,7 +280,7 @@ class Learner:
         number = next_round(self._standing())
         fragment = self._schedule.fragment(number)
         started = perf_counter()
-        self._handoff.step_seconds = self._step_seconds  # the round's grace will follow from it
+        self._handoff.step_seconds = self._step_seconds  # the round's grace is computed from it
         self._handoff.publishing = number  # set first, or the loop would replace the blank
         blank = self._handoff.blanks.pop(fragment, None) or self._make_blank(fragment)
         ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
@@ -309,7 +318,7 @@ class Learner:
     def _post_pace(self, due: float) -> None:
         """Give the loop the next round and the seconds until it is due at the present pace.
 
-        Others' snapshots in it can make it due earlier.
+        Other learners' snapshots can make that round due sooner.
         """
         self._handoff.step_seconds = self._step_seconds
         self._handoff.exchange_share = self._busy / max(self._entered - self._began, 1e-9)
@@ -370,10 +379,13 @@ class Learner:
     def _repair(self, number: int, at: int, found: tuple[str, ...]) -> None:
         """Restore every fragment that is not finite from its anchor, and publish the round again.
 
-        It restores all at once, as the next backward pass would spread a single NaN everywhere.
-        ``found`` names the tensors that were not finite in the snapshot of step ``at``; they are
-        ignored if that snapshot predates the last repair. An empty ``found`` means that the
-        snapshot was lost. The next one is then due at once, or the round might never close.
+        All such fragments are restored at once, because the next backward pass would spread a
+        single NaN everywhere.
+
+        ``found`` names the tensors that were not finite in the snapshot of round ``number``, taken
+        at step ``at``. They are ignored if that snapshot predates the last repair. An empty
+        ``found`` means that the snapshot was lost. Its replacement is then due at once; otherwise
+        the round might never close.
         """
         fresh = (number, at) in self._published
         sick = set(self._parameters.not_finite())
@@ -418,14 +430,15 @@ class Learner:
         )
 
     def keeps_steps(self) -> bool:
-        """Whether a fragment may differ from its commit right after that was applied."""
+        """Whether a fragment may still differ from a commit right after the commit is applied."""
         return bool(self._algorithm.mixing or (self._carry and self.local_step))
 
     def resume(self, counts: Counts) -> None:
         """Restore ``counts``. Call it before the first step.
 
         Rounds in flight are forgotten: their snapshots may never have been uploaded. The learner
-        publishes the first uncommitted round next. If its earlier snapshot exists, that one counts.
+        publishes the first uncommitted round next. If the mailbox already holds its snapshot for
+        that round, the stored snapshot is used.
         """
         self.local_step = self.resumed_at = counts.local_step
         self._published_at = counts.local_step - counts.since_published
@@ -444,7 +457,7 @@ class Learner:
         return min(sent, default=NEVER) + overlap_steps
 
     def is_ahead(self, overlap_steps: int) -> bool:
-        """Whether a round published at least ``overlap_steps`` ago is still in flight."""
+        """Whether a round published ``overlap_steps`` or more steps ago is still in flight."""
         return self.local_step >= self._waits_at(overlap_steps)
 
     def _wait_for_overlap(self, overlap_steps: int) -> None:

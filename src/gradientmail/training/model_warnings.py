@@ -1,4 +1,4 @@
-"""The warnings about a model that loads a commit, when it joins a run or in ``align``."""
+"""Warnings about a model that loads a commit, either in a new ``Session`` or in ``align``."""
 
 from collections.abc import Iterator
 

@@ -1,8 +1,10 @@
-"""Decides when to warn that tensors outside the run differ from those of its creator.
+"""Decides when to warn that tensors which are not exchanged differ from the run creator's.
 
-A node that resumes from a checkpoint brings buffers that training has changed, and those are no
-fault. So in a run with commits the warning waits for the first steps. It omits what they change
-if the node has resumed. Otherwise it omits only statistics, since a teacher may be newly drawn.
+A node that resumes from a checkpoint has buffers that training has changed, which is no fault. So
+if the run has commits, the warning waits until the first steps show which tensors change. If the
+node has resumed, the warning omits all of those. Otherwise it omits only those that look like
+statistics, because a changing tensor may belong to a teacher network that was initialized at
+random.
 """
 
 from collections.abc import Collection, Mapping
@@ -14,7 +16,8 @@ from gradientmail.exchange.records import Manifest
 from gradientmail.run import probable_statistics, untrained_difference
 
 WATCHED_STEPS = 2
-"""Steps before the warning. A loop may update its averages only after ``session.step``."""
+"""The warning waits for this many steps. One is too few, because a loop may update its moving
+averages after it calls ``session.step``."""
 
 
 class UntrainedCheck:
@@ -35,7 +38,7 @@ class UntrainedCheck:
             self.report(changed if resumed else changed & statistics)
 
     def end(self) -> None:
-        """Report if the session had too few steps to show what training changes."""
+        """Report now if the session ended before the last watched step. Omits likely statistics."""
         self.report(probable_statistics(self._manifest))
 
     def report(self, changing: Collection[str] = ()) -> None:
