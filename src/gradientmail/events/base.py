@@ -25,16 +25,16 @@ def event_class[E: Event](level: int) -> Callable[[type[E]], type[E]]:
 
 
 SEVERAL = 5
-"""Largest number of learners whose equal events are logged one by one."""
+"""If more than this many learners have the same event at once, one log line covers them all."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OfLearner(Event):
-    """An event about one learner, which many learners may have at the same moment."""
+    """An event about one learner. The same event may occur for many learners at once."""
 
     learner: str
     among: tuple[str, ...] = ()
-    """If more than ``SEVERAL`` learners have this event at the same moment, all of them."""
+    """All learners that have this event at the same moment; empty if ``SEVERAL`` or fewer do."""
 
     @property
     def is_in_another(self) -> bool:
@@ -55,7 +55,7 @@ def of_each[E: OfLearner](kind: type[E], learners: Sequence[str]) -> list[E]:
 
 
 def together[E: OfLearner](events: Iterable[E]) -> list[E]:
-    """The events, with ``among`` set wherever more than ``SEVERAL`` differ only by learner."""
+    """Group events that differ only by learner. Set ``among`` in groups larger than ``SEVERAL``."""
     events, alike = list(events), dict[E, list[E]]()
     if len(events) <= SEVERAL:
         return events
@@ -69,7 +69,7 @@ def together[E: OfLearner](events: Iterable[E]) -> list[E]:
 
 
 def shown_names(names: Sequence[str], most: int = 3) -> str:
-    """``a, b, c, …``."""
+    """Join the first ``most`` names, as in ``a, b, c, …``."""
     return ", ".join(names[:most]) + (", …" if len(names) > most else "")
 
 

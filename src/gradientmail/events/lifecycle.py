@@ -19,9 +19,9 @@ class RunCreated(Event):
 
     fragments: int
     parameters: int
-    """Exchanged scalars in the whole model."""
+    """The number of scalar values that the run exchanges, over all fragments."""
     asked: int = 0
-    """The number of fragments requested, if the model has too few tensors for it; else 0."""
+    """How many fragments were requested, if the model has too few tensors for them; else 0."""
     mailbox: str = ""
     """The store's ``repr``, if it defines one."""
 
@@ -164,7 +164,7 @@ class RoundCommitted(Event):
     version: int
     contributions: tuple[Contribution, ...]
     rejected: tuple[tuple[str, str], ...]
-    """Learner and reason."""
+    """The learner and the reason for each rejected snapshot."""
     cosine: float | None
     """Mean cosine between pairs of deltas; None with fewer than two."""
     quorum_seconds: float
@@ -205,7 +205,7 @@ class RoundSeen(Event):
     rejected: tuple[tuple[str, str], ...]
     cosine: float | None
     loss: float | None = None
-    """The mean loss of its learners (the first 32 at most), if they pass one to ``step``."""
+    """The mean loss of its first 32 learners; None unless they pass a loss to ``step``."""
 
     def __str__(self) -> str:
         return f"round {self.round}: committed with {', '.join(self.learners)}"
@@ -220,11 +220,11 @@ class TrainingProgress(Event):
     learners: int
     """The number of live learners."""
     loss: float | None
-    """The mean over the newest rounds, if learners pass one to ``step``."""
+    """The mean loss over the newest rounds; None unless learners pass a loss to ``step``."""
     samples_per_second: float | None
     """The sum over all learners; None while it is unknown."""
     exchange_share: float
-    """The share of this learner's time spent in ``step``."""
+    """The share of this learner's time spent in ``session.step``."""
 
     def __str__(self) -> str:
         loss = "" if self.loss is None else f", loss {self.loss:.4g}"
@@ -245,9 +245,12 @@ class Aligned(Event):
     fragment: int
     version: int
     steps_replaced: int
-    """Local steps on this fragment that the commit lacks; ``carry`` or ``mixing`` keeps a share."""
+    """The number of local steps on this fragment that the commit lacks.
+
+    With ``carry`` or ``mixing``, the model keeps a share of their effect.
+    """
     waited_seconds: float
-    """How long ``step`` had been waiting for it (``overlap_steps``)."""
+    """How long ``step`` waited for this commit because of ``overlap_steps``."""
 
     def __str__(self) -> str:
         return (

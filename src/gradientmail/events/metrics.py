@@ -68,8 +68,9 @@ def to_tensorboard(writer: Any) -> Callback:
 def to_wandb(run: Any, *, commit: bool = True) -> Callback:
     """A callback that logs the run's metrics to Weights & Biases, with the round as the x-axis.
 
-    Each row advances W&B's step, and W&B drops rows of earlier steps. So if your loop calls
-    ``run.log(…, step=…)``, pass ``commit=False``: the newest values then go into your rows.
+    Each logged row advances W&B's step counter, and W&B drops rows whose step is behind it. So if
+    your loop calls ``run.log(…, step=…)``, pass ``commit=False``. The newest values are then added
+    to the rows that your loop logs.
     """
     if not hasattr(run, "define_metric"):
         raise TypeError(f"to_wandb takes the run that wandb.init() returns, not {run!r:.80}")
@@ -87,7 +88,7 @@ def to_json_lines(path: str | Path) -> Callback:
     """A callback that appends every event to a file, as a JSON object on a line of its own.
 
     The object has ``time`` (seconds since 1970), ``event`` (the class), ``level``, ``message`` and
-    the event's fields. A file that cannot be written is an ``OSError`` here, before any event.
+    the event's fields. If the file cannot be written, this call raises ``OSError`` at once.
     """
     file = Path(path).expanduser().absolute()
     file.parent.mkdir(parents=True, exist_ok=True)

@@ -25,7 +25,7 @@ class ParametersNotFinite(Event):
     beyond: tuple[str, ...] = ()
     """The tensors that are finite, but whose delta overflows the run's ``delta_dtype``."""
     again: bool = False
-    """Whether this has happened before, starting from the same committed values."""
+    """Whether the same tensors were restored before, with no commit in between."""
     local_buffers: tuple[str, ...] = ()
     """The model's buffers that the run does not hold, and so cannot restore."""
 
@@ -265,7 +265,7 @@ class BuffersQuantized(Event):
 
 @event_class(WARNING)
 class LayersNotInitialized(Event):
-    """Layers got trained values, but their local flags say that they have yet to initialize."""
+    """Layers received trained values, but their local flags still mark them as uninitialized."""
 
     flags: tuple[str, ...]
 
@@ -279,7 +279,7 @@ class LayersNotInitialized(Event):
 
 @event_class(WARNING)
 class NothingShared(Event):
-    """A session ends before some of its fragments were in any round; their training is lost."""
+    """A session ends without contributing to some fragments. Its work on them is lost."""
 
     learner: str
     steps: int
@@ -328,13 +328,13 @@ class StepsDropped(Event):
 
 @event_class(INFO)
 class StateRestored(Event):
-    """``load_state_dict`` has put local progress of an earlier process back into the model."""
+    """``load_state_dict`` has restored an earlier process's local progress into the model."""
 
     local_step: int
     kept: tuple[int, ...]
     """The fragments that keep their local steps."""
     moved: tuple[int, ...]
-    """The fragments that the run has committed since, and that hold the newest commit."""
+    """The fragments that were committed after the state was saved. They hold the newest commit."""
     steps_replaced: int
     """The largest number of uncommitted local steps that any moved fragment lost."""
 
@@ -381,7 +381,7 @@ class TaskFailed(Event):
     repeated: bool = True
     """False if the node is leaving and will not retry."""
     times: int = 1
-    """Failures in a row. The same error is reported the first, second, fourth, … time."""
+    """The number of failures in a row. A repeated error is reported at 1, 2, 4, … failures."""
 
     def __str__(self) -> str:
         if not self.repeated and self.task == "lease":

@@ -14,7 +14,7 @@ from gradientmail.runtime.daemon_calls import is_main_thread
 logger = logging.getLogger("gradientmail")
 
 QUIET_SECONDS = 300.0
-"""Seconds after a warning's last line from which its next repetition is always logged."""
+"""A repeated warning is always logged if this many seconds have passed since it was last logged."""
 _DETAILS = re.compile(r"\([^()]*\)|(?<!\S)\S*\d\S*")
 """The parts of a sentence that vary between repetitions: parentheses, and words with digits."""
 
@@ -33,7 +33,7 @@ class EventLog:
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
         self._counts: dict[object, tuple[int, int, float]] = {}
-        """By topic: the repetitions so far, and their number and the time at the last line."""
+        """For each topic: its count so far, its count when last logged, and when that was."""
 
     def __call__(self, event: Event) -> None:
         """Log ``event``, unless other lines cover it."""
@@ -46,7 +46,7 @@ class EventLog:
             logger.log(event.level, "%s" + note, event)  # noqa: G003 - the event stays the argument
 
     def admit(self, topic: object) -> str | None:
-        """Count a repetition. Return None to omit its line, else a note to end the line with."""
+        """Count an occurrence. Return a suffix for its log line, or None to omit the line."""
         count, logged, at = self._counts.get(topic, (0, 0, 0.0))
         if not is_due(count + 1) and self._now() - at < QUIET_SECONDS:
             self._counts[topic] = count + 1, logged, at
@@ -56,7 +56,7 @@ class EventLog:
 
 
 def checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:
-    """``callbacks`` as a tuple; ``TypeError`` naming what cannot be called."""
+    """Return ``callbacks`` as a tuple. Raise a ``TypeError`` that names any non-callable."""
     try:
         found = tuple(callbacks)
     except TypeError:
@@ -68,13 +68,13 @@ def checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:
 
 
 class Announcer:
-    """Calls the callbacks; one that raises is logged and the others go on."""
+    """Calls the callbacks. If one raises, the error is logged and the others still run."""
 
     def __init__(self, callbacks: tuple[Callback, ...]) -> None:
         self._log = EventLog()
         self._callbacks = [self._log if one is log_events else one for one in callbacks]
         self.detour: Callable[[Callable[[], None]], None] | None = None
-        """If set, the main thread hands its deliveries to this function."""
+        """If set, the main thread has this function run the callbacks on another thread."""
         self.running: list[Event] = []
         """The events whose callbacks have not returned yet."""
 
@@ -133,8 +133,8 @@ def is_due(count: int, first: int = 1) -> bool:
 class Failures:
     """Counts consecutive failures per task, for one part of a node.
 
-    It reports the first failure, the second, the fourth, and so on, and each with a new error. Used
-    on the loop's thread.
+    It reports the first failure, the second, the fourth, and so on. It also reports any failure
+    whose error differs from the previous one. Used on the loop's thread.
     """
 
     def __init__(self, announce: Callable[[Event], None]) -> None:

@@ -7,7 +7,7 @@ from gradientmail.events.base import Event, event_class, shown_bytes
 
 @event_class(INFO)
 class MemoryPlanned(Event):
-    """The host memory that this node will take beside its model, estimated before it joins."""
+    """An estimate, made before joining, of the host memory this node needs on top of its model."""
 
     follower_bytes: int
     closer_bytes: int
@@ -15,7 +15,7 @@ class MemoryPlanned(Event):
     scratch: str | None
     """The scratch folder; None if everything stays in memory."""
     scratch_bytes: int
-    """The room that a scratch folder needs."""
+    """The disk space that a scratch folder needs."""
     scratch_lacks_bytes: int = 0
 
     def __str__(self) -> str:

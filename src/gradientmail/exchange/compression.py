@@ -1,8 +1,8 @@
-"""zstd: a payload whose tensors are byte-shuffled, compressed as one frame of level 1.
+"""Compresses a payload: shuffles each tensor's bytes, then writes one zstd frame at level 1.
 
-Shuffling writes the first byte of every element of a tensor, then every second byte, and so on.
-That puts the exponents side by side, where they compress well. The header and formats of one byte
-or less are not shuffled.
+Shuffling writes the first byte of every element of a tensor, then the second byte of every element,
+and so on. That puts the exponents side by side, where they compress well. The header is not
+shuffled, nor are tensors whose elements take one byte or less.
 
 Decompression does not trust its input. Its memory is bounded by the expected payload, whatever the
 stored bytes claim. It accepts exactly one frame (RFC 8878) and no trailing bytes.
@@ -20,9 +20,9 @@ from gradientmail.schema import BITS
 
 _LEVEL = 1
 _CHUNK = 2**18
-"""Bytes that are shuffled at a time: they stay in the processor's cache."""
+"""Tensors are shuffled in chunks of this many bytes, which fit into the processor's cache."""
 _WINDOW = 2**23
-"""Bytes of history that every decoder should be able to keep (RFC 8878, 3.1.1.1.2)."""
+"""Every decoder should support a window of this many bytes (RFC 8878, 3.1.1.1.2)."""
 
 
 def compress(layout: PayloadLayout, payload: Buffer, take: Take) -> memoryview:
@@ -57,7 +57,7 @@ def decompress(layout: PayloadLayout, stored: Buffer, take: Take) -> memoryview:
 
 
 def require_zstandard() -> Any:
-    """The zstandard module; ``MissingExtra`` without it."""
+    """Return the zstandard module; raise ``MissingExtra`` if it is not installed."""
     try:
         import zstandard
     except ImportError:
@@ -104,7 +104,7 @@ def _read_frame(
     zstandard: Any, source: memoryview, out: memoryview, nbytes: int | None
 ) -> memoryview:
     """Decode the frame into ``out``; it must hold exactly ``nbytes``, if that is given."""
-    # The decoder refuses a larger window than WINDOWLOG_MAX, though frames may be larger.
+    # The decoder refuses a window above 2**WINDOWLOG_MAX bytes, though a frame may be larger.
     window = min(max(out.nbytes, _WINDOW), 2**zstandard.WINDOWLOG_MAX)
     decompressor = zstandard.ZstdDecompressor(max_window_size=window)
     reader = decompressor.stream_reader(source)
@@ -138,7 +138,7 @@ def _reordered(
 
 @cache
 def _numpy() -> Any:
-    """NumPy, or None without it. It is several times as fast as slicing, and releases the GIL."""
+    """Return NumPy if installed. It shuffles several times as fast as slicing, without the GIL."""
     try:
         import numpy  # noqa: ICN001
     except ImportError:
@@ -147,7 +147,7 @@ def _numpy() -> Any:
 
 
 def shuffle(source: memoryview, out: memoryview, width: int) -> None:
-    """Write the first byte of every ``width``-byte element, then every second byte, and so on."""
+    """Write byte 0 of every ``width``-byte element, then byte 1 of every element, and so on."""
     (slice_shuffle if _numpy() is None else numpy_shuffle)(source, out, width)
 
 
@@ -214,7 +214,7 @@ def numpy_unshuffle(source: memoryview, out: memoryview, width: int) -> None:
 
 
 def _join(numpy: ModuleType, low: Any, high: Any, out: Any, scratch: Any) -> None:
-    """Fill ``out`` with elements of the lower halves ``low`` and the upper halves ``high``."""
+    """Fill ``out``: each element gets its lower half from ``low``, its upper half from ``high``."""
     numpy.copyto(out, low)
     _put_above(numpy, high, out, scratch)
 

@@ -36,20 +36,20 @@ REPAIR = (
     "Put the object back from a copy of the mailbox, or see docs/damaged-mailbox.md for how the "
     "run goes on from the commit before"
 )
-"""Advice on an object of the run that cannot be read."""
+"""Error messages end with this advice when an object of the run cannot be read."""
 CREATIONS = 5
-"""Attempts to create an object that the store reports as existing, but does not return."""
+"""A write is tried this many times if the store says that the key exists but returns no object."""
 
 
 class Exchange:
-    """One run in one mailbox. Used on the loop's thread, except ``forget``."""
+    """Reads and writes one run in one mailbox. Used on the loop's thread, except for ``forget``."""
 
     def __init__(
         self, mailbox: Mailbox, *, offload: Offload, take: Take, compressed: bool = False
     ) -> None:
-        """Write payloads with zstd if ``compressed``; ``take`` gives buffers.
+        """If ``compressed`` is set, payloads are written with zstd.
 
-        ``offload`` runs the hashing and compression.
+        ``take`` allocates buffers. ``offload`` runs the hashing and compression.
         """
         self.mailbox = mailbox
         self.take = take
@@ -62,7 +62,8 @@ class Exchange:
     async def hash_written(self, sealing: Sealing) -> None:
         """Hash as much of the payload as is written.
 
-        One call at a time. A payload that is to be compressed is hashed by ``seal`` instead.
+        Calls for one payload must not overlap. A payload that will be compressed is hashed by
+        ``seal`` instead.
         """
         stop = sealing.layout.written(sealing.written)
         is_new = stop > max(sealing.hashed, len(sealing.layout.header))
@@ -94,7 +95,7 @@ class Exchange:
         return await self._offload(sha256_hex, buffer)
 
     async def plain_sha256(self, payload: Payload) -> str:
-        """The sha256 of a payload as safetensors, whatever codec stored it."""
+        """The sha256 of a payload's uncompressed bytes, even if it was stored compressed."""
         plain = payload.ref.key.endswith(layout.RAW_EXT)
         return payload.ref.sha256 if plain else await self.sha256(payload.buffer)
 
@@ -122,7 +123,7 @@ class Exchange:
         return await storing
 
     async def _is_whole(self, sealed: Sealed) -> bool:
-        """Whether the existing object has exactly these bytes: a disk may have changed it."""
+        """Whether the existing object has exactly these bytes. A disk may have damaged it."""
         try:
             stored = await self._stored(sealed.ref, sealed.layout)
             if stored is not None:
@@ -142,14 +143,14 @@ class Exchange:
         self._held.pop(payload.ref.key, None)
 
     def held(self, ref: Ref) -> Payload | None:
-        """The payload, if anything in this process refers to it."""
+        """The cached payload, or None if nothing in this process refers to it any more."""
         payload = self._held.get(ref.key)
         return payload if payload is not None and payload.ref == ref else None
 
     async def fetch(
         self, ref: Ref, payload_layout: PayloadLayout, download: Download | None = None
     ) -> Payload | None:
-        """The payload behind ``ref``, checked against it and the layout; None when it is gone.
+        """Fetch a payload and check it against ``ref`` and the layout. Return None if it is gone.
 
         Raises ``PayloadCorrupt`` naming the key.
         """
@@ -199,7 +200,10 @@ class Exchange:
     async def _stored(
         self, ref: Ref, payload_layout: PayloadLayout, download: Download | None = None
     ) -> memoryview | None:
-        """The stored bytes under ``ref``'s key, if they can be a payload of this layout."""
+        """Download the bytes under ``ref``'s key; None if they are gone.
+
+        Raises ``PayloadCorrupt`` if they are too large for ``ref`` or for this layout.
+        """
         if ref.size > payload_layout.nbytes + (payload_layout.nbytes // 64 + 4096):
             raise PayloadCorrupt(
                 f"{ref.key}: {ref.size} bytes are more than its tensors' {payload_layout.nbytes}"
@@ -247,7 +251,10 @@ class Exchange:
         return ""
 
     async def rounds_from(self, number: int) -> list[int]:
-        """The sorted rounds from ``number`` upward that have a key, valid record or not."""
+        """List the rounds from ``number`` upward whose key exists, even if its record is invalid.
+
+        The result is sorted.
+        """
         after = layout.round_key(number - 1) if number else ""
         keys = await self.mailbox.list(layout.ROUNDS, after=after)
         found = (layout.parse_round_key(key) for key in keys)
@@ -306,10 +313,11 @@ class Exchange:
         return [found for found in parsed if found is not None]
 
     async def claim(self, number: int | None, attempt: int, learner: str) -> bool:
-        """Create the claim (of the manifest for ``number=None``); whether it is this learner's.
+        """Try to create a claim on round ``number``, and return whether this learner holds it.
 
-        An existing claim counts if it names this learner. It comes from an attempt whose answer was
-        lost, or from before a restart.
+        If ``number`` is None, the claim is on creating the run. An existing claim counts if it
+        names this learner: it comes from an attempt whose answer was lost, or from before a
+        restart.
         """
         key = layout.claim_key(number, attempt)
         if await self.mailbox.put_if_absent(key, Claim(learner).to_bytes()):
@@ -320,7 +328,7 @@ class Exchange:
     async def last_claim(self, number: int | None) -> tuple[int, str | None] | None:
         """Number and learner of the newest claim, None without one. Claims count from 1.
 
-        The learner is None when the claim's body names none: such a claimant cannot be live.
+        If the claim cannot be decoded, the learner is None, and the claimant never counts as live.
         """
         newest: tuple[int, str | None] | None = None
         attempt = 1

@@ -28,10 +28,10 @@ show = reprlib.Repr(maxstring=80, maxother=80, maxlist=4, maxdict=4, maxlevel=2)
 
 
 def canonical(value: object) -> bytes:
-    r"""Sorted keys, no white space, non-ASCII as ``\u`` escapes; dataclasses become objects.
+    r"""Encode ``value`` as JSON with sorted keys, no white space, and non-ASCII as ``\u`` escapes.
 
-    A field with a default is left out while it is empty. Raises ``ValueError`` for NaN and
-    infinity, which JSON cannot express.
+    Dataclasses become objects. A field with a default is left out if it is empty. Raises
+    ``ValueError`` for NaN and infinity, which JSON cannot express.
     """
     text = json.dumps(value, default=_plain, sort_keys=True, separators=(",", ":"), allow_nan=False)
     return text.encode("ascii")
@@ -96,12 +96,12 @@ def _is_finite(value: object) -> bool:
 
 
 def text(accept: Callable[[str], bool], expected: str) -> Reader:
-    """A string that ``accept`` accepts."""
+    """A reader for a string for which ``accept`` returns True."""
     return _such_that(lambda x: type(x) is str and accept(x), expected)
 
 
 def integer(low: int = 0, high: int = INT_LIMIT - 1) -> Reader:
-    """An integer from ``low`` to ``high``; bools and floats are refused."""
+    """A reader for an integer from ``low`` to ``high``. It refuses bools and floats."""
     expected = f"an integer from {low} to {high}"
     return _such_that(lambda x: type(x) is int and low <= x <= high, expected)
 
@@ -113,12 +113,12 @@ any_text = text(lambda _: True, "a string")
 
 
 def optional(reader: Reader) -> Reader:
-    """``null`` or what ``reader`` reads."""
+    """A reader that returns None for ``null``, and passes any other value to ``reader``."""
     return lambda value, where: None if value is None else reader(value, where)
 
 
 def sequence(reader: Reader, limit: int | None = None) -> Reader:
-    """A list of at most ``limit`` values that ``reader`` reads, as a tuple."""
+    """A reader for a list of at most ``limit`` items, each read by ``reader``. Returns a tuple."""
 
     def read(value: object, where: str) -> tuple[Any, ...]:
         if type(value) is not list or (limit is not None and len(value) > limit):
@@ -141,7 +141,7 @@ def or_default(reader: Reader, default: object) -> Reader:
 
 
 def pair(first: Reader, second: Reader) -> Reader:
-    """A list of exactly two values, as a tuple."""
+    """A reader for a list of exactly two values. It returns a tuple."""
 
     def read(value: object, where: str) -> tuple[Any, Any]:
         if type(value) is not list or len(value) != 2:
@@ -152,7 +152,7 @@ def pair(first: Reader, second: Reader) -> Reader:
 
 
 def free_object(value: object, where: str) -> dict[str, Any]:
-    """An object with any members that ``canonical`` can write."""
+    """Read an object with arbitrary members, provided that ``canonical`` can write them."""
     if type(value) is not dict:
         raise wrong(where, value, "an object")
     _check_free(value, where, NESTING_LIMIT)
@@ -172,7 +172,10 @@ def _check_free(value: object, where: str, levels: int) -> None:
 
 
 def annotated[T](cls: type[T]) -> Callable[[object, str], T]:
-    """A dataclass whose fields are ``Annotated`` with readers; those with defaults are optional."""
+    """A reader for a dataclass whose fields are ``Annotated`` with their readers.
+
+    Fields with defaults are optional.
+    """
     members: Any = vars(cls)["__dataclass_fields__"].values()
     readers = {one.name: one.type.__metadata__[-1] for one in members}
     return instance(cls, readers, {one.name for one in members if one.default is not MISSING})
@@ -181,7 +184,7 @@ def annotated[T](cls: type[T]) -> Callable[[object, str], T]:
 def instance[T](
     cls: type[T], readers: Mapping[str, Reader], may_lack: Container[str] = ()
 ) -> Callable[[object, str], T]:
-    """An object, as ``cls(**members)``. Members without a reader are ignored.
+    """A reader that turns an object into ``cls(**members)``, ignoring members without a reader.
 
     A ``ValueError`` from ``cls`` becomes a ``ProtocolError``.
     """

@@ -169,12 +169,12 @@ def parse_snapshot_key(key: str) -> tuple[int, str] | None:
 
 
 def claim_key(r: int | None, n: int) -> str:
-    """The ``n``-th claim (from 1) on round ``r``; None is the creation of the run."""
+    """The ``n``-th claim (from 1) on round ``r``, or on creating the run if ``r`` is None."""
     return f"{CLAIMS}{'manifest' if r is None else _long(r, 'round')}/{_short(n, 'claim', 1)}.json"
 
 
 def parse_claim_key(key: str) -> tuple[int | None, int] | None:
-    """The round (None: the creation of the run) and the number in a claim's key."""
+    """The round and the number in a claim's key. The round is None in a claim to create the run."""
     match = _CLAIM.fullmatch(key)
     if match is None or int(match[2]) == 0:
         return None
@@ -182,7 +182,7 @@ def parse_claim_key(key: str) -> tuple[int | None, int] | None:
 
 
 def beats_prefix(learner: str) -> str:
-    """All beats of the lease of ``learner``."""
+    """The prefix of all beats of ``learner``."""
     return f"{LEASES}{check_learner_id(learner)}/"
 
 
@@ -204,7 +204,7 @@ def beats_among(keys: Iterable[str]) -> Iterator[tuple[str, int]]:
 
 
 def swept_key(n: int) -> str:
-    """The note that any learner's beats up to ``n`` may have been swept."""
+    """The key of a sweep's note, which says that beats up to ``n`` may have been deleted."""
     return f"{SWEPT}{_long(n, 'beat')}.json"
 
 
@@ -244,22 +244,22 @@ class BlobKey:
 
 
 def blobs_round_prefix(r: int) -> str:
-    """The theta, outer and update payloads of round ``r``."""
+    """The prefix of the theta, outer and update payloads of round ``r``."""
     return f"{BLOBS_ROUNDS}{_long(r, 'round')}/"
 
 
 def init_blob_key(p: int, sha256: str, ext: str) -> str:
-    """The payload with fragment ``p``'s initial parameters; ``sha256`` is of the stored bytes."""
+    """The key of fragment ``p``'s initial parameters. ``sha256`` hashes the stored bytes."""
     return f"{BLOBS_INIT}{_short(p, 'fragment', 0)}/{_stored(sha256, ext)}"
 
 
 def round_blob_key(r: int, sha256: str, ext: str) -> str:
-    """A theta, outer or update payload of round ``r``; ``sha256`` is of the stored bytes."""
+    """The key of a payload of round ``r``'s commit. ``sha256`` hashes the stored bytes."""
     return blobs_round_prefix(r) + _stored(sha256, ext)
 
 
 def snapshot_blob_key(r: int, learner: str, sha256: str, ext: str) -> str:
-    """A delta payload of ``learner`` for round ``r``; ``sha256`` is of the stored bytes."""
+    """The key of the delta of ``learner`` for round ``r``. ``sha256`` hashes the stored bytes."""
     folder = f"{BLOBS_SNAPSHOTS}{_long(r, 'round')}/{check_learner_id(learner)}/"
     return folder + _stored(sha256, ext)
 
@@ -284,7 +284,7 @@ def unit_key(unit: str) -> str:
 
 
 def arrivals_prefix(name: str) -> str:
-    """All arrivals at the barrier ``name``."""
+    """The prefix of all arrivals at the barrier ``name``."""
     return f"{BARRIERS}{unicodedata.normalize('NFC', check_name(name, 'barrier name'))}/"
 
 

@@ -2,10 +2,11 @@
 
 A learner creates a numbered beat at intervals and deletes its older ones.
 
-If two processes have one learner id, the newer process keeps it, so that a restart is never
-blocked. Each process writes a random token into its beats. It adds the tokens that it knows to be
-older: its predecessor's, and those that the predecessor listed. A process has been replaced if
-another process lists its token, or if its last beat is gone and an unknown process has a beat.
+If two processes have the same learner id, the newer process keeps it, so that a restart is never
+blocked. Each process writes its own random token into its beats. It also lists the tokens of the
+processes that it knows to be older: its predecessor, and those that the predecessor listed. A
+process has been replaced if another process lists its token, or if its last beat is gone and an
+unknown process has a beat.
 
 Beat numbers alone do not show which process is newer. Suppose that A is paused, B replaces it and
 leaves, and C starts. B has deleted all beats, so C begins at 1, below A's number. When A wakes, it
@@ -32,10 +33,10 @@ LAST_BEAT = layout.MAX_ROUND // 2
 """The highest valid beat number. Renewals never reach it, so a higher beat is garbage."""
 
 LAST_FIRST = LAST_BEAT - 10**8
-"""The highest number at which a lease begins, which leaves it a hundred million beats."""
+"""A lease begins at this beat number at most, which leaves room for a hundred million renewals."""
 
 LAST_SWEPT = LAST_BEAT // 2
-"""The highest number that a sweep notes, so that garbage cannot use up the numbers."""
+"""A sweep's note never exceeds this number, so that a garbage key cannot use up all numbers."""
 
 MOST_OLDER = 64
 """The most tokens of older processes that a beat lists; the oldest are dropped first."""
@@ -44,7 +45,10 @@ LONGEST_TOKEN = 64
 """The longest token that a beat lists, in characters. It keeps beats within ``SMALL_LIMIT``."""
 
 MOST_LOOKS = 8
-"""Retries of ``acquire`` when beats disappear while it reads them, as in a lagging listing."""
+"""``acquire`` lists beats up to this many times if listed ones are gone when it reads them.
+
+That happens if the listing lags, or if another process renews meanwhile.
+"""
 
 
 class Lease:
@@ -75,14 +79,14 @@ class Lease:
         self._shown = 0
         """This process's newest beat when it last checked for another process."""
         self._looked_at, self._noted = now(), 0
-        """The time of that check, and the sweep's note at that time."""
+        """The time of that check, and the number in the sweep's note at that time."""
         self._released = self._replaced = False
         self.untidy: Exception | None = None
         """The error of the last deletion of beats, if it failed. Renewals continue regardless."""
         self.beat = 0
 
     async def acquire(self) -> None:
-        """Write a beat above all of this learner's beats, and delete those.
+        """Write a beat with a higher number than this learner's existing ones, and delete those.
 
         An older process with this id finds the beat when it renews. If the older process keeps
         taking the next number first, each retry skips more numbers.
@@ -93,7 +97,7 @@ class Lease:
             numbers = sorted(number for number in self._own(keys) if number <= LAST_BEAT)
             found, gone = await self._beats([n for n in numbers if n != self.beat][-MOST_OLDER:])
             if gone and look < MOST_LOOKS:
-                continue  # renewed meanwhile: the next beat counts
+                continue  # another process may have renewed: list again for its new beat
             if self.beat and (max(numbers, default=0) <= self.beat or self._is_known_to(found)):
                 self._has_looked(noted)
                 await self._remove(number for number in numbers if number < self.beat)
@@ -109,10 +113,10 @@ class Lease:
                 self.beat = first
             else:
                 lost += 1
-                taken = first  # even if the next listing lacks it
+                taken = first  # skip this number even if the next listing lacks it
 
     async def renew(self) -> bool:
-        """Write the next beat and delete the older ones; False when another process has the id."""
+        """Write the next beat and delete older ones. Return False if another process has the id."""
         async with self._turn:
             number = self.beat + 1
             while number and not (self._released or self._replaced):
@@ -136,7 +140,8 @@ class Lease:
         # Read only the newest beats: without permission to delete, they pile up. Always read our
         # previous beat, since a lagging listing may lack it.
         read = {*numbers[-MOST_OLDER:], *([self._shown] if self._shown else [])}
-        # Read ours last: a process that has deleted it has listed our token before that.
+        # Read our own beat last. Before another process deletes it, that process writes a beat
+        # that lists our token.
         found, gone = await self._beats(sorted(read, key=lambda n: (n == self._shown, n)))
         others = {n: beat for n, beat in found.items() if beat.token != self._token}
         own = found.keys() - others.keys()
@@ -157,15 +162,16 @@ class Lease:
     def _is_replaced(self, others: Mapping[int, Beat], lost: int | None, noted: int) -> bool:
         """Whether one of ``others`` is a newer process.
 
-        ``lost`` is this process's last beat, if that is gone. ``noted`` is the sweep's note.
+        ``lost`` is the number of this process's last beat if that beat is gone, else None.
+        ``noted`` is the number in the sweep's note.
         """
         if self._is_known_to(others):
             return True
         unknown = {n: beat for n, beat in others.items() if beat.token not in self._older}
         if any(beat.after is None and number > self.beat for number, beat in unknown.items()):
             return True
-        # If a sweep took our last beat, only a process with a higher beat is newer. If something
-        # else took it, any unknown process is newer.
+        # If a sweep deleted our last beat, only a process with a higher beat is newer. If something
+        # else deleted it, any unknown process is newer.
         if lost is None or not unknown:
             return False
         return max(unknown) > lost or not self._may_be_swept(lost, noted)
@@ -173,7 +179,8 @@ class Lease:
     def _may_be_swept(self, lost: int, noted: int) -> bool:
         """Whether a sweep may have deleted the last beat.
 
-        That takes a long silence. Also, every sweep raises the note to at least what it deletes.
+        A sweep deletes only beats that have long been unchanged. It also raises the number in its
+        note, at least to that of the highest beat that it deletes.
         """
         silent = self._now() - self._looked_at
         return silent > KEPT_SECONDS / 2 and noted >= lost and noted > self._noted
@@ -215,14 +222,14 @@ class Lease:
         return [n for _, n in layout.beats_among(key for key in keys if key.startswith(own))]
 
     def _learn_of(self, beats: Iterable[Beat]) -> None:
-        """Remember as older the writers of these beats, and the processes that they list."""
+        """Add the writers of these beats, and the processes they list, to the older processes."""
         tokens = [t for beat in beats for t in (beat.token, *(beat.after or ())) if t]
         known = dict.fromkeys([*tokens, *self._older])
         named = (t for t in known if t != self._token and len(t) <= LONGEST_TOKEN)
         self._older = tuple(itertools.islice(named, MOST_OLDER))
 
     async def _put(self, number: int) -> bool:
-        """Create a beat; whether the key now holds this process's beat.
+        """Create a beat, and return whether the key now holds this process's beat.
 
         An earlier try whose answer was lost may have created it. Garbage under the key is replaced.
         """
@@ -272,7 +279,7 @@ class Lease:
 
 
 def _noted(keys: Iterable[str]) -> list[int]:
-    """The numbers of the sweeps' notes among ``keys``, without impossible ones."""
+    """The numbers in the sweep notes among ``keys``, ignoring any above ``LAST_SWEPT``."""
     parsed = (layout.parse_swept_key(key) for key in keys)
     return [number for number in parsed if number is not None and number <= LAST_SWEPT]
 

@@ -36,9 +36,9 @@ class LeaseBook:
         """By learner: its newest beat, and when that was first seen."""
         self._observed_at = -math.inf
         self._live: frozenset[str] = frozenset()
-        """The live learners at the last lookup, valid until ``_first_end``."""
+        """The learners that were live when last computed. The set is valid until ``_first_end``."""
         self._first_end = math.inf
-        """None of the leases in ``_live`` runs out before this. Renewals only make it later."""
+        """No lease in ``_live`` expires before this time. Renewals only postpone the expiry."""
         self._live_when_listed = self._live
 
     def observe(self, keys: Iterable[str], now: float) -> None:
@@ -80,7 +80,7 @@ class LeaseBook:
         return fallen - left.keys()
 
     def live(self, now: float) -> frozenset[str]:
-        """The learners whose newest beat was listed last time and changed within the timeout.
+        """The learners in the last listing whose newest beat changed within the timeout.
 
         While nothing changes it returns the same object, so callers may compare with ``is``.
         """
@@ -119,9 +119,9 @@ class LeaseBook:
     def _forgive_blindness(self, now: float) -> None:
         """Extend all leases by the time in which this node could observe nothing.
 
-        After an outage of the store or a pause of this process, every beat seems old: the others
-        could not renew either, or renewed unseen. So a gap between two listings counts as half a
-        timeout at most.
+        After an outage of the store or a pause of this process, every beat seems old. The other
+        learners either could not renew, or renewed without this node seeing it. So a gap between
+        two listings counts as half a timeout at most.
         """
         blind = now - self._observed_at - self._timeout / 2
         if 0 < blind < math.inf:
@@ -129,5 +129,5 @@ class LeaseBook:
                 learner: (beat, changed + blind)
                 for learner, (beat, changed) in self._newest.items()
             }
-            self._first_end = -math.inf  # a learner that seemed lost meanwhile may live
+            self._first_end = -math.inf  # recompute: a lease that seemed expired may be live again
         self._observed_at = now

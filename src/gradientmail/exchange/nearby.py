@@ -8,7 +8,11 @@ from gradientmail.mailbox.urls import path_of
 
 
 def other_runs(url: str) -> str:
-    """Names a run that is right below a folder, around it, or linked into it; else empty."""
+    """Return a hint about where the user's run may be, or an empty string.
+
+    It checks whether the folder's manifest is a symbolic link, whether a direct subfolder holds a
+    run, and whether the folder lies inside a run.
+    """
     with suppress(ValueError, OSError):
         name = path_of(url)
         if name is None:

@@ -1,13 +1,13 @@
-"""Payloads: tensors in one buffer, in the bytes that the safetensors library would write.
+"""Payloads: tensors in one buffer, byte for byte as the safetensors library would write them.
 
 The format (https://github.com/huggingface/safetensors#format): the header's length as 8 bytes
 (little endian), the header, the data. The header is JSON, ``{name: {"dtype", "shape",
 "data_offsets"}}``, offsets counting from the end of the header.
 
-The library's own serializer orders tensors by format, the wider first, then by name, writes the
-JSON compactly with non-ASCII characters as they are, and pads it with spaces to a multiple of 8.
-``PayloadLayout`` writes the same bytes, which a test checks. With this order, every tensor in an
-aligned buffer is aligned to its element size.
+The library's own serializer sorts tensors by dtype, widest first, and then by name. It writes
+compact JSON without escaping non-ASCII characters, and pads it with spaces to a multiple of 8
+bytes. ``PayloadLayout`` writes the same bytes, which a test checks. With this order, every tensor
+in an aligned buffer is aligned to its element size.
 """
 
 import hashlib
@@ -23,10 +23,10 @@ from gradientmail.runtime.buffers import Take
 from gradientmail.schema import BITS, TensorSpec
 
 _FILE_ORDER = ("F32", "BF16", "F16", "F8_E8M0", "F8_E4M3", "F4")
-"""The serializer's order of formats."""
+"""The safetensors library sorts a file's tensors by dtype, in this order."""
 
 CACHE_LINE = 64
-"""Bytes of a cache line. Copying to an address in the middle of one takes a quarter longer."""
+"""A cache line has this many bytes. A copy to an unaligned address takes a quarter longer."""
 _LENGTH_BYTES = 8
 _RESERVED = "__metadata__"
 """The header key that safetensors reserves for free text; no tensor may have this name."""
@@ -76,7 +76,7 @@ class PayloadLayout:
     def blank(self, take: Take) -> memoryview:
         """A buffer of ``nbytes`` from ``take``, with the header written and the data undefined.
 
-        If ``take`` gives whole pages, the data begins at a cache line.
+        If ``take`` returns page-aligned memory, the data is aligned to a cache line.
         """
         lead = -len(self.header) % CACHE_LINE
         buffer = take(lead + self.nbytes)[lead:]
@@ -105,10 +105,10 @@ class PayloadLayout:
         return self.nbytes - len(self.header) + _LENGTH_BYTES + self.most_header
 
     def check(self, buffer: Buffer) -> Mapping[str, Slot]:
-        """The slots of ``buffer``, which must hold exactly these tensors, else ``PayloadCorrupt``.
+        """Return the slots of ``buffer``, or raise ``PayloadCorrupt`` if its tensors differ.
 
-        Any valid header is accepted, with another order, padding or free text. The data is not
-        read. Memory is bounded by ``most_header``, whatever the bytes are.
+        Any valid header is accepted, even one with another order, padding or free text. The data is
+        not read. Memory use is bounded by ``most_header``, whatever the bytes are.
         """
         view = memoryview(buffer).cast("B")
         try:
@@ -121,7 +121,7 @@ class PayloadLayout:
         return view.nbytes == self.nbytes and view[: len(self.header)] == self.header
 
     def _foreign(self, view: memoryview) -> Mapping[str, Slot]:
-        """Slots from a header that is not ours, in the order of the data."""
+        """Parse a header that differs from ours. Return its slots in the order of the data."""
         entries, base = _read_header(view, limit=self.most_header)
         if entries.keys() != self.slots.keys():
             missing = self.slots.keys() - entries.keys()
@@ -146,7 +146,7 @@ class PayloadLayout:
 
 
 def sha256_hex(buffer: Buffer) -> str:
-    """sha256 of ``buffer`` as 64 lowercase hexadecimal digits. Other threads run meanwhile."""
+    """The sha256 of ``buffer`` as 64 lowercase hexadecimal digits. Hashing releases the GIL."""
     return hashlib.sha256(buffer).hexdigest()
 
 
@@ -176,7 +176,10 @@ def _header(ordered: list[TensorSpec], ends: list[int]) -> bytes:
 
 
 def _read_header(view: memoryview, limit: int) -> tuple[dict[str, object], int]:
-    """Entries by tensor name, and where the data begins. A header over ``limit`` is not parsed."""
+    """Return the header's entries by tensor name, and the offset at which the data begins.
+
+    A header of more than ``limit`` bytes is refused without being parsed.
+    """
     if view.nbytes < _LENGTH_BYTES:
         raise PayloadCorrupt(f"payload of {view.nbytes} bytes is shorter than a header's length")
     length = int.from_bytes(view[:_LENGTH_BYTES], "little")

@@ -38,11 +38,11 @@ from gradientmail.exchange.layout import BlobKey, is_learner_id, is_sha256
 from gradientmail.schema import PARAMETER_DTYPES, Schema, TensorSpec
 
 MANIFEST_LIMIT = 2**25
-"""Bytes that a manifest may have: 200,000 parameters with long names."""
+"""A manifest may have this many bytes: enough for 200,000 tensors with long names."""
 ROUND_LIMIT = 2**22
-"""Bytes that a round record may have: 25,000 participants."""
+"""A round record may have this many bytes: enough for 25,000 participants."""
 SMALL_LIMIT = 2**16
-"""Bytes that a snapshot record, a claim or a beat may have."""
+"""A snapshot record, a claim or a beat may have this many bytes."""
 MAX_DIMENSIONS = 64
 
 
@@ -55,7 +55,7 @@ MOST_METRICS, LONGEST_METRIC = 64, 100
 
 
 def is_metric(name: str) -> bool:
-    """Whether it can name a metric: 1 to ``LONGEST_METRIC`` printable characters."""
+    """Whether ``name`` is a valid metric name: 1 to ``LONGEST_METRIC`` printable characters."""
     return 0 < len(name) <= LONGEST_METRIC and name.isprintable()
 
 
@@ -87,7 +87,7 @@ class _Record:
 
     @classmethod
     def from_bytes(cls, data: Buffer) -> Self:
-        """Decode any bytes; the only error is a ``ProtocolError`` that names what is wrong."""
+        """Decode untrusted bytes. Raises only ``ProtocolError``, which names what is wrong."""
         what = cls.__name__.removesuffix("Record").lower()
         return _reader_of(cls)(parse(data, what, cls._most_bytes), what)
 
@@ -97,7 +97,7 @@ class _Record:
 
 @dataclass(frozen=True, slots=True)
 class Ref:
-    """One payload: its key, and sha256 and size of the stored bytes."""
+    """A reference to a payload: its key, and the sha256 and size of its stored bytes."""
 
     key: Annotated[str, any_text]
     sha256: _Sha256
@@ -155,10 +155,10 @@ class Manifest(_Record):
     algorithm: Annotated[Mapping[str, Any], free_object]
     """The options as JSON, for ``DiLoCo.from_json``."""
     init: Annotated[tuple[Ref, ...], sequence(annotated(Ref))]
-    """Θ⁰ of each fragment."""
+    """The initial parameters (Θ⁰) of each fragment."""
     created_by: _Learner
     averaged: Annotated[tuple[str, ...], sequence(_name)] = ()
-    """The names in ``schema`` that are buffers: merged by the weighted mean, without momentum."""
+    """The names of the buffers in ``schema``. Buffers get the weighted mean, without momentum."""
     untrained: Annotated[tuple[tuple[str, str], ...], sequence(pair(any_text, any_text))] = ()
     """Names and fingerprints of the creator's tensors that are not exchanged."""
     created_at: _WallTime = None
@@ -195,11 +195,15 @@ class Claim(_Record):
 
 @dataclass(frozen=True, slots=True)
 class Beat(_Record):
-    """A sign of life. ``token`` distinguishes processes of one id; older versions write none."""
+    """A learner's sign of life.
+
+    ``token`` distinguishes processes that have the same learner id. Older versions of the library
+    write no token.
+    """
 
     token: Annotated[str | None, optional(_token)] = None
     after: Annotated[tuple[str, ...] | None, optional(sequence(_token))] = None
-    """Tokens of older processes with this id, newest first. None in beats of older versions."""
+    """Tokens of older processes with this id, newest first. None if an older library wrote it."""
     at: _WallTime = None
     """Seconds since 1970 by the learner's clock, for people."""
 
@@ -215,7 +219,7 @@ class Beat(_Record):
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRecord(_Record):
-    """A learner's contribution to a round. Steps and tokens of 0 are never accepted."""
+    """A learner's contribution to a round. The closer rejects one with 0 steps or 0 tokens."""
 
     learner: _Learner
     round: _Round
@@ -260,11 +264,11 @@ class Participant:
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """The difference from the previous version of a fragment."""
+    """The difference between a fragment's new version and its previous one."""
 
     payload: _Ref
     theta_digest: _Sha256
-    """The sha256 of the resulting theta payload, before any compression."""
+    """The sha256 of the uncompressed theta payload that results from applying the update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,11 +276,11 @@ class Estimates:
     """Moving averages in seconds, None while unknown."""
 
     step: _Seconds
-    """One optimizer step."""
+    """The duration of one optimizer step."""
     quorum: _Seconds
-    """From the start of a round to its quorum."""
+    """The time from the start of a round until it has its quorum."""
     sync: _Seconds
-    """From closing to the durable commit."""
+    """The time from closing a round until its commit is stored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,9 +296,9 @@ class RoundRecord(_Record):
     """The version of the fragment that this commit makes, counted from 1."""
     participants: Annotated[tuple[Participant, ...], sequence(annotated(Participant))]
     rejected: Annotated[tuple[tuple[str, str], ...], sequence(pair(_learner, _reason))]
-    """Learner and reason."""
+    """The learner and the reason for each rejected snapshot."""
     cosine: Annotated[float | None, optional(signed_number)]
-    """Mean cosine of the pairs of contributions, None with fewer than two."""
+    """Mean cosine between pairs of deltas; None with fewer than two deltas."""
     theta: _Ref
     outer: _Ref
     update: Annotated[Update | None, optional(annotated(Update))]
@@ -317,7 +321,7 @@ class RoundRecord(_Record):
 
     @property
     def payloads(self) -> tuple[Ref, ...]:
-        """Theta, outer and, if there is one, the update."""
+        """The payloads of the parameters, the outer state and, if there is one, the update."""
         update = () if self.update is None else (self.update.payload,)
         return (self.theta, self.outer, *update)
 

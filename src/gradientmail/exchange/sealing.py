@@ -1,4 +1,4 @@
-"""Payloads in memory: as they are written and hashed, sealed for the store, and held."""
+"""The stages of a payload in memory: being written, sealed for upload, and stored."""
 
 import hashlib
 from collections.abc import Callable, Mapping
@@ -10,7 +10,7 @@ from gradientmail.exchange.records import Ref
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class Payload:
-    """A stored payload in memory: its ref, its uncompressed bytes, where its tensors lie."""
+    """A stored payload in memory: its ref, its uncompressed bytes, and its tensors' offsets."""
 
     ref: Ref
     buffer: memoryview
@@ -28,14 +28,14 @@ class Payload:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Sealed:
-    """A payload ready to be stored: hashed, compressed if asked for, its key known."""
+    """A payload that is ready for upload: it is compressed if asked for, hashed, and has a key."""
 
     ref: Ref
     buffer: memoryview
     stored: memoryview
     layout: PayloadLayout
     shown: list[Callable[[], bool]] = field(default_factory=list)
-    """One function for each attempt to store it: whether the store has released the bytes."""
+    """One function per upload attempt. Each returns whether the store has released the bytes."""
 
 
 @dataclass(slots=True, eq=False)
@@ -45,12 +45,12 @@ class Sealing:
     buffer: memoryview
     layout: PayloadLayout
     written: dict[str, int] = field(default_factory=dict)
-    """The number of leading elements that are written, by tensor."""
+    """For each tensor, the number of elements written so far, counted from its start."""
     sha256: "hashlib._Hash" = field(default_factory=hashlib.sha256)
     hashed: int = 0
     """The number of bytes hashed so far."""
 
     def hash_until(self, stop: int) -> None:
-        """Hash the bytes up to ``stop``. Other threads run meanwhile."""
+        """Hash the bytes up to ``stop``. Hashing releases the GIL."""
         self.sha256.update(self.buffer[self.hashed : stop])
         self.hashed = stop

@@ -22,7 +22,10 @@ def counter_for(count: Count) -> Counter:
 
 
 def tokens_or_samples_in(batch: object) -> int | Tensor:
-    """The tokens that have a label or belong to a completion; without either, the samples."""
+    """Count the tokens that have a label or belong to a completion.
+
+    If the batch has neither token labels nor a completion mask, count its samples.
+    """
     if isinstance(batch, Mapping):
         labels = batch.get("shift_labels", batch.get("labels"))
         if isinstance(labels, Tensor) and labels.ndim == 2 and not labels.is_floating_point():

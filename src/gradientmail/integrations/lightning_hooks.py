@@ -27,17 +27,19 @@ class LightningHooks:
 
         Args:
             mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
-            count: ``"auto"`` counts labelled tokens where batches have them, otherwise samples;
-                ``"samples"``; or a function that returns the number for a batch.
+            count: how to count a batch. ``"auto"`` counts labelled tokens if the batch has them,
+                else samples. ``"samples"`` always counts samples. A function gets the batch and
+                returns its count.
             submodule: the attribute of the ``LightningModule`` that is the run's model, such as
                 ``"model"``. Default: the whole module.
-            options: those of ``Session``. Without ``algorithm``, a new run has ``flush_on_close``.
+            options: passed to ``Session``. If ``algorithm`` is not given, a new run is created
+                with ``flush_on_close=True``.
 
         """
         self._member = Membership(mailbox, count, options)
         self._submodule = submodule
         self._state: dict[str, Any] = {}
-        """A session's state while none is open: before the start, and after an exception."""
+        """The saved session state. It is kept here before joining, and after an exception."""
         self._losses: list[Any] = []
         self._global_step = 0
         self._stepped = False
@@ -73,7 +75,7 @@ class LightningHooks:
         self._hooks = [
             optimizer.register_step_post_hook(self._note_step)
             for optimizer in trainer.optimizers
-            if hasattr(optimizer, "_optimizer_step_post_hooks")  # wrappers often lack them
+            if hasattr(optimizer, "_optimizer_step_post_hooks")  # wrappers often lack step hooks
         ]
 
     def _note_step(self, *_: object) -> None:
@@ -87,7 +89,7 @@ class LightningHooks:
     def on_train_batch_end(
         self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        """Count the batch, and one step if any optimizer made one; after the last batch, leave."""
+        """Count the batch, and a step if any optimizer made one. Leave after the last batch."""
         if self.session is None:
             return
         if batch is not None:
@@ -152,7 +154,10 @@ class LightningHooks:
 
 
 def _logging_step(trainer: Any) -> int:
-    """The x-axis of Lightning's loggers; ``global_step`` counts every optimizer's steps."""
+    """The step that Lightning's loggers use.
+
+    It differs from ``global_step``, which adds up the steps of all optimizers.
+    """
     return trainer.fit_loop.epoch_loop._batches_that_stepped
 
 
@@ -166,7 +171,7 @@ def _is_last_batch(trainer: Any) -> bool:
 
 
 def _save_last(trainer: Any, saver: Any) -> None:
-    """Have a ``ModelCheckpoint`` save its newest files again; those chosen by a metric stay."""
+    """Make a ``ModelCheckpoint`` save its newest files again, except those chosen by a metric."""
     metrics = saver._monitor_candidates(trainer)
     if saver.monitor is None and saver.save_top_k != 0:
         saver._save_none_monitor_checkpoint(trainer, metrics)

@@ -25,9 +25,9 @@ NO_DEEPSPEED = (
 
 
 class Membership:
-    """Holds a session from the start of a training to its end, and a new one for the next.
+    """Opens a session when training starts, and closes it when training ends.
 
-    Every rank of the trainer makes the same calls.
+    Each training gets a new session. Every rank of the trainer makes the same calls.
     """
 
     def __init__(
@@ -60,8 +60,8 @@ class Membership:
 
     def _open(self, model: nn.Module, options: dict[str, Any]) -> Session:
         if options.get("algorithm") is None:
-            # Fine-tuning may end within one period, so a new run flushes the last steps on close.
-            # An existing run keeps its options.
+            # Fine-tuning may end within ``sync_every`` steps, so a new run flushes the last steps
+            # on close. An existing run keeps its options.
             tensors = sum(parameter.requires_grad for parameter in model.parameters())
             new = DiLoCo(sync_every=100, fragments=min(8, tensors or 1), flush_on_close=True)
             flushing: dict[str, Any] = options | {"algorithm": new}
@@ -70,7 +70,7 @@ class Membership:
         return Session(model, self._mailbox, **options)
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Load a saved state. If it is unusable or another run's, warn and keep the commit."""
+        """Load a saved state. If it is unusable or from another run, warn and keep the commit."""
         try:
             if self.session is not None:
                 self.session.load_state_dict(state)

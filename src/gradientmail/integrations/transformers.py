@@ -1,8 +1,8 @@
 """A callback for the ``Trainer`` of transformers, and for TRL's trainers.
 
-``Trainer`` gives a callback neither the batches, nor the loss of a step, nor the checkpoint that it
-resumes from, and it calls its own loggers first. So this callback finds the trainer that calls it,
-and wraps four of its methods while it trains.
+``Trainer`` does not pass a callback the batches, the loss of a step, or the checkpoint that it
+resumes from. It also calls its own loggers before a user's callbacks. So this callback finds the
+trainer that calls it, and wraps four of the trainer's methods during training.
 """
 
 import inspect
@@ -39,14 +39,17 @@ type Method = Callable[..., Any]
 class GradientMailCallback(TrainerCallback):
     """Makes a ``Trainer``, with all its processes, a node of the run in ``mailbox``.
 
-    It leaves the run after the last step, before the trainer evaluates and saves: the last
-    checkpoint holds the newest commit. The commit's metrics decide whether that checkpoint is best.
+    It leaves the run after the last step, before the trainer evaluates and saves. The last
+    checkpoint therefore holds the newest commit, and competes for best checkpoint with that
+    commit's metrics.
 
     Args:
         mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
-        count: ``"auto"`` counts labelled tokens where batches have them, otherwise samples;
-            ``"samples"``; or a function that returns the number for a batch.
-        options: those of ``Session``. Without ``algorithm``, a new run has ``flush_on_close``.
+        count: how to count a batch. ``"auto"`` counts labelled tokens if the batch has them,
+            else samples. ``"samples"`` always counts samples. A function gets the batch and
+            returns its count.
+        options: passed to ``Session``. If ``algorithm`` is not given, a new run is created
+            with ``flush_on_close=True``.
 
     """
 
@@ -101,13 +104,13 @@ class GradientMailCallback(TrainerCallback):
         if self.session is not None and last:
             self._finish(args, state, control)
             if state.global_step == self._saved_at == state.best_global_step:
-                control.should_evaluate = control.should_save = False  # it would replace the best
+                control.should_evaluate = control.should_save = False  # keep the best checkpoint
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """If a stop is requested after a step has ended (early stopping), delay it by one step.
 
-        This step's metrics and checkpoint are those of the local parameters, and may be the best.
-        The commit needs a step number of its own for its metrics and its checkpoint.
+        This step's metrics and checkpoint come from the local parameters, and may be the best so
+        far. The final commit needs its own step number, so that it does not overwrite them.
         """
         if self.session is not None and control.should_training_stop:
             control.should_training_stop, self._stop_postponed = False, True
@@ -119,7 +122,10 @@ class GradientMailCallback(TrainerCallback):
         self._detach()
 
     def _finish(self, args: Any, state: Any, control: Any) -> None:
-        """Close, and have the commit evaluated and saved. Per-epoch strategies do that anyway."""
+        """Close the session, and ask the trainer to evaluate and save the final commit.
+
+        With a per-epoch strategy, the trainer does so without being asked.
+        """
         # A schedule-free optimizer rewrites the weights in ``eval``. Call it before closing, so
         # that the model ends with the last commit.
         getattr(self._trainer.optimizer, "eval", lambda: None)()
@@ -161,13 +167,14 @@ class GradientMailCallback(TrainerCallback):
     def _training_step(self, method: Method, model: Any, inputs: Any, *a: Any, **kw: Any) -> Any:
         """Count a micro-batch, and add its share of the step's loss."""
         try:
-            # A trainer that generates gets a list of prompts here, and makes the batch from it.
+            # A trainer that generates completions gets a list of prompts here. It builds the batch
+            # later, so counting must wait.
             self._uncounted = not isinstance(inputs, Mapping)
             if not self._uncounted:
                 self._member.count(inputs)
             loss = method(model, inputs, *a, **kw)
             self._count_late(inputs)
-        except BaseException:  # callbacks get no event for it
+        except BaseException:  # the trainer does not notify callbacks of exceptions
             self._detach()
             raise
         self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
@@ -183,7 +190,7 @@ class GradientMailCallback(TrainerCallback):
             self._member.count(inputs)
 
     def _log(self, method: Method, logs: dict[str, float], *a: Any, **kw: Any) -> Any:
-        """Add the run's metrics to the training's, before any logger gets them."""
+        """Add the run's metrics to the trainer's logs, before any logger gets them."""
         if "loss" in logs or "train_loss" in logs:
             logs.update(self._member.metrics())
         return method(logs, *a, **kw)

@@ -9,7 +9,10 @@ EVERYONE = 2**31
 
 
 def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | None:
-    """The sample-weighted mean loss of up to ``most`` learners per record; None if unreported."""
+    """The sample-weighted mean loss, or None if no learner reported a loss.
+
+    Only the first ``most`` learners of each record count.
+    """
     those = [one for record in records for one in record.participants[:most]]
     parts = [(dict(one.metrics).get(LOSS), one.tokens) for one in those]
     known = [(loss, tokens) for loss, tokens in parts if loss is not None]
@@ -20,7 +23,7 @@ def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | N
 def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> list[float | None]:
     """The run's speed at each record: the sum of its learners' rates since their last record.
 
-    If a record has more than ``most`` learners, the first ``most`` are extrapolated to all.
+    If a record has more than ``most`` learners, the sum is extrapolated from the first ``most``.
     """
     last: dict[str, tuple[float, Participant]] = {}
     found: list[float | None] = []

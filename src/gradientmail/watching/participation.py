@@ -14,22 +14,25 @@ from gradientmail.events.reporting import is_due
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 
 MISSED = 3
-"""Rounds in a row that a live learner must miss before the first report."""
+"""A live learner is first reported as missing after it misses this many rounds in a row."""
 
 ALIKE = 3
-"""Rounds in a row with parallel deltas before the first report."""
+"""Parallel deltas are first reported after this many rounds in a row."""
 
 PARALLEL = 0.99
 """The mean cosine above which deltas count as parallel."""
 
 STILL_PARALLEL = 0.9
-"""The lower threshold after a report: on equal data, snapshots a step apart reach only 0.93."""
+"""After the first report, deltas still count as parallel above this lower mean cosine.
+
+Even on equal data, snapshots taken one step apart have a cosine of only 0.93.
+"""
 
 ALONE = 8
-"""Rounds that a learner must be alone, from the start of the run, before that is reported."""
+"""A learner is reported as alone if no other has appeared in this many rounds from the start."""
 
 FEW_POLLS = 5
-"""With fewer polls than this in a round, ``poll_interval`` is worth lowering."""
+"""If a round lasts fewer poll intervals than this, reports advise lowering ``poll_interval``."""
 
 REJECTED = {
     "zero_steps": "its parameters are not finite, and its own log names them",
@@ -54,7 +57,7 @@ class _Streak:
 
 
 class Movement:
-    """Detects deltas that never change, as those of a model that is not trained.
+    """Detects deltas that never change, such as those of a model that is not being trained.
 
     Each fragment is compared with its own last delta, so that frozen fragments beside trained ones
     do not count.
@@ -68,9 +71,10 @@ class Movement:
     def stands_still(
         self, fragment: int, record: SnapshotRecord, squares: Mapping[str, float] | None
     ) -> int:
-        """The number of equal deltas in a row if it is due for a report, else 0.
+        """Return the number of unchanged deltas in a row if a report is due, else 0.
 
-        ``squares`` are sums of squares by tensor, if known: deltas other than zero do not count.
+        ``squares`` holds each tensor's sum of squares, if known. If it shows that the delta is not
+        zero, the delta counts as changed.
         """
         sha256, moved = record.payload.sha256, any((squares or {}).values())
         same = self._last.get(fragment) == sha256 and record.steps > 0 and not moved
@@ -83,10 +87,10 @@ class Attendance:
     """The participation that the records so far show. Used on the loop's thread."""
 
     def __init__(self, always_parallel: Collection[int] = ()) -> None:
-        """The cosines of ``always_parallel`` are ignored."""
+        """The cosines of the fragments in ``always_parallel`` are ignored."""
         self._always_parallel = always_parallel
         self._missed: dict[str, _Streak] = {}
-        """By live learner: the rounds in a row without it, and why it was rejected if it was."""
+        """For each live learner: the rounds in a row that it missed, with any rejection reasons."""
         self._alike = _Streak()
         """The rounds in a row whose deltas were parallel, with their cosines."""
         self._alone = 0
@@ -125,7 +129,7 @@ class Attendance:
         return DeltasParallel(rounds=rounds, cosine=min(cosines))
 
     def notice_alone(self, record: RoundRecord, live: Collection[str], own: str) -> None:
-        """Count the next record, if ``own`` is still the only learner."""
+        """Count the rounds from the run's start in which ``own`` has been the only learner."""
         company = {*live, *(part.learner for part in record.participants)} - {own}
         still = record.round == self._alone and not company
         self._alone = self._alone + 1 if still else -1
@@ -180,11 +184,12 @@ def explain_silence(
 ) -> str:
     """Explain why this node misses rounds, and what to change.
 
-    ``late``: its last snapshot came after its round. ``idle``: it made no step in a whole round.
+    ``late`` means that its last snapshot arrived after the round had closed. ``idle`` means that it
+    made no step during a whole round.
     """
     pace = f"a round takes {round_seconds:.2g} s"
     sooner = ", lower poll_interval" if poll_interval * FEW_POLLS > round_seconds else ""
-    if late and upload_seconds >= max(step_seconds, poll_interval / 2):  # the longest of its delays
+    if late and upload_seconds >= max(step_seconds, poll_interval / 2):  # the upload dominates
         return (
             f"its deltas reach the mailbox only after the rounds have closed ({pace}); make "
             f"uploads smaller (delta_dtype, compression) or rounds rarer (sync_every){sooner}, or "

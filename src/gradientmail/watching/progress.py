@@ -9,13 +9,13 @@ from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.records import RoundRecord
 
 AT_ONCE = 8
-"""Records read at a time."""
+"""A node that catches up reads at most this many records concurrently."""
 BEYOND = 64
-"""How many of the highest round keys are read one by one in search of a valid record."""
+"""The search for the newest valid record reads up to this many of the highest keys one by one."""
 
 
 class Progress:
-    """The records that matter: the newest of every fragment, and those whose payloads still exist.
+    """Keeps each fragment's newest record, and older records whose payloads still exist.
 
     Nodes never delete records, and leave no gap. Used on the loop's thread.
     """
@@ -32,9 +32,9 @@ class Progress:
         self._on_record = on_record
         self.next_round = 0
         self.history: dict[int, RoundRecord] = {}
-        """Records by round: the last P, plus the P + 1 before them if this node read those."""
+        """Records by round: the last P (one per fragment), and up to P + 1 earlier ones."""
         self.blocked: ProtocolError | None = None
-        """The error while an invalid object occupies the next round's key and blocks it."""
+        """The error to report while an invalid object occupies the next round's key."""
 
     def newest(self, fragment: int) -> RoundRecord | None:
         """The newest record of a fragment, None before its first commit."""
@@ -52,10 +52,10 @@ class Progress:
         self._take_in(record)
 
     async def read_next(self) -> bool:
-        """Poll once for the next record, and catch up if there are more; whether there was one.
+        """Poll once for the next record, and return whether it exists. Catch up if more follow.
 
-        Raises ``ProtocolError`` while an invalid object has the next record's key. If later rounds
-        exist, it is a damaged record, and this node skips it as soon as it can.
+        Raises ``ProtocolError`` while an invalid object occupies the next record's key. If later
+        rounds exist, that object is a damaged record, and this node skips it as soon as it can.
         """
         number = self.next_round
         try:
@@ -84,12 +84,12 @@ class Progress:
         await self.catch_up(listing=True)
 
     async def catch_up(self, *, listing: bool = False) -> None:
-        """Find the newest record, and read those that matter up to it.
+        """Find the newest record, and read the latest record of each fragment.
 
-        Doubling steps and bisection find the last key in use: about 2·log₂(n) GETs for n rounds,
-        where a listing would page through all of them. The search may end at a damaged record or a
-        stray object. In that case, and with ``listing``, it lists all later keys and takes the
-        newest valid record among them.
+        An exponential search finds the last key in use. It takes about 2·log₂(n) GETs for n rounds,
+        whereas a listing would page through all of them. The search may end at a damaged record or
+        a stray object. In that case, or if ``listing`` is set, this method lists all later keys and
+        takes the newest valid record among them.
         """
         found: dict[int, RoundRecord] = {}
         known = self.next_round - 1
@@ -131,7 +131,8 @@ class Progress:
         for number in reversed(later[-BEYOND:]):
             if await is_readable(number):
                 return number
-        # All of those are strays beyond the end of the run. Bisect the rest for that end.
+        # The highest keys are all stray objects beyond the end of the run. Bisect the lower keys to
+        # find that end.
         rest = [last, *later[:-BEYOND]]
         return rest[await _last(0, len(rest), lambda index: is_readable(rest[index]))]
 
@@ -178,7 +179,10 @@ class Progress:
 
 
 async def _last(low: int, high: int, holds: Callable[[int], Awaitable[bool]]) -> int:
-    """Bisect for the last number for which ``holds``: true at ``low``, false at ``high``."""
+    """Bisect for the last number at which ``holds`` is true.
+
+    It must be true at ``low`` and false at ``high``.
+    """
     while high - low > 1:
         middle = (low + high) // 2
         if await holds(middle):

@@ -1,4 +1,4 @@
-"""Requests to end a run: after which round the learners leave."""
+"""Reads requests to stop a run, and decides after which round the learners leave."""
 
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -34,7 +34,11 @@ class StopRequests:
             self.decide(last)
 
     def decide(self, last: RoundRecord | None) -> None:
-        """Update ``round`` from the newest record. A round set by a sample count stays fixed."""
+        """Update ``round`` from the requests and the newest record.
+
+        Once the run reaches a requested sample count, it stops ``in_flight`` rounds later. Later
+        records do not move that round.
+        """
         came_round, came_samples = self._came_at
         rounds = {number for after, number in self._asked if after == "round"}
         ends = {number for after, number in self._asked if after == "samples"}

@@ -1,9 +1,9 @@
 """When to expect the next commit, from the times of those before it.
 
 Each poll costs requests. Rounds are about evenly spaced, so a node polls rarely until shortly
-before the next commit is due, and then at every ``poll_interval``. It keeps the mean time between
-commits and its mean deviation as TCP does for round trips (RFC 6298); "shortly" is four times the
-deviation.
+before the next commit is due, and then at every ``poll_interval``. It tracks the mean time between
+commits and the mean deviation from it, as TCP does for round trips (RFC 6298). Frequent polling
+begins four deviations before the mean time has passed.
 """
 
 from collections.abc import Sequence
@@ -11,16 +11,16 @@ from collections.abc import Sequence
 from gradientmail.exchange.records import Estimates
 
 GAIN = 0.3
-"""The weight of the newest round in the means."""
+"""The newest round has this weight in the moving averages of round time and deviation."""
 
 SOONER_POLLS = 2
-"""A commit is expected at least this many polls early, however even the rounds are."""
+"""Frequent polling begins at least this many poll intervals before a commit is expected."""
 
 LONGEST_PAUSE_SECONDS = 30.0
 """The most seconds between polls while no commit is due, unless ``poll_interval`` is longer."""
 
 LEAST_PAUSE = 0.01
-"""Shortest wait, as a share of ``poll_interval``: a clock may round a shorter one to nothing."""
+"""The shortest wait, as a share of ``poll_interval``. A clock may round a shorter one to zero."""
 
 
 class Rhythm:
@@ -56,14 +56,17 @@ class Rhythm:
 
     @property
     def late_at(self) -> float:
-        """The time at which the next commit is late: by the margin, at most by half a round."""
+        """The time from which the next commit counts as late.
+
+        That is its expected time plus the margin, or plus half a round if that is less.
+        """
         began = self._began if self._advanced_at is None else self._advanced_at
         if self.round_seconds is None:
             return began + 1.5 * self._poll_interval
         return began + self.round_seconds + min(self._margin, self.round_seconds / 2)
 
     def due_in(self, now: float) -> float:
-        """Seconds until the next commit is expected; 0 if it may come now."""
+        """Seconds until the earliest usual time for the next commit; 0 if it may come now."""
         if self.round_seconds is None or self._advanced_at is None:
             return 0.0
         return max(self._advanced_at + self.round_seconds - self._margin - now, 0.0)
@@ -96,7 +99,8 @@ class Turn:
     def pause(self, number: int | None, due_seconds: float, now: float) -> float:
         """Seconds until the next poll for snapshots; the longest pause if ``number`` is None.
 
-        ``number`` is the next round, due in ``due_seconds`` as of the learner's last update.
+        ``number`` is the learner's next round. At the learner's last update, that round was due in
+        ``due_seconds``.
         """
         if self._number != number:
             self._number, self._since = number, now
@@ -110,11 +114,14 @@ class Turn:
 DECAY = 0.1
 
 RECENT = 3
-"""The number of recent rounds whose longest duration caps an average."""
+"""An average duration is capped at the longest duration among this many recent rounds."""
 
 
 def moving_average(old: float | None, value: float | None) -> float | None:
-    """Exponential average of decay 0.1 that begins with the first value; None changes nothing."""
+    """Update an exponential moving average, in which ``value`` has the weight ``DECAY``.
+
+    The first value starts the average. A ``value`` of None changes nothing.
+    """
     if value is None:
         return old
     return value if old is None else (1 - DECAY) * old + DECAY * value
@@ -131,7 +138,7 @@ def outlived(average: float | None, recent: Sequence[float]) -> float | None:
 
 
 FIRST_POLLS = 3
-"""Poll intervals that a run's first rounds stay open, in addition to one gap."""
+"""A run's first rounds stay open for one gap plus this many poll intervals."""
 
 
 def first_grace_seconds(step: float | None, *, gap: int, poll_interval: float) -> float:
@@ -143,15 +150,18 @@ def first_grace_seconds(step: float | None, *, gap: int, poll_interval: float) -
 
 
 LEAST_STEPS = 1.5
-"""Mean steps in the least grace: enough for one of two learners that is half as fast."""
+"""The shortest grace includes the time of this many average steps.
+
+If one of two learners is half as fast as the other, that is enough for it to finish a step.
+"""
 
 
 def least_grace_seconds(estimates: Estimates, *, gap: int, poll_interval: float) -> float:
-    """The grace of a round without slack; never more than one gap.
+    """The shortest grace, for rounds that have no time to spare. It never exceeds one gap.
 
-    A slower learner needs a poll to see that the round is closing. It finishes its step and
-    uploads, which takes about as long as a commit. The closer needs a poll to find the snapshot.
-    With less time, a learner that is late once would stay late.
+    A slower learner needs a poll to see that the round is closing. It then finishes its step and
+    uploads its snapshot. The upload takes about as long as a commit. The closer needs another poll
+    to find the snapshot. With less time, a learner that is late once would stay late.
     """
     step, upload = estimates.step or 0.0, estimates.sync or 0.0
     return min(2 * poll_interval + LEAST_STEPS * step + upload, gap * step)

@@ -1,9 +1,10 @@
 """Polls the mailbox for one node: new records, snapshots of a round, leases.
 
-The courier and the syncer read its results. Requests cost money, so it asks by key where it can (a
-GET costs a twelfth of a LIST): the next record, and the snapshots of live learners in the rounds
-that the courier or the syncer needs. It polls rarely while no commit can be there yet (``Rhythm``).
-It lists leases every other round, or as often as liveness needs.
+The courier and the syncer read its results. Requests cost money, and a GET costs a twelfth of a
+LIST. So the watch requests objects by key where it can: the next record, and the live learners'
+snapshots for the rounds that the courier or the syncer needs. It polls rarely until the next commit
+is due (see ``Rhythm``). It lists leases every other round, or more often if that is needed to
+notice dead learners.
 """
 
 import asyncio
@@ -46,7 +47,7 @@ class Watch:
     """This node's view of the run. Used on the loop's thread."""
 
     always_parallel: frozenset[int] = frozenset()
-    """The fragments whose cosines say nothing about the data; set by the node."""
+    """Fragments whose deltas can be parallel whatever the training data; set by the node."""
     gap = 0
     """The most steps between two rounds; set by the node."""
     own_step_seconds = 0.0
@@ -85,18 +86,18 @@ class Watch:
         self._hurry_until = -float("inf")
         self._hurried = -1
         self._rhythm = Rhythm(poll_interval, clock.now())
-        self._turn, self._closer_turns = 0, dict[int, int]()  # shared, they could cancel out
+        self._turn, self._closer_turns = 0, dict[int, int]()  # one shared turn could skip learners
         self._poke, self.changed = Signal(), Signal()
         self.progress = Progress(exchange, fragments, self._on_record)
         self.live = self.present = frozenset({learner})
-        """Rounds wait for ``live``. ``present`` omits learners whose leases are probably stale."""
+        """Rounds wait for the ``live`` learners. ``present`` omits those that are probably dead."""
         self._left_over: dict[str, int] | None = None  # beats by learner; None before a listing
-        self._first_beats: dict[str, int] = {}  # of that listing, until a round has their learner
+        self._first_beats: dict[str, int] = {}  # beats at joining, of learners in no round since
         self.ordered: tuple[str, ...] = (learner,)  # ``live``, in the order of polling
         self.snapshots: dict[int, dict[str, bytes]] = {}
         """Raw snapshot records found so far, by round and learner."""
         self.late_snapshots = False
-        """Whether the last listing held snapshots of rounds committed without them."""
+        """Whether the last listing held snapshots of rounds that were already committed."""
         self.undisputed: int | None = None
         """The round that this node alone has claimed; set by its syncer."""
         self._sought: dict[str, int | None] = {}
@@ -130,7 +131,8 @@ class Watch:
     def takeover_seconds(self) -> float:
         """Seconds that a follower waits for a record; at least ``overdue_seconds``.
 
-        It also outlasts a round that takes a gap to reach its quorum, and then the longest grace.
+        The wait also covers a round that needs a whole gap to reach its quorum, and then stays open
+        for the longest grace.
         """
         step = max(self.estimates.step or 0.0, self.own_step_seconds)
         grace = first_grace_seconds(step, gap=self.gap, poll_interval=self.poll_interval)
@@ -147,7 +149,7 @@ class Watch:
     # News from the courier and the syncer
 
     def seek(self, who: str, number: int | None) -> None:
-        """Poll for snapshots of this round from now on, on behalf of ``who``; None ends that."""
+        """Poll for the snapshots of round ``number`` on behalf of ``who``; stop if it is None."""
         if self._sought.get(who) != number:
             self._sought[who] = number
             self._snapshots_listed = self._clock.now()
@@ -217,8 +219,9 @@ class Watch:
     def _find_left_over(self, live: frozenset[str], keys: Iterable[str]) -> None:
         """At the first listing, find leases that are probably those of dead processes.
 
-        Such a lease has been renewed, so it is not new, but its learner is in none of the last
-        rounds. A lease that was never renewed has the number right after the sweep's note.
+        A lease is suspect if it has been renewed, and so is not new, but its learner is in none of
+        the last rounds. A new lease is recognized by its beat number, which is one above the number
+        in the sweep's note.
         """
         records = self.progress.history.values()
         known = {part.learner for record in records for part in record.participants}
@@ -231,7 +234,10 @@ class Watch:
             self._announce(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
 
     def _add_left_over(self, missing: Iterable[str]) -> None:
-        """Stop counting a crowd of ``missing`` learners without a sign of life since joining."""
+        """Treat as left over the ``missing`` learners that have not renewed since this node joined.
+
+        This applies only if there are more than ``SEVERAL`` of them.
+        """
         first, book = self._first_beats, self._book
         silent = {who: first[who] for who in missing if first.get(who) == book.newest_beat(who)}
         if len(silent) > SEVERAL:
@@ -294,9 +300,10 @@ class Watch:
         return self._rhythm.pause(now + self._lead())
 
     def _lead(self) -> float:
-        """Seconds before the next commit from which the learner looks for others' snapshots.
+        """How many seconds before the next commit the learner starts to poll for others' snapshots.
 
-        Until it has published that round, it must notice the quorum: the commit comes too late.
+        A learner that has not yet published for the round must notice when the round reaches its
+        quorum. Once it sees the commit, it is too late to publish.
         """
         latest = self.progress.latest
         if latest is None or self._sought.get("learner") != self.next_round:
@@ -339,7 +346,10 @@ class Watch:
             self._announce(event)
 
     def _closing(self, number: int) -> bool:
-        """Whether this node closes the round, or the one before it."""
+        """Whether this node's syncer collects the round's snapshots.
+
+        It does so while it closes that round, and while it commits the one before.
+        """
         return any(who != "learner" and sought == number for who, sought in self._sought.items())
 
     def _record_cadence(self) -> float:
@@ -354,14 +364,18 @@ class Watch:
         now = self._clock.now()
         if self._closing(number):
             await self._poll_as_closer(number, now)
-        # A learner only needs to know if the round is about to close: poll once that is due.
+        # A learner only needs to know whether the round is about to close, so it polls only when
+        # the round is due.
         elif not self._rhythm.due_in(now + self._lead()):
             one = self._next_missing(number)
             if one is not None and (await self._ask(number, one) or await self._ask_faster(number)):
                 await self._ask_all(number, self._missing(number))
 
     async def _ask_faster(self, number: int) -> bool:
-        """Request the snapshot that probably comes first, which the rotation may reach too late."""
+        """Request the fastest learner's snapshot, which probably arrives first.
+
+        The rotation alone may reach that learner too late.
+        """
         who = self._faster
         if who is None or number != self.next_round or self.others_in(number):
             return False
@@ -395,7 +409,7 @@ class Watch:
         return None
 
     async def _ask_all(self, number: int, learners: Sequence[str]) -> bool:
-        """Request these learners' snapshots; whether any exists."""
+        """Request these learners' snapshots, and return whether any exists."""
         return any(await asyncio.gather(*(self._ask(number, learner) for learner in learners)))
 
     async def _ask(self, number: int, learner: str) -> bool:
@@ -407,9 +421,9 @@ class Watch:
     def _leases_due(self, now: float) -> bool:
         """Whether to list leases: every other round while rounds are on time.
 
-        If a lease has expired or a round is late, they are listed at once, and then more often. So
-        a learner that died before the round was due delays it by one timeout at most. Each renewal
-        of this node's lease lists them, too.
+        If a lease has expired or a round is late, the leases are listed at once. While a round
+        stays late, they are listed more often. So a learner that died before the round was due
+        delays it by one timeout at most. Each renewal of this node's lease lists them, too.
         """
         listed, late_at = self._leases_listed, self._rhythm.late_at
         usual, waited = self.round_seconds, self._rhythm.waited(now)
@@ -424,7 +438,11 @@ class Watch:
         return now - listed >= max(pause, self.poll_interval)
 
     def _snapshots_cadence(self, missing: int) -> float:
-        """Seconds between listings, which find learners with unknown leases, or many at once."""
+        """Seconds between listings of snapshots.
+
+        A listing finds the snapshots of learners whose leases this node has not seen. If many
+        snapshots are missing, it is also cheaper than requesting them by key.
+        """
         usual = self._rhythm.round_seconds or 2 * self.poll_interval
         if missing > SHARE * ASKED_BY_KEY:
             return max(self.poll_interval, usual / 8)
