@@ -1,9 +1,10 @@
-"""The command ``gradientmail``, also ``python -m gradientmail``: a module for each subcommand.
+"""The command ``gradientmail``, also ``python -m gradientmail``. Each subcommand has a module.
 
-Each module in ``COMMANDS`` has ``add_to(subcommands)``, which adds a parser whose default ``run``
-is ``run(arguments)``. That returns the exit status. ``ValueError`` and ``TypeError`` mean a wrong
-command line; ``GradientMailError`` and ``OSError`` mean a fault of the store or the run. Each is
-printed as one line, without a traceback.
+Each module in ``COMMANDS`` has two functions. ``add_to(subcommands)`` adds the subcommand's parser,
+and sets ``run`` as a default of it. ``run(arguments)`` does the work and returns the exit status.
+
+``ValueError`` and ``TypeError`` mean a wrong command line; ``GradientMailError`` and ``OSError``
+mean a fault of the store or the run. Each is printed as one line, without a traceback.
 """
 
 import argparse
@@ -24,7 +25,7 @@ COMMANDS = (doctor, status, report, export, stop, verify)
 
 
 SPELLED_OUT = "gradientmail.spelled-out"
-"""The name of the codec error scheme for characters that the output's encoding lacks."""
+"""The name of the codec error handler that replaces characters which the output cannot encode."""
 
 
 def _spell_out(error: UnicodeError) -> tuple[str | bytes, int]:
@@ -96,7 +97,7 @@ def _run(argv: Sequence[str] | None) -> int:
 
 
 def _without_number(error: OSError) -> str:
-    """The error as other commands print it, without ``[Errno 2]``."""
+    """The error's text in the style of Unix tools, without a prefix such as ``[Errno 2]``."""
     if error.strerror is None or error.filename is None:
         return str(error)
     return f"{error.filename}: {error.strerror}"

@@ -1,4 +1,4 @@
-"""Shared by the subcommands: types of arguments, exit statuses, tables."""
+"""The code that the subcommands share: argument types, exit statuses and tables."""
 
 import argparse
 import asyncio
@@ -50,7 +50,7 @@ class Progress:
         self._what = "records"
 
     def show(self, read: int, of: int, what: str = "records") -> None:
-        """Print the numbers every ``PROGRESS_SECONDS`` at most, and whenever ``what`` changes."""
+        """Print the counts if ``PROGRESS_SECONDS`` have passed, or if ``what`` has changed."""
         now, erase = time.monotonic(), "\r\x1b[K" * (what != self._what)
         if self._is_seen and (erase or now - self._told_at > PROGRESS_SECONDS):
             self._told_at, self._what = now, what
@@ -66,12 +66,15 @@ class Progress:
 
 
 def customer_key() -> str:
-    """The ``SSECustomerKey`` from the environment, or empty. An argument would show in ``ps``."""
+    """The ``SSECustomerKey`` from the environment, or an empty string.
+
+    The key is not a command-line argument, because ``ps`` would show it to other users.
+    """
     return os.environ.get(KEY_VARIABLE, "")
 
 
 def open_store(url: str) -> Mailbox:
-    """The existing store at ``url``, as the commands read it."""
+    """Open the existing store at ``url`` for reading."""
     return open_to_read(url, at_once=AT_ONCE, customer_key=customer_key())
 
 
@@ -90,7 +93,7 @@ def no_run(url: str) -> str:
 
 
 def amount(text: str) -> int:
-    """A positive number for argparse, also written as 350M, 7B or 1e9."""
+    """Parse a positive integer for argparse. It may be written like 350M, 7B or 1e9."""
     scale = {"k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}.get(text[-1:].lower(), 1)
     try:
         value = round(float(text[:-1] if scale > 1 else text) * scale)
@@ -109,7 +112,10 @@ def local_path(text: str) -> Path:
 
 
 def check_writable(folder: Path) -> None:
-    """Raise ``OSError`` unless files can be made in ``folder``, or its nearest existing parent."""
+    """Raise ``OSError`` unless files can be created in ``folder``.
+
+    If ``folder`` does not exist yet, its nearest existing parent is checked.
+    """
     nearest = next(one for one in (folder.absolute(), *folder.absolute().parents) if one.exists())
     if not nearest.is_dir():
         raise OSError(errno.ENOTDIR, "not a folder", str(nearest))
@@ -125,7 +131,7 @@ def whole_number(text: str) -> int:
 
 
 def table(rows: Sequence[Sequence[str]]) -> str:
-    """Rows with their columns padded to one width, except the last."""
+    """Format ``rows`` as text with aligned columns, without trailing spaces."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = (
         "  ".join([*(cell.ljust(width) for cell, width in zip(row, widths, strict=True))]).rstrip()

@@ -1,4 +1,4 @@
-"""Checks that a store does what a run needs, tried on the store itself.
+"""Checks that a store does what a run needs, by sending real requests to it.
 
 The checks write only below ``doctor-{random}/``, which no node reads, and remove it afterwards.
 They alternate between two instances of the store, so that a cache in one cannot hide a fault.
@@ -20,7 +20,7 @@ RACERS = 16
 """The number of writers that race to create one object."""
 RACES = 6
 PAUSE_SECONDS = 0.5
-"""Seconds between two tries of a store that does not answer."""
+"""Seconds to wait before retrying a call to an unavailable store."""
 AT_ONCE = 16
 LAST_CALLS_SECONDS = 10.0
 """Seconds that the cleanup waits for running calls."""
@@ -45,7 +45,7 @@ USE_ANOTHER = (
 
 
 class Fault(Exception):
-    """Ends a check with a finding: what was seen, and what to do about it."""
+    """Ends a check with a finding. ``detail`` is what was seen, and ``advice`` is what to do."""
 
     def __init__(self, detail: str, advice: str = USE_ANOTHER, state: State = "fault") -> None:
         super().__init__(detail)
@@ -55,7 +55,7 @@ class Fault(Exception):
 
 @dataclass(slots=True)
 class Examination:
-    """A store under examination: two instances of it, and what was written."""
+    """Two instances of the store that is being checked, and the keys that were written to it."""
 
     boxes: Sequence[Mailbox]
     folder: str = field(default_factory=lambda: f"doctor-{secrets.token_hex(6)}/")
@@ -92,7 +92,7 @@ class Examination:
     async def race(self, name: str, body: bytes, *, box: int) -> bool:
         """Like ``put``, but do not retry once the object exists.
 
-        Cloudflare R2 allows only one write per second to a key.
+        A retry could be throttled again: Cloudflare R2 allows only one write per second to a key.
         """
         key = self.folder + name
         self.written.add(key)
@@ -129,7 +129,10 @@ class Examination:
 
     @staticmethod
     async def _twice_more[A, T](call: Callable[[A], Awaitable[T]], argument: A) -> T:
-        """Retry twice: enough for a throttled store, and quick for one that is down."""
+        """Make the call with up to two retries.
+
+        That is enough for a throttled store, and ends quickly if the store is down.
+        """
         for _ in range(2):
             try:
                 return await call(argument)
@@ -214,7 +217,7 @@ async def create_once(store: Examination) -> str:
 
 
 async def read_after_write(store: Examination) -> str:
-    """Another reader sees a new object at once, even one that has just found nothing there."""
+    """Another reader sees a new object at once, even if it has just found the key missing."""
     for number in range(10):
         name, data = f"read/{number:03d}", secrets.token_bytes(100)
         if await store.get(name) is not None:
@@ -231,7 +234,7 @@ async def read_after_write(store: Examination) -> str:
 
 
 async def list_after_write(store: Examination) -> str:
-    """Listings show what was written and what was deleted, at once."""
+    """Listings reflect writes and deletions at once."""
     expected: list[str] = []
     for number in range(10):
         expected.append(f"list/{number:03d}")
@@ -244,8 +247,8 @@ async def list_after_write(store: Examination) -> str:
 
 
 async def ordered(store: Examination) -> str:
-    """Listings are complete, in byte order, and begin after a key if asked to."""
-    # No two names differ by case alone, which macOS, SMB and exFAT ignore.
+    """Listings are complete and in byte order, and they honor ``after``."""
+    # No two names differ only in case, because macOS, SMB and exFAT ignore case.
     names = [f"order/{name}" for name in ("a/b", "a-b", "a.b", "a0", "C", "b/1", "b/10", "b/9")]
     for name in names:
         await store.put(name, b"x")
@@ -268,7 +271,7 @@ async def ordered(store: Examination) -> str:
 
 
 async def many_keys(store: Examination, count: int) -> str:
-    """A listing that spans several pages, and the deletion of all its keys in one call."""
+    """A listing of several pages is complete, and one call can delete all of its keys."""
     names = [f"many/{number:05d}" for number in range(count)]
     turn = asyncio.Semaphore(AT_ONCE)
 

@@ -1,6 +1,7 @@
-"""``gradientmail doctor URL``: whether a run can live in a store, how fast it is, what it costs.
+"""``gradientmail doctor URL``: checks a store, measures its speed, and estimates a run's cost.
 
-It works in a folder of its own beside the run's objects, which it never touches, and removes it.
+The command works in a temporary folder beside the run's objects, and removes that folder
+afterwards. It never changes the run's objects.
 """
 
 import argparse
@@ -29,7 +30,7 @@ from gradientmail.schema import PARAMETER_DTYPES
 
 
 def add_to(subcommands: Subcommands) -> None:
-    """Describe the command."""
+    """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "doctor",
         help="check a store before a run is put into it",
@@ -106,7 +107,7 @@ def _add_run_options(run_options: argparse._ArgumentGroup) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Check the store and print the report; the exit status."""
+    """Check the store, print the report, and return the exit status."""
     period = arguments.sync_every
     if "sync_every" not in arguments.given:
         period = max(period, arguments.fragments or 0)
@@ -131,7 +132,7 @@ def run(arguments: argparse.Namespace) -> int:
     costs, memory = bill.monthly_dollars(plan, prices), _memory(plan, arguments.scratch)
     estimates = _json_estimates(plan, costs, memory)
     if arguments.url is None:
-        if not arguments.given:  # a script with an empty variable must not pass
+        if not arguments.given:  # a script whose $URL is empty must not report success
             arguments.misused("pass the url of a store, or describe a run, such as --params 7B")
         if arguments.json:
             print(json.dumps(estimates))
@@ -174,7 +175,7 @@ def _json_estimates(
 
 
 def _existing(folder: Path) -> Path:
-    """The folder, or its nearest ancestor that exists: a session would create it on that disk."""
+    """``folder`` or its nearest existing ancestor. A session would create it on that disk."""
     return next(one for one in (folder, *folder.absolute().parents) if one.exists())
 
 
@@ -217,9 +218,10 @@ def _memory(plan: bill.Plan, scratch: str) -> MemoryPlanned:
 
 
 def examined(url: str, extent: Extent, *, quiet: bool = True) -> Report:
-    """Examine the store at ``url``; whatever happens, nothing stays there.
+    """Examine the store at ``url``, and remove the checks' objects even after an error.
 
-    Unless ``quiet`` it says so at once: a store that does not answer uses the whole time limit.
+    Unless ``quiet`` is set, a notice is printed first, because a store that does not answer can use
+    up the whole time limit.
     """
     new = _new_folders(url)
     thread = LoopThread("gradientmail-doctor")
@@ -249,7 +251,7 @@ def examined(url: str, extent: Extent, *, quiet: bool = True) -> Report:
 
 
 def _new_folders(url: str) -> list[Path]:
-    """The folders that opening the mailbox would make, innermost first, to remove later."""
+    """The folders that opening the mailbox would create, innermost first for later removal."""
     try:
         name = path_of(url)
     except ValueError:
@@ -308,7 +310,7 @@ def _dtype(text: str) -> str:
 
 
 def _count(text: str) -> int:
-    """A whole number of 1 or more."""
+    """Parse a positive integer for argparse."""
     try:
         value = int(text)
     except ValueError:
@@ -319,7 +321,7 @@ def _count(text: str) -> int:
 
 
 def _seconds(text: str) -> float:
-    """A duration: a number over 0."""
+    """Parse a positive, finite number of seconds for argparse."""
     try:
         value = float(text)
     except ValueError:

@@ -16,11 +16,17 @@ from gradientmail.mailbox.base import Cautious, Mailbox
 REACH_SECONDS = 20.0
 """Seconds without an answer after which a store counts as unreachable."""
 SILENT_SECONDS = 10.0
-"""If calls fail and none has succeeded for this many seconds, running out of time is a fault."""
+"""A check's timeout counts as a fault if calls fail and none has succeeded for this many seconds.
+
+A check with less than twice that time needs only half of its time limit without a success.
+"""
 CLEAN_SECONDS = 30.0
 
 type Check = Callable[[Examination], Awaitable[str]]
-"""Returns what it saw (empty if it does not apply to the store), or raises ``Fault``."""
+"""A check returns a description of what it saw, or raises ``Fault``.
+
+The description is empty if the check does not apply to the store.
+"""
 
 ESSENTIAL: dict[str, Check] = {
     "reachable": checks.reachable,
@@ -116,7 +122,7 @@ async def _tried(store: Examination, name: str, check: Check, limit: float) -> F
         return Finding(name, fault.state, str(fault), fault.advice)
     except TimeoutError:
         silent = asyncio.get_running_loop().time() - store.answered_at
-        if store.failing and silent >= min(limit / 2, SILENT_SECONDS):  # else it is only busy
+        if store.failing and silent >= min(limit / 2, SILENT_SECONDS):  # else it is just busy
             return Finding(name, "fault", f"no usable answer: {store.failures[-1]}", UNREACHED)
         if name == "reachable":
             return Finding(name, "fault", f"no answer within {limit:.0f} s", UNREACHED)
@@ -126,7 +132,7 @@ async def _tried(store: Examination, name: str, check: Check, limit: float) -> F
 
 
 async def _cautions(box: Mailbox, limit: float) -> list[Finding]:
-    """Settings of the store that will cost money or risk the run, though every check passes."""
+    """Find settings of the store that cost money or endanger a run even if all checks pass."""
     if not isinstance(box, Cautious):
         return []
     try:

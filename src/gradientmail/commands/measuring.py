@@ -59,7 +59,7 @@ async def clock_skew(store: Examination) -> str:
     after = time.time()
     if there is None:
         return ""
-    # S3 gives whole seconds.
+    # S3 reports its time in whole seconds.
     skew = 0.0 if before - 1 <= there <= after else there - (before + after) / 2
     if abs(skew) <= SKEW_SECONDS:
         return f"agrees to {max(abs(skew), 1.0):.0f} s"
@@ -72,7 +72,10 @@ async def clock_skew(store: Examination) -> str:
 
 
 async def _their_time(store: Examination, box: Mailbox) -> float | None:
-    """The store's time. On a network mount, the server sets a new file's mtime."""
+    """The store's time, or None if unknown. For a folder, this is the mtime of a new file.
+
+    On a network mount, the server sets that mtime.
+    """
     if isinstance(box, FilesystemMailbox):
         await store.put("clock", b"x")
         path = f"{box.path}/{store.folder}clock"
@@ -87,7 +90,7 @@ async def _their_time(store: Examination, box: Mailbox) -> float | None:
 
 
 async def own_listing(store: Examination) -> str:
-    """Describe how an S3 store orders and cuts listings, before the client corrects them."""
+    """Describe how an S3 store sorts keys and treats ``StartAfter``, without the client's fixes."""
     box = store.boxes[0]
     if not isinstance(box, S3Mailbox):
         return ""

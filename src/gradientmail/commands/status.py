@@ -23,11 +23,11 @@ from gradientmail.verification.reading import reading_exchange
 CLEAR = "\x1b[H\x1b[J"
 """The escape sequence that moves the cursor to the top of a terminal and clears it."""
 STYLES = {"^PROBLEM|  silent ": "bold red", "  late ": "yellow", "  live |^nothing is .*": "green"}
-"""The color of each pattern under ``--watch``."""
+"""The styles of the output under ``--watch``, by the regular expression that they apply to."""
 WATCH_SECONDS = 10.0
 """The default interval of ``--watch``, in seconds."""
 MOST_ABSENT = 20
-"""The most rows for learners that are silent, unknown or have left."""
+"""The table shows at most this many learners that are silent, unknown or have left."""
 
 
 def add_to(subcommands: Subcommands) -> None:
@@ -42,7 +42,7 @@ def add_to(subcommands: Subcommands) -> None:
     url = parser.add_argument(
         "url", help="s3://bucket/prefix, file:///folder, or the path of a folder"
     )
-    url.required = False  # in ``status --watch URL``, argparse gives it to the option
+    url.required = False  # in ``status --watch URL``, argparse gives the URL to ``--watch``
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument(
         "--watch",
@@ -63,7 +63,7 @@ def _seconds_or_url(text: str) -> float | str:
 
 
 def _settle_url(arguments: argparse.Namespace) -> None:
-    """Take the URL from ``--watch`` if it went there. Exits if there is not exactly one."""
+    """If ``--watch`` consumed the URL, move it to ``url``. Exit unless there is exactly one URL."""
     if isinstance(arguments.watch, str):
         if arguments.url is not None:
             arguments.misused(f"argument --watch: {arguments.watch!r} is not a number of seconds")

@@ -1,7 +1,8 @@
-"""``gradientmail verify URL``: whether a mailbox holds what the protocol promises, and what to do.
+"""``gradientmail verify URL``: checks a mailbox against the protocol, and suggests remedies.
 
-It only reads, and may run beside a live run. A live run can seem faulty for a moment, for example
-when an object is listed and then swept. Such a violation counts only if a second reading finds it.
+The command only reads, so it is safe on a live run. A live run can seem faulty for a moment, for
+example when an object is listed and then swept. Such a violation counts only if a second pass finds
+it too.
 """
 
 import argparse
@@ -50,10 +51,10 @@ REMEDIES = {
 """Advice on a violation, by invariant."""
 
 PASSING = {"manifest", "records", "payloads", "snapshots", "leftovers", "leases"}
-"""Invariants that a mailbox may seem to break while it is read; a second reading decides."""
+"""A live mailbox may seem to break these invariants for a moment, so a second pass decides."""
 PAUSE_SECONDS = 2.0
 MOST_SHOWN = 10
-"""The most violations of one invariant that the text shows: the first ones and the last."""
+"""The text shows at most this many violations of one invariant: the first ones and the last."""
 
 
 def add_to(subcommands: Subcommands) -> None:
@@ -85,7 +86,7 @@ def add_to(subcommands: Subcommands) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Check the mailbox, print the findings, and return the exit status."""
-    mailbox = open_store(arguments.url)  # first: reports a wrong path at once
+    mailbox = open_store(arguments.url)  # first, so that a wrong path is reported at once
     name, backend = choose(arguments.backend)
     with Progress(sys.stderr) as progress:
         payloads = partial(progress.show, what="payloads")
@@ -129,7 +130,10 @@ async def check(
     on_progress: Callable[[int, int], object] | None = None,
     on_payload: Callable[[int, int], object] | None = None,
 ) -> Report:
-    """Verify. After a violation, wait ``pause`` seconds and retry to drop transient ones."""
+    """Verify the mailbox. If there are violations, wait ``pause`` seconds and verify again.
+
+    For the invariants in ``PASSING``, only the violations of the second pass count.
+    """
 
     async def look() -> Report:
         swept = not was_never_swept(await all_keys(mailbox))
@@ -153,9 +157,10 @@ async def check(
 
 
 def was_never_swept(keys: Sequence[str]) -> bool:
-    """Whether every round still has all its objects, as in a recording.
+    """Whether every round still has all its objects, as in a run that was recorded for tests.
 
-    The newest round is ignored, since even a live run may not have swept it yet.
+    The newest round is ignored, since even a live run may not have swept it yet. With fewer than
+    three older rounds, the answer is False.
     """
     rounds = {r for key in keys if (r := layout.parse_round_key(key)) is not None}
     snapshots = {found[0] for key in keys if (found := layout.parse_snapshot_key(key))}

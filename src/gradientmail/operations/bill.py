@@ -1,7 +1,8 @@
-"""The requests of a run and their cost, from a model fitted to counted requests.
+"""Estimates the requests of a run and their cost, with formulas fitted to measured counts.
 
-``tests/node/test_requests.py`` compares it with the requests of simulated nodes. It assumes a
-healthy run: nodes step evenly, and the closer stays. Rates are for the whole run.
+``tests/node/test_requests.py`` compares the estimates with the requests of simulated nodes. The
+formulas assume a healthy run: nodes step evenly, and the same node closes every round. Rates are
+totals over all nodes.
 """
 
 from dataclasses import dataclass
@@ -11,10 +12,10 @@ from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, SOONER_POLLS
 
 MONTH_SECONDS = 730 * 3600.0
 BITS = {"F32": 32.0, "F16": 16.0, "BF16": 16.0, "F8_E4M3": 8.0, "F4": 4.25}
-"""Bits of a value in a payload, scales included."""
+"""The bits per value in a payload, by dtype, including the value's share of the scales."""
 GB = 1e9
 EGRESS = 0.09
-"""Dollars for a GB that leaves AWS."""
+"""AWS charges this many dollars per GB that leaves its network."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +34,7 @@ class Plan:
     lease_every: float = 60.0
 
     def __post_init__(self) -> None:
-        """Refuse options that contradict each other. The command line has checked each one."""
+        """Refuse options that contradict each other. The parser has checked each one alone."""
         if self.fragments > self.sync_every:
             raise ValueError(
                 f"fragments is at most sync_every, and {self.fragments} is more than "
@@ -47,19 +48,21 @@ class Plan:
 
     @property
     def outer_bytes(self) -> float:
-        """Bytes of a fragment's outer state: the momentum, and the master where Θ is rounded."""
+        """Bytes of a fragment's outer state: the momentum, plus the fp32 master if Θ is rounded."""
         return self.fragment_bytes("F32") * (2 if self.commit_dtype or self.dtype != "F32" else 1)
 
     def fragment_bytes(self, dtype: str | None) -> float:
-        """Bytes of one payload of a fragment; None is the parameters' own dtype."""
+        """Bytes of one fragment's payload in ``dtype``. None means the parameters' own dtype."""
         return self.parameters / self.fragments * BITS[dtype or self.dtype] / 8
 
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """Dollars per million writes (PUT, LIST, part), million GETs, GB-month and GB of egress.
+    """Prices in dollars.
 
-    The defaults are those of AWS S3 Standard in us-east-1, to nodes in the same region.
+    ``writes`` is per million PUTs, LISTs or uploaded parts, and ``reads`` is per million GETs.
+    ``storage`` is per GB and month, and ``egress`` is per GB. The defaults are those of AWS S3
+    Standard in us-east-1, for nodes in the same region.
     """
 
     writes: float = 5.0
@@ -76,7 +79,7 @@ class Prices:
 
 @dataclass(frozen=True, slots=True)
 class Requests:
-    """The requests and bytes of one round, of all nodes together."""
+    """The requests and bytes of one round, summed over all nodes."""
 
     puts: float
     lists: float
@@ -95,22 +98,25 @@ def requests_of(plan: Plan) -> Requests:
     payload_puts = plan.nodes * _puts(delta) + _puts(theta) + _puts(outer)
     # Records: one snapshot per node, the commit, and the claim on the next round.
     puts = payload_puts + (_puts(update) if update else 0) + plan.nodes + 2 + beats
-    # Listings: one before closing, three for a sweep every 4·P rounds, and those of leases.
-    # A node that renews its lease also reads its previous beat.
+    # Listings: one before each round closes, three for the thorough sweep every 4·P rounds,
+    # and the listings of leases.
     leases = beats + (plan.nodes / 2 if 2 * seconds < plan.lease_every else 0)
     lists = 1 + 3 / (4 * plan.fragments) + leases
     looks = polls_of_round(plan)
     commit = update or theta
     gets = (
-        # Followers poll for the next record, snapshots and claims (twice), and fetch the commit.
+        # Each follower polls for the next record, for snapshots, and twice for claims. It then
+        # fetches the commit.
         others * (looks + SEEKS + 2 + _gets(commit))
-        # The closer polls its record and a third of the snapshots, then reads all and their deltas.
+        # The closer polls for its own record and for a third of the snapshots. It then reads all
+        # snapshots and their deltas.
         + (CLOSER_RECORDS + looks * -(-others // 3) + 2 * others + others * _gets(delta))
     )
     kept = 2 * (theta + outer + update) * plan.fragments + theta * plan.fragments
     return Requests(
         puts=puts,
         lists=lists,
+        # A node that renews its lease also reads its previous beat.
         gets=(gets if others else CLOSER_RECORDS) + beats,
         received_bytes=others * (commit + delta),
         stored_bytes=kept + 2 * plan.nodes * delta,
@@ -122,7 +128,7 @@ SEEKS = 4.0
 CLOSER_RECORDS = 3.0
 """A closer polls this many times per round for the record that it will create itself."""
 HURRIED = 4.0
-"""Between its snapshot and the commit, a node polls this many times at a quarter interval."""
+"""Between its snapshot and the commit, a node polls this many times, ``poll / 4`` apart."""
 
 
 def polls_of_round(plan: Plan) -> float:
@@ -134,7 +140,10 @@ def polls_of_round(plan: Plan) -> float:
 
 
 def link_megabits(plan: Plan) -> tuple[float, float]:
-    """Mbit/s in the busier direction that keep up with the rounds: a follower's, the closer's."""
+    """The Mbit/s that a follower and the closer need to keep up with the rounds.
+
+    Each figure is for the busier direction, upload or download.
+    """
     delta, theta = plan.fragment_bytes(plan.delta_dtype), plan.fragment_bytes(None)
     update = plan.fragment_bytes(plan.commit_dtype) if plan.commit_dtype else 0.0
     follower = max(delta, update or theta)
@@ -156,7 +165,7 @@ def monthly_dollars(plan: Plan, prices: Prices) -> dict[str, float]:
 
 
 def _puts(nbytes: float) -> float:
-    """Requests to upload a payload: one, or begin, parts and end."""
+    """Requests to upload a payload. A multipart upload takes one per part, plus two."""
     return 1 if nbytes <= WHOLE_BYTES else 2 + _parts(nbytes)
 
 

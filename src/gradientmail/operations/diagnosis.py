@@ -10,19 +10,19 @@ from gradientmail.operations.status import SILENT_SECONDS, LearnerStatus, Status
 from gradientmail.watching.participation import PARALLEL, REJECTED
 
 RISING, SURE = 0.05, 5.0
-"""The loss has risen if it is above its best by this share, and by so many standard errors."""
+"""The loss has risen if it exceeds its best value by this share and this many standard errors."""
 NEARLY_PARALLEL = 0.92
-"""The mean cosine from which learners seem to read the same data, a few steps apart."""
+"""Above this mean cosine, learners probably read the same data, only a few steps apart."""
 FEW = 8
-"""Rounds whose mean loss is compared with that of others."""
+"""The mean loss of this many newest rounds is compared with the best earlier loss."""
 SLOWER = 4
-"""A learner is a straggler if its steps take so many times those of the fastest."""
+"""A learner is a straggler if the fastest learner steps more than this many times as fast."""
 LATE_ROUNDS = 5
-"""A run stands still if no commit has come for this many usual intervals."""
+"""A run has stalled if no commit has come for this many times the usual interval."""
 
 
 def problems(status: Status, now: float) -> list[str]:
-    """One sentence or more for each thing that is wrong; empty for a healthy run."""
+    """A message for each problem of the run. The list is empty for a healthy run."""
     return [
         *_damage(status),
         *_of_learners(status),
@@ -123,13 +123,14 @@ def _of_training(status: Status) -> Iterator[str]:
 
 
 def rise(losses: list[float]) -> tuple[float, float] | None:
-    """The best and the newest mean loss, if the newest is higher by more than noise explains."""
+    """The best and the newest mean loss if the loss has risen beyond its noise, else None."""
     if len(losses) < 2 * FEW:
         return None
     width = FEW // 2
     best = min(sum(losses[i : i + width]) / width for i in range(len(losses) - FEW - width + 1))
     newest = sum(losses[-FEW:]) / FEW
-    # The median difference of neighbours is about one standard deviation, also across a jump.
+    # The median difference between consecutive losses is about one standard deviation of the
+    # noise. A single jump in the loss hardly changes it.
     noise = statistics.median(abs(b - a) for a, b in pairwise(losses))
     least = max(RISING * abs(best), SURE * noise * math.sqrt(1 / FEW + 1 / width))
     return (best, newest) if newest - best > least else None
@@ -144,7 +145,7 @@ def _named(learners: list[LearnerStatus]) -> str:
 
 
 def shown_seconds(seconds: float) -> str:
-    """``40 s``, ``12 min``, ``3.5 h``, ``2.1 days``."""
+    """Format a duration like ``40 s``, ``12 min``, ``3.5 h`` or ``2.1 days``."""
     for size, unit in ((86_400, "days"), (3600, "h")):
         if seconds >= 2 * size:
             return f"{seconds / size:.1f} {unit}"

@@ -1,4 +1,4 @@
-"""Writes a run's model into files that other programs load, without a framework."""
+"""Writes a run's model into files that other programs can load. It needs no framework."""
 
 import json
 import shutil
@@ -19,18 +19,18 @@ from gradientmail.run import Run
 from gradientmail.watching.progress import Progress
 
 SHARD_BYTES = 5_000_000_000
-"""The most bytes of tensors in one file of a folder."""
+"""An export to a folder is split into files with at most this many bytes of tensors."""
 
 
 @dataclass(frozen=True, slots=True)
 class Exported:
-    """Which state of the run was written."""
+    """A summary of a finished export."""
 
     round: int
-    """The export holds every commit up to this round; −1 for the run's first parameters."""
+    """The export holds every commit up to this round. −1 means the run's initial parameters."""
     tensors: int
     taken_over: int
-    """The number of tensors that came from the model's folder."""
+    """The number of tensors that were copied from the ``like`` folder."""
     warnings: tuple[str, ...]
 
 
@@ -41,8 +41,8 @@ async def export(
 
     ``out`` is a file if its name ends in ``.safetensors``, else a folder. ``like`` is the folder of
     the model that the run began with: its configuration, tokenizer and untrained tensors are
-    copied. No file appears before all are complete. Raises ``ProtocolError`` for a damaged run,
-    and ``PayloadCorrupt`` for parameters that are swept.
+    copied. No file appears before all are complete. Raises ``ProtocolError`` for a damaged run, and
+    ``PayloadCorrupt`` if the parameters are missing or have been swept.
     """
     is_file = out.suffix == ".safetensors"
     folder = out.parent if is_file else out
@@ -96,7 +96,7 @@ class _Commits:
         self.warning = await self._exchange.damage_of(newest + 1)
 
     async def read(self, write: Callable[[str, memoryview], None]) -> None:
-        """Pass every tensor to ``write``, beginning with the fragment that is swept first."""
+        """Pass every tensor to ``write``. The oldest commit comes first, as it is swept first."""
         for number in range(self.round + 1 - len(self._run.fragments), self.round + 1):
             payload = await self._theta(number)
             for name in payload.slots:
@@ -104,7 +104,7 @@ class _Commits:
             del payload  # before the next one is fetched
 
     async def _theta(self, number: int) -> Payload:
-        """The parameters that a round committed; for a negative number the initial ones."""
+        """The parameters that round ``number`` committed, or the initial ones if it is negative."""
         count = len(self._run.fragments)
         fragment, ref = self._run.fragments[number % count], self._run.manifest.init[number % count]
         if number >= 0:
@@ -180,7 +180,7 @@ def _write_rest(folder: Path, files: Mapping[str, list[Stored]], source: ModelFo
 
 
 def _move(staging: Path, folder: Path, *, replacing: str | None) -> None:
-    """Move the files into place, and delete older weights that would be loaded instead."""
+    """Move the files into place, and delete old weight files that a loader might prefer."""
     folder.mkdir(parents=True, exist_ok=True)
     new = {path.replace(folder / path.name) for path in sorted(staging.iterdir())}
     if replacing is not None:

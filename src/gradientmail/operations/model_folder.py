@@ -25,13 +25,13 @@ ADAPTER_NAME = re.compile(
 )
 """The part of a parameter's name that PEFT leaves out when it saves an adapter."""
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-"""Endings of the names of batch norm's buffers, which a manifest does not list."""
+"""The names of batch norm's buffers end like this. A manifest does not list them as untrained."""
 WAY_OUT = "Check the folder, or load the run with gm.align and call save_pretrained"
 
 
 @dataclass(frozen=True, slots=True)
 class ModelFolder:
-    """The parts of a model's folder that an export uses; by default none."""
+    """The parts of a model's folder that an export uses. The defaults stand for no folder."""
 
     stem: str = "model"
     """The name of the weights' file without its suffix."""
@@ -93,9 +93,10 @@ def _other_files(folder: Path) -> list[Path]:
 
 
 def _as_stored(names: Mapping[str, str], stored: Collection[str]) -> dict[str, str]:
-    """Add or remove the one prefix that best matches the values of ``names`` to ``stored``.
+    """Rewrite the values of ``names`` so that as many as possible are found in ``stored``.
 
-    A model may be trained inside another module, and saved with or without its head.
+    One prefix is added to all of them, or removed from all that have it. Prefixes differ because a
+    model may be trained inside another module, and may be saved with or without its head.
     """
     votes = Counter({("", ""): 0})
     for name in names.values():
@@ -118,10 +119,15 @@ def _splits(name: str) -> list[tuple[str, str]]:
 def _stale(
     rest: Mapping[str, Located], new: Sequence[TensorSpec], frozen: set[str], *, related: bool
 ) -> set[str]:
-    """The names in ``rest`` that may be old values of the ``new`` tensors, under other names.
+    """The names of stored tensors that may be old copies of the ``new`` ones, under other names.
 
-    transformers renames and fuses the tensors of some models when it loads them. ``frozen`` are
-    known to be untrained. ``related`` says whether any trained tensor was found by its name.
+    Such copies exist because transformers renames and fuses the tensors of some models when it
+    loads them.
+
+    ``rest`` holds the stored tensors that match no trained tensor. ``new`` lists the trained
+    tensors that the folder lacks. ``frozen`` names tensors that are known to be untrained.
+    ``related`` says whether any trained tensor was found by its name. Raises ``ValueError`` if the
+    folder does not seem to hold the run's model.
     """
     if not new:
         return set()
@@ -138,7 +144,7 @@ def _stale(
     if related and not missing:
         return set(sizes)
     if related and sizes and all(s.count not in sizes.values() and len(s.shape) < 3 for s in new):
-        return set()  # a new head: no stored tensor can be an old form of it
+        return set()  # ``new`` is an added head: no stored tensor can be an old copy of it
     lacking = shown_names(missing or [spec.name for spec in new])
     raise ValueError(f"the safetensors files of --like lack the run's {lacking}. {WAY_OUT}")
 
@@ -151,6 +157,6 @@ def _modern(name: str) -> str:
 
 
 def _tied(head: Located, trained: Located) -> bool:
-    """Whether ``head`` is a stored copy of a trained embedding, which the model ties again."""
+    """Whether ``head`` is a stored copy of a trained embedding. Loading ties the two again."""
     is_head = head.tensor.name.endswith(("lm_head.weight", "decoder.weight", "embed_tokens.weight"))
     return is_head and head.tensor.shape == trained.tensor.shape and head.read() == trained.read()

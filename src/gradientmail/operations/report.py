@@ -1,4 +1,4 @@
-"""One HTML file that draws the whole history of a run, and needs no network."""
+"""Builds one HTML file that plots the whole history of a run and works offline."""
 
 import json
 from collections import Counter
@@ -16,15 +16,18 @@ from gradientmail.verification.reading import each
 from gradientmail.watching.pace import LOSS, mean_loss, samples_per_second
 
 MOST_METRICS = 8
-"""Up to this many metrics besides the loss get a chart, the most frequently reported first."""
+"""Up to this many metrics besides the loss get a chart. The most often reported are chosen."""
 MOST_LEARNERS = 24
-"""Up to this many learners get their own line, those in the most rounds first."""
+"""Up to this many learners get their own line. Those in the most rounds are chosen."""
 
 
 async def read_report(
     exchange: Exchange, run: Run, title: str, on_progress: Callable[[int, int], object]
 ) -> str:
-    """The HTML of a run's history. ``on_progress`` gets the counts of read and total records."""
+    """The HTML of a run's history.
+
+    ``on_progress`` is called with the number of records read so far, and their total.
+    """
     numbers = await exchange.rounds_from(0)
     records: list[RoundRecord] = []
 
@@ -46,7 +49,7 @@ def as_html(data: Mapping[str, object]) -> str:
 
 
 def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, object]:
-    """The page's data. Each series has one value per round, or None if that is missing."""
+    """The page's data. Each series has one value per round, and None marks a missing value."""
     counts = Counter(part.learner for record in records for part in record.participants)
     names = sorted(name for name, _ in counts.most_common(MOST_LEARNERS))
     times = [record.closed_at for record in records]
@@ -110,7 +113,10 @@ def _learner(name: str, records: Sequence[RoundRecord]) -> dict[str, object]:
 
 
 def _traffic(run: Run, record: RoundRecord) -> tuple[int, int]:
-    """Bytes uploaded and downloaded in a round: deltas to the closer, the commit to the others."""
+    """The bytes that all nodes upload and download in a round.
+
+    The closer downloads the others' deltas, and the others download the commit.
+    """
     delta = run.fragments[record.fragment].delta.nbytes
     count = len(record.participants)
     commit = record.theta if record.update is None else record.update.payload
@@ -119,7 +125,7 @@ def _traffic(run: Run, record: RoundRecord) -> tuple[int, int]:
 
 
 def _dollars(run: Run, records: Sequence[RoundRecord], times: Sequence[float]) -> str:
-    """Requests and storage at the prices of S3 Standard, within its region."""
+    """The cost of the run's requests and storage on S3 Standard, for nodes in the same region."""
     if len(times) < 2 or times[-1] <= times[0]:
         return "-"
     plan = Plan(

@@ -1,7 +1,8 @@
 """Writes and reads files of the safetensors format, a tensor at a time.
 
-The format (https://github.com/huggingface/safetensors#format): the header's length as 8 bytes, the
-header as JSON, the tensors. Only bytes are moved, so that every dtype is possible.
+A file holds the header's length in 8 bytes, then the header as JSON, then the tensors
+(https://github.com/huggingface/safetensors#format). This module only copies bytes, so it works with
+every dtype.
 """
 
 import json
@@ -16,7 +17,7 @@ from typing import BinaryIO
 from gradientmail.errors import ProtocolError
 
 MOST_HEADER = 100_000_000
-"""Bytes of the largest header that the format's own library reads."""
+"""The safetensors library reads headers of at most this many bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,14 +32,14 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class Located:
-    """A tensor in an existing file, from the byte ``start`` on."""
+    """A tensor in an existing file. ``start`` is the offset of its first byte."""
 
     tensor: Stored
     path: Path
     start: int
 
     def read(self) -> bytes:
-        """Its bytes; ``ProtocolError`` if the file ends before them."""
+        """Read the tensor's bytes; ``ProtocolError`` if the file is too short."""
         if self.start + self.tensor.nbytes > self.path.stat().st_size:
             raise ProtocolError(f"{self.path} is truncated: download or save it again")
         with self.path.open("rb") as file:

@@ -20,9 +20,9 @@ from gradientmail.watching.progress import Progress
 RECENT = 24
 """The number of newest rounds that are read."""
 MOST_BEATS = 64
-"""Maximum number of beats to read. Learners in the newest round have the lowest priority."""
+"""At most this many beats are read. Those of learners in the newest round are skipped first."""
 YOUNG = 500
-"""The cosines of a run's first rounds are checked only before this round."""
+"""The cosines of a run's first rounds are checked only until the run reaches this round."""
 OLDER = 16
 """Up to this many older rounds are sampled for the loss curve."""
 BEAT_SECONDS = 60.0
@@ -41,7 +41,7 @@ class LearnerStatus:
     state: str
     """``live``, ``starting``, ``late``, ``silent``, ``left``, or ``unknown`` (no timestamps)."""
     share: float
-    """The share of the newest rounds that it is in."""
+    """The share of the newest rounds that it contributed to, not counting any before it joined."""
     steps_per_second: float | None
     tokens_per_second: float | None
     metrics: Mapping[str, float | None]
@@ -54,7 +54,10 @@ class LearnerStatus:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A run at this moment. Times are by wall clocks, None where old records have none."""
+    """The current state of a run.
+
+    Times come from wall clocks. They are None if an older version wrote the records without them.
+    """
 
     parameters: int
     fragments: int
@@ -67,22 +70,22 @@ class Status:
     rounds_per_hour: float | None
     tokens_per_second: float | None
     samples: int | None
-    """The samples that all learners have trained on."""
+    """The total number of samples that the learners have trained on."""
     loss: float | None
     cosine: float | None
     learners: tuple[LearnerStatus, ...]
     losses: tuple[tuple[int, float], ...]
-    """Round and mean loss of the newest rounds, after a sample of the older ones."""
+    """Pairs of round and mean loss, in order: a sample of older rounds, then the newest ones."""
     metrics: Mapping[str, float]
-    """The means of the other metrics in the newest rounds."""
+    """The mean of each metric but the loss, over the newest rounds."""
     first_cosine: float | None
-    """The median cosine of the first rounds, while their learners are still live."""
+    """The median cosine of the first rounds; None unless all their learners are still live."""
     grace_share: float
-    """The share of the newest rounds' time in which they waited for slower learners."""
+    """The share of their time that the newest rounds spent waiting for slower learners."""
     stop: tuple[str, int] | None
-    """The request to stop: ``round`` or ``samples``, and the number."""
+    """The stop request, if any: its kind (``round`` or ``samples``) and its number."""
     damaged: tuple[int, ...]
-    """The newest rounds whose records are missing or unreadable."""
+    """Those of the newest rounds whose records are missing or unreadable."""
 
     @property
     def stop_reached(self) -> bool:
@@ -141,8 +144,8 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
 async def newest_round(exchange: Exchange, fragments: int) -> int:
     """The newest round with a record, even a damaged one; −1 for none.
 
-    The closer has claimed the round after it, which usually saves the search. The search also
-    finds records beyond deleted ones.
+    The closer claims the next round with each commit, so the newest claim usually gives the answer.
+    Otherwise the records are searched. That search also finds records after a gap of deleted ones.
     """
 
     async def is_taken(number: int) -> bool:
@@ -169,7 +172,10 @@ async def _read(exchange: Exchange, numbers: Sequence[int]) -> list[RoundRecord]
 
 
 async def _first_cosine(exchange: Exchange, learners: Sequence[LearnerStatus]) -> float | None:
-    """The median cosine of the first rounds, when learners on the same data are mostly in step."""
+    """The median cosine of the first rounds; None unless all their learners are still live.
+
+    In these rounds, learners that read the same data are still mostly at the same batches.
+    """
     first = await _read(exchange, range(3))
     live = {one.learner for one in learners if one.state == "live"}
     if any(part.learner not in live for one in first for part in one.participants):
@@ -271,7 +277,11 @@ def _steps_per_second(found: Sequence[tuple[RoundRecord, Participant]]) -> float
 def _state(
     rounds: Sequence[int], possible: Sequence[RoundRecord], seen: float | None, now: float
 ) -> str:
-    """The state of a lease holder that contributed to ``rounds`` out of ``possible``."""
+    """The state of a learner that has a lease.
+
+    It contributed to ``rounds``, and could have contributed to ``possible``. ``seen`` is the time
+    of its last sign of life.
+    """
     if seen is None:
         return "unknown"
     missed = sum((record.closed_at or 0) > seen for record in possible)

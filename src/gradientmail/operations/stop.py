@@ -9,7 +9,10 @@ from gradientmail.operations.status import newest_round
 from gradientmail.run import Run
 
 NOTICE, NOTICE_SECONDS = 4, 3.0
-"""Nodes find a request within this many rounds and seconds: they poll every other round."""
+"""Nodes are given at least this many rounds, and this many seconds, to find a stop request.
+
+They poll for one every other round.
+"""
 
 
 async def stop(
@@ -37,7 +40,7 @@ async def stop(
     if layout.parse_stop_key(key) is None:
         raise ValueError("no run gets that far: pass a smaller number")
     older = set(await exchange.keys(layout.STOPS)) - {key}
-    await exchange.mailbox.put_if_absent(key, b"{}")  # first, so that a failure leaves a request
+    await exchange.mailbox.put_if_absent(key, b"{}")  # first, so a request always exists
     await exchange.delete(older)
     if record is not None and record.closed_at is None:
         text += "; a node of an older version closed the newest round, and those do not stop"
@@ -45,7 +48,7 @@ async def stop(
 
 
 def _notice(run: Run, record: RoundRecord | None) -> int:
-    """The rounds that may be published before every learner has read the request."""
+    """The number of rounds that may be published before every learner has read the request."""
     seconds = (record.estimates.quorum or 0) + (record.estimates.sync or 0) if record else 0
     quick = math.ceil(NOTICE_SECONDS / max(seconds, 0.05)) if seconds else 0
     return run.algorithm.in_flight + max(NOTICE, quick)

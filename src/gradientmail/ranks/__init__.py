@@ -1,10 +1,12 @@
-"""One node over the ranks of a ``torch.distributed`` process group.
+"""Makes the ranks of a ``torch.distributed`` process group act as one node.
 
-The first rank, the *leader*, runs the node as a single process would. Its parameters
-(``whole.py``) stand for the whole model: each read or write becomes an order that every rank
-carries out on its own part (``part.py``). The other ranks, the *followers*, have no mailbox.
+The first rank, the *leader*, runs the node as a single process would. Its parameters (``whole.py``)
+stand for the whole model. Each read or write of them becomes an *order*, a method call that every
+rank carries out on its own part (``part.py``). The other ranks, the *followers*, do not use the
+mailbox. The node reads or writes the model only in a *meeting*, while all ranks are inside the same
+call of the session.
 
-    membership.py  which processes are one node
+    membership.py  which processes form one node
     rank.py        meetings: the calls that all ranks make together
     leader.py      opens meetings, and decides at which step the next one is
     follower.py    counts steps, and carries out orders

@@ -1,4 +1,4 @@
-"""A rank after the first: counts steps, and carries out the leader's orders."""
+"""Any rank but the first. It counts steps, and carries out the leader's orders."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,7 +12,10 @@ from gradientmail.training.learner import Outlook
 
 
 class Follower(Rank):
-    """Has no mailbox and decides nothing. A background thread sends and receives its pieces."""
+    """A follower uses no mailbox and decides nothing.
+
+    A background thread sends and receives its pieces of the model.
+    """
 
     def __init__(self, link: Link, part: Part) -> None:
         super().__init__(link, part)
@@ -45,7 +48,7 @@ class Follower(Rank):
             )
         ending = self._obey()
         self.part.forget(ending.unused)
-        with suppress(SessionClosed):  # this meeting is complete; the next one raises it
+        with suppress(SessionClosed):  # this meeting is complete; the next one will raise
             if ending.is_confirmed:
                 channel.answer(None)
                 channel.receive("the other ranks to answer")
@@ -61,7 +64,7 @@ class Follower(Rank):
         while isinstance(message := channel.receive(None), Order):
             try:
                 answer = self._carry_out(message)
-            except Exception as error:  # the leader has every rank raise it
+            except Exception as error:  # sent to the leader, which makes every rank raise it
                 answer = portable(error, self._rank)
             channel.answer(answer)
         return message

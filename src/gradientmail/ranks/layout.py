@@ -20,7 +20,10 @@ class Holding(NamedTuple):
 
 
 class Hop(NamedTuple):
-    """One rank's step on a piece's route. ``source`` and ``target`` are indices of ranks."""
+    """One rank's part in moving a piece: it receives from ``source``, and sends to ``target``.
+
+    Both are indices of ranks. None means that there is nothing to receive, or nothing to send.
+    """
 
     tag: int
     name: str
@@ -31,13 +34,16 @@ class Hop(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The distinct pieces of every tensor, without empty ones."""
+    """The distinct, non-empty pieces of every tensor."""
 
     holders: Mapping[str, Mapping[Piece, Sequence[int]]]
-    """By tensor and piece, the indices of the ranks that hold it, ascending."""
+    """``holders[name][piece]`` lists the indices of the ranks that hold the piece, ascending."""
 
     def gathering(self, names: Iterable[str], index: int) -> Iterator[Hop]:
-        """The hops of rank ``index`` in a snapshot: only a piece's first holder sends it."""
+        """The hops of rank ``index`` when the leader gathers a snapshot.
+
+        Only the first holder of a piece sends it.
+        """
         for tag, name in enumerate(names):
             for piece, (first, *_) in self.holders[name].items():
                 if first and not index:
@@ -46,9 +52,10 @@ class Layout:
                     yield Hop(tag, name, piece, None, 0)
 
     def scattering(self, names: Iterable[str], index: int) -> Iterator[Hop]:
-        """The hops of rank ``index`` in a commit: a piece goes from each holder to the next.
+        """The hops of rank ``index`` when the leader distributes a commit.
 
-        The leader thus sends each byte once, however many replicas there are.
+        Each piece goes from the leader to its first holder, and from each holder to the next. The
+        leader thus sends each byte once, however many replicas there are.
         """
         for tag, name in enumerate(names):
             for piece, holders in self.holders[name].items():

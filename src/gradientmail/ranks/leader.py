@@ -13,9 +13,12 @@ from gradientmail.ranks.whole import WholeParameters
 from gradientmail.training.learner import Learner, Outlook
 
 MEETING_SECONDS = 0.1
-"""Seconds of training between idle meetings. This is hundreds of times a meeting's cost."""
+"""Meetings are scheduled at most this many seconds apart, rounded up to whole steps.
+
+That is hundreds of times as long as an idle meeting takes.
+"""
 MEETINGS_IN_GAP = 4
-"""Minimum number of meetings per round. A commit is applied only at a meeting."""
+"""At least this many meetings are scheduled per round, because only a meeting applies a commit."""
 PING_SECONDS = 1.0
 """Seconds between the leader's checks that all followers are alive."""
 
@@ -32,7 +35,7 @@ class Leader(Rank):
         self._gap = 1
         """Steps between rounds, as of the last meeting."""
         self._skipped: Skip | None = None
-        """The message that has cancelled the next meeting."""
+        """If the next meeting is cancelled, the message that cancelled it."""
         link.start(self._watch)
 
     def bind(self) -> tuple[Backend, Parameters]:
@@ -61,9 +64,9 @@ class Leader(Rank):
             self._skipped = None
 
     def _skip_meeting(self) -> None:
-        """Cancel the next meeting unless a round is due in it.
+        """Cancel the next meeting, unless a round will be due by then.
 
-        If possible this happens a step early, so that no follower has to wait for the message.
+        If possible, the message is sent a step early, so that no follower has to wait for it.
         """
         learner = self._learner
         due_in = learner.steps_to_count() - self._steps_left
@@ -73,7 +76,7 @@ class Leader(Rank):
             try:
                 self._skipped = steps, now.rounds_seen, now.live, now.stopping
                 self.link.training.send(self._skipped)
-            except BaseException as error:  # Ctrl-C, say: the followers may or may not have it
+            except BaseException as error:  # such as Ctrl-C: the message may or may not be sent
                 self.leave(error)
                 raise
 
@@ -92,7 +95,7 @@ class Leader(Rank):
             self.parameters.dismiss()
         channel.send(ending)
         if ending.is_confirmed:
-            with suppress(SessionClosed):  # this meeting is complete; the next one raises it
+            with suppress(SessionClosed):  # this meeting is complete; the next one will raise
                 channel.answers("the other ranks to answer")
                 channel.send(None)
                 channel.flush()
@@ -108,14 +111,14 @@ class Leader(Rank):
         outlook, steps = self.outlook, 1
         if self._on_loss is not None:
             outlook = self._learner.outlook()
-        if call == "step":  # other calls apply no commits, and must not put the next meeting off
+        if call == "step":  # other calls apply no commits, so they must not delay the next meeting
             learner, self._gap = self._learner, self._learner.gap()
             steps = steps_to_meeting(learner.steps_to_count(), self._gap, learner.step_seconds)
         sent = None if error is None else portable(error, self.link.members.ranks[0])
         return Ending(call, outlook, steps, self.parameters.take_unused(), result, sent)
 
     def _watch(self) -> None:
-        """Notice a lost rank even while the training thread hangs in a collective of the user's."""
+        """Detect a lost rank, even while the training thread hangs in the user's own collective."""
         with suppress(SessionClosed):
             while True:
                 self.link.watch(PING_SECONDS)

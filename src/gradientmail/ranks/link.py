@@ -1,8 +1,8 @@
 """Orders, answers and tensors between the ranks of a node, over two private gloo groups.
 
 The training threads use one group, and the threads that move fragments use the other. Neither
-touches a GPU or a group of the user's. Only the leader gives orders. Messages are pickled, as in
-PyTorch's own collectives of objects.
+touches a GPU or the user's process groups. Only the leader gives orders. Messages are pickled, as
+in PyTorch's own object collectives.
 
 Ctrl-C ends every wait. When a rank leaves or dies, every wait on every rank ends with
 ``SessionClosed``. Three properties of gloo shape the code:
@@ -11,7 +11,8 @@ Ctrl-C ends every wait. When a rank leaves or dies, every wait on every rank end
 * A wait for ``send`` or ``recv`` that times out closes all connections of the group. That is the
   only way to end the waits of other threads, and ``Channel.disconnect`` uses it.
 * A transfer whose peer dies halfway waits for the whole timeout. Transfers therefore run on a
-  thread that can be abandoned, and a collective that never completes detects the death.
+  thread that can be abandoned. The *tripwire* detects the death: it is a collective that stays
+  pending until a connection closes.
 """
 
 import os
@@ -35,13 +36,13 @@ from gradientmail.ranks.rendezvous import Members, turns
 from gradientmail.runtime.lanes import Lanes
 
 FRAME_BYTES = 4096
-"""Bytes of the collective that carries a message. A longer message follows as a transfer."""
+"""A message travels in a frame of this many bytes. One that does not fit follows as a transfer."""
 LENGTH_BYTES = 8
-"""Bytes at the start of a frame that hold the message's length."""
+"""This many bytes at the start of a frame hold the message's length."""
 TURN_SECONDS = 0.25
 """Seconds after which a waiting thread checks for signals and for ranks that have left."""
 UNUSED_TAG = 2**30
-"""No rank sends with this tag."""
+"""No rank sends with this tag, so a ``recv`` with it always times out."""
 
 _TURN = timedelta(seconds=TURN_SECONDS)
 _DIED = "another rank of this node has ended or was killed; see that rank's output"
@@ -57,10 +58,10 @@ class Transfer(NamedTuple):
 
 
 class Link:
-    """One rank's connections to the other ranks of its node. Any thread."""
+    """One rank's connections to the other ranks of its node. Any thread may use it."""
 
     def __init__(self, members: Members) -> None:
-        """Connect; all ranks do so together."""
+        """Connect to the other ranks. All ranks must call this together."""
         self.members, self.index = members, members.index
         self.followers = range(1, len(members.ranks))
         self.broken = threading.Event()
@@ -73,18 +74,19 @@ class Link:
         self._tripwire = self.background.tripwire() if self.followers else None
 
     def start(self, work: Callable[[], None]) -> None:
-        """Run ``work``, which ends when the link breaks, on a daemon thread."""
+        """Run ``work`` on a daemon thread. ``work`` must return when the link breaks."""
         self._threads.append(threading.Thread(target=work, name="gradientmail-rank", daemon=True))
         self._threads[-1].start()
 
     def is_here(self) -> bool:
-        """False in a child made by fork, which must leave the connections alone."""
+        """Whether this process made the link. A forked child must leave the connections alone."""
         return self._process == os.getpid()
 
     def check(self) -> None:
         """Raise ``SessionClosed`` if a rank has left.
 
-        A rank's forked children keep its sockets open, so this also checks for a note by ``fail``.
+        A rank's forked children keep its sockets open, so the tripwire may miss that it has left.
+        This method therefore also checks for the note that ``fail`` leaves in the store.
         """
         tripwire = self._tripwire
         if self._reason or (tripwire is not None and tripwire.is_completed()) or self._note():
@@ -100,7 +102,7 @@ class Link:
         self.check()
 
     def lost(self) -> SessionClosed:
-        """Disconnect because another rank has, and return the error that says why."""
+        """Disconnect after another rank has left, and return the error that says why."""
         self._break(self._reason or self._note() or _DIED)
         return SessionClosed(f"this session is closed: {self._reason}")
 
@@ -114,7 +116,10 @@ class Link:
         self._break(reason)
 
     def close(self, error: BaseException | None) -> None:
-        """``fail``, and wait briefly for the threads: one that wakes during exit aborts Python."""
+        """Call ``fail``, and wait briefly for the link's threads to end.
+
+        A thread that wakes up while Python exits would abort the process.
+        """
         if not self.is_here():
             return
         self.fail(error)
@@ -156,7 +161,7 @@ class Channel:
         self._broadcast: Any = None
         """The broadcast of ``_order`` that has not been waited for."""
         self._moving: list[Any] = []
-        """Transfers under way. gloo writes into their tensors even after an error elsewhere."""
+        """Keeps running transfers alive: gloo writes into their tensors even after an error."""
 
     # The leader's side
 
@@ -174,7 +179,10 @@ class Channel:
             self._finish(self._broadcast, "the other ranks to catch up")
 
     def answers(self, awaited: str) -> list[Any]:
-        """One answer from each follower, in their order."""
+        """Wait for one answer from each follower, and return the answers in rank order.
+
+        ``awaited`` describes the wait, for the warning and the error if it takes too long.
+        """
         frames = [frame.tensor for frame in self._answers]
         work = self._begin("gather", [frames], frames[:1], self._gather_options)
         self._finish(work, awaited)
@@ -190,7 +198,10 @@ class Channel:
             )
 
     def receive(self, awaited: str | None) -> Any:
-        """The leader's next message. Without ``awaited``, wait for as long as the leader lives."""
+        """Wait for the leader's next message, and return it.
+
+        ``awaited`` is as in ``answers``. If it is None, the wait lasts as long as the leader lives.
+        """
         self.expect()
         self._finish(self._broadcast, awaited)
         self._broadcast = None
@@ -208,7 +219,7 @@ class Channel:
     # Both sides
 
     def move(self, transfers: Sequence[Transfer]) -> None:
-        """Carry out ``transfers``, which every rank lists in the order of their tags."""
+        """Carry out ``transfers``. Every rank must list them in the order of their tags."""
         if transfers:
             moved = self._mover.submit(self._move, transfers)
             self._wait(lambda: bool(wait([moved], TURN_SECONDS).done), None)
@@ -232,7 +243,7 @@ class Channel:
         self._moving.clear()
 
     def tripwire(self) -> Any:
-        """A collective in which all ranks only receive. It ends when a connection closes."""
+        """Begin a collective in which no rank sends. It ends only when a connection closes."""
         frames = [_Frame().tensor for _ in self._answers]
         if self._link.index:
             return self._begin("scatter", frames[:1], [], _from_leader(dist.ScatterOptions()))
@@ -313,7 +324,7 @@ class _Frame:
 
 
 def _from_leader(options: Any) -> Any:
-    """Options of a collective whose root is the leader, and which gloo itself never times out."""
+    """Set ``options`` so that the leader is the root, and gloo never times the collective out."""
     options.rootRank, options.timeout = 0, timedelta(days=3650)
     return options
 

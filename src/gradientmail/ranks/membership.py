@@ -1,4 +1,7 @@
-"""Which processes are one node. Imports PyTorch only in a program that uses process groups."""
+"""Finds the processes that form one node.
+
+This module imports PyTorch only in a program that uses process groups.
+"""
 
 import logging
 import sys
@@ -22,9 +25,11 @@ PIPELINES = (
 def connect(
     model: object, group: object, buffers: object, callbacks: Iterable[Callback] = ()
 ) -> "tuple[Leader | None, Follower | None]":
-    """This process as the leader or as a follower of its node; neither if it is a node by itself.
+    """Connect this process to the other ranks of its node, waiting for them to arrive.
 
-    Waits for the other ranks. ``TypeError`` or ``ValueError`` for an unusable group or model.
+    Returns ``(leader, None)`` on the first rank, and ``(None, follower)`` on the others. A process
+    that is a node by itself gets ``(None, None)``. Raises ``TypeError`` or ``ValueError`` for an
+    unusable group or model.
     """
     members = _members(model, group)
     if members is None:
@@ -67,7 +72,7 @@ def _distributed() -> Any:
 
 
 def _meshes(model: Any) -> list[Any]:
-    """The device meshes of the model's parameters; ``ValueError`` for those of a pipeline."""
+    """The device meshes of the model's parameters; ``ValueError`` if they belong to a pipeline."""
     from gradientmail.backend.torch.shards import is_sharded, resharding
 
     resharding(model)()
@@ -81,7 +86,7 @@ def _meshes(model: Any) -> list[Any]:
 
 
 def suggest_group(model: Any) -> None:
-    """Log a warning if a session without ``group`` has a model that DDP spreads over ranks."""
+    """For a session without ``group``, log a warning if DDP replicates the model over ranks."""
     nn = sys.modules.get("torch.nn")
     if nn is None or not _distributed() or not isinstance(model, nn.Module):
         return

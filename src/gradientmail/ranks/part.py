@@ -23,7 +23,7 @@ ALIGNMENT = 64
 
 type Arrays = Mapping[str, Array]
 type Slots = dict[tuple[str, Piece], Array]
-"""Contiguous host tensors, by the name of the whole tensor and the piece of it."""
+"""Contiguous host tensors that hold one piece each, by tensor name and piece."""
 
 
 class Order(NamedTuple):
@@ -32,7 +32,7 @@ class Order(NamedTuple):
     method: Callable[..., Any]
     arguments: tuple[Any, ...]
     unused: list[int]
-    """Numbers of snapshots and commits that no later order refers to."""
+    """The numbers that identify snapshots and staged commits which the ranks may now release."""
 
 
 class _Snapshot(NamedTuple):
@@ -45,7 +45,7 @@ class _Snapshot(NamedTuple):
 class Part:
     """The pieces that this rank holds, and their copies on the way to or from the leader.
 
-    Only the leader passes ``whole``, the host arrays of the whole tensors.
+    Some methods take ``whole``, the host arrays of the whole tensors. Only the leader passes it.
     """
 
     own: TorchParameters
@@ -53,7 +53,7 @@ class Part:
     def __init__(
         self, link: Link, model: object, buffers: object, callbacks: Iterable[Callback]
     ) -> None:
-        """Check nothing yet: errors are raised in orders, so that they reach all ranks."""
+        """Leave the model unchecked until ``bind``: an error in an order reaches all ranks."""
         self._link, self._model, self._buffers = link, model, buffers
         self._announce = Announcer(
             tuple(one for one in callbacks if not link.index or one is not log_events)
@@ -108,7 +108,7 @@ class Part:
         self._layout = layout
 
     def samples(self) -> dict[str, Sample]:
-        """This rank's share of the fingerprints of frozen sharded parameters."""
+        """This rank's sampled elements of frozen sharded parameters, for their fingerprints."""
         return sharded_samples(self._model)
 
     def check(self) -> None:
@@ -183,7 +183,10 @@ class Part:
         )
 
     def _slots(self, keys: Sequence[tuple[str, Piece]], whole: Arrays | None) -> Slots:
-        """Views of ``whole`` where those are contiguous, else parts of one new buffer."""
+        """A slot for each key: a view of ``whole`` if that is contiguous, else new memory.
+
+        All new slots share one buffer.
+        """
         views = {(name, piece): piece.of(whole[name]) for name, piece in keys if whole}
         slots = {key: view for key, view in views.items() if view.is_contiguous()}
         sizes = {

@@ -12,14 +12,15 @@ type Call = Literal["Session", "step", "state_dict", "load_state_dict", "close",
 """A call that all ranks make together."""
 
 type Skip = tuple[int, int, int, bool]
-"""Cancels a step's meeting, without an answer. Holds the steps to the next, and the ``Outlook``.
+"""The message that cancels a step's meeting. Followers do not answer it.
 
-This is the most frequent message, and a plain tuple is the quickest to pickle.
+It holds the number of steps until the next meeting, then the fields of ``Outlook``. This is the
+most frequent message, and a plain tuple is the quickest to pickle.
 """
 
 
 class Opening(NamedTuple):
-    """Begins a meeting. Each follower answers with its samples since the last opening."""
+    """Begins a meeting. Each follower answers with its count of samples since the last opening."""
 
     call: Call
 
@@ -30,7 +31,11 @@ class Ending(NamedTuple):
     call: Call
     outlook: Outlook
     steps: int
-    """Steps until the next meeting. Step numbers may differ between ranks after a restart."""
+    """Steps until the next meeting.
+
+    This is a count and not a step number, because ranks may number steps differently after a
+    restart.
+    """
     unused: list[int]
     """As in ``Order``."""
     result: Any = None
@@ -43,7 +48,7 @@ class Ending(NamedTuple):
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether every rank must acknowledge this message, because any may then disconnect."""
+        """Whether all ranks must acknowledge this message, because a rank may disconnect next."""
         return self.is_last or self.error is not None
 
 
@@ -59,12 +64,13 @@ class Rank(ABC):
 
     @abstractmethod
     def step(self, samples: int) -> None:
-        """Count an optimizer step, and meet the other ranks if they agreed on this step."""
+        """Count an optimizer step, and meet the other ranks if a meeting is scheduled for it."""
 
     def meet[T](self, call: Call, work: Callable[[], T]) -> T:
         """Run ``work`` on the leader while the followers carry out its orders.
 
-        Every rank returns its result or raises its error. ``SessionClosed`` if a rank has left.
+        Every rank returns the result of ``work``, or raises its error. Raises ``SessionClosed`` if
+        a rank has left.
         """
         if self._is_meeting:
             raise RuntimeError(
@@ -91,6 +97,9 @@ class Rank(ABC):
         """Take this rank's part in one meeting."""
 
     def leave(self, error: BaseException | None = None) -> None:
-        """Disconnect at once; ``error`` is the reason that the other ranks report. Any thread."""
+        """Disconnect at once. The other ranks report ``error`` as the reason.
+
+        Any thread may call this.
+        """
         self.link.close(error)
         self.part.release()

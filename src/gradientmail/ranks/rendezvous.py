@@ -1,8 +1,8 @@
 """How the ranks of a node find each other, through the store of the default process group.
 
 The store may hold keys of earlier sessions and of processes that ``torchrun`` has replaced. Each
-follower therefore greets with a random name, and the leader answers under that name with a new
-prefix for the session's keys. Processes outside the node take no part.
+follower therefore posts a random name as its greeting. The leader uses that name as a key, and
+stores a new prefix for the session's keys under it. Processes outside the node take no part.
 """
 
 import logging
@@ -44,7 +44,7 @@ class Members:
     timeout: float
     """The timeout of the user's process group, in seconds."""
     learner_id: str
-    """The node's default name. It lasts as long as the store, which outlives restarted workers."""
+    """The node's default name. It is kept in the store, so it survives a restart of the workers."""
 
 
 def rendezvous(ranks: list[int], group: Any) -> Members:
@@ -94,14 +94,17 @@ def _greet(store: dist.Store, leader: int, timeout: float) -> str:
     store.set(f"greeting/{rank}", name)
     prefix = wait_for(name, named([leader]))
     store.set(f"{prefix}/here/{rank}", "yes")
-    wait_for(f"{prefix}/complete", "the other ranks")  # here, as Ctrl-C cannot end gloo's own wait
+    # Wait for all ranks here, because Ctrl-C cannot end gloo's own wait for them.
+    wait_for(f"{prefix}/complete", "the other ranks")
     return prefix
 
 
 def turns(seconds: float, timeout: float, awaited: Callable[[], str]) -> Iterator[None]:
-    """Yield before each wait of ``seconds``; log a hint, and finally raise ``TimeoutError``.
+    """Yield once per turn of a polling loop in which the caller waits ``seconds`` each turn.
 
-    It counts turns and reads no clock, so that a job survives being suspended as a whole.
+    After ``HINT_SECONDS`` it logs a warning, and after ``timeout`` it raises ``TimeoutError``. Both
+    messages include ``awaited()``. It counts turns and reads no clock, so that a job does not time
+    out when all its processes are suspended and resumed.
     """
     for turn in range(max(round(timeout / seconds), 1)):
         if turn == round(HINT_SECONDS / seconds):
@@ -113,7 +116,7 @@ def turns(seconds: float, timeout: float, awaited: Callable[[], str]) -> Iterato
 
 
 def named(ranks: list[int]) -> str:
-    """``rank 1``, ``ranks 1, 2``."""
+    """Format ranks like ``rank 1`` or ``ranks 1, 2``."""
     return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
 
 

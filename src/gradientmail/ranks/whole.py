@@ -1,6 +1,6 @@
 """The leader's view of the whole model: each read or write is an order to all ranks.
 
-The leader waits for the answers to an order before it gives the next one that depends on it. A
+If an order depends on an earlier one, the leader first waits for the answers to the earlier one. A
 follower's two threads therefore need no lock, and never wait for each other.
 """
 
@@ -24,14 +24,14 @@ from gradientmail.training.metrics import check_count
 
 
 class _Staged(dict[str, Array]):
-    """A handle on the ranks' staged pieces. They release them once it is garbage-collected."""
+    """A handle on the ranks' staged pieces. When it is garbage-collected, they can be released."""
 
     number: int
     is_on_device: bool
 
 
 class WholeParameters(Parameters):
-    """The parameters of all ranks. Methods of the training thread need an open meeting."""
+    """The parameters of all ranks. The training thread may use them only during a meeting."""
 
     def __init__(self, link: Link, part: Part) -> None:
         self._link, self._part = link, part
@@ -40,7 +40,7 @@ class WholeParameters(Parameters):
         self._background = threading.Lock()
 
     def bind(self) -> None:
-        """Bind every rank's model; ``ValueError`` unless they are one model together."""
+        """Bind every rank's model; ``ValueError`` unless together they form one whole model."""
         self._order(Part.bind)
         self._describe()
 
@@ -67,11 +67,11 @@ class WholeParameters(Parameters):
         self._order(Part.check)
 
     def end_training(self) -> None:
-        """Let every rank's model be frozen."""
+        """Note on every rank that no step follows, so that the user may freeze the model."""
         self._order(Part.end_training)
 
     def merged_adapters(self) -> tuple[str, ...]:
-        """Those of the first rank's model."""
+        """The merged adapters of the first rank's model."""
         return self._part.own.merged_adapters()
 
     def fingerprints(self) -> Mapping[str, str]:
@@ -91,7 +91,7 @@ class WholeParameters(Parameters):
         return self._capture(arrays, None)
 
     def snapshot(self, arrays: Arrays, sums: Sums) -> tuple[Callable[[], None], Sums]:
-        """``capture``; the returned function also adds up the metrics of all ranks."""
+        """Like ``capture``, but the returned function also adds up the metrics of all ranks."""
         totals = dict(sums)
         return self._capture(arrays, totals), totals
 
@@ -127,7 +127,11 @@ class WholeParameters(Parameters):
         self._order(Part.apply, cast("_Staged", staged).number, mixing)
 
     def carry_over(self, staged: Arrays, origin: Arrays, share: float) -> bool:
-        """If one rank's device lacks the room, no rank carries over: replicas must stay equal."""
+        """As ``Parameters.carry_over``, on all ranks.
+
+        If any rank's device lacks room for the staged tensors, all ranks write only Θ, because
+        replicas must stay equal.
+        """
         new, old = cast("_Staged", staged), cast("_Staged", origin)
         if new.is_on_device and old.is_on_device:
             return all(self._order(Part.carry_over, new.number, old.number, share))
@@ -146,7 +150,10 @@ class WholeParameters(Parameters):
             self._link.parting = True
 
     def _order[T](self, method: Callable[..., T], *arguments: object, **own: object) -> list[T]:
-        """Call ``method`` on all ranks; raise the first error. Only the leader passes ``own``."""
+        """Call ``method`` on all ranks, and return their results or raise the first error.
+
+        Only the leader's call gets the keyword arguments ``own``.
+        """
         self._link.training.send(Order(method, arguments, self.take_unused()))
         try:
             result: Any = method(self._part, *arguments, **own)
@@ -161,7 +168,10 @@ class WholeParameters(Parameters):
     def _order_in_background[T](
         self, method: Callable[..., T], *arguments: object, **own: object
     ) -> list[T]:
-        """Like ``_order``, from any thread. An error ends the node, as ranks are mid-transfer."""
+        """Like ``_order``, but for any thread.
+
+        An error ends the node, because other ranks may be in the middle of a transfer.
+        """
         channel = self._link.background
         with self._background:
             if self._link.parting:
@@ -177,7 +187,7 @@ class WholeParameters(Parameters):
     def take_unused(self) -> list[int]:
         """Release this rank's copies that nothing refers to, and return their numbers."""
         unused: list[int] = []
-        with suppress(IndexError):  # other threads add and take meanwhile
+        with suppress(IndexError):  # another thread may empty the queue meanwhile
             while self._unused:
                 unused.append(self._unused.popleft())
         self._part.forget(unused)

@@ -1,6 +1,7 @@
-"""Reads a mailbox and checks every invariant that can be read from it (``INVARIANTS``).
+"""Reads a mailbox and checks every invariant that its contents can show (``INVARIANTS``).
 
-It writes nothing and may run beside a live run. Objects swept while it reads are not violations.
+It writes nothing, so it is safe on a live run. An object that is swept during the check does not
+count as a violation.
 """
 
 from gradientmail.verification.report import INVARIANTS, Report, Violation

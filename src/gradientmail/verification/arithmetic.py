@@ -37,13 +37,13 @@ from gradientmail.schema import TensorSpec
 from gradientmail.verification.reading import memory
 
 ROUNDING = 2.0**-21
-"""Relative error allowed to a few fp32 operations."""
+"""The relative error that is tolerated after a few fp32 operations."""
 MERGING = 1e-4
-"""Relative error allowed to a merge, whose contributions may have been summed in another order."""
+"""The relative error that is tolerated after a merge, which may sum in a different order."""
 BEYOND = 1.0 + 2.0**-23
-"""A factor that overflows only the two largest fp32 values."""
+"""Multiplying by this factor overflows only the two largest fp32 values."""
 COSINE = 1e-3
-"""Absolute error allowed to a record's cosine."""
+"""The absolute error that is tolerated in a record's cosine."""
 
 
 class Arithmetic:
@@ -57,7 +57,7 @@ class Arithmetic:
         self._gain = max(1.0, (1 + options.outer_momentum) * options.outer_lr)
         """The longest outer step, as a multiple of the round's merged delta."""
 
-    # The whole step, where the deltas are still there
+    # Recomputing the whole step, if the deltas still exist
 
     def fold(self, fragment: Fragment) -> Fold:
         """An empty sum of contributions."""
@@ -78,7 +78,7 @@ class Arithmetic:
     def step_faults(
         self, fragment: Fragment, old: Held, new: Held, fold: Fold, *, final: bool
     ) -> Iterator[str]:
-        """How ``new`` differs from the outer step on ``old`` and exactly these contributions."""
+        """Recompute the outer step from ``old`` and ``fold``, and describe how ``new`` differs."""
         before, after = old.arrays(self._backend), new.arrays(self._backend)
         update = {} if fragment.update is None else self._blank(fragment.update)[1]
         expected = FragmentState(self._blank(fragment.theta)[1], self._blank(fragment.outer)[1])
@@ -103,7 +103,7 @@ class Arithmetic:
     # Old and new state, compared without the deltas
 
     def trace_faults(self, fragment: Fragment, old: Held, new: Held) -> Iterator[str]:
-        """How ``new`` contradicts ``old`` whatever the deltas were.
+        """Describe how ``new`` contradicts ``old``, without knowing the deltas.
 
         The momentum reveals the merged delta, ``Δ = m' − β·m``, which must lead from the old master
         to the new one. Two cases cannot be checked: a final round, which leaves the momentum
@@ -141,7 +141,7 @@ class Arithmetic:
         return self._distance(spec, taken, kept) == 0.0
 
     def _held(self, spec: TensorSpec, x: Array) -> bool:
-        """Whether a value of the F32 ``x`` lies at the end of its range."""
+        """Whether the F32 array ``x`` has a value at fp32's limit, and so may have been clamped."""
         further = fp32_array(self._backend, spec, memory)
         self._backend.combine(((BEYOND, x),), further)
         return not self._backend.is_finite(further)
@@ -182,14 +182,15 @@ class Arithmetic:
         self._backend.subtract(x, y, difference)
         return self._length(difference)
 
-    # Payloads that must be equal to the byte
+    # Payloads that must match byte for byte
 
     def theta_faults(
         self, fragment: Fragment, old: Held | None, new: Held, update: Payload | None, digest: str
     ) -> Iterator[str]:
-        """Where theta differs from its rounded master, or from the old theta plus ``update``.
+        """Describe where the new theta differs from what it must be.
 
-        ``digest`` is the record's ``theta_digest``.
+        Without an ``update``, it must be the rounded master. With one, it must be the old theta
+        plus the update. ``digest`` is the record's ``theta_digest``.
         """
         backend = self._backend
         buffer, theta = self._blank(fragment.theta)
@@ -208,7 +209,7 @@ class Arithmetic:
                 yield "the recorded digest does not match theta"
             return
         found = payload_arrays(backend, new.theta)
-        for spec in fragment.specs:  # clamp what the closer has clamped
+        for spec in fragment.specs:  # clamp the tensors that the closer has clamped
             if not backend.is_finite(theta[spec.name]) and backend.is_finite(found[spec.name]):
                 backend.clamp(theta[spec.name], LARGEST[spec.dtype])
         if update is not None and sha256_hex(buffer) != digest:
@@ -220,7 +221,10 @@ class Arithmetic:
     def _update_faults(
         self, fragment: Fragment, old: Held, new: Held, update: Payload
     ) -> Iterator[str]:
-        """Where ``update`` is not ``new master − old theta``, rounded once and possibly clamped."""
+        """Describe where ``update`` differs from ``new master − old theta``.
+
+        That difference is rounded once, and may be clamped.
+        """
         dtype = self._run.algorithm.commit_dtype
         assert dtype is not None  # noqa: S101
         before, after = old.arrays(self._backend), new.arrays(self._backend)

@@ -31,7 +31,7 @@ class Commits:
         tell: Tell,
         on_fetch: Callable[[int], object] = lambda _: None,
     ) -> None:
-        """Without a ``backend`` no number is checked. ``tell`` is called with each violation.
+        """Without a ``backend`` no arithmetic is checked. ``tell`` is called with each violation.
 
         ``on_fetch`` is called before each download with the number of payloads read so far.
         """
@@ -41,10 +41,10 @@ class Commits:
         self._tell = tell
         self._on_fetch = on_fetch
         self.counts = Counter[str]()
-        """The numbers of objects checked, by their names in ``Report``."""
+        """Counts of the checked objects. The keys are names of fields of ``Report``."""
 
     async def initial(self, fragment: Fragment) -> Held | None:
-        """Θ⁰ of a fragment; None, with a violation, if it cannot be read."""
+        """A fragment's initial parameters. If unreadable, report a violation and return None."""
         ref = self._run.manifest.init[fragment.index]
         theta = await self.payload(ref, fragment.theta, "manifest")
         return None if theta is None else Held(0, theta, None)
@@ -52,7 +52,10 @@ class Commits:
     async def payload(
         self, ref: Ref, payload_layout: PayloadLayout, invariant: str | None
     ) -> Payload | None:
-        """Fetch a payload. If it is missing or damaged, that violates ``invariant``, if any."""
+        """Fetch a payload, or return None if it is missing or damaged.
+
+        In that case a violation of ``invariant`` is reported, unless ``invariant`` is None.
+        """
         self._on_fetch(self.counts["payloads"])
         try:
             payload, fault = await self._exchange.fetch(ref, payload_layout), "it does not exist"
@@ -98,14 +101,17 @@ class Commits:
         self.counts["consistent" if fold is None else "recomputed"] += 1
         if fold is not None:
             report("commits", arithmetic.step_faults(fragment, old, new, fold, final=final))
-        # Check this even after recomputing, which shares the closer's code and so its bugs.
+        # Run this check too: recomputing uses the closer's code, and would repeat its bugs.
         report("commits", arithmetic.trace_faults(fragment, old, new))
         return new
 
     async def _merge(
         self, record: RoundRecord, fragment: Fragment, *, complete: bool
     ) -> tuple[Fold | None, bool]:
-        """The fold of the listed deltas, or None if one is unusable; and whether all are final."""
+        """Merge the deltas that ``record`` lists; return the fold, and whether all were final.
+
+        The fold is None if a delta is unusable, or if there is no backend.
+        """
         arithmetic, final = self._arithmetic, True
         fold = arithmetic.fold(fragment) if arithmetic and record.participants else None
         for one in record.participants:

@@ -12,7 +12,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime.clock import inline
 
 AT_ONCE = 64
-"""Small objects requested at a time, to hide the latency of a distant store."""
+"""This many small objects are requested at once, to hide the latency of a distant store."""
 OURS = (
     layout.MANIFEST,
     layout.ROUNDS,
@@ -23,11 +23,11 @@ OURS = (
 )
 """The prefixes of all keys that are verified."""
 NOT_OURS = (layout.UNITS, layout.BARRIERS)
-"""The prefixes of the patterns' keys, which are not verified."""
+"""The prefixes of the keys that ``gradientmail.patterns`` writes. These are not verified."""
 
 
 class FrozenMailbox:
-    """A mailbox over a mapping of objects by key, which it only reads."""
+    """A read-only mailbox whose objects come from a mapping."""
 
     def __init__(self, objects: Mapping[str, Buffer]) -> None:
         """``objects`` is not copied."""
@@ -43,7 +43,7 @@ class FrozenMailbox:
         return self._objects.get(key)
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
-        """The keys below ``prefix`` and beyond ``after``."""
+        """The keys that begin with ``prefix`` and sort after ``after``."""
         return sorted(key for key in self._objects if key.startswith(prefix) and key > after)
 
     async def delete(self, keys: Iterable[str], /) -> None:
@@ -82,7 +82,7 @@ async def each[K, V](
 
 
 async def all_keys(mailbox: Mailbox) -> Sequence[str]:
-    """All keys, sorted. If a foreign folder may not be read, only those in the run's folders."""
+    """All keys, sorted. If some folder is unreadable, only the keys in the run's own folders."""
     try:
         return await mailbox.list("")
     except PermissionError:

@@ -51,7 +51,7 @@ class Report:
     recomputed: int
     """Commits computed again from their deltas, which were still there."""
     consistent: int
-    """Commits whose outer step was checked without the deltas: new against old state."""
+    """Commits that were checked without their deltas, by comparing new and old state."""
     strays: tuple[str, ...]
     """The keys that every node ignores: foreign objects and unreadable snapshots."""
     violations: tuple[Violation, ...]

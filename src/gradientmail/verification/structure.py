@@ -11,15 +11,15 @@ from gradientmail.run import Run
 from gradientmail.verification.report import Violation
 
 MOST_BEATS = 8
-"""The most beats that one learner may have.
+"""One learner may have at most this many beats in the mailbox.
 
-A process has two while it renews. A killed process leaves one or two for its successor to delete,
-and several in a row may be killed before they can.
+A process has two beats while it renews its lease. A killed process leaves one or two for its
+successor to delete. Several successors in a row may be killed before they do so.
 """
 
 
 def most_leftover_rounds(fragments: int) -> int:
-    """The most rounds that may have leftovers. A thorough sweep runs about every 4·P commits."""
+    """How many rounds may have unswept objects. A thorough sweep runs about every 4·P commits."""
     return 4 * fragments + 8
 
 

@@ -38,7 +38,7 @@ async def verify(
     on_progress: Callable[[int, int], object] | None = None,
     on_payload: Callable[[int, int], object] | None = None,
 ) -> Report:
-    """Check a mailbox, or its objects by key, against every invariant that it can show.
+    """Check every invariant of ``source``, which is a mailbox or a mapping of keys to objects.
 
     With a ``backend``, the newest versions of each fragment are recomputed: from their deltas if
     those still exist, else from the momentum. ``swept=False`` is for a mailbox from which nothing
@@ -47,7 +47,7 @@ async def verify(
     ``since`` skips the records of earlier rounds, except those whose payloads must still exist.
     ``on_progress`` is called with the number of records read so far, and their total.
     ``on_payload`` is called before each download with the number of payloads read so far, and the
-    number in the mailbox. Some of those may not be needed.
+    number in the mailbox. Some payloads in the mailbox may never be read.
 
     It holds two versions of one fragment and the deltas of one round in memory. Errors of the
     mailbox propagate, including ``MailboxUnavailable``.
