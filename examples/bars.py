@@ -1,4 +1,4 @@
-"""Child processes and the bars that show how far they are. Nothing here is about GradientMail."""
+"""Starts child processes and shows their progress bars. Nothing here is about GradientMail."""
 
 import math
 import multiprocessing
@@ -17,7 +17,7 @@ BAR_SECONDS, LINE_SECONDS = 0.2, 10.0
 
 @dataclass
 class Progress:
-    """What is shown of one process. It sends this through its pipe whenever something changed."""
+    """The progress of one child process. The child sends it through its pipe after every change."""
 
     name: str = "starting"
     first_step: int = 0
@@ -30,7 +30,7 @@ class Progress:
     """The time since ``first_step``."""
 
     def send(self, pipe: Connection) -> None:
-        """Report to the parent process, and end this one if the parent wants that or is gone."""
+        """Send this to the parent process. Exit if the parent has closed the pipe or is gone."""
         try:
             pipe.send(self)
             stop = pipe.poll()
@@ -41,10 +41,10 @@ class Progress:
 
 
 def process_context() -> ForkServerContext | SpawnContext:
-    """How processes are started.
+    """The ``multiprocessing`` context that starts the child processes.
 
-    Importing torch, and what its optimizers import when the first is made, takes most of a start:
-    where the system can fork, one server does it for all.
+    Most of a child's startup time goes into importing torch, and the modules that its first
+    optimizer loads. Where the system can fork, a fork server imports them once for all children.
     """
     if "forkserver" not in multiprocessing.get_all_start_methods():
         return multiprocessing.get_context("spawn")
@@ -52,7 +52,8 @@ def process_context() -> ForkServerContext | SpawnContext:
 
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["torch", "torch._dynamo"])
-    # Ctrl-C reaches all processes of a terminal; those that inherit this leave it to their parent.
+    # Ctrl-C reaches all processes of a terminal. The children inherit SIG_IGN from the fork
+    # server, so that only the parent handles it.
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     forkserver.ensure_running()
     signal.signal(signal.SIGINT, before)
@@ -60,10 +61,10 @@ def process_context() -> ForkServerContext | SpawnContext:
 
 
 class Row[Options]:
-    """A process that runs ``work(options, pipe)``, and the line that shows it.
+    """A child process that runs ``work(options, pipe)``, and its line in the display.
 
-    Each process has a pipe of its own: one that all share would be left locked by a process that
-    is killed while it writes.
+    Each process has its own pipe. A shared pipe would stay locked if a process were killed while it
+    writes.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class Row[Options]:
         self.progress, self.running, self.steps = Progress(), True, steps
 
     def receive(self) -> None:
-        """Take one report, or learn that the process has ended."""
+        """Receive one progress report, or detect that the process has ended."""
         try:
             self.progress = self.pipe.recv()
         except (EOFError, OSError):
@@ -108,7 +109,7 @@ class Row[Options]:
 
 
 def summary(running: Sequence[Progress], steps: int) -> str:
-    """One line for all running processes: the slowest one's step and time left, the mean loss."""
+    """Summarize the running processes: the lowest step, the mean loss and the longest time left."""
     training = [one for one in running if one.step > one.first_step]
     if not training:
         return "starting" if running else ""
@@ -122,7 +123,7 @@ def summary(running: Sequence[Progress], steps: int) -> str:
 
 
 def follow[Options](rows: Sequence[Row[Options]]) -> None:
-    """Show the rows until all processes have ended: bars on a terminal, else a line at times."""
+    """Show progress until all processes end: as bars on a terminal, else as periodic lines."""
     pause, drawn_at = (BAR_SECONDS if sys.stdout.isatty() else LINE_SECONDS), -math.inf
     while running := {row.pipe: row for row in rows if row.running}:
         for pipe in wait(list(running), timeout=1.0):
@@ -134,7 +135,10 @@ def follow[Options](rows: Sequence[Row[Options]]) -> None:
 
 
 def draw[Options](rows: Sequence[Row[Options]], *, again: bool) -> None:
-    """On a terminal, redraw rows and summary. Elsewhere print the summary, and the rows at last."""
+    """On a terminal, redraw the rows and the summary.
+
+    In a file or a pipe, print the summary while any process runs, and the rows once all have ended.
+    """
     line = summary([row.progress for row in rows if row.running], rows[0].steps)
     if sys.stdout.isatty():
         lines, width = [*map(str, rows), line], shutil.get_terminal_size().columns - 1
@@ -145,8 +149,8 @@ def draw[Options](rows: Sequence[Row[Options]], *, again: bool) -> None:
 
 
 def stop[Options](rows: Sequence[Row[Options]]) -> None:
-    """End the processes: a closed pipe asks them to leave; one that stays is killed."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # pressing it again makes it no faster
+    """Close the pipes, which asks the processes to exit. Kill those that do not exit in time."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # a second Ctrl-C would not speed this up
     for row in rows:
         row.pipe.close()
     deadline = time.monotonic() + 0.8

@@ -4,13 +4,13 @@
     uv run examples/byte_lm.py --mailbox runs/x     the same in that folder, or joins the run in it
 
 The text is the source of the Python standard library, which every machine has. Each learner trains
-on its own part of it and never meets the others: all they exchange is how far their parameters
-moved, through the mailbox. At the end the held-out loss of what they trained together stands beside
-that of the process that took as many steps alone.
+on its own part of it. The learners never connect to each other: they exchange only the changes of
+their parameters, through the mailbox. At the end, the script prints the held-out loss of their
+shared model, and that of a process that took as many steps alone.
 
-While it runs, give the same --mailbox in a second terminal: its learners join, take parts of the
-text that nobody has, and leave with the others. Or kill a learner, the number at the end of its
-name is its process id: the others go on. Ctrl-C ends everything.
+While it runs, start it with the same --mailbox in a second terminal. The new learners join, take
+unused parts of the text, and finish with the others. Or kill a learner, and the others go on. The
+number at the end of a learner's name is its process id. Ctrl-C ends everything.
 """
 
 import argparse
@@ -35,14 +35,14 @@ import gradientmail as gm
 from bars import Progress, Row, follow, stop
 
 CONTEXT, BATCH, WARMUP, LEARNING_RATE = 64, 8, 50, 2e-3
-PARTS = 16  # of the text; each learner trains on one
-# Plain averages: the run is too short for the outer momentum to build up (docs/quality.md).
+PARTS = 16  # the text is split into this many parts; each learner trains on one
+# No outer momentum: the run is too short for it to build up (docs/quality.md).
 ALGORITHM = gm.DiLoCo(sync_every=48, fragments=4, outer_lr=1.0, outer_momentum=0.0)
 
 
 @dataclass(frozen=True)
 class Options:
-    """The command line."""
+    """The options from the command line."""
 
     mailbox: str
     learners: int
@@ -51,7 +51,10 @@ class Options:
     depth: int
 
     def new_model(self) -> "ByteModel":
-        """A model with the same parameters in every process, which leaves cores to the others."""
+        """Make the model, with the same initial parameters in every process.
+
+        Also limit torch's threads to this process's share of the cores.
+        """
         torch.set_num_threads(max(1, (os.cpu_count() or 1) // (self.learners + 1)))
         torch.manual_seed(0)
         return ByteModel(self.width, self.depth)
@@ -61,7 +64,7 @@ class ByteModel(nn.Module):
     """A transformer that predicts the next byte."""
 
     def __init__(self, width: int, depth: int) -> None:
-        """Make one of ``depth`` blocks with heads of 32."""
+        """Make a transformer of ``depth`` blocks. Each attention head has 32 dimensions."""
         super().__init__()
         self.embed, self.head = nn.Embedding(256, width), nn.Linear(width, 256)
         self.position = nn.Parameter(torch.randn(CONTEXT, width) * 0.02)
@@ -75,7 +78,7 @@ class ByteModel(nn.Module):
         nn.init.normal_(self.embed.weight, std=0.02)
 
     def forward(self, text: Tensor) -> Tensor:
-        """Mean loss in bits per byte of bytes in the shape ``(batch, CONTEXT + 1)``."""
+        """The mean loss in bits per byte. ``text`` has the shape ``(batch, CONTEXT + 1)``."""
         past = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
         x = self.embed(text[:, :-1]) + self.position
         for block in self.blocks:
@@ -85,7 +88,7 @@ class ByteModel(nn.Module):
 
 
 def source_text(part: int | None, parts: int = PARTS) -> Tensor:
-    """The bytes of all files of one part; ``None`` is the part that nobody trains on."""
+    """The bytes of all files in one part of the text. ``part=None`` gives the held-out files."""
     root = Path(sysconfig.get_path("stdlib"))
     names = sorted(path.relative_to(root).as_posix() for path in root.rglob("*.py"))
     names = [name for name in names if not {"site-packages", "test"} & set(name.split("/"))]
@@ -109,7 +112,10 @@ def held_out_loss(model: ByteModel) -> float:
 
 
 def take_part(box: gm.Mailbox, learner: str) -> int:
-    """The first part of the text that is nobody's, and now ours: a key can be created only once."""
+    """Claim the first unused part of the text, and return its number.
+
+    A key can be created only once, so no two learners get the same number.
+    """
     for part in itertools.count():
         if asyncio.run(box.put_if_absent(f"units/part-{part}", learner.encode())):
             return part
@@ -117,7 +123,10 @@ def take_part(box: gm.Mailbox, learner: str) -> int:
 
 
 def step_of_run(box: gm.Mailbox, newest_round: int) -> int:
-    """The step that the run has reached. With ``sync_warmup``, rounds differ in length."""
+    """The step that the run has reached, read from the newest round's record.
+
+    It cannot be derived from the round's number: with ``sync_warmup``, rounds differ in length.
+    """
     if newest_round < 0:
         return 0
     record = json.loads(bytes(asyncio.run(box.get(f"rounds/{newest_round:010}.json"))))
@@ -132,7 +141,7 @@ def train(
     pipe: Connection,
     session: gm.Session | None,
 ) -> None:
-    """The training loop: the same in the run and alone, but for ``session.step``."""
+    """The training loop. The learners call ``session.step``; the baseline has no session."""
     generator = torch.Generator().manual_seed(len(text))
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.99))
     began = time.monotonic()
@@ -152,7 +161,7 @@ def train(
 
 
 def learn_together(options: Options, pipe: Connection) -> None:
-    """What a learner's process does."""
+    """The main function of a learner's process: join the run and train."""
     model, box, progress = options.new_model(), gm.open_mailbox(options.mailbox), Progress()
 
     def notice(event: gm.events.Event) -> None:
@@ -169,14 +178,14 @@ def learn_together(options: Options, pipe: Connection) -> None:
         callbacks=(notice,),
     ) as session:
         progress.name = session.learner_id
-        # A late learner begins where the run is, with the learning rate that the run has there.
+        # A learner that joins late starts at the run's current step, and so at its learning rate.
         progress.first_step = progress.step = step_of_run(box, session.rounds_seen)
         text = source_text(take_part(box, session.learner_id))
         train(model, text, options.steps, progress, pipe, session)
 
 
 def learn_alone(options: Options, pipe: Connection) -> None:
-    """What the process does that all this is compared with: it trains on the first part only."""
+    """The main function of the baseline process: train alone, on the first part of the text."""
     model, progress = options.new_model(), Progress("alone")
     train(model, source_text(0), options.steps, progress, pipe, session=None)
     progress.held_out = held_out_loss(model)
@@ -184,7 +193,7 @@ def learn_alone(options: Options, pipe: Connection) -> None:
 
 
 def report(options: Options, learners: list[Row[Options]], alone: list[Row[Options]]) -> None:
-    """Say what came out of the run: the committed parameters, not any learner's own."""
+    """Print the held-out loss of the run's newest commit, and compare it with the baseline's."""
     model = options.new_model()
     last = gm.align(model, mailbox=gm.open_mailbox(options.mailbox))
     together = held_out_loss(model)
@@ -241,7 +250,7 @@ def main() -> int:
     except KeyboardInterrupt:
         stop(rows)
         print("\nStopped.", flush=True)
-        os._exit(130)  # at once: unloading torch takes longer than all the rest
+        os._exit(130)  # skip Python's cleanup: unloading torch is the slowest part of stopping
     return 0
 
 

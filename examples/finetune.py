@@ -4,8 +4,8 @@
     uv run examples/finetune.py --lora    a LoRA adapter
 
 The text is the source of the Python standard library. Each process runs an ordinary ``Trainer`` on
-its half, with ``GradientMailCallback``. Then one process makes as many steps alone, and the
-held-out losses stand side by side.
+its own part of it, with ``GradientMailCallback``. Then one process takes as many steps alone, and
+the script prints the held-out losses for comparison.
 """
 
 import argparse
@@ -25,7 +25,7 @@ import gradientmail as gm
 from gradientmail.integrations.transformers import GradientMailCallback
 
 NODES, CONTEXT, BATCH, HELD_OUT = 2, 64, 2, 48
-# Plain averages: outer momentum needs more rounds than so short a run has.
+# No outer momentum: the run is too short for it to build up.
 ALGORITHM = gm.DiLoCo(
     sync_every=12,
     fragments=2,
@@ -57,7 +57,10 @@ def load_model(options: argparse.Namespace) -> torch.nn.Module:
 
 
 def passages(options: argparse.Namespace, part: int, count: int) -> Rows:
-    """Random passages from one part of the files: a node's, or for ``NODES`` the held-out one."""
+    """Draw random passages from one part of the files.
+
+    Node ``n`` trains on part ``n``. The last part, number ``NODES``, is held out.
+    """
     tokenizer = AutoTokenizer.from_pretrained(options.model)
     files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))[part :: NODES + 1]
     words = [word for file in files for word in file.read_text("utf-8").split()]
@@ -71,7 +74,7 @@ class Report(transformers.TrainerCallback):
     """Prints a short line for each entry of the trainer's log."""
 
     def on_log(self, args, state, _control, logs, **_) -> None:  # noqa: ANN001, ANN003
-        """The names that begin with ``gradientmail/`` come from the callback."""
+        """Print the loss. ``GradientMailCallback`` adds the ``gradientmail/`` keys to ``logs``."""
         if "loss" in logs:
             line = f"{args.run_name:6}  step {state.global_step:3}  loss {logs['loss']:.3f}"
             if learners := logs.get("gradientmail/learners"):
@@ -126,7 +129,7 @@ def train_together(options: argparse.Namespace, folder: Path) -> None:
 
 @torch.no_grad()
 def loss_on(rows: Rows, model: torch.nn.Module) -> float:
-    """The mean loss of a token."""
+    """The model's mean loss per token on ``rows``."""
     model.cpu().eval()
     losses = [model(**batch).loss for batch in torch.utils.data.DataLoader(rows, 4)]
     return torch.stack(losses).mean().item()

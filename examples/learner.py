@@ -3,15 +3,19 @@
     uv run examples/learner.py MAILBOX --rank 0 --world 2        on one machine
     uv run examples/learner.py MAILBOX --rank 1 --world 2        on another
 
-MAILBOX is a folder that all machines reach, or a bucket: s3://bucket/runs/bytes (see
-docs/mailboxes.md; ``gradientmail doctor MAILBOX`` tells whether it will do). The learners train a
-small language model on the source of the Python standard library, each on its own share of the
-files. They never talk to each other: how far their parameters moved goes through the mailbox.
+MAILBOX is a folder that all machines reach, or a bucket such as s3://bucket/runs/bytes (see
+docs/mailboxes.md). ``gradientmail doctor MAILBOX`` checks whether it is suitable. Two terminals on
+one machine work as well.
 
-Kill one, with kill -9 if you like, and start it again with the same line: it goes on where the run
-is. All end when the run is as long as --steps says, with the same parameters. Give the same MAILBOX
-and a larger --steps later, and the run goes on. On one machine, two terminals do as well. Put your
-own model, data and optimizer in the place of these.
+The learners train a small language model on the source of the Python standard library, each on its
+own share of the files. They never connect to each other: they exchange the changes of their
+parameters through the mailbox.
+
+Kill a learner, with kill -9 if you like, and start it again with the same command: it continues
+from the run's newest commit. When the run has reached --steps, all learners end with the same
+parameters. To extend the run later, give the same MAILBOX and a larger --steps.
+
+For your own training, replace the model, the data and the optimizer in this script.
 """
 
 import argparse
@@ -38,11 +42,11 @@ def say(text: str) -> None:
 
 
 begun_with = math.inf
-"""The newest round when this learner joined; those before, which it hears of first, are no news."""
+"""The newest round at the time this learner joined. ``tell`` prints only later rounds."""
 
 
 def tell(event: events.Event) -> None:
-    """What the others do, in plain words. What is wrong is in the log of ``gradientmail``."""
+    """Print what happens in the run, in plain words. Problems go to the ``gradientmail`` log."""
     global begun_with
     match event:
         case events.Joined(rounds_seen=begun_with):
@@ -60,7 +64,11 @@ def tell(event: events.Event) -> None:
 
 
 def await_others(where: str, done: str, learner: str, options: argparse.Namespace) -> None:
-    """Wait until all have ``done`` so once. Who starts again, or late, is not held up."""
+    """Wait until all learners have reached the barrier ``where``, or until ``--wait`` expires.
+
+    Arrivals stay in the mailbox, so a learner that restarts or comes late does not wait again.
+    ``done`` is the verb for the printed message, such as "joined".
+    """
     if options.world == 1:
         return
     barrier = Barrier(mailbox=gm.open_mailbox(options.mailbox), learner_id=learner)
@@ -77,13 +85,14 @@ def train(
     optimizer: torch.optim.Optimizer,
     options: argparse.Namespace,
 ) -> None:
-    """Your own training loop, with one line more. It ends when the run is long enough."""
+    """An ordinary training loop plus ``session.step``. It ends when the run has enough rounds."""
     text = source_text(options.rank, options.world)
     generator = torch.Generator().manual_seed(1000 * session.rounds_seen + options.rank)
     rounds = options.steps * ALGORITHM.fragments // ALGORITHM.sync_every
     shown = time.monotonic()
     steps = 0
-    while (begun := session.rounds_seen + 1) < rounds:  # a learner that joins late begins there
+    # This counts the run's rounds, so a learner that joins late starts partway through.
+    while (begun := session.rounds_seen + 1) < rounds:
         steps += 1
         decay = 0.55 + 0.45 * math.cos(math.pi * begun / rounds)
         optimizer.param_groups[0]["lr"] = LEARNING_RATE * decay * min(1, steps / WARMUP)
@@ -127,19 +136,19 @@ def parse_options() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Join the run, train, and say what came out."""
+    """Join the run, train, and print the held-out loss."""
     options = parse_options()
     torch.set_num_threads(1)  # enough for so small a model, and others may share this machine
     torch.manual_seed(0)
     model = ByteModel(options.width, options.depth)
-    # Before joining: the others wait for a learner that is in the run and not yet ready to train.
+    # Make the optimizer before joining. Once this learner has joined, the others wait for it.
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.99))
     learner = f"rank-{options.rank}"
     say(f"{learner} looks for the run in {options.mailbox}")
     try:
         with gm.Session(
             model,
-            # A round waits for every learner that lives, so that none has trained in vain.
+            # A round waits for every live learner, so that no learner's steps are wasted.
             # Without sync_warmup all rounds are equally long, so `train` can count in rounds.
             algorithm=replace(ALGORITHM, quorum_size=options.world),
             mailbox=gm.open_mailbox(options.mailbox),
@@ -154,7 +163,7 @@ def main() -> int:
             say(f"{learner} of {options.world} learners is in the run, which {how}")
             await_others("start", "joined", learner, options)
             train(session, model, optimizer, options)
-        # What the others had under way has been committed when they have left, too.
+        # Wait until the others have left too: only then are their last snapshots committed.
         await_others(f"end-{options.steps}", "finished", learner, options)
         rounds = gm.align(model, mailbox=gm.open_mailbox(options.mailbox)) + 1
     except KeyboardInterrupt:

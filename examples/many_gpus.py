@@ -1,12 +1,12 @@
-"""All GPUs of a machine are one node, with DDP or FSDP2. Without GPUs it runs on the CPU.
+"""Train with all GPUs of a machine as one node, using DDP or FSDP2. Without GPUs, use the CPU.
 
     torchrun --nproc-per-node 2 examples/many_gpus.py runs/many
 
-A second node, in another terminal (``--standalone`` finds a free port):
+To add a second node, run this in another terminal (``--standalone`` finds a free port):
 
     torchrun --standalone --nproc-per-node 2 examples/many_gpus.py runs/many --fsdp
 
-Both train until the run has ``--rounds`` rounds, or until ``gradientmail stop runs/many``.
+Both nodes train until the run has ``--rounds`` rounds, or until ``gradientmail stop runs/many``.
 """
 
 import argparse
@@ -29,12 +29,12 @@ ALGORITHM = gm.DiLoCo(sync_every=100, fragments=2, outer_momentum=0.5)
 
 
 def start_ranks() -> torch.device:
-    """Join the process group, on this rank's GPU if there is one for every rank."""
+    """Join the process group. Return this rank's GPU if every rank has one, else the CPU."""
     device = torch.device("cpu")
     if torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"]):
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
         torch.cuda.set_device(device)
-    # A prefix for each attempt: after a restart gloo could read the dead workers' addresses.
+    # Each restart gets its own key prefix. Otherwise gloo could read the dead workers' addresses.
     store, rank, size = next(dist.rendezvous("env://"))
     store = dist.PrefixStore(os.environ["TORCHELASTIC_RESTART_COUNT"], store)
     backend = "nccl" if device.type == "cuda" else "gloo"
@@ -59,14 +59,14 @@ def say(text: str) -> None:
 
 
 def report(event: gm.events.Event) -> None:
-    """Print who comes and goes, and how the run goes."""
+    """Print which learners join and leave, and the progress of the training."""
     kinds = gm.events.LearnerAppeared, gm.events.LearnerLeft, gm.events.TrainingProgress
     if isinstance(event, kinds):
         say(str(event))
 
 
 def train(options: argparse.Namespace, device: torch.device) -> None:
-    """Join the run, train, leave, and measure the newest commit. Every rank runs all of it."""
+    """Join the run, train, leave, and evaluate the newest commit. Every rank runs this function."""
     text, random = read_text(), Random()  # no seed: each rank draws its own batches
     training, held_out = text[: -len(text) // 10], text[-len(text) // 10 :]
     model = spread(NextByte(), device, fsdp=options.fsdp)
@@ -101,7 +101,8 @@ def main() -> None:
     options = parser.parse_args()
     if not dist.is_torchelastic_launched():
         parser.error(f"start it with: torchrun --nproc-per-node 2 {' '.join(sys.argv)}")
-    # torchrun ends its workers with SIGTERM. As an exception, it lets the session leave the run.
+    # torchrun ends its workers with SIGTERM. Turn that into SystemExit, so that the session can
+    # leave the run cleanly.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     train(options, start_ranks())
     dist.destroy_process_group()

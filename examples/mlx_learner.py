@@ -3,8 +3,8 @@
     uv run examples/torch_learner.py runs/twins --learners 2     in one terminal
     uv run examples/mlx_learner.py runs/twins --learners 2       in another
 
-A small network predicts the next byte of Python source. What makes the two models one to a run is
-that their parameters have the same names, dtypes and shapes.
+A small network predicts the next byte of Python source. The two scripts can share a run because
+their models' parameters have the same names, dtypes and shapes.
 """
 
 import argparse
@@ -23,29 +23,33 @@ BATCH = 64
 ALGORITHM = gm.DiLoCo(
     sync_every=20,
     fragments=2,
-    quorum_size=2,  # a round waits for the twin as long as it lives
+    quorum_size=2,  # a round waits for the other learner, as long as that learner is live
     outer_momentum=0.5,
 )
 
 
 class NextByte(nn.Module):
-    """``embed.weight``, and ``layers.0`` and ``layers.1`` with a weight and a bias each."""
+    """Predicts the next byte from the ``CONTEXT`` bytes before it.
+
+    Its parameters are ``embed.weight``, and the weights and biases of ``layers.0`` and
+    ``layers.1``.
+    """
 
     def __init__(self) -> None:
-        """Draw the parameters."""
+        """Initialize the parameters randomly."""
         super().__init__()
         self.embed = nn.Embedding(256, 16)
         self.layers = [nn.Linear(16 * CONTEXT, 64), nn.Linear(64, 256)]
 
     def __call__(self, windows: mx.array) -> mx.array:
-        """Mean loss in bits per byte of windows in the shape ``(batch, CONTEXT + 1)``."""
+        """The mean loss in bits per byte. ``windows`` has the shape ``(batch, CONTEXT + 1)``."""
         past = self.embed(windows[:, :-1]).flatten(1)
         logits = self.layers[1](mx.tanh(self.layers[0](past)))
         return nn.losses.cross_entropy(logits, windows[:, -1], reduction="mean") / math.log(2)
 
 
 def main() -> None:
-    """Join the run, train until it has some rounds, leave, and measure what was committed."""
+    """Join the run, train until it has ``--rounds`` rounds, leave, and evaluate the last commit."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("folder", help="where the run is, or a new one is to be")
     parser.add_argument("--rounds", type=int, default=100, help="train until the run has so many")

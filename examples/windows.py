@@ -1,15 +1,15 @@
-"""Text that every machine has, for the small examples: the Python standard library's source."""
+"""Training text for the small examples: the source of the Python standard library."""
 
 import sysconfig
 from pathlib import Path
 from random import Random
 
 CONTEXT = 8
-"""Bytes that a model sees before the one that it predicts."""
+"""A model predicts each byte from this many preceding bytes."""
 
 
 def read_text() -> bytes:
-    """The modules of the standard library, one after another; some megabytes."""
+    """The top-level modules of the standard library, concatenated: a few megabytes."""
     files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     return b"".join(path.read_bytes() for path in files)
 

@@ -22,7 +22,7 @@ from gradientmail.testing.backend_values import (
 )
 
 DTYPES = ("F32", "F16", "BF16")
-# Around the sizes at which an implementation may cut tensors into pieces.
+# The last two are near the sizes at which a backend may cut a tensor into chunks.
 SHAPES = [(), (0,), (1,), (3, 0, 2), (33,), (5, 7, 11), (31744,), (3, 10923)]
 every_shape = pytest.mark.parametrize("shape", SHAPES, ids=str)
 every_dtype = pytest.mark.parametrize("dtype", DTYPES)
@@ -36,12 +36,12 @@ def wide(x: Numbers) -> Doubles:
 
 
 def equal(found: Floats, expected: Numbers) -> bool:
-    """Whether all values are equal, with -0 equal to 0. A bool spares pytest a huge diff."""
+    """Whether all values are equal; -0 equals 0. Asserting a bool avoids pytest's huge diff."""
     return found.shape == expected.shape and bool(np.array_equal(found, expected))
 
 
 def assert_near(found: Floats, expected: Doubles, *, rtol: float, atol: float) -> None:
-    """Every element within ``atol + rtol·|expected|``."""
+    """Assert that every element is within ``atol + rtol·|expected|`` of ``expected``."""
     assert found.shape == expected.shape
     excess = np.abs(wide(found) - expected) - (atol + rtol * np.abs(expected))
     assert (excess <= 0.0).all(), f"off by {excess.max()} more than allowed"
@@ -64,12 +64,12 @@ class OverArrays(ABC):
 
 
 class BackendArithmetic(OverArrays):
-    """Sums and differences of tensors, combinations and the Nesterov step."""
+    """Tests of sums, differences and linear combinations of tensors, and of the Nesterov step."""
 
     @every_shape
     @pytest.mark.parametrize("operation", ["subtract", "add"])
     def test_sum_and_difference_round_once(self, shape: tuple[int, ...], operation: str) -> None:
-        """They are computed in fp32 for all dtypes, then rounded to the result's."""
+        """Inputs of any dtype are added or subtracted in fp32, then rounded to ``out``'s dtype."""
         sign = np.float32(1.0 if operation == "add" else -1.0)
         for dtypes in itertools.product(DTYPES, repeat=3):
             x, y = draw(shape, 1, dtypes[0]), draw(shape, 2, dtypes[1])
@@ -118,7 +118,7 @@ class BackendArithmetic(OverArrays):
         [(1e-30, 1e45), (1e-44, 1e60), (3e38, 1e-44), (1e30, 1e-60), (2.0, 1e38), (1e-40, 1e40)],
     )
     def test_coefficients_outside_fp32(self, value: float, scale: float) -> None:
-        """Every operation with coefficients is right as long as its result is in range."""
+        """A coefficient may lie outside the range of fp32, as long as the result lies inside it."""
         backend, x = self.make_backend(), np.full(100, value, np.float32)
         expected, placed = wide(x) * scale, self.put(x)
         outs = [self.blank((100,)), self.put(np.zeros(100, np.float32)), *[self.blank((100,))] * 1]
@@ -167,7 +167,7 @@ class BackendArithmetic(OverArrays):
     @every_dtype
     @terms
     def test_combine(self, shape: tuple[int, ...], dtype: str, terms: int) -> None:
-        """Coefficient, products and sum each rounded to fp32; zero with no term."""
+        """Coefficients, products and the sum each round to fp32. No terms give a zero tensor."""
         xs = [draw(shape, 12 + i, dtype) for i in range(terms)]
         out, delta = self.blank(shape), zip(COEFFICIENTS, xs, strict=False)
         self.make_backend().combine([(c, self.put(x, dtype).array) for c, x in delta], out.array)
@@ -241,7 +241,7 @@ class BackendArithmetic(OverArrays):
 
     @every_dtype
     def test_part(self, dtype: str) -> None:
-        """A part is a flat view, of writable and of read-only arrays."""
+        """``part`` returns a flat view, whether the array is writable or read-only."""
         backend, values = self.make_backend(), draw((5, 7), 50, dtype)
         placed = self.put(values, dtype)
         fixed = put_bytes(backend, raw(values, dtype), dtype, (5, 7))
@@ -279,7 +279,7 @@ class BackendArithmetic(OverArrays):
         assert [x.bytes(), y.bytes()] == data
 
     def test_equal_inputs_give_equal_bytes_wherever_they_lie(self) -> None:
-        """Results depend neither on where an array begins nor on the calling thread."""
+        """Results depend neither on an array's alignment in memory nor on the calling thread."""
         results = [self._results(by) for by in range(5)]
         worker = threading.Thread(target=lambda: results.append(self._results(0)))
         worker.start()

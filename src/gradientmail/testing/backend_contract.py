@@ -16,9 +16,9 @@ models::
         def read_model(self, model):
             return {name: to_numpy_fp32(x) for name, x in model.items()}
 
-A test may call ``make_backend`` many times, and it may return the same instance each time. Encoded
-and decoded bytes are compared with tables of the formats, so all backends that pass write the same
-bytes. To see the values in a failed assertion, call
+A test may call ``make_backend`` many times. The method may return the same instance each time.
+Encoded and decoded bytes are compared with reference tables of the formats, so all backends that
+pass write the same bytes. To see the values in a failed assertion, call
 ``pytest.register_assert_rewrite("gradientmail.testing")`` in ``conftest.py``.
 """
 
@@ -33,10 +33,10 @@ from gradientmail.testing.backend_sums import BackendSums
 class BackendContract(
     BackendFormats, BackendArithmetic, BackendSums, BackendRange, BackendParameters
 ):
-    """Tests of what ``gradientmail.backend.base`` states."""
+    """Tests of the guarantees that ``gradientmail.backend.base`` states."""
 
     def test_is_a_backend(self) -> None:
-        """It is a ``Backend`` with a name, which events and errors show."""
+        """The backend subclasses ``Backend`` and has a name, which appears in events and errors."""
         backend = self.make_backend()
         assert isinstance(backend, Backend)
         assert isinstance(backend.name, str)

@@ -1,4 +1,4 @@
-"""The part of the backend contract about formats: every bit, against their tables."""
+"""The backend contract's format tests, which compare every bit with reference tables."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -31,21 +31,21 @@ quantized = pytest.mark.parametrize("dtype", ["F8_E4M3", "F4"])
 
 
 def _wide(count: int, seed: int) -> Floats:
-    """Values over all of fp32's exponents, so that every block has another scale."""
+    """Random values that span all of fp32's exponents, so that the scales of blocks differ."""
     rng = np.random.default_rng(seed)
     x = np.ldexp(rng.standard_normal(count), rng.integers(-150, 125, count))
     return rounded(x, "F32")
 
 
 def _bit_patterns(count: int, seed: int) -> Floats:
-    """Every finite bit pattern is as likely as another."""
+    """Random fp32 values with uniformly drawn bits. Non-finite ones are replaced by 1."""
     bits = np.random.default_rng(seed).integers(0, 2**32, count, dtype=np.uint32)
     x = bits.view(np.float32)
     return np.where(np.isfinite(x), x, np.float32(1.0))
 
 
 def _block_by_block(seed: int) -> Floats:
-    """Blocks of 32 of very different size, and one of zeros."""
+    """Blocks of 32 values. The blocks differ widely in magnitude, and one is all zeros."""
     x = draw((20, BLOCK), seed).astype(np.float64) * 10.0 ** np.arange(-38, 22, 3)[:, None]
     x[7] = 0.0
     return rounded(x.reshape(-1), "F32")
@@ -81,7 +81,7 @@ INPUTS: dict[str, Callable[[], Floats]] = {
     "three axes": lambda: draw((5, 7, 11), 8),
     "bit patterns": lambda: _bit_patterns(20_000, 9),
     "all exponents": lambda: _wide(20_000, 10),
-    # Around the sizes at which an implementation may cut tensors into pieces.
+    # These are near the sizes at which a backend may cut a tensor into chunks.
     "31744": lambda: draw((31744,), 11),
     "31745": lambda: draw((31745,), 12),
     "32768": lambda: draw((32768,), 13),
@@ -100,14 +100,14 @@ def ties(dtype: str) -> list[float]:
 
 
 class BackendFormats(ABC):
-    """``encode`` and ``decode`` of every format, bit by bit."""
+    """Tests that ``encode`` and ``decode`` are exact to the bit in every format."""
 
     @abstractmethod
     def make_backend(self) -> Backend:
         """The backend under test."""
 
     def encode(self, x: Placed, dtype: str) -> tuple[Placed, Placed | None]:
-        """Data and scales that the backend writes for the F32 array ``x``."""
+        """Encode the F32 array ``x`` with the backend. Return the data and the scales, if any."""
         backend, scale = self.make_backend(), None
         shape = x.spec.shape
         if dtype == "F4":
@@ -122,7 +122,7 @@ class BackendFormats(ABC):
     def decode(
         self, data: Placed, dtype: str, scale: Placed | None, shape: tuple[int, ...]
     ) -> Placed:
-        """The F32 array that the backend reads."""
+        """Decode ``data`` with the backend, into a new F32 array."""
         out = blank(self.make_backend(), "F32", shape)
         self.make_backend().decode(data.array, dtype, scale.array if scale else None, out.array)
         return out
@@ -152,7 +152,11 @@ class BackendFormats(ABC):
 
     @pytest.mark.parametrize("k", [-126, -125, -20, 0, 1, 60, 124, 125])
     def test_f4_rounds_every_tie_to_even(self, k: int) -> None:
-        """All values, midpoints and their neighbours, in separate blocks and together."""
+        """Checks every F4 value, the midpoints between them, and the fp32 neighbours of both.
+
+        Each input is encoded once in a block of its own, and once in a single array with all the
+        others.
+        """
         values = around([x * 2.0**k for x in [*ties("F4"), 5.9, 6.5, 7.0, 7.9]])
         near = values[np.abs(values).astype(np.float64) < 8.0 * 2.0**k]
         blocks = np.zeros((near.size, BLOCK), np.float32)
@@ -162,14 +166,17 @@ class BackendFormats(ABC):
 
     @pytest.mark.parametrize("k", [-126, -100, 0, 3, 119, 120])
     def test_e4m3_rounds_every_tie_to_even(self, k: int) -> None:
-        """All values in use, their midpoints, and the neighbours of both."""
+        """Checks the E4M3 values up to 256, their midpoints, and the fp32 neighbours of both.
+
+        The scale keeps an encoder from using larger values.
+        """
         values = around([x * 2.0**k for x in ties("F8_E4M3") if x * 2.0**k <= LARGEST])
         near = values[np.abs(values).astype(np.float64) < 256.0 * 2.0**k]
         self.check(np.append(near, np.float32(128.0 * 2.0**k)), "F8_E4M3")
 
     @pytest.mark.parametrize("dtype", ["F16", "BF16"])
     def test_half_formats_round_every_tie_to_even(self, dtype: str) -> None:
-        """All values of the format, their midpoints, and the neighbours of both."""
+        """Checks every value of the format, their midpoints, and the fp32 neighbours of both."""
         values = around([x for x in ties(dtype) if x <= LARGEST])
         self.check(values[np.isfinite(values)], dtype)
 
@@ -195,7 +202,7 @@ class BackendFormats(ABC):
         assert np.isnan(found[[127, 255]]).all()
 
     def test_f4_scale_that_is_no_number(self) -> None:
-        """The byte 255 of E8M0 makes its block NaN, so that a corrupt payload is detected."""
+        """A scale byte of 255 decodes its block to NaN, so that a corrupt payload is detected."""
         data = put_bytes(self.make_backend(), bytes(32), "F4", (64,))
         scale = put_bytes(self.make_backend(), b"\x7f\xff", "F8_E8M0", (2,))
         found = self.decode(data, "F4", scale, (64,)).values()
@@ -204,7 +211,7 @@ class BackendFormats(ABC):
 
     @every_format
     def test_what_was_encoded_once_stays(self, dtype: str) -> None:
-        """A second round trip loses nothing more, even from read-only memory."""
+        """Encoding and decoding a second time changes no value. The input may be read-only."""
         for seed, shape in enumerate([(), (31,), (5, 13), (40_001,)]):
             first = self.encode(put(self.make_backend(), draw(shape, seed)), dtype)
             found = self.decode(first[0], dtype, first[1], shape)
@@ -265,7 +272,10 @@ class BackendFormats(ABC):
     def test_difference_that_is_not_finite_is_found(
         self, dtype: str, count: int, x: float, y: float
     ) -> None:
-        """It is found at any position, also when finite values overflow."""
+        """``encode_difference`` returns False if the difference is not finite at any position.
+
+        That includes a difference of two finite values that overflows.
+        """
         backend = self.make_backend()
         data, scale = self.encode(put(backend, np.zeros(count, np.float32)), dtype)
         assert scale is not None

@@ -22,7 +22,7 @@ from gradientmail.testing.backend_values import (
 )
 
 type Tensors = Mapping[str, tuple[str, Floats]]
-"""Dtype (F32, F16 or BF16) and values of each parameter, by name; names have no dots."""
+"""Maps each parameter's name to its dtype (F32, F16 or BF16) and values. Names have no dots."""
 
 SPECS = (
     TensorSpec("brain", "BF16", (2, 3)),
@@ -36,12 +36,12 @@ mixings = pytest.mark.parametrize("mixing", [0.0, 0.25, 0.5, 0.75])
 
 
 def drawn(seed: int) -> dict[str, tuple[str, Floats]]:
-    """Random values for all of ``SPECS``, not in the order of their names."""
+    """Random values for all of ``SPECS``. The names are deliberately not in sorted order."""
     return {s.name: (s.dtype, draw(s.shape, seed, s.dtype)) for s in reversed(SPECS)}
 
 
 class BackendParameters(ABC):
-    """``bind`` and what it returns."""
+    """Tests of ``Backend.bind`` and of the ``Parameters`` that it returns."""
 
     @abstractmethod
     def make_backend(self) -> Backend:
@@ -53,7 +53,7 @@ class BackendParameters(ABC):
 
     @abstractmethod
     def read_model(self, model: Any) -> Mapping[str, Floats]:
-        """The values of its parameters, by name, as fp32; a copy."""
+        """A copy of the values of ``model``'s parameters, by name, as fp32."""
 
     def bound(self, tensors: Tensors) -> tuple[Any, Parameters]:
         """A model and its parameters."""
@@ -69,7 +69,7 @@ class BackendParameters(ABC):
         return {s.name: blank(self.make_backend(), s.dtype, s.shape) for s in SPECS}
 
     def check_model(self, model: Any, tensors: Tensors) -> None:
-        """Every parameter has exactly these values."""
+        """Assert that the model's parameters have exactly the values in ``tensors``."""
         found = self.read_model(model)
         assert found.keys() == tensors.keys()
         for name, (dtype, values) in tensors.items():
@@ -82,7 +82,7 @@ class BackendParameters(ABC):
         assert parameters.schema == SPECS
 
     def test_capture_copies(self) -> None:
-        """It copies all parameters, some or none, as requested."""
+        """``capture`` copies only the requested parameters: all, some or none."""
         tensors = drawn(2)
         model, parameters = self.bound(tensors)
         out = self.blanks()
@@ -97,7 +97,11 @@ class BackendParameters(ABC):
         self.check_model(model, tensors)
 
     def test_capture_is_of_that_moment(self) -> None:
-        """The copy is unaffected by an ``apply`` before another thread waits for it."""
+        """``capture`` copies the values that the model has at the time of the call.
+
+        Another thread may wait for the copy later. An ``apply`` in between must not change the
+        copy.
+        """
         before, after = drawn(3), drawn(4)
         model, parameters = self.bound(before)
         out = self.blanks()
@@ -128,7 +132,10 @@ class BackendParameters(ABC):
 
     @pytest.mark.parametrize("share", [0.0, 0.5, 1.0])
     def test_carry_over_adds_a_share_of_the_way(self, share: float) -> None:
-        """``Θ + share·(θ − origin)``, in every dtype; origin and Θ are only read."""
+        """``carry_over`` writes ``Θ + share·(θ − origin)`` in every dtype.
+
+        It does not change the arrays of Θ or of the origin.
+        """
         now, origin, target = drawn(12), drawn(13), drawn(14)
         model, parameters = self.bound(now)
         arrays = [self.placed(tensors) for tensors in (target, origin)]
@@ -157,7 +164,7 @@ class BackendParameters(ABC):
 
     @mixings
     def test_apply_mixes(self, mixing: float) -> None:
-        """``mixing·θ + (1−mixing)·Θ``, in every dtype."""
+        """``apply`` writes ``mixing·θ + (1−mixing)·Θ`` in every dtype."""
         before, target = drawn(10), drawn(11)
         model, parameters = self.bound(before)
         self._apply(parameters, target, mixing=mixing)
@@ -181,7 +188,7 @@ class BackendParameters(ABC):
 
     @mixings
     def test_read_only_arrays_can_be_applied(self, mixing: float) -> None:
-        """A fetched payload is read-only."""
+        """``stage`` and ``apply`` accept read-only arrays, since a fetched payload is read-only."""
         before, target = drawn(12), drawn(13)
         model, parameters = self.bound(before)
         arrays = {
@@ -213,7 +220,7 @@ class BackendParameters(ABC):
 
     @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
     def test_not_finite_names_the_parameters(self, bad: float) -> None:
-        """The names are sorted, and there are none after a repair."""
+        """``not_finite`` returns sorted names, and none once finite values have been applied."""
         clean = drawn(16)
         spoiled = {name: (dtype, values.copy()) for name, (dtype, values) in clean.items()}
         for name in ("scalar", "short", "brain"):
@@ -247,7 +254,7 @@ class BackendParameters(ABC):
 
     @pytest.mark.parametrize("nbytes", [1, 4096, 100_001])
     def test_allocated_memory_is_writable_and_of_that_size(self, nbytes: int) -> None:
-        """``pool().take`` returns writable bytes with any content."""
+        """``pool().take`` returns a writable view of bytes. Its initial content is unspecified."""
         memory = self.make_backend().pool().take(nbytes)
         memory[:] = b"\x7f" * nbytes
         assert (memory.nbytes, memory.format, memory.readonly) == (nbytes, "B", False)

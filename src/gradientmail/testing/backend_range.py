@@ -15,7 +15,7 @@ every_count = pytest.mark.parametrize("count", [1, 40_000, 2**20 + 5])
 
 
 class BackendRange(ABC):
-    """``is_finite``, ``clamp``, and the outer step's check for non-finite results."""
+    """Tests of ``is_finite``, ``clamp``, and the outer step's check for non-finite results."""
 
     @abstractmethod
     def make_backend(self) -> Backend:
@@ -26,7 +26,10 @@ class BackendRange(ABC):
     def test_one_value_that_is_not_finite_is_found_wherever_it_is(
         self, dtype: str, count: int
     ) -> None:
-        """It is found at the start, middle or end, even beside an infinity of opposite sign."""
+        """``is_finite`` finds a NaN or infinity at the start, in the middle or at the end.
+
+        Two infinities of opposite sign must not hide each other.
+        """
         backend = self.make_backend()
         values = np.array(draw((count,), 1, dtype))
         assert backend.is_finite(put(backend, values, dtype).array)
@@ -39,7 +42,7 @@ class BackendRange(ABC):
 
     @every_dtype
     def test_sums_that_overflow_are_finite_values(self, dtype: str) -> None:
-        """The largest values are finite, however many there are."""
+        """An array of the dtype's largest values is finite, although their sum may overflow."""
         backend = self.make_backend()
         values = np.full(40_000, LARGEST[dtype], np.float32)
         assert backend.is_finite(put(backend, values, dtype).array)
@@ -47,7 +50,7 @@ class BackendRange(ABC):
 
     @every_count
     def test_the_outer_step_tells_whether_it_came_out_finite(self, count: int) -> None:
-        """One non-finite master value counts at any position; large finite ones do not."""
+        """``nesterov`` returns False if any master value is not finite, and True for large ones."""
         assert self._stepped(np.full(count, LARGEST["F32"], np.float32))
         for place in {0, count // 2, count - 1}:
             for value in NOT_FINITE:
@@ -85,7 +88,7 @@ class BackendRange(ABC):
 
     @every_dtype
     def test_the_largest_values_are_their_own_limit(self, dtype: str) -> None:
-        """Infinities become the largest finite values, and nothing else changes."""
+        """If the limit is the dtype's largest finite value, ``clamp`` changes only infinities."""
         backend, limit = self.make_backend(), LARGEST[dtype]
         values = np.array([np.inf, -np.inf, limit, -limit, 1.5, -0.25], np.float32)
         placed = put(backend, values, dtype)

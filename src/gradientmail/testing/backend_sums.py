@@ -1,4 +1,4 @@
-"""The part of the backend contract about sums over a tensor, against float64."""
+"""The backend contract's tests of sums over a tensor, which compare results with float64."""
 
 import math
 
@@ -17,7 +17,7 @@ counts = pytest.mark.parametrize("count", [5, 40_000, 2**20 + 5])
 
 
 class BackendSums(OverArrays):
-    """Sums of squares and of products."""
+    """Tests of sums of squares and of dot products."""
 
     @every_shape
     @every_dtype
@@ -36,7 +36,10 @@ class BackendSums(OverArrays):
     @every_dtype
     @pytest.mark.parametrize("count", [2**20, 2**20 + 5])
     def test_sums_of_large_tensors_are_nearly_float64(self, count: int, dtype: str) -> None:
-        """Partial sums may be fp32, which can be biased for 16-bit values."""
+        """Large tensors may use fp32 partial sums, so the tolerance is wider.
+
+        It is widest for 16-bit inputs, whose rounding errors in fp32 can be biased.
+        """
         x, y = draw((count,), 1, dtype), draw((count,), 2, dtype)
         bound = 1e-9 if dtype == "F32" else 1e-7
         backend, length = self.make_backend(), float(count)
@@ -48,7 +51,7 @@ class BackendSums(OverArrays):
     @counts
     @pytest.mark.parametrize("scale", [LARGEST, 1e25, 1e19, 1e-19, 1e-25, 1e-38, 1e-45])
     def test_sums_neither_overflow_nor_underflow(self, count: int, scale: float) -> None:
-        """Norms of values near 1e±25 and beyond."""
+        """Sums stay accurate even if the square of each value overflows or underflows in fp32."""
         x = np.full(count, scale, np.float32)
         x[::2] *= np.float32(0.5)
         expected = float((wide(x) ** 2).sum())
@@ -72,7 +75,7 @@ class BackendSums(OverArrays):
         assert dot == pytest.approx(expected, rel=1e-7, abs=0.0)
 
     def test_products_outside_fp32_of_both_signs(self) -> None:
-        """In fp32 the sum of the first part is inf, that of the second -inf."""
+        """The dot product is accurate even if, in fp32, some products are inf and the rest -inf."""
         first, second = 700_000, 400_000
         x = np.full(first + second, 1e20, np.float32)
         y = x.copy()
@@ -101,7 +104,10 @@ class BackendSums(OverArrays):
     @pytest.mark.parametrize("count", [1, 50_000, 2**20 + 5])
     @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
     def test_squares_show_what_is_not_finite(self, dtype: str, count: int, bad: float) -> None:
-        """A non-finite element at any position shows in the sum, fused or not, with no warning."""
+        """A non-finite element at any position makes the sum of squares non-finite.
+
+        The same holds for ``dot_squares`` and ``subtract_squares``. None of the calls may warn.
+        """
         backend, x = self.make_backend(), draw((count,), 1, dtype)
         left = self.put(x, dtype)
         for place in {0, count // 2, count - 1}:

@@ -1,7 +1,7 @@
-"""Inspectable arrays and reference formats for the backend contract.
+"""Arrays whose bytes a test can inspect, and reference implementations of the payload formats.
 
-Each format is computed in float64 from its exponent bits, mantissa bits and bias, by searching a
-table of all its values. That is slow, but independent of every backend.
+For each format, a table of all its values is computed in float64 from its mantissa bits and its
+bias. Encoding searches that table. That is slow, but independent of every backend.
 """
 
 import functools
@@ -26,7 +26,7 @@ type Codes = NDArray[np.int64]
 
 LARGEST = float(np.finfo(np.float32).max)
 BLOCK = 32
-"""Elements of an F4 tensor that share a scale."""
+"""This many consecutive elements of an F4 tensor share one scale."""
 
 
 def _magnitudes(mantissa_bits: int, bias: int, count: int) -> Doubles:
@@ -45,7 +45,7 @@ TABLES: dict[str, Doubles] = {
     "F8_E4M3": _magnitudes(3, 7, 0x7E + 1),
     "F4": _magnitudes(1, 1, 8),
 }
-"""The values of the codes of each format, in order."""
+"""For each format, its non-negative values, indexed by their code."""
 
 
 def nearest(x: Doubles, table: Doubles) -> Codes:
@@ -57,7 +57,7 @@ def nearest(x: Doubles, table: Doubles) -> Codes:
 
 
 def rounded(x: Doubles, dtype: str) -> Floats:
-    """``x`` rounded to ``dtype`` (F32, F16, BF16), to nearest even, as fp32."""
+    """Round ``x`` to ``dtype`` (F32, F16 or BF16), ties to even. Return the result as fp32."""
     if dtype == "F32":
         with np.errstate(over="ignore"):
             return x.astype(np.float32)
@@ -69,13 +69,16 @@ def rounded(x: Doubles, dtype: str) -> Floats:
 
 
 def exponents(largest: Doubles, below: int) -> Codes:
-    """``k`` for the largest magnitudes of tensors or blocks."""
+    """The exponent of each scale: ``k = ⌊log2 largest⌋ − below``, clamped to [−126, 127].
+
+    ``largest`` holds the largest magnitude of each tensor or block. Where it is zero, ``k`` is 0.
+    """
     exact = np.frexp(largest)[1] - 1 - below
     return np.where(largest > 0.0, np.clip(exact, -126, 127), 0).astype(np.int64)
 
 
 def encoded(values: Floats, dtype: str) -> tuple[bytes, bytes]:
-    """The data and scales that ``Backend.encode`` must write; empty bytes for no scales."""
+    """The data and scales that ``Backend.encode`` must write. Unscaled formats give ``b""``."""
     x = values.astype(np.float64).reshape(-1)
     if dtype == "F32":
         return values.tobytes(), b""
@@ -96,7 +99,8 @@ def encoded(values: Floats, dtype: str) -> tuple[bytes, bytes]:
 def decoded(data: bytes, dtype: str, scale: bytes, shape: tuple[int, ...]) -> Floats:
     """The values that ``Backend.decode`` must read from these bytes.
 
-    E4M3 turns fp32's largest values into infinity. Codes for NaN are not supported.
+    The largest fp32 values round up in E4M3, and so decode to infinity. This function does not
+    support the codes for NaN.
     """
     if dtype == "F32":
         return np.frombuffer(data, "<f4").reshape(shape)
@@ -155,12 +159,12 @@ def blank(backend: Backend, dtype: str, shape: tuple[int, ...]) -> Placed:
 
 
 def put(backend: Backend, values: Floats, dtype: str = "F32") -> Placed:
-    """An array of these values, which ``dtype`` (F32, F16, BF16) can represent."""
+    """Make a backend array of ``values``. They must be exact in ``dtype`` (F32, F16 or BF16)."""
     return put_bytes(backend, bytearray(raw(values, dtype)), dtype, values.shape)
 
 
 def raw(values: Floats, dtype: str) -> bytes:
-    """The bytes of values that ``dtype`` (F32, F16, BF16) can represent, including NaN."""
+    """The bytes of ``values`` in ``dtype`` (F32, F16 or BF16). Each must be exact in it, or NaN."""
     if dtype == "F32":
         return values.astype("<f4").tobytes()
     if dtype == "F16":
@@ -172,14 +176,14 @@ def raw(values: Floats, dtype: str) -> bytes:
 def put_bytes(
     backend: Backend, data: bytes | bytearray, dtype: str, shape: tuple[int, ...]
 ) -> Placed:
-    """An array over these bytes; over ``bytes`` it is read-only, as a fetched payload is."""
+    """Make an array that views ``data``. For ``bytes`` it is read-only, like a fetched payload."""
     memory = memoryview(data)
     return Placed(backend.array(memory, dtype, shape), memory, TensorSpec("x", dtype, shape))
 
 
 @functools.lru_cache(maxsize=512)
 def draw(shape: tuple[int, ...], seed: int, dtype: str = "F32", scale: float = 1.0) -> Floats:
-    """Normal random values of ``dtype``; the same for the same seed. Read-only."""
+    """A read-only array of normally distributed ``dtype`` values. Equal seeds give equal values."""
     normal = np.array(np.random.default_rng(seed).standard_normal(shape)) * scale
     values = np.array(rounded(normal, dtype))
     values.flags.writeable = False

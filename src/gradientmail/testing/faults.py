@@ -1,6 +1,6 @@
 """Wrappers that make any mailbox fail, hang, slow down, disconnect or count its calls.
 
-They can be stacked. Each serves one event loop at a time.
+The wrappers can be stacked. Only one event loop at a time may use each of them.
 """
 
 import asyncio
@@ -15,17 +15,20 @@ from gradientmail.mailbox.wrapped import Call, Operation, WrappedMailbox
 from gradientmail.runtime.clock import Clock
 
 type Strike = Literal["before", "after"]
-"""Whether the store has acted when the call fails."""
+"""Whether a call fails before or after the store has acted."""
 
 type Decide = Callable[[Operation, str], Strike | None]
-"""Whether, and how, a call fails, by its operation and its (first) key or prefix."""
+"""Given a call's operation and its key or prefix, returns how the call fails, or None for success.
+
+For a call with several keys, it gets the first one.
+"""
 
 
 class FaultyMailbox(WrappedMailbox):
-    """Fails the calls that ``decide`` names, with ``MailboxUnavailable``.
+    """Raises ``MailboxUnavailable`` for the calls that ``decide`` selects.
 
-    ``"before"``: the store never hears of the call. ``"after"``: it acts and the answer is lost,
-    which is what makes a put ambiguous.
+    With ``"before"``, the call never reaches the store. With ``"after"``, the store acts and its
+    response is lost, so the caller of a put cannot know whether it succeeded.
     """
 
     def __init__(self, inner: Mailbox, decide: Decide) -> None:
@@ -45,7 +48,10 @@ class FaultyMailbox(WrappedMailbox):
 
 
 def fail_nth(number: int, strike: Strike, *operations: Operation) -> Decide:
-    """Fail only the ``number``-th call, from 1, of ``operations`` (of all when none is named)."""
+    """Fail only the ``number``-th call, counting from 1.
+
+    If ``operations`` are given, only calls of these operations are counted.
+    """
     seen = 0
 
     def decide(operation: Operation, key: str) -> Strike | None:
@@ -91,7 +97,7 @@ class PartitionedMailbox(WrappedMailbox):
 
 
 class HangingMailbox(WrappedMailbox):
-    """Between ``hang()`` and ``release()`` calls neither act nor fail."""
+    """After ``hang()``, new calls block until ``release()``. Only then do they reach the store."""
 
     def __init__(self, inner: Mailbox) -> None:
         """Start released."""
@@ -118,7 +124,7 @@ class SlowMailbox(WrappedMailbox):
     """Delays each request and each response by ``seconds`` on ``clock``."""
 
     def __init__(self, inner: Mailbox, *, clock: Clock, seconds: float) -> None:
-        """``seconds`` is one way, and may be changed at any time."""
+        """``seconds`` is the delay in each direction. It may be changed at any time."""
         super().__init__(inner)
         self.seconds = seconds
         self._clock = clock
@@ -133,7 +139,7 @@ class SlowMailbox(WrappedMailbox):
 
 
 class CountingMailbox(WrappedMailbox):
-    """Counts calls by operation, and the bytes of objects."""
+    """Counts the calls of each operation, and the bytes of the objects sent and received."""
 
     def __init__(self, inner: Mailbox) -> None:
         """Start at zero."""
@@ -141,7 +147,7 @@ class CountingMailbox(WrappedMailbox):
         self.calls: Counter[Operation] = Counter()
         """Calls begun, by operation."""
         self.sent_bytes = 0
-        """Bytes passed to ``put_if_absent``, whatever it answered."""
+        """Bytes passed to ``put_if_absent``, whether or not it created the object."""
         self.received_bytes = 0
         """Bytes that ``get`` returned."""
 
@@ -156,7 +162,7 @@ class CountingMailbox(WrappedMailbox):
 
 
 def received_bytes(call: Call, result: object) -> int:
-    """The size of the object that ``call`` returned, 0 when it was not a ``get`` of one."""
+    """The size in bytes of the object that a ``get`` returned; 0 for any other call or result."""
     if call.operation != "get" or not isinstance(result, Buffer):
         return 0
     with memoryview(result) as view:

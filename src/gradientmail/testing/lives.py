@@ -1,4 +1,4 @@
-"""One node of a plan, through all its processes: it joins, trains, dies, comes back, leaves."""
+"""Simulates one node of a plan across its restarts: it joins, trains, dies, returns and leaves."""
 
 import asyncio
 import hashlib
@@ -44,7 +44,7 @@ MOST_A_STEP = 504 / 20_000
 def drift(number: int) -> Callable[[object, int], None]:
     """A fake training step that moves the model differently on every node and in every step.
 
-    If rounding would move a value by more than ``MOST_A_STEP``, it stays unchanged.
+    If a value would move by more than ``MOST_A_STEP`` after rounding, the step does not change it.
     """
 
     def change(model: object, local_step: int) -> None:
@@ -66,7 +66,10 @@ def drift(number: int) -> Callable[[object, int], None]:
 
 
 class Life:
-    """One learner id of a plan. Its processes follow each other, or overlap as twins."""
+    """All simulated processes that use one learner id of a plan.
+
+    A process that starts while the previous one still runs is called its *twin*.
+    """
 
     def __init__(
         self, plan: Plan, number: int, store: SimulatedStore, recording: RecordingMailbox
@@ -81,11 +84,14 @@ class Life:
         """The number of that process, counted from 1."""
         self._views: list[SimulatedMailbox] = []
         self.calls: StrikingMailbox | None = None
-        """The first process's calls to the store."""
+        """Counts the first process's store calls, and injects the planned failures into them."""
         self.work: StrikingWork | None = None
-        """The first process's work on other threads."""
+        """Counts the first process's background jobs, and injects their planned failures."""
         self.healthy_since: float | None = None
-        """When the newest process last became able to work; None while it is not."""
+        """The time at which the newest process last started, resumed or reconnected.
+
+        It is None after a crash, a pause or a disconnection, and once the process has ended.
+        """
         self.peers: Sequence[Life] = ()
         """All lives of the plan."""
         self.fault_free = not plan.faults and not plan.strikes
@@ -100,7 +106,7 @@ class Life:
 
     @property
     def own(self) -> NodePlan:
-        """Its part of the plan."""
+        """This node's part of the plan."""
         return self.plan.nodes[self.number]
 
     def alive(self) -> bool:
@@ -110,7 +116,7 @@ class Life:
     # Faults and commands of the plan
 
     def start(self) -> None:
-        """Start a process; a second one while the first still runs is its twin."""
+        """Start a process. If the previous one still runs, the new one is its twin."""
         if self._processes:
             self._replaced = self._replaced or self.alive()
             self.recording.share(self.own.name)
@@ -151,7 +157,7 @@ class Life:
             self.healthy_since = asyncio.get_running_loop().time()
 
     def spoil(self) -> None:
-        """Put NaN into its parameters, unless it is already leaving."""
+        """Put NaN into the node's parameters, unless the node is already leaving."""
         if self.node is not None and self._left < self._joined:
             model = self.node.training.model
             assert isinstance(model, Vector)
@@ -163,9 +169,10 @@ class Life:
         self._training = False
 
     async def leave(self) -> None:
-        """Close cleanly. A process that has not joined yet ends, as by Ctrl-C.
+        """Leave the run cleanly. A process that is still joining is cancelled, as by Ctrl-C.
 
-        Otherwise it would join only to leave, and replace any process started after it.
+        Otherwise that process would finish joining only to leave again. By joining late, it would
+        also replace any process that was started after it.
         """
         self._left = self._processes
         for task in self._joining:
@@ -254,7 +261,7 @@ class Life:
         self._check_settled(node, missed)
 
     def _check_settled(self, node: SimulatedNode, missed: tuple[int, ...]) -> None:
-        """Check that a node that has left holds the versions that it has seen."""
+        """After a node has left, check that its model holds the newest commits that it saw."""
         model = node.training.model
         assert isinstance(model, Vector)
         if missed:
@@ -265,7 +272,7 @@ class Life:
                     self.recording.tell("convergence", self.own.name, f"{name} is not committed")
 
     def _check_anchors(self, node: SimulatedNode) -> None:
-        """Check that its anchors equal committed payloads, byte for byte."""
+        """Check that the node's anchors equal committed payloads, byte for byte."""
         run, records = self.recording.run, self.recording.records
         assert run is not None
         for fragment, version in enumerate(node.learner.versions):
@@ -282,7 +289,7 @@ class Life:
                 self.recording.tell("anchors", self.own.name, f"is not the bytes of {ref.key}")
 
     def _heard(self, node: SimulatedNode, event: Event) -> None:
-        """Check that the node's events are true."""
+        """Check that an event of the node agrees with what really happened."""
         match event:
             case RoundCommitted(round=number):
                 records = self.recording.records
@@ -311,7 +318,7 @@ class Life:
                 pass
 
     def _beats_in_time(self) -> bool:
-        """Whether the link is fast and reliable enough for the three calls of a renewal."""
+        """Whether the link never fails, and is fast enough for a lease renewal's three calls."""
         link = self.own.connection
         way = link.latency_seconds + link.jitter_seconds
         return not link.failures and 12 * way < self.plan.lease_timeout

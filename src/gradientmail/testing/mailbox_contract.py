@@ -7,8 +7,8 @@ Subclass ``MailboxContract`` under a name that pytest collects, and give it the 
         def open_mailbox(self, tmp_path):
             return lambda: MyMailbox(tmp_path)
 
-Each test runs its own event loops; no plugin is needed. For the values in a failed assertion, call
-``pytest.register_assert_rewrite("gradientmail.testing")`` in ``conftest.py``.
+Each test runs its own event loops, so no asyncio plugin is needed. To see the values in a failed
+assertion, call ``pytest.register_assert_rewrite("gradientmail.testing")`` in ``conftest.py``.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ ORDERED_KEYS = (
     "\uff5e",
     "\U00010000",
 )
-"""Keys in UTF-8 byte order, which differs from both folder order and UTF-16 order."""
+"""Keys in UTF-8 byte order. Sorting them folder by folder, or as UTF-16, gives other orders."""
 
 REFUSED_KEYS = (
     "",
@@ -67,10 +67,10 @@ class MailboxContract(MailboxRaces):
     many_keys = 120
     """The number of objects in ``test_many_keys``."""
     examples = 25
-    """How many random histories are compared with the model."""
+    """The number of random call sequences in ``test_agrees_with_a_dictionary``."""
 
     def test_is_a_mailbox(self, open_mailbox: OpenMailbox) -> None:
-        """The four operations are there."""
+        """The object has the four operations of a ``Mailbox``."""
         assert isinstance(open_mailbox(), Mailbox)
 
     def test_first_put_wins(self, open_mailbox: OpenMailbox) -> None:
@@ -86,7 +86,7 @@ class MailboxContract(MailboxRaces):
         asyncio.run(main())
 
     def test_any_contiguous_buffer_of_bytes(self, open_mailbox: OpenMailbox) -> None:
-        """Bytes, bytearray, views writable and not, parts of buffers, and the empty object."""
+        """A put accepts bytes, bytearrays, read-only and writable views, slices and empty data."""
         values: list[Buffer] = [
             b"bytes",
             bytearray(b"bytearray"),
@@ -185,7 +185,10 @@ class MailboxContract(MailboxRaces):
         asyncio.run(main())
 
     def test_list_cuts_at_any_prefix(self, open_mailbox: OpenMailbox) -> None:
-        """A prefix may end inside a name, be a key, or match nothing; ``after`` may lie outside."""
+        """A prefix may end inside a name, equal a key, or match nothing.
+
+        ``after`` need not begin with the prefix.
+        """
 
         async def main() -> None:
             mailbox = open_mailbox()
@@ -226,7 +229,10 @@ class MailboxContract(MailboxRaces):
         asyncio.run(main())
 
     def test_delete(self, open_mailbox: OpenMailbox) -> None:
-        """Only the given keys are deleted, and can be recreated. Missing keys are ignored."""
+        """``delete`` removes only the given keys, and ignores missing ones.
+
+        A deleted key can be created again.
+        """
 
         async def main() -> None:
             mailbox = open_mailbox()
@@ -262,5 +268,5 @@ class MailboxContract(MailboxRaces):
         asyncio.run(main())
 
     def test_agrees_with_a_dictionary(self, open_mailbox: OpenMailbox) -> None:
-        """Random histories do to the store what they do to a ``dict``."""
+        """Random sequences of calls give the same results on the store as on a ``dict``."""
         check_histories(open_mailbox(), self.examples)

@@ -1,4 +1,4 @@
-"""Random histories of a mailbox, compared with a dictionary step by step."""
+"""Runs random *histories*, or sequences of calls, on a mailbox and a dict, and compares results."""
 
 import asyncio
 import itertools
@@ -12,7 +12,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.testing.mailbox_races import content
 
 _FOLDERS = st.sampled_from(["", "a/", "b/", "a/b/", "é/", "a/é/"])
-# These names sort next to the folders. None equals a folder, since not every store allows that.
+# These names sort next to the folders' names. No name equals a folder's, which some stores forbid.
 _NAMES = st.sampled_from(["a b", "a-b", "a.b", "ab", "b0", "é.", "\uff5e", "\U00010000"])
 _KEYS = st.builds(str.__add__, _FOLDERS, _NAMES)
 _TEXTS = st.one_of(_KEYS, _FOLDERS, st.sampled_from(["a", "a/a", "é", "\U0010ffff"]))
@@ -28,7 +28,10 @@ _OPERATIONS = st.one_of(
 async def replay(
     mailbox: Mailbox, space: str, model: dict[str, bytes], history: Sequence[tuple[Any, ...]]
 ) -> None:
-    """Apply ``history`` to the mailbox below ``space`` and to the model; compare every answer."""
+    """Apply ``history`` to the mailbox and to the dict ``model``, and compare every result.
+
+    In the mailbox, every key gets the prefix ``space``.
+    """
     for operation, *arguments in history:
         if operation == "put":
             key, data = arguments

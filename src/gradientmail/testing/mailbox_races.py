@@ -13,18 +13,18 @@ type OpenMailbox = Callable[[], Mailbox]
 
 
 def content(data: Buffer | None) -> bytes:
-    """The bytes of an object that must be there."""
+    """Assert that a ``get`` found its object, and return the object's bytes."""
     assert data is not None
     return bytes(memoryview(data).cast("B")) if memoryview(data).nbytes else b""
 
 
 def holds(data: Buffer | None, expected: bytes) -> bool:
-    """Whether the object has these bytes. A bool spares pytest the diff of large objects."""
+    """Whether the object has these bytes. Asserting a bool avoids pytest's huge diff."""
     return content(data) == expected
 
 
 async def fill(mailbox: Mailbox, keys: Iterable[str]) -> None:
-    """Create every key, with itself as content."""
+    """Create an object under every key. Its content is the key itself."""
     created = await asyncio.gather(*(mailbox.put_if_absent(key, key.encode()) for key in keys))
     assert all(created)
 
@@ -41,7 +41,7 @@ class MailboxRaces:
         raise NotImplementedError("override the fixture open_mailbox")
 
     def test_one_of_32_tasks_wins(self, open_mailbox: OpenMailbox) -> None:
-        """Concurrent puts of one key: one True, and its bytes are there."""
+        """Exactly one of many concurrent puts of a key returns True, and its bytes are stored."""
 
         async def main() -> None:
             boxes = [open_mailbox(), open_mailbox()]
@@ -55,7 +55,7 @@ class MailboxRaces:
         asyncio.run(main())
 
     def test_one_of_several_threads_wins(self, open_mailbox: OpenMailbox) -> None:
-        """One instance driven by eight threads with a loop each."""
+        """Exactly one put wins when eight threads, each with its own loop, share one mailbox."""
         mailbox = open_mailbox()
         keys = [f"threads/{n}" for n in range(10)]
         wins: dict[str, list[int]] = {key: [] for key in keys}
@@ -77,7 +77,10 @@ class MailboxRaces:
             assert content(asyncio.run(_get(mailbox, key))) == b"%d" % wins[key][0]
 
     def test_cancelled_put_is_whole_or_absent(self, open_mailbox: OpenMailbox) -> None:
-        """This holds even if the caller overwrites its buffer right after the cancellation."""
+        """A cancelled put stores the whole object or nothing.
+
+        This holds even if the caller overwrites its buffer right after the cancellation.
+        """
 
         async def main() -> None:
             mailbox = open_mailbox()
@@ -96,7 +99,7 @@ class MailboxRaces:
         asyncio.run(main())
 
     def test_readers_see_whole_objects(self, open_mailbox: OpenMailbox) -> None:
-        """A reader in another thread finds each object absent or whole while it is written."""
+        """While an object is being written, a reader in another thread gets all of it or None."""
         writer, reader = open_mailbox(), open_mailbox()
         keys = [f"whole/{number}" for number in range(6)]
         value = b"\x01" * 2**20
@@ -126,7 +129,7 @@ class MailboxRaces:
         assert failures == []
 
     def test_puts_race_with_deletes(self, open_mailbox: OpenMailbox) -> None:
-        """Deleting the last object below a prefix while another is put there loses neither."""
+        """Deleting the last object below a prefix does not disturb a concurrent put below it."""
 
         async def main() -> None:
             one, two = open_mailbox(), open_mailbox()
@@ -143,7 +146,7 @@ class MailboxRaces:
 
 
 def run_threads(target: Callable[[int], None], count: int) -> None:
-    """Run ``target(0)`` … in ``count`` threads; raise the first error that one of them raised."""
+    """Run ``target(n)`` in a thread for each ``n`` below ``count``. Re-raise the first error."""
     errors: list[BaseException] = []
 
     def run(number: int) -> None:

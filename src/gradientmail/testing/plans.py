@@ -1,6 +1,6 @@
-"""Plans of simulated worlds: their nodes and faults, drawn from a seed or written by hand.
+"""A plan lists the nodes and faults of a simulated run. It is drawn from a seed or written by hand.
 
-A plan is a value: the same plan gives the same history, on every machine.
+Plans are immutable. The same plan gives the same sequence of writes and deletes on every machine.
 """
 
 from dataclasses import dataclass, replace
@@ -34,11 +34,12 @@ class Fault:
 
     * ``crash``: the node ends as by SIGKILL, and restarts after ``seconds``.
     * ``pause``: the node is stopped for ``seconds``.
-    * ``partition``, ``outage``: this node, or every node, cannot reach the store.
+    * ``partition``: the node cannot reach the store for ``seconds``.
+    * ``outage``: no node can reach the store for ``seconds``.
     * ``leave``: the node leaves cleanly and joins again.
-    * ``twin``: another process joins with its id and replaces it.
+    * ``twin``: a second process joins with the node's id, and replaces the first.
     * ``vandal``: invalid snapshots and foreign objects appear.
-    * ``not_finite``: its parameters become NaN.
+    * ``not_finite``: one value in each of the node's tensors becomes NaN.
     """
 
     at_seconds: float
@@ -65,9 +66,9 @@ STRIKES: tuple[How, ...] = (
     "crash after",
     "pause after",
 )
-"""How a call of the store goes wrong, before or after it acts."""
+"""The ways in which a store call can go wrong, before or after the store acts."""
 WORK_STRIKES: tuple[How, ...] = ("work before", "work after")
-"""How a background job fails (with ``MemoryError``), before or after it runs."""
+"""The ways in which a background job can raise ``MemoryError``: before or after it runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,7 @@ class Strike:
 
 @dataclass(frozen=True, slots=True)
 class NodePlan:
-    """One node."""
+    """A node's name, start time, speed and connection."""
 
     name: str
     joins_at: float = 0.0
@@ -97,7 +98,7 @@ class Formats:
     parameters: tuple[str, ...] = ("F32",)
     """The dtypes (F32, F16 or BF16), assigned to the tensors in rotation."""
     compressed: tuple[bool, ...] = (False,)
-    """Whether to write zstd, which must be installed; assigned to the nodes in rotation."""
+    """Whether a node compresses payloads (needs zstandard), assigned to the nodes in rotation."""
     buffers: bool = False
     """Whether models have buffers, which are averaged."""
 
@@ -107,7 +108,10 @@ PLAIN = Formats()
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A simulation's script. Faults occur for ``seconds``; then the nodes converge and leave."""
+    """The script of a simulation.
+
+    Faults begin within the first ``seconds``. When they are over, the nodes converge and leave.
+    """
 
     algorithm: DiLoCo
     nodes: tuple[NodePlan, ...]
@@ -133,12 +137,12 @@ ALGORITHMS = (
 
 
 def random_plan(seed: int) -> Plan:
-    """The plan of a seed: 1 to 4 nodes, up to 6 faults in a minute or two, any formats."""
+    """Draw a plan with 1 to 4 nodes, up to 6 faults within 40 or 80 seconds, and random formats."""
     return with_random_formats(faulty_plan(seed), seed)
 
 
 def with_random_formats(plan: Plan, seed: int) -> Plan:
-    """Give the plan random formats for half of all seeds. Its faults stay the same."""
+    """For half of all seeds, give the plan random formats. Its faults stay the same."""
     random = Random(f"formats {seed}")
     if random.random() < 0.5:
         return plan
@@ -159,7 +163,7 @@ def with_random_formats(plan: Plan, seed: int) -> Plan:
 
 
 def faulty_plan(seed: int) -> Plan:
-    """A seed's plan in F32. A third of these plans have updates in their commits."""
+    """Draw a plan that uses only F32. In a third of these plans, commits also carry the update."""
     random = Random(f"plan {seed}")
     count = random.choice((1, 2, 2, 3, 3, 4))
     seconds = random.choice((40.0, 80.0))
@@ -199,10 +203,11 @@ def faulty_plan(seed: int) -> Plan:
 
 
 def long_plan(seed: int) -> Plan:
-    """A run of several hours. One or two nodes stay throughout; others join and are killed.
+    """Draw a plan of several hours, in which many short-lived nodes join and are killed.
 
-    Each short-lived node has a unique id, like a session with the default id. One node sleeps until
-    its lease is swept. Each round takes minutes, which keeps the number of rounds small.
+    Each of these has a unique id, like a session with the default id. One or two other nodes run
+    throughout, and one more is paused until its lease has been swept. Each round takes minutes,
+    which keeps the number of rounds small.
     """
     random = Random(f"long plan {seed}")
     settled, passing = random.choice((1, 2)), random.choice((8, 20))

@@ -20,11 +20,12 @@ from gradientmail.verification.reading import memory
 LENGTHENING = {"F8_E4M3": 1.0 + 2.0**-4, "F4": 1.2}
 """The largest factor by which rounding may increase a delta's norm, by format.
 
-No value rounds to more than the largest of its tensor or block does. That one grows by a sixteenth
-at most in E4M3, and from just over 5 to 6 in E2M1.
+The largest magnitude in a tensor or block bounds all of its values, also after rounding. In E4M3,
+rounding increases that magnitude by at most a sixteenth. In E2M1 (F4), the worst case is a value
+just over 5 that rounds to 6.
 """
 ROUNDING = 1e-5
-"""Relative error of the sums of a commit in fp32."""
+"""The relative error allowed in an averaged buffer, since a commit computes its sums in fp32."""
 
 
 def delta_sha256(backend: Backend, run: Run, outgoing: Outgoing) -> str:
@@ -44,7 +45,7 @@ def delta_sha256(backend: Backend, run: Run, outgoing: Outgoing) -> str:
 def delta_arrays(
     backend: Backend, run: Run, fragment: Fragment, delta: Payload
 ) -> dict[str, Array]:
-    """A delta as a closer decodes it."""
+    """Decode a delta's payload in the same way as a closer does."""
     blank = partial(fp32_array, backend, take=memory)
     arrays, dtype = payload_arrays(backend, delta), run.algorithm.delta_dtype
     return decode_tensors(backend, arrays, dtype, fragment.specs, blank)
@@ -53,9 +54,9 @@ def delta_arrays(
 def delta_fault(
     backend: Backend, run: Run, record: SnapshotRecord, delta: Payload, most_a_step: float
 ) -> tuple[str, str] | None:
-    """The invariant that a readable delta violates, and a description; None if it is fine.
+    """Return the name of the invariant that a delta violates, with a description; else None.
 
-    No step of its learner moves a value by more than ``most_a_step``.
+    ``most_a_step`` is the largest change that one step of the learner can make to a value.
     """
     fragment = run.fragments[run.schedule.fragment(record.round)]
     decoded = delta_arrays(backend, run, fragment, delta)

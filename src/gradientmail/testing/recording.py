@@ -1,8 +1,8 @@
-"""A store that knows the protocol: it checks every write and delete against what a run may do.
+"""A store that checks every write and delete against the protocol.
 
 It checks all invariants of ``gradientmail.verification`` at each commit, while the deltas still
-exist. It also checks what a later reader cannot see: the order of writes, and that nothing is
-deleted while a node may need it.
+exist. It also checks two things that a later reader cannot: that writes come in the right order,
+and that nothing is deleted while a node may need it.
 """
 
 import hashlib
@@ -59,7 +59,7 @@ WITNESSED: Mapping[str, str] = MappingProxyType(
 
 
 class RecordingMailbox(MemoryMailbox):
-    """A store in memory that collects violations, and a hash of everything that happened."""
+    """An in-memory store that collects violations, and keeps a hash of all writes and deletes."""
 
     def __init__(
         self,
@@ -71,8 +71,8 @@ class RecordingMailbox(MemoryMailbox):
     ) -> None:
         """``backend`` recomputes commits, and ``now`` gives the history's timestamps.
 
-        No step of a learner moves a value further than ``most_a_step``. ``averaged`` are the
-        models' buffers.
+        ``most_a_step`` is the largest change that one training step can make to a value.
+        ``averaged`` names the models' averaged buffers.
         """
         super().__init__()
         self.violations: list[Violation] = []
@@ -89,9 +89,9 @@ class RecordingMailbox(MemoryMailbox):
         self._most_a_step = most_a_step
         self._averaged = frozenset(averaged)
         self._expected: dict[tuple[int, str], set[str]] = {}
-        """By round and learner, the sha256 of the deltas that follow from its snapshots."""
+        """By round and learner: the sha256 of each delta that the learner may publish."""
         self._plain: dict[str, str] = {}
-        """By key, the sha256 that compressed parameters have as safetensors."""
+        """By key of a compressed parameter payload: the sha256 of its uncompressed bytes."""
         self._history = hashlib.sha256()
         self._foreign: set[str] = set()
         self._exchange: Exchange | None = None
@@ -128,11 +128,11 @@ class RecordingMailbox(MemoryMailbox):
         expected.add(delta_sha256(self._backend, self.run, outgoing))
 
     def plain_sha256(self, theta: Ref) -> str:
-        """The sha256 of committed parameters as safetensors, whatever codec stored them."""
+        """The sha256 of the uncompressed payload that ``theta`` refers to."""
         return self._plain.get(theta.key, theta.sha256)
 
     def tell(self, invariant: str, key: str, detail: str) -> None:
-        """Note a violation."""
+        """Record a violation of ``invariant``, with the current time."""
         assert invariant in WITNESSED, invariant
         self.violations.append(Violation(invariant, key, f"{detail} (at {self._now():.3f} s)"))
 
@@ -196,7 +196,7 @@ class RecordingMailbox(MemoryMailbox):
             self._put(fragment.index, at_once(self._commits.initial(fragment)))
 
     def _put(self, fragment: int, state: Held | None) -> None:
-        """Hold a version that has been committed."""
+        """Keep ``state`` as the newest committed version of ``fragment``."""
         self._states[fragment] = state
         if state is not None and state.theta.ref.key.endswith(layout.ZSTD_EXT):
             self._plain[state.theta.ref.key] = sha256_hex(state.theta.buffer)
@@ -212,14 +212,14 @@ class RecordingMailbox(MemoryMailbox):
     def _snapshot(self, number: int, learner: str, key: str, data: bytes) -> None:
         record = SnapshotRecord.from_bytes(data)
         if number < len(self.records):
-            return  # late: nobody will look at it
+            return  # its round is already committed, so no closer will read it
         if record.payload.key not in self._objects:
             self.tell("order", key, "its payload is not there yet")
         else:
             self._check_delta(record)
         if record.rounds_seen >= len(self.records):
             self.tell("anchors", key, f"has seen round {record.rounds_seen}, not committed yet")
-        # With mixing a part of what was counted stays in the parameters, and is counted again.
+        # Mixing keeps part of the committed steps in the learner's next delta, so they count again.
         if self._counts_once(learner) and self.run is not None and record.steps:
             fragment = self.run.schedule.fragment(number)
             counted = self._counted.get((learner, fragment), 0)
@@ -248,7 +248,7 @@ class RecordingMailbox(MemoryMailbox):
             self.tell("deltas", record.key, "its delta is not that of a snapshot, rounded once")
 
     def _delta(self, record: SnapshotRecord) -> Payload | None:
-        """The payload of a snapshot; None, with a violation, if it cannot be read."""
+        """Fetch a snapshot's payload. If it is corrupt, record a violation and return None."""
         run, exchange = self.run, self._exchange
         if run is None or exchange is None:
             return None
@@ -290,7 +290,11 @@ class RecordingMailbox(MemoryMailbox):
             self._tell_again(violation)
 
     def _hash_delta(self, number: int, learner: str) -> Payload | None:
-        """Check a delta's hash independently of the exchange. Returns it if buffers need it."""
+        """Check a delta's hash without using the exchange's code.
+
+        Return the delta only if the hash is right and the models have averaged buffers, whose check
+        needs it.
+        """
         key = layout.snapshot_key(number, learner)
         try:
             record = SnapshotRecord.from_bytes(self._objects.get(key, b""))
@@ -349,7 +353,11 @@ class RecordingMailbox(MemoryMailbox):
         return [key for key, since in self._beat_at.items() if since < when]
 
     def check_sweep(self, key: str, kept: float) -> None:
-        """Check that a swept beat is ``kept`` seconds old, and that a note covers its number."""
+        """Check that the beat ``key`` may be swept.
+
+        It must be at least ``kept`` seconds old. A note in ``leases/_swept/`` must already hold its
+        number or a higher one.
+        """
         beat, since = layout.parse_beat_key(key), self._beat_at.get(key)
         if beat is None or since is None:
             return
@@ -360,7 +368,7 @@ class RecordingMailbox(MemoryMailbox):
             self.tell("deletes", key, "nothing says that beats went so far")
 
     def _counts(self, key: str, number: int) -> bool:
-        """Whether a snapshot can be merged; its learner may replace one that cannot."""
+        """Whether a snapshot can be merged. If it cannot, its learner may delete and replace it."""
         run = self.run
         try:
             record = SnapshotRecord.from_bytes(self._objects[key])
@@ -376,7 +384,7 @@ class RecordingMailbox(MemoryMailbox):
 
 
 class Witness(WrappedMailbox):
-    """One learner's access to the store, which checks its deletions of others' beats."""
+    """Wraps the store for one learner, and checks each deletion of another learner's beat."""
 
     def __init__(self, recording: RecordingMailbox, learner: str, kept_seconds: float) -> None:
         """Another learner's beat may be swept only once it is ``kept_seconds`` old."""

@@ -28,9 +28,9 @@ LIMIT_SECONDS = 20_000.0
 CALM_SECONDS = 12.0
 """Seconds without a commit after which nodes that no longer train count as settled."""
 RETRY_SECONDS = 60.0
-"""Seconds allowed for retries: two of the longest pauses, since the first retry may fail too."""
+"""Seconds allowed for retries: twice the longest backoff, since the first retry may fail too."""
 CALL_BYTES = 500
-"""Mean bytes per call: records have about 700, and most answers none."""
+"""A call is assumed to transfer this many bytes: a record has about 700, most responses none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +41,14 @@ class Outcome:
     operations: int
     """Writes and deletes that took effect."""
     calls: tuple[int, ...]
-    """By node: its first process's calls, without repeated polls."""
+    """For each node, the number of store calls of its first process, without repeated polls."""
     work: tuple[int, ...]
-    """By node: its first process's background jobs after joining."""
+    """For each node, the number of background jobs that its first process ran after joining."""
     most_objects: int
     most_beats: int
-    """The peak number of beats, including those of dead learners."""
+    """The peak number of lease beats in the store, including those of dead learners."""
     history: str
-    """A hash of all writes and deletes with their times: equal for equal plans."""
+    """A hash of all writes and deletes with their times. Equal plans give equal hashes."""
     violations: tuple[Violation, ...]
 
 
@@ -151,11 +151,17 @@ class Simulation:
     # Checks
 
     def bound_seconds(self) -> float:
-        """How long a round takes at most while one node and the store live.
+        """The longest time that a round may take while the store and at least one node work.
 
-        It is the sum of: that node's calls; its training until the next snapshot; two lease
-        timeouts, since a newly seen lease is trusted again; a takeover; the retry of a failed call;
-        two readings of planted objects; and ``in_flight`` more gaps for each non-finite delta.
+        The bound is the sum of:
+
+        * that node's store calls and polls;
+        * its training until the next snapshot;
+        * two lease timeouts, because a node trusts a lease that it sees for the first time;
+        * a takeover timeout;
+        * the retries of a failed call;
+        * the time to read the planted objects twice;
+        * ``in_flight`` more gaps of training for each ``not_finite`` fault.
         """
         plan, recording = self.plan, self.recording
         fragments = len(recording.run.fragments) if recording.run is not None else 1
@@ -183,7 +189,7 @@ class Simulation:
         return training + waits / slow + (RETRY_SECONDS if self._may_fail() else 0.0)
 
     def _may_fail(self) -> bool:
-        """Whether calls of a node may fail, and wait for their next try."""
+        """Whether the plan can make a store call fail, so that a node has to wait for a retry."""
         plan = self.plan
         cut = any(fault.kind in ("partition", "outage", "pause") for fault in plan.faults)
         return cut or bool(plan.strikes) or any(one.connection.failures for one in plan.nodes)
@@ -251,7 +257,7 @@ class Simulation:
         return {name: number for name, number in seen.items() if number != newest}
 
     async def _tidy(self) -> None:
-        """Check that a new node sweeps all leftovers within 4·P rounds."""
+        """Start a new node, and check that it sweeps all leftovers within 4 rounds per fragment."""
         run = self.recording.run
         assert run is not None
         alone = NodePlan("tidy", step_seconds=0.5)
@@ -290,7 +296,10 @@ def simulate(plan: Plan) -> Outcome:
 def main(
     arguments: Sequence[str] | None = None, say: Callable[[str], object] = sys.stdout.write
 ) -> int:
-    """Run the plans of many seeds; 1 when one of them fails. ``MissingExtra`` without zstandard."""
+    """Run the plans of many seeds. Return 1 if any of them fails, else 0.
+
+    Without ``--long``, it raises ``MissingExtra`` if zstandard is not installed.
+    """
     parser = argparse.ArgumentParser(
         prog="python -m gradientmail.testing.schedules", description=__doc__.partition("\n")[0]
     )

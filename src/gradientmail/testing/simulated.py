@@ -1,7 +1,8 @@
-"""One store in memory and many nodes, each with a connection of its own, under virtual time.
+"""Connects many nodes to one in-memory store, each over its own simulated link.
 
-Times are the running event loop's (``gradientmail.testing.virtual_time``). Everything random comes
-from the store's seed and the order in which the views were made, so a world repeats itself.
+Delays are measured on the running event loop's clock (see ``gradientmail.testing.virtual_time``).
+Random choices depend only on the store's seed and on the order in which its views were made, so a
+simulation is reproducible.
 """
 
 import asyncio
@@ -72,7 +73,10 @@ class SimulatedMailbox(WrappedMailbox):
         return result
 
     def _way(self, nbytes: int) -> Awaitable[None]:
-        """The delay of one direction. It is a world's most frequent wait, so not a coroutine."""
+        """Wait while a message of ``nbytes`` travels one way.
+
+        This is the most frequent wait of a simulation, so it avoids the overhead of a coroutine.
+        """
         link = self.connection
         jitter = link.jitter_seconds * self._random.random()
         return passing(link.latency_seconds + jitter + nbytes / link.bytes_per_second)

@@ -21,9 +21,9 @@ from gradientmail.testing.plans import STRIKES, WORK_STRIKES, Strike
 
 
 class StrikingMailbox(WrappedMailbox):
-    """Counts a node's calls, and injects each planned failure once.
+    """Counts a node's store calls, and injects each planned failure (``Strike``) once.
 
-    Repeated reads of a key are not counted, since all polls are alike.
+    A ``get`` is not counted if an earlier call used the same key, since all polls are alike.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class StrikingMailbox(WrappedMailbox):
         crash: Callable[[], None],
         pause: Callable[[], None],
     ) -> None:
-        """``crash`` and ``pause`` are called when the node is to end, or to stop for a while."""
+        """A "crash" strike calls ``crash``, and a "pause" strike calls ``pause``."""
         super().__init__(inner)
         self.count = 0
         self._strikes = {one.number: one.how for one in strikes if one.how in STRIKES}
@@ -67,10 +67,10 @@ class StrikingWork(Inline):
     """Counts a node's background jobs, and injects each planned failure once."""
 
     def __init__(self, strikes: Iterable[Strike]) -> None:
-        """Use only the strikes of work; ``StrikingMailbox`` uses the others."""
+        """Keep only the strikes on background jobs. ``StrikingMailbox`` injects the others."""
         self.count = 0
         self.counts = False
-        """Whether counting has begun. It begins after joining, where a failure would just raise."""
+        """Whether jobs are counted yet. It is False while joining, where a failure only raises."""
         self._strikes = {one.number: one.how for one in strikes if one.how in WORK_STRIKES}
 
     @override
@@ -87,7 +87,10 @@ class StrikingWork(Inline):
 
 
 def vandalism(run: Run, number: int, random: Random) -> dict[str, bytes]:
-    """Objects that every node must ignore or reject, in the rounds from ``number`` on."""
+    """Make objects that every node must ignore or reject, and return them by key.
+
+    They are foreign files, and invalid snapshots for round ``number`` and the round after it.
+    """
     found = {
         f"{prefix}{name}": b"\x00garbage"
         for prefix in ("rounds/", "snapshots/", "claims/", "leases/", "blobs/", "blobs/rounds/")
@@ -100,7 +103,10 @@ def vandalism(run: Run, number: int, random: Random) -> dict[str, bytes]:
 
 
 def _payload(layout_: PayloadLayout, value: float) -> bytes:
-    """A payload filled with ``value``. Unless all is F32, a finite value is only some constant."""
+    """A payload filled with ``value``.
+
+    If any tensor is not F32, a finite ``value`` is replaced by an arbitrary finite constant.
+    """
     nbytes = layout_.nbytes - len(layout_.header)
     if any(slot.dtype != "F32" for slot in layout_.slots.values()):
         return layout_.header + (b"\xff" if math.isnan(value) else b"\x3c") * nbytes

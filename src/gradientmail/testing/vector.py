@@ -1,8 +1,8 @@
 """A model of a few numbers, and a backend for it in plain Python.
 
-It serves worlds of many nodes, whose tensors are so small that a framework's overhead would
-dominate. It is also an independent check, since it shares no arithmetic with other backends. Sums
-and products are computed in float64 and rounded once, as the contract requires.
+Simulations of many nodes use this backend: their tensors are so small that a framework's overhead
+would dominate. It also serves as an independent check, since it shares no arithmetic with other
+backends. Sums and products are computed in float64 and rounded once, as the contract requires.
 """
 
 import math
@@ -46,7 +46,7 @@ class Vector:
     ) -> None:
         """``values`` are rounded to F32, or to F16 or BF16 if ``dtypes`` says so.
 
-        ``buffers`` are names of rows that are statistics of the training, and not trained.
+        ``buffers`` names the rows that are not trained but hold statistics, like a running mean.
         """
         self.dtypes = {name: dtypes.get(name, "F32") for name in values}
         self.buffers = frozenset(buffers)
@@ -60,7 +60,7 @@ class Vector:
             put(row, [value + amount for value in row])
 
     def numbers(self) -> dict[str, list[float]]:
-        """A copy, as lists."""
+        """A copy of all rows, by name, as lists."""
         return {name: list(map(float, row)) for name, row in self.values.items()}
 
 
@@ -74,7 +74,7 @@ class VectorParameters(Parameters):
     """The parameters of one ``Vector``."""
 
     def __init__(self, model: Vector, *, averaged: frozenset[str] = frozenset()) -> None:
-        """Bind ``model``, including only the buffers in ``averaged``."""
+        """Bind the parameters of ``model``, and those of its buffers that ``averaged`` names."""
         left = model.buffers - averaged
         self._values = {name: row for name, row in model.values.items() if name not in left}
         self.averaged = averaged
@@ -224,7 +224,7 @@ def _checked(model: object) -> Vector:
 
 
 def _scaled(scale: float, x: Array) -> "array[float]":
-    """``scale·x``, the factors and each product rounded to F32."""
+    """``scale·x``. ``scale`` is split into F32 factors, and each product is rounded to F32."""
     products = array("f", x)
     for factor in array("f", fp32_factors(scale)):
         products = array("f", [factor * value for value in products])
@@ -241,4 +241,4 @@ def _sum(delta: Combination, count: int) -> "array[float]":
 
 
 def _nothing() -> None:
-    """The copy is complete at once."""
+    """There is nothing to wait for: ``capture`` finishes its copy before it returns."""

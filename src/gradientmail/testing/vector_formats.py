@@ -1,6 +1,6 @@
-"""The formats of payloads on a few numbers in plain Python, as ``Backend.encode`` states them.
+"""Encodes and decodes small arrays in plain Python, in the formats of ``Backend.encode``.
 
-It searches tables of all values, which is slow but independent of the other backends.
+It searches a table of each format's values, which is slow but independent of the other backends.
 """
 
 import math
@@ -36,9 +36,9 @@ _E4M3_MIDDLES, _E2M1_MIDDLES = _middles(_E4M3), _middles(_E2M1)
 
 
 class Packed:
-    """An array that a ``memoryview`` cannot represent: 16-bit floats, or a 0-d one.
+    """An array of 16-bit floats, or a 0-d array. This backend uses a ``memoryview`` for the rest.
 
-    Its elements are stored in a buffer, which it keeps alive.
+    The elements are stored in a buffer, which the array keeps alive.
     """
 
     __slots__ = ("_buffer", "_dtype")
@@ -76,12 +76,12 @@ class Packed:
         return _unpack(memoryview(pack(values, self._dtype)), self._dtype)
 
     def put(self, values: Iterable[float]) -> None:
-        """Write all elements, rounded to F32 and then to this format, to nearest even."""
+        """Write all elements. Each is rounded to F32, then to the array's dtype, ties to even."""
         self._buffer[:] = pack(values, self._dtype)
 
 
 def pack(values: Iterable[float], dtype: str) -> bytes:
-    """The bytes of F32, F16 or BF16 numbers, rounded to F32 first."""
+    """Round ``values`` to F32, then to ``dtype`` (F32, F16 or BF16), and return their bytes."""
     short = array("f", values)
     if dtype == "F32":
         return short.tobytes()
@@ -134,7 +134,10 @@ def decode_e4m3(codes: Iterable[int], scale: float) -> Iterator[float]:
 
 
 def encode_e2m1(values: Sequence[float]) -> tuple[bytes, bytes]:
-    """The packed, padded codes and a scale per block; 255 (NaN) for a non-finite block."""
+    """Return the codes, two per byte and padded to whole blocks, and a scale byte for each block.
+
+    A block with a non-finite value gets the scale byte 255, which means NaN.
+    """
     packed, scales = bytearray(), bytearray()
     for start in range(0, len(values), BLOCK):
         block = values[start : start + BLOCK]
@@ -151,7 +154,7 @@ def encode_e2m1(values: Sequence[float]) -> tuple[bytes, bytes]:
 
 
 def decode_e2m1(packed: Sequence[int], scales: Sequence[int], count: int) -> Iterator[float]:
-    """The first ``count`` values; NaN in a block whose scale byte is 255."""
+    """Decode the first ``count`` values. A block whose scale byte is 255 decodes to NaN."""
     for place in range(count):
         code = packed[place // 2] >> 4 * (place % 2) & 15
         power = scales[place // BLOCK]

@@ -17,7 +17,7 @@ from typing import Any, Never, override
 from gradientmail.errors import GradientMailError
 
 SPIN_LIMIT = 100_000
-"""Iterations without time passing after which the program counts as spinning."""
+"""A program counts as spinning if time stands still for more than this many loop iterations."""
 
 
 class VirtualTimeError(GradientMailError):
@@ -29,7 +29,7 @@ class Deadlock(VirtualTimeError):
 
 
 class TimeLimitReached(VirtualTimeError):
-    """The program had not ended after the seconds that it was given."""
+    """The program did not end within ``limit_seconds`` of virtual time."""
 
 
 type _Timer = asyncio.TimerHandle | asyncio.Future[None]
@@ -37,10 +37,10 @@ type _Timer = asyncio.TimerHandle | asyncio.Future[None]
 
 
 class _Instant(selectors.BaseSelector):
-    """The loop's selector: where a real one would block, it moves the time on to the next timer.
+    """The loop's selector. Where a real selector would block, it advances time to the next timer.
 
-    For speed it keeps the timers itself, grouped by moment: they are most of a simulation's work.
-    Timers of one moment ring in the order in which they were set.
+    Timers are most of a simulation's work. For speed, the selector keeps them itself, grouped by
+    the moment at which they are due. Timers of one moment fire in the order in which they were set.
     """
 
     def __init__(self, limit_seconds: float) -> None:
@@ -53,7 +53,7 @@ class _Instant(selectors.BaseSelector):
         self._registered: dict[Any, selectors.SelectorKey] = {}
 
     def add(self, when: float, timer: _Timer) -> None:
-        """Ring ``timer`` at ``when``, unless it is cancelled."""
+        """Fire ``timer`` at the time ``when``, unless it has been cancelled by then."""
         timers = self._timers.get(when)
         if timers is None:
             self._timers[when] = [timer]
@@ -71,7 +71,7 @@ class _Instant(selectors.BaseSelector):
             self._spins = 0  # so that the tasks can still be cancelled
             raise VirtualTimeError(f"the program spins at {self.now:g} virtual seconds")
         if self._moments and self._moments[0] <= self.now:
-            # Ring one batch only: timers could keep setting new ones for the same moment.
+            # Fire one batch only: timers could keep setting new ones for the same moment.
             for timer in self._timers.pop(heappop(self._moments)):
                 _ring(timer)
         return []
@@ -121,9 +121,10 @@ def _ring(timer: _Timer) -> None:
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """An event loop on virtual seconds, which begin at 0.
+    """An event loop that runs on virtual time, starting at 0 seconds.
 
-    Scheduling is much of a simulation's work, so it skips asyncio's provisions for real I/O.
+    Scheduling is much of a simulation's work, so the loop omits what asyncio needs only for real
+    I/O.
     """
 
     _ready: deque[asyncio.Handle]
@@ -131,7 +132,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     _closed: bool
 
     def __init__(self, *, limit_seconds: float = math.inf) -> None:
-        """Raise ``TimeLimitReached`` in the program when it would pass ``limit_seconds``."""
+        """The loop raises ``TimeLimitReached`` instead of advancing past ``limit_seconds``."""
         self._instant = _Instant(limit_seconds)
         self._thread = threading.get_ident()
         super().__init__(self._instant)
@@ -143,7 +144,10 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     @override
     def set_debug(self, enabled: bool) -> None:
-        """Also make ``get_debug`` a built-in function, since every future and handle calls it."""
+        """Set the debug flag, and replace ``get_debug`` with a built-in function that returns it.
+
+        The built-in is faster, and every new future and handle calls it.
+        """
         super().set_debug(enabled)
         self.get_debug = enabled.__bool__
 
@@ -189,7 +193,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     @override
     def call_soon_threadsafe(self, *args: Any, **kwargs: Any) -> asyncio.Handle:
-        """As ``call_soon`` from the loop's own thread; others cannot be part of virtual time."""
+        """Act as ``call_soon`` on the loop's own thread. Raise on any other thread."""
         if threading.get_ident() != self._thread:
             raise VirtualTimeError("another thread called into virtual time, which has only one")
         return self.call_soon(*args, **kwargs)
@@ -218,7 +222,7 @@ class VirtualClock:
         return asyncio.get_running_loop().time() * self.rate
 
     def wall(self) -> float:
-        """The wall time, from the same fixed start in every world."""
+        """The wall-clock time in seconds. It starts at the same fixed value in every simulation."""
         return 1_800_000_000.0 + asyncio.get_running_loop().time()
 
     def pause(self) -> None:
@@ -269,7 +273,7 @@ class _ClockTimer:
             callback()
 
     def cancel(self) -> None:
-        if self._callback is not None:  # most have rung
+        if self._callback is not None:  # most timers have already fired when they are cancelled
             self._callback = None
             self.handle.cancel()
 
@@ -300,7 +304,7 @@ def run_virtual[T](
 
 
 def at_once[T](work: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that waits for nothing."""
+    """Run a coroutine without an event loop, and return its result. Raise if it suspends."""
     try:
         work.send(None)
     except StopIteration as stop:

@@ -1,8 +1,8 @@
-"""Nodes in one thread, under virtual time, over one simulated store.
+"""Runs many nodes in one thread, under virtual time, over one simulated store.
 
-Each node is the real loop half (courier, syncer, watch, lease) and the real learner; only the
-threads and the training are simulated: a step is a pause on the node's clock and a change of a
-small model. The same seed gives the same history.
+Each node runs the real learner and the real code of the loop thread (courier, syncer, watch,
+lease). Only the threads and the training are simulated: a step sleeps on the node's clock, then
+changes a small model. The same seed gives the same sequence of writes and deletes.
 """
 
 import asyncio
@@ -34,11 +34,14 @@ class Training:
     model: object
     """Any model that a session takes, or a ``Vector``."""
     change: Callable[[object, int], None]
-    """``change(model, local_step)``: one optimizer step."""
+    """``change(model, local_step)`` simulates one optimizer step."""
     step_seconds: float = 1.0
     samples: int = 8
     steps_at_once: int = 1
-    """The most idle steps that share one timer. They are all applied when it rings."""
+    """Up to this many steps may share one timer, and are then all applied when it fires.
+
+    Such a group ends early at a step in which the learner has work to do, such as publishing.
+    """
     average_buffers: bool = False
     """Whether to average buffers, like a session's ``buffers="average"``."""
 
@@ -48,7 +51,10 @@ def _nothing(_: Outgoing) -> None:
 
 
 class _NoticingHandoff(Handoff):
-    """A handoff that also wakes the simulated training, which waits on the loop."""
+    """A handoff that also wakes the simulated training when there is news.
+
+    The training runs as a task on the event loop, not as a thread, so it waits for ``noticed``.
+    """
 
     noticed: Signal
     posted: Callable[[Outgoing], object]
@@ -66,7 +72,7 @@ class _NoticingHandoff(Handoff):
 
 @dataclass(slots=True)
 class SimulatedNode:
-    """One node of a world. ``join`` first, then ``train``, then ``close`` or ``kill``."""
+    """One simulated node. Call ``join`` first, then ``train``, then ``close`` or ``kill``."""
 
     mailbox: Mailbox
     settings: Settings
@@ -77,7 +83,7 @@ class SimulatedNode:
     offload: Offload = inline
     events: list[Event] = field(default_factory=list)
     announce: Callable[[Event], None] | None = None
-    """Called with every event; None keeps them in ``events``."""
+    """Called with every event. If it is None, the events are collected in ``events``."""
     posted: Callable[[Outgoing], object] = _nothing
     """Called with every snapshot, before its delta overwrites the copied parameters."""
     node: Node = field(init=False)
@@ -162,7 +168,10 @@ class SimulatedNode:
             await self._wait_for_overlap()
 
     async def _pass(self, steps: int) -> int:
-        """Wait ``steps`` steps, or to the end of one in which news arrives; return the count."""
+        """Sleep for the duration of up to ``steps`` steps, and return how many have passed.
+
+        If news arrives, the sleep ends with the current step.
+        """
         seconds, began = self.training.step_seconds, self.clock.now()
         if not self.handoff.news:
             await wait_or_sleep(self.clock, steps * seconds, self._news.next)
