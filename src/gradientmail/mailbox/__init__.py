@@ -1,8 +1,8 @@
 """The stores that can hold a run, and their wrappers.
 
-``base`` states the contract. ``MemoryMailbox``, ``FilesystemMailbox`` and ``S3Mailbox`` are stores,
-``open_mailbox`` opens one by its URL, ``RetryingMailbox`` waits for a store that is away. Import
-them from their modules or from here.
+``base`` states the contract. ``MemoryMailbox``, ``FilesystemMailbox`` and ``S3Mailbox`` are the
+stores, and ``open_mailbox`` opens one by its URL. ``RetryingMailbox`` retries calls while a store
+is unavailable. Import them from their modules or from here.
 """
 
 from gradientmail.mailbox.base import Mailbox, check_key

@@ -1,7 +1,7 @@
 """The interface of a mailbox: four operations over immutable objects.
 
-Guarantees that every implementation gives, and that the contract suite in
-``gradientmail.testing`` checks:
+Every implementation gives these guarantees. The contract suite in ``gradientmail.testing`` checks
+them.
 
 * An object appears whole or not at all, and is never changed afterwards.
 * If several ``put_if_absent`` calls try to create one key, exactly one returns True.
@@ -22,7 +22,7 @@ from typing import Protocol, runtime_checkable
 from gradientmail.errors import ProtocolError
 
 size_limit: ContextVar[int] = ContextVar("size_limit", default=sys.maxsize)
-"""The most bytes that the caller of ``get`` accepts.
+"""The size in bytes of the largest object that the caller of ``get`` accepts.
 
 A store that learns an object's size before reading it calls ``check_size``, so that a huge object
 costs no memory. It is a context variable rather than an argument, so that stores may ignore it.
@@ -34,7 +34,7 @@ class Mailbox(Protocol):
     """A store of immutable objects, shared by all nodes of a run."""
 
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
-        """Create ``key`` with ``data``; False, changing nothing, when it exists.
+        """Create ``key`` with ``data``. If the key exists, change nothing and return False.
 
         ``data`` is one contiguous buffer, which the caller may reuse once the call has ended. A
         store that needs it for longer must keep its own view or copy.
@@ -42,24 +42,24 @@ class Mailbox(Protocol):
         ...
 
     async def get(self, key: str, /) -> Buffer | None:
-        """The whole object, None when there is none. The caller must not write to it."""
+        """Return the whole object, or None if it is missing. The caller must not write to it."""
         ...
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         """The keys that start with ``prefix`` and are strictly greater than ``after``.
 
-        Ordered, and compared with ``after``, by the bytes of their UTF-8 form.
+        The keys are sorted. Sorting and the comparison with ``after`` both use their UTF-8 bytes.
         """
         ...
 
     async def delete(self, keys: Iterable[str], /) -> None:
-        """Remove these keys, any number of them; a missing one is no error."""
+        """Remove any number of keys. A missing key is not an error."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Caution:
-    """A property of a store that breaks no promise, but costs money or risks the run later."""
+    """A property of a store that breaks no guarantee, but costs money or risks the run later."""
 
     subject: str
     """The topic in a word or two, such as ``versions``."""
@@ -68,7 +68,7 @@ class Caution:
     advice: str
     """One sentence without a full stop: how to change it."""
     blocks_run: bool = False
-    """Whether a node cannot work until it is changed. The doctor then reports a fault."""
+    """Whether the property stops nodes from working. If so, ``doctor`` reports a fault."""
 
 
 @runtime_checkable
@@ -81,10 +81,10 @@ class Cautious(Protocol):
 
 
 MAX_KEY_BYTES = 1024
-"""The longest key in bytes of UTF-8, which is S3's limit."""
+"""A key may have at most this many bytes in UTF-8. This is S3's limit."""
 
 RESERVED = ".tmp"
-"""The top folder that stores reserve for unfinished writes and probes."""
+"""The top-level folder that stores reserve for unfinished writes and probes."""
 
 POOLED_BYTES = 2**16
 """Objects of at least this many bytes are sent without a copy and read into pooled memory."""
@@ -93,8 +93,8 @@ POOLED_BYTES = 2**16
 def check_key(key: str) -> str:
     """Return ``key`` if every store can hold it, else raise ``ValueError`` saying why.
 
-    A key is a relative path of non-empty parts separated by ``/``, none of them ``.`` or ``..``,
-    without NUL, at most ``MAX_KEY_BYTES`` bytes long in UTF-8 and encodable in it.
+    A key is a relative path whose parts are separated by ``/``. No part may be empty, ``.`` or
+    ``..``. The key must not contain NUL, and must encode to at most ``MAX_KEY_BYTES`` of UTF-8.
     """
     try:
         size = len(key.encode())
@@ -115,7 +115,7 @@ def check_key(key: str) -> str:
 
 
 def is_key(key: str) -> bool:
-    """Whether a put could have made this key."""
+    """Whether ``key`` is valid and lies outside the reserved folder."""
     try:
         return check_key(key).partition("/")[0] != RESERVED
     except ValueError:
@@ -123,7 +123,7 @@ def is_key(key: str) -> bool:
 
 
 class Abandoned(Exception):
-    """The caller was cancelled, and the outcome of this put is of no use."""
+    """Ends a put early because its caller was cancelled."""
 
 
 def check_size(key: str, size: int, limit: int | None = None) -> int:
@@ -138,7 +138,7 @@ def check_size(key: str, size: int, limit: int | None = None) -> int:
 
 
 async def get_at_most(mailbox: Mailbox, key: str, limit: int) -> Buffer | None:
-    """``mailbox.get(key)``; ``ProtocolError`` when the object has more than ``limit`` bytes.
+    """Return ``mailbox.get(key)``. Raise ``ProtocolError`` if the object exceeds ``limit`` bytes.
 
     A store that calls ``check_size`` does not read such an object.
     """
@@ -153,7 +153,7 @@ async def get_at_most(mailbox: Mailbox, key: str, limit: int) -> Buffer | None:
 
 
 def flat(data: Buffer) -> memoryview:
-    """A view of the bytes of ``data``; ``ValueError`` when they are not one contiguous buffer.
+    """Return a view of the bytes of ``data``. Raise ``ValueError`` if they are not contiguous.
 
     Release it (``with flat(data) as view``) so that the caller can resize its buffer again.
     """

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Download:
-    """Shared by the caller of ``get`` and the store. A store is free to ignore it."""
+    """State that the caller of ``get`` shares with the store. A store is free to ignore it."""
 
     take: Callable[[int], memoryview] | None = None
-    """If set, allocates the buffer to read into, in place of the store's own pool."""
+    """If set, the store gets its read buffer from this function instead of from its own pool."""
     buffer: memoryview | None = None
     """The partly downloaded object, for the next attempt to complete."""
     etag: str | None = None
@@ -35,4 +35,4 @@ def downloading(download: Download) -> Generator[None]:
         yield
     finally:
         _current.reset(token)
-        download.buffer = None  # copies of the context outlive the block
+        download.buffer = None  # else copies of the context would keep the buffer alive

@@ -32,11 +32,11 @@ class MemoryMailbox:
             return True
 
     async def get(self, key: str, /) -> bytes | None:
-        """The object, None when there is none."""
+        """Return the object, or None if it is missing."""
         return self._objects.get(check_key(key))
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
-        """The keys below ``prefix`` and beyond ``after``.
+        """The keys that start with ``prefix`` and are greater than ``after``.
 
         Strings compare by code points, which is the order of their UTF-8 bytes.
         """

@@ -39,11 +39,12 @@ class RetryingMailbox(WrappedMailbox):
         retries: int | None = None,
         while_others_succeed: bool = False,
     ) -> None:
-        """Wait on ``clock``, with jitter from ``random``. ``retries`` is the limit per call.
+        """Wrap ``mailbox``. Waits use ``clock``, and their jitter comes from ``random``.
 
-        With ``while_others_succeed``, a call's count starts over whenever another call succeeds or
-        a part of its download arrives: the store is then busy, not down. The delay doubles at most
-        ``retries`` times.
+        If ``retries`` is set, it limits how often a call is retried and how often its delay
+        doubles. With ``while_others_succeed``, any progress resets a call's count of retries,
+        because the store is then busy, not down. Progress means that another call has succeeded,
+        or that a part of this call's download has arrived.
         """
         super().__init__(mailbox)
         self._clock = clock

@@ -1,4 +1,4 @@
-"""Warns of a folder or prefix that looks mistyped. It is not refused: a run may be stored there."""
+"""Warns if a folder or prefix looks mistyped. This is no error, since a run may be stored there."""
 
 import re
 from functools import cache
@@ -15,7 +15,7 @@ VARIABLE_ADVICE = "expand the variable first, with os.path.expandvars or an f-st
 PASTED = r"[\u00a0\u200b\u2060\ufeff]|[\"'`\u2019\u201d\\*]$| --[a-z]+|/manifest\.json$"
 """Matches text that gets copied along with an address, such as quotes and invisible characters."""
 REMOTE = r"[A-Za-z][\w-]+:(?=[A-Za-z])|(s3|oss|storage)[\w-]*(\.[\w-]+)+\.[a-z]{2,}(?=/)"
-"""Matches the start of a relative path that looks like a remote of rclone, or a store's host."""
+"""Matches the start of a relative path that looks like an rclone remote or a store's host name."""
 REMOTE_ADVICE = (
     "write s3://bucket/prefix?endpoint=https://host for a bucket, or an absolute path for a folder "
     "on this machine alone"
@@ -24,21 +24,24 @@ ADVICE = {OPTION: OPTION_ADVICE, VARIABLE: VARIABLE_ADVICE, PASTED: "remove it o
 
 
 def warn_of_typos(place: str) -> None:
-    """Log a warning for each likely mistake in ``place``, once in a process."""
+    """Log a warning for each likely mistake in a path or prefix, once per process."""
     for pattern, advice in ADVICE.items():
         if found := re.search(pattern, place):
             _warn(found[0], advice)
 
 
 def warn_of_path(path: str) -> None:
-    """Log the likely mistakes in a folder's path, including a likeness to a bucket's address."""
+    """Warn of likely typos in a folder's path, and also if it looks like a bucket's address."""
     warn_of_typos(path)
     if found := re.match(REMOTE, path):
         _warn(found[0], REMOTE_ADVICE)
 
 
 def warn_of_spelling(prefix: str) -> None:
-    """Log a warning for decomposed accents: a bucket keeps the two spellings of ``ä`` apart."""
+    """Log a warning if ``prefix`` is not in the Unicode form NFC.
+
+    An ``ä`` can be one code point or two, and a bucket treats these as different names.
+    """
     if not is_normalized("NFC", prefix):
         _warn(prefix, "use the Unicode form NFC on every node: another spelling is another run")
 

@@ -77,14 +77,20 @@ _memories_lock = lock_over_forks()
 
 
 def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox:
-    """The store at ``url``; the module's docstring has the forms.
+    """Open the store at ``url``. The module's docstring lists the forms of URLs.
 
-    A path is taken as it is, relative to the current directory, with ``~`` and ``%`` unexpanded;
-    parts of a URL may be percent-encoded. The options of ``s3://`` are those of ``S3Mailbox``:
-    ``endpoint`` (``http://`` or ``https://``), ``region``, ``checksums`` (``when_supported`` or
-    ``when_required``), ``addressing`` (``auto``, ``path`` or ``virtual``) and its ``parameters`` by
-    their names (``RequestPayer=requester``). Credentials come from boto3, never from the URL.
-    ``create=False`` is for readers: a missing folder is then a ``FileNotFoundError``.
+    A plain path is taken literally, and may be relative to the current directory. A leading ``~``
+    is refused, not expanded. Percent-encoding is decoded only in URLs. ``create=False`` is for
+    readers: a missing folder is then a ``FileNotFoundError``.
+
+    An ``s3://`` URL takes these options of ``S3Mailbox``. Credentials come from boto3, never from
+    the URL.
+
+    * ``endpoint``: an ``http://`` or ``https://`` address
+    * ``region``
+    * ``checksums``: ``when_supported`` or ``when_required``
+    * ``addressing``: ``auto``, ``path`` or ``virtual``
+    * any entry of ``parameters`` except ``SSECustomerKey``, such as ``RequestPayer=requester``
 
     Raises ``ValueError`` for a malformed URL, ``TypeError`` for anything but a string or a path,
     and whatever the store's constructor raises.
@@ -136,7 +142,7 @@ def _memory(name: str) -> MemoryMailbox:
 
 
 def _refuse_address(text: str) -> None:
-    """Raise for a store's address that would otherwise become a new local folder."""
+    """Raise ``ValueError`` if ``text`` is a remote address that would become a new local folder."""
     if os.path.lexists(text):
         return
     for domain, why in UNUSABLE.items():
@@ -163,7 +169,7 @@ def _refuse_address(text: str) -> None:
 
 
 def _split_scheme(url: str) -> tuple[str, str]:
-    """The scheme, empty for a path, and what follows its ``://``."""
+    """Split ``url`` at ``://`` into the scheme and the rest. A plain path has an empty scheme."""
     if not url:
         raise ValueError(f"the URL of a mailbox is empty; write {EXAMPLE}")
     if re.search(r"[\x00-\x1f\x7f]", url) or url != url.strip():
@@ -188,7 +194,7 @@ def _split_scheme(url: str) -> tuple[str, str]:
 
 
 def path_of(url: str) -> str | None:
-    """The path of the folder that a URL or a path names, None for another kind of store.
+    """Return the path of the folder that ``url`` names, or None if the store is not a folder.
 
     Raises ``ValueError`` as ``open_mailbox`` does.
     """
@@ -227,7 +233,7 @@ def parse_file_url(url: str) -> str:
 
 
 def parse_s3_url(url: str) -> S3Location:
-    """Bucket, prefix and options that an ``s3://`` URL names."""
+    """Split an ``s3://`` URL into its bucket, prefix and options."""
     parts = urlsplit(url)
     if "#" in url:
         raise ValueError(f"{_shown(url)}: # begins a fragment, which has no meaning; write %23")
@@ -296,13 +302,13 @@ def _checked_option(name: str, value: str) -> str:
 
 
 def _decoded(text: str, url: str, *, slashes: bool = False) -> str:
-    """``text`` with percent-encoding undone; ``ValueError`` where it is broken."""
+    """Decode the percent-encoding of ``text``. Raise ``ValueError`` if it is invalid."""
     if re.search(r"%(?![0-9A-Fa-f]{2})", text):
         raise ValueError(f"{_shown(url)}: % begins a code of two hex digits; write % as %25")
     if not slashes and re.search(r"%2[fF]|%00", text):
         raise ValueError(f"{_shown(url)}: an encoded slash or NUL cannot be part of a name")
     try:
-        # In an ASCII locale, Python keeps the other bytes of an argument as surrogates.
+        # In an ASCII locale, Python keeps non-ASCII bytes of the command line as surrogates.
         return unquote_to_bytes(text.encode(errors="surrogateescape")).decode()
     except UnicodeError:
         raise ValueError(

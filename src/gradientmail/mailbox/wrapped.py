@@ -1,4 +1,4 @@
-"""The base of wrappers around a mailbox: all four operations go through one method."""
+"""The base class for wrappers of a mailbox. It routes all four operations through one method."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Buffer, Callable, Coroutine, Iterable, Sequence
@@ -17,7 +17,7 @@ class Call:
 
     operation: Operation
     keys: tuple[str, ...]
-    """The key; the prefix of a ``list``; every key of a ``delete``."""
+    """The key of a put or a ``get``, the prefix of a ``list``, or all keys of a ``delete``."""
     sent: int = 0
     """Bytes of the object, for ``put_if_absent``."""
 

@@ -1,1 +1,1 @@
-"""Host memory: how much a node needs, and the scratch folder that takes most of it."""
+"""Estimates a node's need for host memory, and moves most of its state into a scratch folder."""

@@ -23,13 +23,13 @@ REPORTED_FROM = 64 * 2**20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Budget:
-    """The sizes in bytes that decide how much memory a node takes beside its model."""
+    """The sizes in bytes that decide how much memory a node takes in addition to its model."""
 
     anchors: int
     outer: int
     """The outer state of all fragments, which only the closer holds."""
     theta: int
-    """Bytes of the largest fragment. ``delta`` and ``fp32`` are its bytes as a delta and in F32."""
+    """Bytes of the largest fragment. ``delta`` and ``fp32`` are its size as a delta and in F32."""
     delta: int
     fp32: int
     in_flight: int
@@ -57,13 +57,13 @@ class Budget:
         return self.anchors + self.outer + self.working
 
     def follower(self, files: MappedFiles | None) -> int:
-        """Bytes of memory that the system cannot drop, while another node closes the rounds."""
-        # A round in flight has its copy and its delta. One commit arrives meanwhile.
+        """Bytes of unevictable memory that this node needs while another node is the closer."""
+        # Each round in flight holds a copy of its fragment and a delta. A commit may also arrive.
         transit = self.in_flight * (self.theta + self.delta) + self.theta
         return transit + (self.anchors if files is None else 0)
 
     def closer(self, files: MappedFiles | None) -> int:
-        """Bytes of memory that the system cannot drop, while this node closes the rounds."""
+        """Bytes of unevictable memory that this node needs while it is the closer."""
         always = self.follower(files) + 2 * self.delta  # other learners' deltas in the merge
         if files is None:
             return always + 2 * self.fp32 + self.outer
@@ -88,13 +88,13 @@ def plan_memory(budget: Budget, where: Where) -> tuple[MappedFiles | None, list[
 
 
 def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -> MemoryPlanned:
-    """The plan as an event: ``MemoryShort`` if it needs more than ``available`` bytes."""
+    """Return the estimate as an event; ``MemoryShort`` if a closer would exceed ``available``."""
     room = budget.disk
     if files is not None:
         with suppress(OSError):
             room = room_in(files.folder)
     lacking = max(budget.disk - room, 0)
-    # If the disk lacks room, outer state stays in the mailbox. Other data then stays in memory.
+    # Outer state that does not fit on the disk stays in the mailbox. Other data stays in memory.
     closer = budget.closer(files) + min(lacking, budget.disk - budget.outer)
     kind = MemoryShort if available is not None and available < closer else MemoryPlanned
     return kind(
@@ -110,8 +110,8 @@ def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -
 def default_folder(budget: Budget, available: int | None) -> Path | None:
     """The system's folder for temporary files, if the model is large and the folder has room.
 
-    If the state would also fit in memory, the folder is chosen only if half of its free space would
-    remain for the user's checkpoints.
+    If the state would also fit in memory, it may take at most half of the folder's free space. The
+    rest remains for the user's checkpoints.
     """
     fits = available is None or budget.closer(None) <= available
     if fits and budget.anchors + budget.outer < SCRATCH_FROM:

@@ -16,7 +16,7 @@ OVERWRITING = frozenset({"ext4", "xfs", "overlay"})
 def available_memory(root: Path = Path("/")) -> int | None:
     """Bytes that this process can still take, within the limits of its cgroups; None if unknown.
 
-    Without ``/proc`` this is all the memory of the machine.
+    If ``/proc`` is missing, it returns the machine's total memory.
     """
     try:
         free = _numbers(root / "proc/meminfo")["MemAvailable"] * 1024
@@ -30,7 +30,7 @@ def available_memory(root: Path = Path("/")) -> int | None:
 
 
 def _room_in_cgroups(root: Path) -> Iterator[int]:
-    """For each cgroup above this process, its limit less the memory that cannot be dropped."""
+    """For each cgroup that contains this process, yield its limit minus its unevictable memory."""
     for line in (root / "proc/self/cgroup").read_text().splitlines():
         _, controllers, name = line.split(":", 2)
         if not controllers:
@@ -42,7 +42,7 @@ def _room_in_cgroups(root: Path) -> Iterator[int]:
         own = Path(name.lstrip("/"))
         for group in (own, *own.parents):
             folder = root / "sys/fs/cgroup" / mount / group
-            with suppress(OSError, ValueError):  # hidden from a container, or without a limit
+            with suppress(OSError, ValueError):  # a container hides the group, or it has no limit
                 counts = _numbers(folder / "memory.stat")
                 yield int((folder / limit).read_text()) - sum(counts.get(one, 0) for one in used)
 

@@ -1,8 +1,8 @@
 """File-backed buffers, whose pages the system evicts when it needs the memory.
 
 The files are unnamed, so they survive their folder's deletion. They vanish with their last view or
-when the process ends, even by a crash. The C library maps them, because the ``mmap`` module keeps a
-descriptor open for each file and holds the interpreter's lock while pages are read.
+when the process ends, even by a crash. They are mapped through the C library, because the ``mmap``
+module keeps a descriptor open for each file and holds the GIL while pages are read.
 """
 
 import ctypes
@@ -39,12 +39,12 @@ class MappedFiles:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.writable = file_system(folder) in OVERWRITING
-        """Whether ``blank`` is safe. On other file systems a full disk could raise SIGBUS."""
+        """Whether ``blank`` is safe. If not, a write could cause SIGBUS on a full disk."""
         self.gives_way: Callable[[], bool] = lambda: False
         """Whether the training needs the cores at this moment."""
 
     def copy(self, buffer: memoryview) -> memoryview:
-        """A read-only buffer with the same bytes."""
+        """Copy ``buffer`` into a new file, and return a read-only mapping of the file."""
         with self._file(buffer.nbytes) as file:
             done = 0
             while done < buffer.nbytes:
@@ -73,7 +73,7 @@ class MappedFiles:
             sleep(GIVE_WAY_SECONDS)
 
     def _file(self, nbytes: int) -> IO[bytes]:
-        with suppress(FileExistsError):  # ``exist_ok`` raises it if the folder vanishes meanwhile
+        with suppress(FileExistsError):  # ``exist_ok`` fails if the folder vanishes mid-call
             self.folder.mkdir()  # not its parents: their disk may have been unmounted
         if room_in(self.folder) < nbytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -97,8 +97,8 @@ def _mapped(file: IO[bytes], nbytes: int, protection: int) -> memoryview:
     if address == ctypes.c_void_p(-1).value:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     if sys.platform == "linux":
-        libc().madvise(address, nbytes, mmap.MADV_HUGEPAGE)  # page faults then cost a tenth
-        libc().madvise(address, nbytes, mmap.MADV_DONTFORK)  # DataLoader workers would keep it
+        libc().madvise(address, nbytes, mmap.MADV_HUGEPAGE)  # makes page faults 10 times cheaper
+        libc().madvise(address, nbytes, mmap.MADV_DONTFORK)  # else forked workers keep the file
     memory: Any = (ctypes.c_ubyte * nbytes).from_address(address)
     memory.unmap = weakref.finalize(memory, unused.put, (address, nbytes))
     # Daemon threads may still read the buffer at exit.
@@ -108,7 +108,10 @@ def _mapped(file: IO[bytes], nbytes: int, protection: int) -> memoryview:
 
 @cache
 def _unmapping(process: int) -> queue.SimpleQueue[tuple[int, int]]:
-    """Start a thread that unmaps files, which is too slow for ``step``; return its queue."""
+    """Start a thread that unmaps files, and return its queue.
+
+    Unmapping is too slow to happen inside ``step``, which may drop a file's last view.
+    """
     unused = queue.SimpleQueue[tuple[int, int]]()
 
     def unmap() -> None:

@@ -19,7 +19,7 @@ SLOWEST_DISK = 20e6
 
 
 class Scratch:
-    """Keeps buffers in files. Used on the loop's thread, except ``take``."""
+    """Keeps buffers in files. All methods except ``take`` run on the loop's thread."""
 
     def __init__(
         self,
@@ -41,10 +41,10 @@ class Scratch:
         self._works = True
         """Whether the newest call succeeded in time."""
         self._overdue: Flag | None = None
-        """Set when the last overdue call ends. Until then no other call begins."""
+        """Set when the last timed-out call finally ends. No new call begins before that."""
 
     async def copy(self, buffer: memoryview) -> memoryview:
-        """The same bytes in a file, read-only; ``buffer`` itself if the folder fails."""
+        """Return a read-only copy of ``buffer`` in a file, or ``buffer`` if the folder fails."""
         if is_mapped(buffer):
             return buffer
         return await self._attempt(partial(self._files.copy, buffer), buffer.nbytes) or buffer
@@ -64,7 +64,7 @@ class Scratch:
         return buffer if buffer and await self.page_in(buffer, write=True) else None
 
     async def page_in(self, buffer: memoryview, *, write: bool = False) -> bool:
-        """Bring ``buffer`` back from the disk. False if that failed: do not use the buffer then."""
+        """Page ``buffer`` in from the disk. If this returns False, the buffer must not be used."""
 
         def work() -> memoryview:
             self._files.page_in(buffer, write=write)
@@ -73,9 +73,12 @@ class Scratch:
         return not is_mapped(buffer) or await self._attempt(work, buffer.nbytes) is not None
 
     def take(self, nbytes: int) -> memoryview:
-        """A buffer for the work of one round, in reused files if possible. Off the loop."""
+        """Return a buffer for the work of one round, from a pool of files if possible.
+
+        This may block, so call it from a worker thread.
+        """
         if self._works and self._files.writable and nbytes >= SMALL:
-            with suppress(OSError):  # the next call on the loop meets the fault, and reports it
+            with suppress(OSError):  # the next ``_attempt`` will fail too, and report the error
                 return self._working.take(nbytes)
         return self._memory(nbytes)
 
@@ -104,7 +107,7 @@ class Scratch:
         return None
 
     async def _outcome(self, work: Callable[[], memoryview]) -> memoryview | str:
-        """The result, or the error as text: the error itself would hold the buffers."""
+        """Return the result, or the error as text. The error itself would keep buffers alive."""
         try:
             return await self._offload(work)
         except Exception as error:  # no fault of the folder may end the node

@@ -1,10 +1,12 @@
-"""Memory that is kept and reused.
+"""A pool that keeps memory and reuses it for large buffers.
 
-Touching fresh pages costs several times what copying into warm ones does, so the large buffers of
-a node come from a pool that hands out pages it has handed out before, whatever the sizes. The
-pool never holds more host memory than its peak use. A buffer returns by itself when its last view
-is gone. Slices, tensors, and views that a store or a cancelled upload holds all count.
-There is no call that returns a buffer, so none can be overwritten while it is still read.
+Writing to fresh pages costs several times as much as writing to *warm* ones, which are already
+faulted in. So the pool reuses warm pages, even for a buffer of another size. It never holds more
+host memory than was in use at its peak.
+
+A buffer returns to the pool by itself when its last view is gone. Slices and tensors count as
+views, even if only a store or a cancelled upload holds them. A buffer cannot be returned
+explicitly, so the pool never reuses one that is still being read.
 """
 
 import contextlib
@@ -25,7 +27,7 @@ SMALL = 2**16
 """Buffers below this many bytes are not pooled."""
 GRAIN = max(PAGE, 2**16)
 """Host memory is handed out in multiples of this many bytes, so that payloads whose headers differ
-slightly can reuse each other's place."""
+slightly in length can reuse each other's memory."""
 ADDRESS_SPACE = 2**34
 """Bytes of address space reserved at a time. Pages take memory only once they are touched."""
 TURNS = 2
@@ -33,7 +35,7 @@ TURNS = 2
 
 
 GIVEN_BACK = 2**24
-"""Bytes returned to the system at a time. The interpreter's lock is held meanwhile."""
+"""One call releases at most this many bytes to the system, because the call holds the GIL."""
 GIVES_BACK = mmap.MADV_FREE if sys.platform == "darwin" else getattr(mmap, "MADV_DONTNEED", 0)
 """The ``madvise`` option that frees pages. On macOS ``MADV_DONTNEED`` frees none."""
 
@@ -44,7 +46,7 @@ type Take = Callable[[int], memoryview]
 class _Ranges:
     """A set of offsets, kept as the sorted starts and stops of its ranges.
 
-    An offset is in the set if bisection gives it an odd index.
+    An offset is in the set if an odd number of these edges lie at or below it.
     """
 
     def __init__(self, *edges: int) -> None:
@@ -57,7 +59,7 @@ class _Ranges:
         self._edges[first:last] = [edge for edge, index in ends if index % 2 != inside]
 
     def within(self, start: int = 0, stop: int = sys.maxsize) -> list[tuple[int, int]]:
-        """The ranges in order, cut to ``start`` and ``stop``."""
+        """The ranges in order, clipped to the interval from ``start`` to ``stop``."""
         edges = self._cut(start, stop)
         return list(zip(edges[::2], edges[1::2], strict=True))
 
@@ -72,7 +74,7 @@ class _Ranges:
 
 
 class _Block:
-    """A stretch of memory. Its ``gaps`` are unused, and their ``warm`` parts have pages."""
+    """Contiguous memory. ``gaps`` are its unused ranges; ``warm`` are their faulted-in parts."""
 
     def __init__(self, memory: memoryview, mapping: mmap.mmap | None) -> None:
         self.memory = memory
@@ -80,15 +82,15 @@ class _Block:
         self.gaps, self.warm = _Ranges(0, memory.nbytes), _Ranges()
 
     def mark(self, start: int, stop: int, *, unused: bool) -> None:
-        """Note that a range was returned, or handed out."""
+        """Mark a range as returned to the pool if ``unused``, or else as handed out."""
         self.gaps.mark(start, stop, inside=unused)
         self.warm.mark(start, stop, inside=unused)
 
     def carve(self, nbytes: int) -> int | None:
-        """Take ``nbytes`` from a gap; return the offset, or None without room.
+        """Take ``nbytes`` from a gap; return the offset, or None if no gap is large enough.
 
-        Prefers the place with the most warm pages, and then the smallest gap, which keeps the
-        large ones whole for large buffers.
+        It prefers the place with the most warm pages. On a tie it takes the smallest gap, so that
+        large gaps stay whole for large buffers.
         """
         places = [
             (-self.warm.count(start, start + nbytes), end - begin, start)
@@ -103,7 +105,7 @@ class _Block:
         return start
 
     def _starts(self, begin: int, end: int, nbytes: int) -> Iterator[int]:
-        """The offsets worth trying in a gap: its start, and both edges of each warm range."""
+        """Offsets that align the buffer with the gap's start, or with an edge of a warm range."""
         yield begin
         for start, stop in self.warm.within(begin, end):
             yield min(start, end - nbytes)
@@ -117,7 +119,7 @@ class _Block:
         left = wanted = nbytes // PAGE * PAGE
         if not wanted or self.mapping is None or not hasattr(self.mapping, "madvise"):
             return 0
-        with contextlib.suppress(OSError):  # the process has locked its memory: all of it stays
+        with contextlib.suppress(OSError):  # a process that locks its memory can release none
             for gap in sorted(self.gaps.within(), key=lambda gap: gap[1] - gap[0]):
                 while left and (warm := self.warm.within(*gap)):
                     begin, end = warm[-1]
@@ -141,7 +143,10 @@ class _Shown:
 
 
 def show(memory: memoryview) -> tuple[memoryview, Callable[[], bool]]:
-    """A read-only view, and a function that says whether it and all views of it are gone."""
+    """Return a read-only view of ``memory``, and a function that tracks the view.
+
+    The function returns True once the view and all views derived from it are gone.
+    """
     shown = _Shown(memory.toreadonly())
     found = ref(shown)
     return memoryview(shown), lambda: found() is None
@@ -150,8 +155,8 @@ def show(memory: memoryview) -> tuple[memoryview, Callable[[], bool]]:
 class _Lease(int):
     """One use of a buffer. When its last view is gone, the memory returns to the pool.
 
-    It is a number without attributes, so that the cyclic collector has nothing to clear in it. The
-    collector would release a memoryview held by the lease while views of the lease still exist.
+    A lease is a number without attributes, and its memoryview is kept in ``_lent``. If the lease
+    held the memoryview, the cyclic garbage collector could release it while views still exist.
     """
 
     __slots__ = ()
@@ -159,8 +164,9 @@ class _Lease(int):
     def __buffer__(self, flags: int, /) -> memoryview:
         return memoryview(_lent[self][1])
 
-    # At exit the class may be cleared before its last view. Python would then print an error for
-    # a missing ``__release_buffer__``, but it accepts a missing ``__del__``.
+    # This is not ``__release_buffer__``, because at exit Python may clear the class while views
+    # still exist. It then prints an error for a missing ``__release_buffer__``, but silently skips
+    # a missing ``__del__``.
     def __del__(self) -> None:
         if _lent is None:  # the program has ended, and the module's names are gone
             return
@@ -172,7 +178,7 @@ class _Lease(int):
 
 
 _lent: dict[int, tuple["ref[BufferPool]", memoryview, _Block, int, int]] = {}
-"""By lease: the pool, the memory in use, and where that lies."""
+"""Maps each lease to its pool, its memory, its block, and its start and stop in the block."""
 _leases = count()
 
 
@@ -256,7 +262,10 @@ class BufferPool:
 
 
 def is_inside_take() -> bool:
-    """Whether the caller has interrupted a pool's ``take``, and so may hold its lock."""
+    """Whether a pool's ``take`` is on this thread's stack, as in a signal handler.
+
+    If so, this thread may hold the pool's lock.
+    """
     return any(frame.f_code is BufferPool.take.__code__ for frame, _ in walk_stack(currentframe()))
 
 
@@ -272,7 +281,8 @@ def _reserve(size: int) -> _Block:
 
 
 _NO_RESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
-"""The flag to map without reserving swap. Python names it from 3.13; 0x4000 fits x86 and Arm."""
+"""The ``mmap`` flag that reserves no swap. Python defines it from 3.13 on. On Linux for x86 and
+Arm, its value is 0x4000."""
 
 
 HOST = BufferPool()

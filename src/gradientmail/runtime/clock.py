@@ -1,7 +1,7 @@
-"""The clock of a node's event loop, and the interface by which work leaves the loop.
+"""The clock of a node's event loop, and the interface that moves blocking work off the loop.
 
-Both are arguments everywhere below ``session``, so that many nodes can run in one thread under
-virtual time, with results that depend on a seed alone.
+The layers below ``session`` receive both as arguments. That lets a test run many nodes in one
+thread under virtual time, with results that depend only on a seed.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ class Clock(Protocol):
         ...
 
     def wall(self) -> float | None:
-        """Seconds since 1970, which records show to people; None on a clock without a date."""
+        """Seconds since 1970, for human readers of records; None if this clock has no date."""
         ...
 
     async def sleep(self, seconds: float) -> None:
@@ -67,7 +67,7 @@ class Offload(Protocol):
 
 
 class Inline:
-    """Offloads nothing: runs the work where the loop runs."""
+    """An ``Offload`` that runs the work directly on the loop's thread."""
 
     async def __call__[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
@@ -82,7 +82,7 @@ inline = Inline()
 class Flag:
     """Wakes all waiting tasks when it is set. Used on the loop's thread.
 
-    Unlike with ``asyncio.Event``, waiting for several flags needs no task for each.
+    It is like ``asyncio.Event``, but one task can wait for several flags without extra tasks.
     """
 
     __slots__ = ("_set", "waiters")
@@ -118,13 +118,16 @@ class Signal:
         self._flag = Flag()
 
     def set(self) -> None:
-        """Wake the tasks that hold the current ``next``."""
+        """Set the flag in ``next``, which wakes its waiters, and replace it with a new flag."""
         flag, self._flag = self._flag, Flag()
         flag.set()
 
     @property
     def next(self) -> Flag:
-        """The flag that the next ``set`` will raise. Get it before reading the watched state."""
+        """The flag that the next call of ``set`` will set.
+
+        Get it before reading the state that the signal announces, so that no change is missed.
+        """
         return self._flag
 
 
@@ -143,7 +146,7 @@ async def wait_any(*flags: Flag) -> None:
 
 
 async def wait_or_sleep(clock: Clock, seconds: float, *flags: Flag) -> bool:
-    """Wait until one of ``flags`` is set, at most ``seconds`` on ``clock``; whether one is set."""
+    """Wait up to ``seconds`` on ``clock`` for one of ``flags``; return whether any is set."""
     if not any(map(_is_set, flags)):
         waiting = asyncio.get_running_loop().create_future()
         cancel = clock.call_later(seconds, partial(_wake, waiting))

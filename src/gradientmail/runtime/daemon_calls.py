@@ -35,7 +35,7 @@ class PendingCall[T]:
             future.set_exception(error)
             del future
         else:
-            # Release the arguments first: once it has the result, the caller may overwrite them.
+            # Release the arguments first: the caller may overwrite them once it has the result.
             del work
             self.future.set_result(result)
 
@@ -43,8 +43,9 @@ class PendingCall[T]:
 async def uncancelled[T](work: Awaitable[T]) -> T:
     """Await ``work``; turn errors that would silently end a task or loop into ``RuntimeError``.
 
-    These are an unrequested ``CancelledError``, and other errors that do not derive from
-    ``Exception``. ``GeneratorExit`` passes unchanged, as does Ctrl-C on the main thread.
+    This applies to errors that do not derive from ``Exception``, such as a ``CancelledError`` that
+    nobody requested. A requested cancellation, ``GeneratorExit``, and Ctrl-C on the main thread
+    pass unchanged.
     """
     try:
         return await work
@@ -60,15 +61,15 @@ async def uncancelled[T](work: Awaitable[T]) -> T:
 
 
 def _is_meant(error: BaseException) -> bool:
-    """Whether a cancellation was asked for, or Ctrl-C pressed."""
+    """Whether ``error`` comes from a requested cancellation or from Ctrl-C."""
     if isinstance(error, asyncio.CancelledError):
-        # The task is looked up in a frame of its own. In the catching frame it would form a cycle
-        # with the error's traceback, and keep buffers alive.
+        # The task is looked up here, not in ``uncancelled``. As a local variable there, it would
+        # form a reference cycle with the error's traceback, and keep buffers alive.
         task = asyncio.current_task()
         return task is None or task.cancelling() > 0
     return isinstance(error, KeyboardInterrupt) and is_main_thread()
 
 
 def is_main_thread() -> bool:
-    """Whether Ctrl-C may be raised here."""
+    """Whether this is the main thread, the only one on which Ctrl-C raises an error."""
     return threading.current_thread() is threading.main_thread()

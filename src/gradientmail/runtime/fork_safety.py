@@ -1,9 +1,9 @@
 """Locks that a child made by fork can use.
 
 A fork copies memory and one thread. A lock that another thread held at that moment stays held in
-the child for good, and what it protects may be half changed: a DataLoader worker would hang in the
-first buffer that it takes. So the thread that forks takes these locks first, as ``logging`` does
-with its own, and releases them in both parent and child.
+the child forever, and the data that it protects may be half changed. A DataLoader worker, for
+example, would hang when it first takes a buffer. So the forking thread acquires all of these locks
+before the fork, and releases them afterward in both parent and child. ``logging`` does the same.
 """
 
 import os
@@ -18,7 +18,7 @@ _held: list[threading.Lock] = []
 def lock_over_forks() -> threading.Lock:
     """A new lock that is always free in a forked child.
 
-    Hold it for moments only, and take no other lock inside.
+    Hold it only briefly, and take no other lock while holding it.
     """
     made = threading.Lock()
     with _forking:

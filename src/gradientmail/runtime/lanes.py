@@ -12,15 +12,16 @@ from typing import Any
 from gradientmail.runtime.daemon_calls import PendingCall
 
 IDLE_SECONDS = 10.0
-"""Seconds without a call after which a thread ends, since mailboxes are never closed."""
+"""An idle thread ends after this many seconds. Nothing else would end a mailbox's threads, since
+mailboxes are never closed."""
 
 
 class Lanes(ThreadPoolExecutor):
     """Up to ``width`` threads, started as they are needed. Safe from any thread and event loop.
 
-    Calls are *short* (a record, a listing) or *bulk* (a part of a payload). A quarter of the
-    threads never take bulk calls, so that leases and records get through while payloads saturate
-    the link. On the other threads, short calls go first.
+    Calls are *short* (a record, a listing) or *bulk* (a part of a payload). Short calls go first.
+    If there are several threads, about a quarter of them are kept free of bulk calls, so that
+    leases and records get through while payloads saturate the link.
 
     The threads are daemons: a call that hangs does not keep the process alive. The base class is
     there only because an event loop accepts no other default executor.
@@ -34,7 +35,8 @@ class Lanes(ThreadPoolExecutor):
         self._width = width
         self._name = name
         self._idle_seconds = None if lasting else IDLE_SECONDS
-        self._lock = threading.RLock()  # entered directly, so that Ctrl-C cannot leave it held
+        # Code enters this lock directly: Ctrl-C could leave it held if entered via ``_changed``.
+        self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._short: deque[PendingCall[Any]] = deque()
         self._bulk: deque[PendingCall[Any]] = deque()
@@ -44,12 +46,12 @@ class Lanes(ThreadPoolExecutor):
         self._idle = 0
 
     async def run[T](self, work: Callable[..., T], /, *args: Any, bulk: bool = False) -> T:
-        """Await ``work`` on one of the threads. If cancelled before it begins, it never runs."""
+        """Run ``work`` on one of the threads. Cancelling drops the call if it has not begun."""
         return await asyncio.wrap_future(self.submit(work, *args, bulk=bulk))
 
     # pyrefly: ignore[bad-override] - an event loop passes no keyword arguments
     def submit[T](self, work: Callable[..., T], /, *args: Any, bulk: bool = False) -> Future[T]:
-        """Have ``work(*args)`` run on one of the threads."""
+        """Queue ``work(*args)`` for one of the threads."""
         call = PendingCall(partial(work, *args))
         with self._lock:
             (self._bulk if bulk else self._short).append(call)

@@ -1,4 +1,4 @@
-"""A thread with an event loop, and threads for blocking work, that never keep a process alive."""
+"""Runs an event loop and its blocking work on daemon threads, which never keep a process alive."""
 
 import asyncio
 import logging
@@ -20,7 +20,7 @@ HASHES = 2 if (os.cpu_count() or 1) > 2 else 1
 """The number of hashing threads. On two cores a second one would slow the training."""
 
 GIVE_WAY_SECONDS = 0.1
-"""The longest wait of a hash or of work on tensors while the training needs the cores."""
+"""While the training needs the cores, hashing and tensor work wait up to this many seconds."""
 
 LAST_CALLS_SECONDS = 0.2
 """Seconds that ``stop`` waits for running calls. A call that hangs in a store is abandoned."""
@@ -30,7 +30,7 @@ class LoopThread:
     """A running event loop on a daemon thread."""
 
     def __init__(self, name: str) -> None:
-        """Start the thread; the loop runs when this returns."""
+        """Start the thread. The loop accepts work as soon as this returns."""
         self.loop = asyncio.new_event_loop()
         self._blocking = Lanes(16, f"{name}-store", lasting=True)
         # One thread for tensors: their operations are short, so two threads would contend for the
@@ -51,7 +51,7 @@ class LoopThread:
             while True:
                 try:
                     return self.loop.run_forever()
-                except BaseException as error:  # a task's SystemExit, say; its awaiter gets it too
+                except BaseException as error:  # such as SystemExit, which the awaiter also gets
                     logger.error("a background task ended in %r; the others go on", error)
 
     async def offload[**P, T](
@@ -93,9 +93,10 @@ class LoopThread:
         done.wait(max(ends - time.monotonic(), 0.0))
 
     def is_here(self) -> bool:
-        """Whether the thread is this process's; in a child made by fork it is not.
+        """Whether the loop's thread belongs to this process. In a forked child it does not.
 
-        ``Thread.is_alive`` would not do: in Python 3.12 it stays False once Ctrl-C interrupts it.
+        ``Thread.is_alive`` is unreliable: in Python 3.12, it keeps returning False after Ctrl-C has
+        interrupted it once.
         """
         return self._process == os.getpid()
 
@@ -104,7 +105,7 @@ class LoopThread:
         return threading.get_ident() == self._made_on
 
     def check_waitable(self) -> None:
-        """Raise ``RuntimeError`` where waiting for the loop would never end."""
+        """Raise ``RuntimeError`` if the caller would block forever by waiting for the loop."""
         if threading.current_thread() is self._thread:
             raise RuntimeError(
                 "a session cannot be closed from a callback, which runs on its background thread; "
@@ -142,7 +143,7 @@ class LoopThread:
 
         async def end() -> None:
             pending = tasks
-            for _ in range(10):  # a store may swallow a cancellation, and its caller would go on
+            for _ in range(10):  # cancel repeatedly, since a store may swallow a cancellation
                 for task in pending:
                     task.cancel()
                 if pending:

@@ -1,8 +1,8 @@
 """The sessions that are open in this process.
 
 A user may rerun a notebook cell while its previous session is still open. Two sessions on one model
-would undo each other's writes, so the new one closes the old one first. If the new session takes an
-open session's learner id, that session checks its lease at once instead of at its next beat.
+would undo each other's writes, so the new one closes the old one first. If a new session uses the
+learner id of an older one, the older one checks its lease at once, not at its next renewal.
 """
 
 import os
@@ -15,7 +15,7 @@ class OpenSession(Protocol):
     """The interface between sessions of one process. Safe on any thread."""
 
     identity: frozenset[int]
-    """The ids of the model's objects. Sessions that share an id train the same model."""
+    """The ``id()`` of the model and of each parameter. If two sets overlap, the model is shared."""
 
     @property
     def learner_id(self) -> str:
@@ -23,7 +23,7 @@ class OpenSession(Protocol):
         ...
 
     def give_way(self) -> None:
-        """Close at once: another session takes over the model."""
+        """Close at once, because another session is taking over the model."""
         ...
 
     def check_lease(self) -> None:
@@ -31,7 +31,7 @@ class OpenSession(Protocol):
         ...
 
     def disown(self) -> None:
-        """Refuse to train from now on, in a child made by fork."""
+        """Refuse to train from now on. This is called in a forked child."""
         ...
 
 
@@ -46,7 +46,7 @@ def sessions_with(identity: frozenset[int]) -> list[OpenSession]:
 
 
 def give_way_to(session: OpenSession) -> None:
-    """Close the sessions that train the model of ``session``, which is about to join."""
+    """Close the sessions that train the same model as ``session``. Call this before it joins."""
     for other in sessions_with(session.identity):
         other.give_way()
 

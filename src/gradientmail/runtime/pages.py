@@ -1,6 +1,7 @@
-"""Calls of the C library on pages of memory. Unlike ``mmap``, they release the interpreter's lock.
+"""Maps and faults in memory through the C library.
 
-While a thread holds that lock, each operation of the training thread waits up to 5 ms for it.
+Unlike the ``mmap`` module, these calls release the GIL. While another thread holds the GIL, each
+operation of the training thread waits up to 5 ms for it.
 """
 
 import contextlib
@@ -12,7 +13,7 @@ import sys
 from functools import cache
 
 POPULATE_READ, POPULATE_WRITE = 22, 23
-"""Values for ``madvise`` from Linux 5.14 on, which Python does not name."""
+"""The ``madvise`` options that fault in pages, from Linux 5.14 on. Python does not define them."""
 TOUCHED = 2**20
 """Bytes faulted in at a time. Other threads that allocate memory wait meanwhile."""
 
@@ -30,7 +31,10 @@ def touch(buffer: memoryview) -> None:
 
 
 def populate(address: int, nbytes: int, *, write: bool) -> bool:
-    """Fault in pages; False if the system cannot. ``OSError`` if using one would raise SIGBUS."""
+    """Fault in the pages of a range; return False if the system cannot do that.
+
+    Raises ``OSError`` if an access to one of the pages would cause SIGBUS.
+    """
     if sys.platform != "linux":
         return False
     before, advice = address % mmap.PAGESIZE, POPULATE_WRITE if write else POPULATE_READ

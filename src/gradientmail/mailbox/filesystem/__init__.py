@@ -1,4 +1,4 @@
-"""Runs in a folder, on a local disk or a network file system."""
+"""Stores a run in a folder, on a local disk or a network file system."""
 
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 

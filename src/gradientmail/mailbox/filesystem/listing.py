@@ -1,6 +1,6 @@
-"""The keys below a folder, in order, reading only the folders that can hold them."""
+"""Lists the keys below a folder in order. It reads only subfolders that can hold matching keys."""
 
-# Each system call and its errno matter here, which pathlib hides.
+# This file avoids pathlib, which hides the individual system calls and their errno.
 # ruff: noqa: PTH118, PTH208
 
 import os
@@ -29,7 +29,7 @@ def as_spelled_there(path: str) -> str:
     """``path``, or an existing path that differs from it only in Unicode normalization.
 
     An ``ä`` can be one code point or two, and file systems may treat these as different names.
-    If the locale cannot encode ``path``, its UTF-8 bytes name the folder, as on other machines.
+    If the locale cannot encode ``path``, its UTF-8 bytes become the name, as on other machines.
     """
     try:
         os.fsencode(path)
@@ -65,10 +65,10 @@ def list_keys(root: str, prefix: str, after: str) -> Sequence[str]:
 
 
 def _children(root: str, base: str, prefix: str, after: str) -> Sequence[str]:
-    """The sorted keys of the objects in the folder ``base``, and its subfolders with a ``/``.
+    """Return the matching objects and subfolders in the folder ``base``, sorted.
 
-    The ``/`` puts each subfolder where its keys belong: ``a-b``, ``a.b``, then everything in
-    ``a/``. Code points sort as their UTF-8 bytes do.
+    A subfolder's name gets a trailing ``/``, so that it sorts where its keys belong: ``a-b``,
+    ``a.b``, then everything in ``a/``. Code points sort as their UTF-8 bytes do.
     """
     children: list[str] = []
     try:
@@ -85,7 +85,8 @@ def _children(root: str, base: str, prefix: str, after: str) -> Sequence[str]:
                     if child > after or after.startswith(child):
                         children.append(child)
     except OSError as error:
-        # Another user's trash, say, or the index that a Synology NAS puts into every folder.
+        # Skip a hidden folder that this user may not read, unless the prefix points into it. It
+        # may be another user's trash, or the index that a Synology NAS puts into every folder.
         is_hidden = re.search(r"/(\.|@eaDir/)", f"/{base}") and not prefix.startswith(base)
         if error.errno not in NEVER_THERE and not (
             is_hidden and isinstance(error, PermissionError)

@@ -1,8 +1,8 @@
-"""The meaning of operating system errors for a mailbox in a folder, in one table.
+"""Translates operating system errors into the errors of a mailbox in a folder.
 
-* ``UNAVAILABLE``: the file system is unreachable or failing; ``MailboxUnavailable``, for a retry.
-* ``NAMING``, ``CONFLICT``: the folder cannot hold an object of this name; ``ValueError``.
-* everything else is an ``OSError`` with the same ``errno``, with ``ADVICE`` in its message.
+* An error in ``UNAVAILABLE`` becomes ``MailboxUnavailable``, so that the call is retried.
+* An error in ``NAMING`` or ``CONFLICT`` becomes ``ValueError``: the folder cannot hold this key.
+* Any other error stays an ``OSError`` with the same ``errno``. ``ADVICE`` is added to its message.
 """
 
 import errno
@@ -24,13 +24,13 @@ UNAVAILABLE = _codes(
     "ETIMEDOUT ENOTCONN ECONNREFUSED ECONNRESET ECONNABORTED ESHUTDOWN EPIPE "  # the connection
     "EAGAIN EBUSY EINTR ENOLCK"  # busy
 )
-"""The disk, the mount or the server behind it does not answer now."""
+"""Errors that mean that the disk, the mount or its server does not answer at the moment."""
 
 NAMING = _codes("ENAMETOOLONG EILSEQ")
-"""A part of the key is longer than the file system allows, or has characters it refuses."""
+"""Errors for a key with a part that is too long, or has characters that the file system refuses."""
 
 CONFLICT = _codes("ENOTDIR EISDIR ELOOP")
-"""A put finds a file where it needs a folder, or a folder or link where the object belongs."""
+"""Errors of a put that finds a file where it needs a folder, or a folder or link under its key."""
 
 NOTHING_THERE = _codes("ENOENT ENOTDIR ELOOP ENXIO")
 """Errors of ``open`` for a name that is missing, lies below a file, or is a link or a socket."""
@@ -39,13 +39,13 @@ NEVER_THERE = NOTHING_THERE | {errno.ENAMETOOLONG}
 """Errors for a folder that does not or cannot exist."""
 
 NO_HARD_LINKS = _codes("EPERM EACCES EOPNOTSUPP ENOTSUP ENOSYS EMLINK EINVAL ENOTTY")
-"""Errors of ``link`` on file systems without hard links, in a folder that can be written."""
+"""If ``link`` raises one of these in a writable folder, the file system has no hard links."""
 
 NO_FOLDER_FLUSH = _codes("EINVAL EOPNOTSUPP ENOTSUP ENOSYS EBADF ENOTTY")
 """Errors of ``fsync`` on a folder, from file systems that cannot flush one."""
 
 SHARE_RUN = "chgrp -R GROUP RUN; chmod -R g+rwX RUN; find RUN -type d -exec chmod g+s {} +"
-"""The shell commands that open an existing run to a group."""
+"""The shell commands that give a group access to an existing run."""
 
 ADVICE = {
     errno.ENOSPC: "the file system is full: free space there, or move the run",
@@ -71,7 +71,7 @@ ADVICE = {
 
 
 def translate(error: OSError, doing: str, path: str) -> Exception:
-    """The error to raise instead of ``error``, which came up while ``doing`` ``path``."""
+    """Return the error to raise instead of ``error``. ``doing`` is a verb, such as "reading"."""
     code = error.errno
     if code is None:
         return error
@@ -86,7 +86,7 @@ def translate(error: OSError, doing: str, path: str) -> Exception:
             "key or remove what is there"
         )
     if code == errno.EACCES and str(error.filename).startswith(path):
-        path = str(error.filename)  # a listing fails at one folder below
+        path = str(error.filename)  # a listing may have failed in a subfolder
     advice = f"; {ADVICE[code]}" if code in ADVICE else ""
     return OSError(code, f"{reason} while {doing.removesuffix(' in')}{advice}", path)
 

@@ -4,7 +4,7 @@ A group may share a root with mode 2770. With the usual umask, other users' node
 into the folders that one user's node creates there.
 """
 
-# Each system call and its errno matter here, which pathlib hides.
+# This file avoids pathlib, which hides the individual system calls and their errno.
 # ruff: noqa: PTH101, PTH102, PTH104, PTH106, PTH112, PTH116, PTH118, PTH120
 
 import os
@@ -16,15 +16,17 @@ from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.filesystem.os_errors import SHARE_RUN
 
 WRITTEN = ("rounds", "blobs")
-"""Nodes write into these folders of a run. The first may hold millions of files."""
+"""Nodes write into these folders of a run. They are checked without being listed, since ``rounds``
+may hold millions of files."""
 WRITTEN_BELOW = ("snapshots", "claims", "leases", "blobs/rounds", "blobs/snapshots")
 """Nodes write into these folders of a run, and into every folder below them."""
 
 
 def make_root(root: str) -> None:
-    """Make ``root`` and its missing parents. Inside a group's folder, open them to the group.
+    """Make ``root`` and its missing parents.
 
-    A group's folder is setgid and group-writable. That excludes public ones such as ``/tmp``.
+    If a new folder's parent is setgid and group-writable, the new folder also gets the parent's
+    group permissions. Requiring setgid excludes public folders such as ``/tmp``.
     """
     above, shared = os.path.dirname(root), stat.S_ISGID | stat.S_IWGRP
     if not os.path.isdir(above):
@@ -37,9 +39,10 @@ def make_root(root: str) -> None:
 
 
 def withheld(root: str, probe: str) -> int:
-    """The permission bits that ``root`` has and a new folder, tried as ``probe``, lacks.
+    """Return the permission bits that ``root`` has and a new folder would lack.
 
-    Returns 0 if this user cannot write into the root itself.
+    To find out, it creates and removes the folder ``probe``. If this user cannot write into the
+    root, it returns 0.
     """
     try:
         os.mkdir(probe)
@@ -52,9 +55,10 @@ def withheld(root: str, probe: str) -> int:
 
 
 def make_folder(folder: str, own: str, more: int) -> None:
-    """Make ``folder`` with ``more`` permissions than usual; ``FileExistsError`` if it is there.
+    """Make ``folder`` with the extra permission bits ``more``; ``FileExistsError`` if it exists.
 
-    It is prepared as ``own`` and then renamed, so that others never see the wrong permissions.
+    If there are extra bits, the folder is made under the temporary name ``own`` and then renamed,
+    so that others never see the wrong permissions.
     """
     if not more:
         os.mkdir(folder)
@@ -91,12 +95,15 @@ def _written_folders(root: str) -> Iterator[str]:
     yield from (os.path.join(root, name) for name in (*WRITTEN, *WRITTEN_BELOW))
     for name in WRITTEN_BELOW:
         for above, folders, _ in os.walk(os.path.join(root, name)):
-            folders[:] = [one for one in folders if one[0] not in ".@"]  # a trash, a NAS's index
+            folders[:] = [one for one in folders if one[0] not in ".@"]  # skip hidden folders
             yield from (os.path.join(above, one) for one in folders)
 
 
 def _is_closed(folder: str) -> bool:
-    """Whether this user is locked out. It asks twice, since a live run remakes its folders."""
+    """Whether ``folder`` exists and this user lacks full access to it.
+
+    It checks twice, since a live run deletes and recreates its folders.
+    """
     effective = os.access in os.supports_effective_ids
     return all(
         not os.access(folder, os.R_OK | os.W_OK | os.X_OK, effective_ids=effective)

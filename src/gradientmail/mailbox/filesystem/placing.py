@@ -5,7 +5,7 @@ others (FAT, exFAT, some SMB and FUSE mounts). It needs only ``mkdir`` and ``ren
 lock that a killed process could keep holding.
 """
 
-# Each system call and its errno matter here, which pathlib hides.
+# This file avoids pathlib, which hides the individual system calls and their errno.
 # ruff: noqa: PTH102, PTH104, PTH108, PTH116, PTH118, PTH119, PTH120, PTH208
 
 import errno
@@ -18,19 +18,21 @@ from gradientmail.mailbox.filesystem.os_errors import NO_HARD_LINKS, UNAVAILABLE
 from gradientmail.mailbox.filesystem.synchronized import cloud_mount
 
 type MakeFolder = Callable[[str], None]
-"""Makes a folder that is missing, and those above it."""
+"""Makes a missing folder and its missing parents."""
 
 TRIES = 1000
-"""Maximum tries of a step that other writers can undo. A retry means that one made progress."""
+"""A step that other writers can undo is tried at most this many times. Each retry means that
+another writer has made progress."""
 
 
 def can_link(source: str) -> bool:
-    """Whether the file system supports hard links; tried with a temporary file ``source``."""
+    """Whether the file system supports hard links. The test makes a temporary file ``source``."""
     os.close(os.open(source, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666))
     try:
         os.link(source, source + ".l")
     except OSError as error:
-        # rclone answers EIO. Elsewhere that is an outage, and all writers must choose the same way.
+        # rclone refuses links with EIO. Outside cloud mounts, EIO means an outage. That must not
+        # switch this writer to renames, because all writers have to use the same method.
         if error.errno in NO_HARD_LINKS or (error.errno == errno.EIO and cloud_mount(source)):
             _require_renames(source + ".d")
             return False
@@ -62,8 +64,8 @@ def _require_renames(folder: str) -> None:
 def link_once(source: str, target: str, make_folder: MakeFolder) -> bool:
     """Link ``source`` to ``target``; False when something has that name already.
 
-    An error may hide a success: an NFS client that gets no answer sends the request again, and
-    the server then finds the link that the first one made. ``source`` has one link more if so.
+    An error may hide a success. An NFS client that gets no answer repeats its request, and the
+    server then finds the link that the first request made. The link count of ``source`` shows this.
     """
     for _ in range(TRIES):
         try:
@@ -99,8 +101,8 @@ def rename_once(source: str, target: str, turn: str, make_folder: MakeFolder) ->
     *has the turn*. Only then does it check whether ``target`` exists. If not, it moves the file
     there, which also ends the turn.
 
-    * Nothing is replaced. A turn starts after the previous file has become ``target`` or was
-      withdrawn, and the check comes after that start.
+    * Nothing is replaced. A turn starts only after the previous turn's file has become ``target``
+      or was withdrawn. So the writer's check sees the outcome of every earlier turn.
     * A writer that dies with the turn blocks nobody. Any writer that finds the turn taken and no
       target moves the waiting file there. If several try, only one finds the file.
     * Only a file's own writer withdraws it. So if that writer finds the file gone, another writer
@@ -124,7 +126,7 @@ def rename_once(source: str, target: str, turn: str, make_folder: MakeFolder) ->
 
 
 def _take_turn(own: str, turn: str) -> bool:
-    """Rename the folder ``own`` to ``turn``; False when that one has something in it."""
+    """Rename the folder ``own`` to ``turn``; return False if ``turn`` is not empty."""
     try:
         os.rename(own, turn)
     except OSError as error:
@@ -136,7 +138,7 @@ def _take_turn(own: str, turn: str) -> bool:
 
 
 def _settle(waiting: str, target: str, make_folder: MakeFolder) -> bool:
-    """End this writer's turn: True when its file ``waiting`` became ``target``."""
+    """End this writer's turn; return whether its file, at ``waiting``, became ``target``."""
     for _ in range(TRIES):
         if os.path.lexists(target):
             return not _take_back(waiting)

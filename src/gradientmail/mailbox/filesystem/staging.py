@@ -1,10 +1,10 @@
-"""Writes durable files that have no key yet, and removes those of dead writers.
+"""Writes new objects to temporary files, and removes the files that dead writers left behind.
 
 The files are in ``.tmp`` under the mailbox's root. Their names, ``{host}-{pid}-{random}``, show
 whether the writer is still running.
 """
 
-# Each system call and its errno matter here, which pathlib hides.
+# This file avoids pathlib, which hides the individual system calls and their errno.
 # ruff: noqa: PTH116, PTH118
 
 import hashlib
@@ -25,10 +25,10 @@ OLD_SECONDS = 86_400.0
 """The age in seconds at which a file counts as abandoned, whichever host wrote it."""
 
 CHUNK_BYTES = 8 * 2**20
-"""Bytes written between two checks whether the caller has cancelled."""
+"""A write checks for cancellation each time it has written this many bytes."""
 
 TURN = "turn-"
-"""First part of the names of the folders in which ``placing.rename_once`` takes turns."""
+"""The name prefix of the folders that ``placing.rename_once`` uses as ``turn``."""
 
 
 class Staging:
@@ -46,14 +46,14 @@ class Staging:
         return os.path.join(self.folder, f"{self._host}-{os.getpid()}-{secrets.token_hex(8)}")
 
     def turn_path(self, key: str) -> str:
-        """The folder of ``placing.rename_once`` for ``key``, the same on every machine."""
+        """The ``turn`` folder of ``placing.rename_once`` for ``key``; the same on every machine."""
         return os.path.join(self.folder, TURN + hashlib.sha256(key.encode()).hexdigest())
 
     def write(self, data: memoryview, abandoned: threading.Event) -> str:
         """Write ``data`` to a new file in the folder, flush it to disk, and return its path.
 
-        If this raises, no file remains. It raises ``Abandoned`` if the event is set before all is
-        written, since a cancelled caller may already be overwriting ``data``.
+        If this raises, no file remains. If ``abandoned`` is set before the last byte is written, it
+        raises ``Abandoned``, since a cancelled caller may already be overwriting ``data``.
         """
         path = self.new_path()
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
@@ -83,7 +83,7 @@ class Staging:
                     discard(os.unlink, entry.path)
 
     def _clean_folder(self, folder: str) -> None:
-        """Clean a folder of ``placing.rename_once``, and remove it if it is empty then."""
+        """Remove dead writers' files from a ``rename_once`` folder, then the folder if empty."""
         with suppress(OSError), os.scandir(folder) as entries:
             discard(os.unlink, *(entry.path for entry in entries if self._is_dead(entry)))
         discard(os.rmdir, folder)
@@ -132,8 +132,8 @@ def flush_folder(folder: str) -> None:
 def _write(descriptor: int, data: memoryview, abandoned: threading.Event) -> None:
     """Write all of ``data``, a chunk at a time.
 
-    Telling Linux that a chunk is not needed makes it start writing that chunk out while the next
-    one is copied; dirty pages stay cached, so that readers on this machine still find them.
+    ``POSIX_FADV_DONTNEED`` makes Linux start writing a chunk to disk while the next one is copied.
+    It does not evict dirty pages, so readers on this machine still find the chunk in the cache.
     """
     advise = getattr(os, "posix_fadvise", None)
     done = 0
@@ -148,9 +148,9 @@ def _write(descriptor: int, data: memoryview, abandoned: threading.Event) -> Non
 
 
 def _host() -> str:
-    """The host's name, and on Linux the number of the namespace that its process ids belong to.
+    """The host's name, followed on Linux by the number of this process's PID namespace.
 
-    Containers that share a host's name do not share process ids.
+    The number is needed because containers may share a host name without sharing process ids.
     """
     name = re.sub(r"[^A-Za-z0-9.]", "_", socket.gethostname())[:100]
     try:

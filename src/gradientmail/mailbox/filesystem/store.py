@@ -5,14 +5,14 @@ stays in ``.tmp`` until it is complete and flushed. Then it gets its name in one
 replaces anything.
 
 Power loss: a put that has returned is on the disk. Its bytes are flushed before the object is
-visible; its name and its folders' names are flushed after that. A delete is not flushed. If an
-object comes back, a later sweep deletes it.
+visible; its name and its folders' names are flushed after that. A delete is not flushed. If a
+deleted object reappears after a power loss, a later sweep deletes it again.
 
 Symbolic links: the root may be a link or lie behind one. Links below the root are not followed. A
 key that leads through a link is refused, and a link to a file does not count as an object.
 """
 
-# Each system call and its errno matter here, which pathlib hides.
+# This file avoids pathlib, which hides the individual system calls and their errno.
 # ruff: noqa: PTH100, PTH106, PTH108, PTH112, PTH114, PTH118, PTH120
 
 import asyncio
@@ -54,9 +54,9 @@ from gradientmail.runtime.buffers import HOST
 
 URL_AS_PATH = re.compile(r"(s3[an]?|gs|hf|https?|file|memory):/", re.IGNORECASE)
 KNOWN_FOLDERS = 4096
-"""The most folders that are remembered as already flushed."""
+"""A mailbox remembers about this many folders as already flushed, and then forgets them all."""
 MAX_READ = 2**30
-"""The most bytes read in one system call; macOS refuses 2 GiB."""
+"""One system call reads at most this many bytes, because macOS refuses reads of 2 GiB."""
 
 
 class FilesystemMailbox:
@@ -67,9 +67,9 @@ class FilesystemMailbox:
 
     Raises ``MailboxUnavailable`` if the disk or the mount does not answer, or if the root is gone;
     an open mailbox never recreates its root. A full disk, missing permission and the like are
-    ``OSError`` with the system's ``errno``. Raises ``ValueError`` for a key that ``check_key``
-    refuses, that lies below ``.tmp``, that has a part too long for the file system, or that
-    collides with another key's folder (``a`` beside ``a/b``).
+    ``OSError`` with the system's ``errno``. Raises ``ValueError`` if a key fails ``check_key``,
+    lies below ``.tmp``, has a part too long for the file system, or collides with another key's
+    folder (``a`` beside ``a/b``).
     """
 
     def __init__(self, path: str | os.PathLike[str], *, create: bool = True) -> None:
@@ -128,7 +128,7 @@ class FilesystemMailbox:
         return f"FilesystemMailbox({self.path!r})"
 
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
-        """Create ``key`` with ``data``, on the disk when this returns; False when it exists."""
+        """Create ``key`` with ``data`` and flush it to disk. Return False if the key exists."""
         abandoned = threading.Event()
         try:
             return await asyncio.to_thread(self._put, key, data, abandoned)
@@ -140,7 +140,7 @@ class FilesystemMailbox:
         return await asyncio.to_thread(self._get, key)
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
-        """The keys of all regular files with this prefix and beyond ``after``.
+        """The keys of all regular files that start with ``prefix`` and are greater than ``after``.
 
         Only folders that can hold such keys are read. Names that are not UTF-8 are left out.
         """
@@ -151,7 +151,7 @@ class FilesystemMailbox:
         await asyncio.to_thread(self._delete, tuple(keys))
 
     async def cautions(self) -> Sequence[Caution]:
-        """Warnings if the run is not all writable, is synchronized, or lies on a cloud mount."""
+        """Cautions about unwritable folders, file synchronization programs and cloud mounts."""
         closed = await asyncio.to_thread(permission_cautions, self.path)
         return (*closed, *await asyncio.to_thread(synchronized_cautions, self.path))
 
@@ -304,7 +304,7 @@ class FilesystemMailbox:
                 raise ValueError(f"{folder} is a symbolic link, and keys must not leave the root")
 
     def _make_folder(self, folder: str) -> None:
-        """Make ``folder`` and those above it, but never the root."""
+        """Make ``folder`` and its missing parents, but never the root."""
         for each in self._folders(os.path.join(folder, ""))[1:]:
             with suppress(FileExistsError):
                 try:
@@ -317,7 +317,8 @@ class FilesystemMailbox:
     def _flush_names(self, path: str) -> None:
         """Flush the directory entries that lead from the root to ``path``.
 
-        Every process flushes a folder's own entry once, since its creator may not have yet.
+        Each process flushes a folder's entry in its parent once, since the process that created
+        the folder may not have done so yet.
         """
         folders = self._folders(path)
         if len(self._known_folders) > KNOWN_FOLDERS:
@@ -330,7 +331,7 @@ class FilesystemMailbox:
                     self._known_folders.add(folder)
 
     def _prune(self, folder: str) -> None:
-        """Remove ``folder`` if it is empty, then the one above. A put that needs one remakes it."""
+        """Remove ``folder`` and its parents if they are empty. A put recreates them if needed."""
         while folder != self.path:
             try:
                 os.rmdir(folder)
@@ -340,7 +341,7 @@ class FilesystemMailbox:
             folder = os.path.dirname(folder)
 
     def _look_again(self, path: str) -> None:
-        """Open the folders down to ``path``.
+        """Refresh an NFS client's cache by opening each folder on the way to ``path``.
 
         An NFS client may have cached that a name is missing. Opening a folder makes it ask the
         server whether the folder has changed. On other file systems this costs little.
@@ -350,7 +351,7 @@ class FilesystemMailbox:
                 os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
 
     def _open_staging(self) -> None:
-        """Make ``.tmp``, find out whether it can have hard links, remove dead writers' files."""
+        """Make ``.tmp``, test whether hard links work there, and remove dead writers' files."""
         probe = f"{self._staging.folder}-{secrets.token_hex(8)}"  # .tmp may not exist yet
         self._staging.withheld = withheld(self.path, probe)
         with suppress(FileExistsError):
@@ -362,7 +363,7 @@ class FilesystemMailbox:
         """Raise ``MailboxUnavailable`` if the root was deleted or unmounted.
 
         An empty root counts as gone, since it may be a bare mount point. If the root has objects
-        and only ``.tmp`` is missing, that is recreated.
+        and only ``.tmp`` is missing, this recreates ``.tmp``.
         """
         if os.path.isdir(self.path if self._links is None else self._staging.folder):
             return
@@ -384,7 +385,7 @@ def _refuse_folder(path: str) -> None:
 
 
 def _open_to_read(path: str) -> int | None:
-    """A descriptor, None when no object is there. Does not wait on a pipe, nor follow a link."""
+    """Open ``path``; None if no object is there. It never follows a link or blocks on a pipe."""
     try:
         return os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except OSError as error:
@@ -399,7 +400,7 @@ def _remove(path: str) -> bool:
         os.unlink(path)
     except (FileNotFoundError, NotADirectoryError):
         return False
-    except (IsADirectoryError, PermissionError):  # the first on Linux, the other on macOS
+    except (IsADirectoryError, PermissionError):  # Linux's and macOS's errors for a folder
         if os.path.isdir(path) and not os.path.islink(path):
             return False
         raise

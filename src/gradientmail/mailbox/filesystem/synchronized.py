@@ -16,7 +16,7 @@ MARKS = {
     ".owncloudsync.log": "ownCloud",
     ".tmp.drivedownload": "Google Drive",
 }
-"""Names that these programs leave in the topmost folder that they synchronize."""
+"""Maps a marker's name to the program that leaves it at the top of each folder it synchronizes."""
 
 PLACES = {
     r"/Library/Mobile Documents(/|$)": "iCloud",
@@ -26,7 +26,8 @@ PLACES = {
     r"/(Dropbox)( \([^/]+\))?(/|$)": "",
     r"/(My ?Drive|Shared ?drives)(/|$)": "Google Drive",
 }
-"""Maps path patterns of synchronized folders to the program; if empty, group 1 names it."""
+"""Maps a path pattern to the program that synchronizes such folders. If the program's name is
+empty, the pattern's first group holds it."""
 
 CLOUD_MOUNTS = re.compile(
     r"s3fs|rclone|gcsfuse|goofys|geesefs|tigrisfs|mountpoint-s3|blobfuse2?|ossfs2?|cosfs|obsfs"
@@ -45,14 +46,14 @@ def cloud_mount(folder: str) -> str | None:
 
 
 def synchronized_by(folder: str) -> str | None:
-    """The name of the program that synchronizes ``folder``, None if none is known to."""
+    """The name of the program that synchronizes ``folder``; None if none is detected."""
     real = Path(folder).resolve()
     for place, program in PLACES.items():
         if found := re.search(place, folder) or re.search(place, str(real)):
             return program or found[1]
     for above in (real, *real.parents):
         for mark, program in MARKS.items():
-            # A folder called .dropbox holds the client's settings, in the user's home.
+            # .dropbox counts only as a file. A folder of that name holds the client's settings.
             if (above / mark).is_file() if mark == ".dropbox" else (above / mark).exists():
                 return program
     return None

@@ -1,4 +1,4 @@
-"""Runs in a bucket of AWS S3, or of another store that honours conditional writes."""
+"""Stores a run in a bucket of AWS S3, or of another store that honours conditional writes."""
 
 from gradientmail.mailbox.s3.store import S3Mailbox
 

@@ -1,4 +1,4 @@
-"""Addresses of buckets as browsers, consoles and other programs show them."""
+"""Recognizes bucket addresses copied from browsers, consoles and other programs."""
 
 import re
 from urllib.parse import parse_qs, quote, unquote
@@ -35,7 +35,7 @@ KNOWN = {
     ),
     rf"s3\.hf\.co/(?P<owner>[\w.-]+)/{BUCKET}{PREFIX}": HUGGING_FACE,
 }
-"""Patterns of addresses without their scheme, and the options that the mailbox's URL needs."""
+"""Maps the pattern of an address, without its scheme, to the options that its mailbox URL needs."""
 
 OTHERS = re.compile(
     r"arn:[\w-]+:s3"
@@ -44,7 +44,7 @@ OTHERS = re.compile(
     r"|[\w.-]+\.(tigris\.dev|storage\.dev|scw\.cloud|your-objectstorage\.com)(/|$)"
     r"|(s3\.hf\.co|s3api-[\w-]+\.runpod\.io|([\w.-]+\.)?storage\.[\w-]+\.nebius\.cloud)(/|$)"
 )
-"""Beginnings of other addresses of stores, from which no mailbox URL can be derived."""
+"""Matches the start of a store's address. It catches those that ``mailbox_url`` cannot convert."""
 
 UNUSABLE = {
     r"(drive\.google|dropbox|onedrive\.live|sharepoint|icloud|app\.box)\.com|1drv\.ms|mega\.nz": (
@@ -56,13 +56,13 @@ UNUSABLE = {
 
 
 def mailbox_url(address: str) -> str | None:
-    """The ``s3://`` URL of a mailbox in the bucket that ``address`` names, None if it names none.
+    """Convert a bucket's ``address`` to an ``s3://`` mailbox URL; None if it is not recognized.
 
     If the address has no prefix, the URL gets ``runs/example``.
     """
     address = re.sub(r"^hf://", "hf.co/", address).partition("#")[0]
     if address.startswith("arn:"):
-        address = address.partition("*")[0]  # the wildcard of a policy's resource
+        address = address.partition("*")[0]  # an ARN from a policy may have a wildcard
     plain, _, query = re.sub(r"^https?://", "", address).partition("?")
     for form, options in KNOWN.items():
         if found := re.fullmatch(form, plain):

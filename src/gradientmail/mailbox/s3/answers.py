@@ -1,4 +1,4 @@
-"""Reads the byte range of a GET response, and tells a store's answers from a web server's."""
+"""Reads the byte range of a GET response, and detects answers from a web server instead of S3."""
 
 import re
 from dataclasses import dataclass
@@ -8,13 +8,14 @@ _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,16})-([0-9]{1,16})/([0-9]{1,16})")
 
 
 class WebPage(Exception):
-    """A web server answered with success where a store should have."""
+    """A successful answer came from a web server, not from the store."""
 
 
 def refuse_web_page(event_name: str, response_dict: Any, **_: Any) -> None:
-    """Raise ``WebPage`` for a 2xx answer that cannot be S3's. botocore calls this for each one.
+    """Raise ``WebPage`` for a 2xx answer that cannot be from S3.
 
-    Otherwise a proxy's maintenance page would count as a stored object.
+    botocore calls this for every answer. Without it, a proxy's maintenance page would count as a
+    stored object.
     """
     if response_dict is None or not 200 <= response_dict["status_code"] < 300:
         return

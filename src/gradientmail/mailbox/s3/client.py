@@ -61,7 +61,7 @@ def check_parameters(parameters: Mapping[str, str | bytes]) -> dict[str, str | b
 
 
 def _customer_key(given: str | bytes) -> bytes:
-    """The bytes of a key that may be in base64. boto3 encodes them itself."""
+    """Return the key's raw bytes, decoding base64 if needed. boto3 encodes them itself."""
     with suppress(ValueError):
         if len(key := base64.b64decode(given.strip(), validate=True)) == KEY_BYTES:
             return key
@@ -108,7 +108,7 @@ def make_client(
 ) -> Any:
     """A client with credentials from boto3's default chain, looked up now. Safe from any thread.
 
-    Its own retries are off: ``RetryingMailbox`` retries, and reports each failure to the user.
+    boto3's retries are off: ``RetryingMailbox`` retries, and reports each failure to the user.
     """
     import boto3
     import botocore.auth
@@ -139,7 +139,7 @@ def make_client(
     for operation in ("PutObject", "UploadPart"):
         events.register(f"choose-signer.s3.{operation}", _choose)
     # Waiting for "100 Continue" costs a round trip, or a second if the store never sends it. Small
-    # bodies skip it. So do parts, since the store has already accepted their upload.
+    # bodies skip the wait. So do parts, since the store has already agreed to the multipart upload.
     events.register_last("before-call.s3.PutObject", _expect_if_large)
     events.register_last("before-call.s3.UploadPart", _expect_nothing)
     events.register_first("needs-retry.s3.HeadBucket", _follow_only_regions)
@@ -187,7 +187,11 @@ def _choose(signature_version: str, **_: Any) -> str | None:
 
 
 def _follow_only_regions(request_dict: Any, response: Any, **_: Any) -> None:
-    """After a redirect without a region, botocore asks with a HEAD. This ends that recursion."""
+    """Stop botocore from following a redirect of ``HeadBucket`` that names no region.
+
+    After a redirect without a region, botocore sends a ``HeadBucket`` to find the region. If that
+    request were redirected in the same way, botocore would recurse without end.
+    """
     if response is not None and "x-amz-bucket-region" not in response[0].headers:
         request_dict["context"].setdefault("s3_redirect", {})["redirected"] = True
 
@@ -202,7 +206,7 @@ def _expect_nothing(params: Any, **_: Any) -> None:
 
 
 def _sum_by_md5(params: Any, **_: Any) -> None:
-    """Deleting several objects needs a checksum; the one that every store knows is MD5."""
+    """Give a batch deletion its required checksum as MD5, which every store supports."""
     params["context"].pop("checksum", None)
     for name in [name for name in params["headers"] if name.lower().startswith("x-amz-checksum")]:
         del params["headers"][name]

@@ -1,4 +1,4 @@
-"""The meaning of every error of S3, boto3 and the network for a mailbox, in one table.
+"""Translates the errors of S3, boto3 and the network into the errors of a mailbox.
 
 A store's answer is looked up by its code, then by its status. A client's error is looked up by its
 class, then by its base classes. An unknown answer below status 500 is ``REFUSED``, and is reported
@@ -89,7 +89,8 @@ STATUSES = {
     501: Meaning.UNSUPPORTED,
     507: Meaning.REFUSED,
 }
-"""The meaning of a status without a known code; others from 500 on are ``UNAVAILABLE``."""
+"""The meaning of an HTTP status, if the error code is unknown. Unlisted statuses from 500 on mean
+``UNAVAILABLE``."""
 
 
 def _all[T](names: str, value: T) -> dict[str, T]:
@@ -97,7 +98,7 @@ def _all[T](names: str, value: T) -> dict[str, T]:
 
 
 CLASSES = {
-    "ClientError": Meaning.REFUSED,  # one without code and status
+    "ClientError": Meaning.REFUSED,  # reached only if it has neither code nor status
     "BotoCoreError": Meaning.REFUSED,  # wrong arguments and configuration
     "UndefinedModelAttributeError": Meaning.REFUSED,
     "WebPage": Meaning.WEB_PAGE,
@@ -209,7 +210,7 @@ ADVICE_BY_WORDS = {
         "the access key is malformed: check it, and that it is for this endpoint",
     ),
 }
-"""Advice by a phrase in the store's answer, in any case; it takes precedence over the code."""
+"""Advice by a phrase in the store's answer, matched case-insensitively. It overrides ``ADVICE``."""
 
 ADVICE_BY_STATUS = {
     301: ADVICE["PermanentRedirect"],
@@ -257,7 +258,7 @@ TLS_ADVICE = {
 
 
 def code_of(error: BaseException) -> tuple[str, int]:
-    """Code and status of an answer of the store; empty and 0 for any other error."""
+    """Return the store's error code and HTTP status; ``("", 0)`` if the store did not answer."""
     answer: Any = getattr(error, "response", None)
     if not isinstance(answer, dict):
         return "", 0
@@ -266,7 +267,7 @@ def code_of(error: BaseException) -> tuple[str, int]:
 
 
 def meaning_of(error: BaseException) -> Meaning | None:
-    """Look the error up; None unless it comes from the store, boto3 or the network."""
+    """Return the error's meaning; None if it is not from the store, boto3 or the network."""
     code, status = code_of(error)
     if code not in CODES and status in (301, 302, 303, 307, 308) and _header(error, "location"):
         return Meaning.REDIRECTED
@@ -284,13 +285,16 @@ def meaning_of(error: BaseException) -> Meaning | None:
 
 
 def _may_lack_code(error: BaseException) -> bool:
-    """Whether an answer without a code still counts: it has S3's request id, or is to a HEAD."""
+    """Whether an answer without an error code can still be taken as S3's.
+
+    It can if it has S3's request id, or if it answers a HEAD request and so has no body.
+    """
     is_head = getattr(error, "operation_name", "").startswith("Head")
     return is_head or bool(_header(error, "x-amz-request-id"))
 
 
 def asks_for_patience(error: BaseException) -> bool:
-    """Whether a transient error is an answer after which the same upload can still succeed."""
+    """Whether the store answered with this transient error, and the upload can still succeed."""
     code, status = code_of(error)
     is_lost = code == "InvalidPart" or meaning_of(error) in (Meaning.ENDED, Meaning.DAMAGED)
     return bool(status) and not is_lost
@@ -302,13 +306,13 @@ def quotes_header(error: BaseException) -> bool:
 
 
 def _is_from_credentials(error: BaseException) -> bool:
-    """Whether it arose in botocore's lookup of credentials, which raises errors of any class."""
+    """Whether ``error`` arose in botocore's lookup of credentials, which may raise any class."""
     modules = (frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__))
     return "botocore.credentials" in modules
 
 
 def translate(error: Exception, doing: str, *, answered: bool) -> Exception:
-    """The error to raise instead of ``error``, which came up while ``doing`` something.
+    """Return the error to raise instead of ``error``. ``doing`` describes the failed call.
 
     ``answered`` says whether the store has accepted a request of this process before. If so,
     expired credentials, a wrong clock and a proxy's own answers are retried, since somebody may fix
@@ -346,7 +350,7 @@ def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
             return ADVICE.get(code_of(error)[0], EXPIRED_ADVICE)
         case Meaning.CLOCK:
             return CLOCK_ADVICE.format(time=_server_time(error))
-        case Meaning.REDIRECTED:  # without credentials, query and fragment, which may be secret
+        case Meaning.REDIRECTED:  # strip credentials, query and fragment: they may be secret
             target = re.sub(r"(?<=//)[^/]*@|[?#;].*", "", _header(error, "location"))
             return REDIRECT_ADVICE.format(target=target[:200])
         case Meaning.BARE_404:

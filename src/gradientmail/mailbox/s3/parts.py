@@ -10,13 +10,14 @@ MIB = 2**20
 WHOLE_BYTES = 32 * MIB
 """Payloads of up to this many bytes are transferred in one request, as requests cost money."""
 PART_BYTES = 16 * MIB
-"""Bytes of the smallest part, except for an object's last one."""
+"""Every part except an object's last has at least this many bytes."""
 USUAL_PART_BYTES = 64 * MIB
-"""Bytes of the largest part, unless ``MAX_PARTS`` needs more. A failed part is sent again whole."""
+"""A part has at most this many bytes, because a failed part is sent again whole. Parts are larger
+only if there would otherwise be more than ``MAX_PARTS``."""
 
 MAX_PARTS = 10_000
 MAX_WHOLE_BYTES = 5 * 2**30
-"""The most bytes that S3 takes in one request or part."""
+"""S3 accepts at most this many bytes in one request or part."""
 MAX_OBJECT_BYTES = MAX_PARTS * MAX_WHOLE_BYTES
 
 CHUNK_BYTES = 2**17
@@ -26,7 +27,7 @@ _HASHED = re.compile(r"(?:.*/)?([0-9a-f]{64})\.safetensors(?:\.zst)?", re.DOTALL
 
 
 def named_hash(key: str) -> str | None:
-    """The sha256 that the key of a payload holds, None for any other key."""
+    """Return the sha256 in a payload's key, or None if ``key`` is not a payload's."""
     match = _HASHED.fullmatch(key)
     return match[1] if match else None
 
@@ -46,7 +47,7 @@ def cut(nbytes: int, width: int) -> list[tuple[int, int]]:
 
 
 class Body:
-    """A file over a view, which it owns. It hands out slices; only the last chunk is copied.
+    """A file-like request body that owns a memoryview. Reads copy only the last chunk.
 
     A cancelled caller may overwrite its buffer, and those bytes must never reach an object. If
     ``abandoned`` is set before the last chunk is read, reading raises ``Abandoned``: the store gets
@@ -64,7 +65,7 @@ class Body:
         return self._view.nbytes
 
     def read(self, size: int = -1) -> bytes | memoryview:
-        """The next chunk. It ignores ``size``, since a connection asks for only 16 KiB."""
+        """Return the next chunk. ``size`` is ignored, because its usual 16 KiB is too small."""
         del size
         start, end = self._at, self._view.nbytes
         stop = self._at = min(start + CHUNK_BYTES, end)

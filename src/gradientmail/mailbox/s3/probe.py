@@ -25,7 +25,7 @@ NEEDED = (
 
 
 def broken_condition(requests: Requests, folder: str) -> str | None:
-    """Explain why create-once does not work in this bucket; None if it works.
+    """Test create-once in this bucket; return the reason if it fails, or None if it works.
 
     It writes an object in ``folder`` twice, expects the second write to fail, and removes it.
     """
@@ -61,8 +61,8 @@ def _can_write(requests: Requests, name: str) -> bool:
 def tidy(requests: Requests, base: str, folder: str) -> None:
     """Remove what killed processes left: unfinished uploads below ``base``, files in ``folder``.
 
-    They are billed but invisible. Only those older than ``OLD`` are removed, and only if the store
-    and the credentials allow listing them.
+    These leftovers cost money, but no mailbox listing shows them. They are removed only if they
+    are older than ``OLD``, and if the store and the credentials allow listing them.
     """
     with suppress(GradientMailError, KeyError, TypeError, ValueError):
         answer = requests.call("tidying", "list_multipart_uploads", Prefix=base)

@@ -28,14 +28,17 @@ from gradientmail.mailbox.s3.errors import (
 from gradientmail.mailbox.s3.parts import Body
 
 PAUSES_SECONDS = (0.2, 0.4)
-"""Seconds, before jitter, between tries of a part, a range, a page, a conflict or a deletion."""
+"""Seconds, before jitter, between tries of a part, a range, a conflicting put or a deletion."""
 COMPLETION_PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0)
-"""Seconds between tries to complete an upload or a listing. Giving up means starting over."""
+"""Seconds between tries to complete an upload, or to get a later page of a listing. These get more
+tries, because a failure makes the whole upload or listing start over."""
 BUSY_PAUSES_SECONDS = (1.0, 2.0, 4.0, 8.0, 8.0)
-"""Seconds between further tries of a part or a completion, while the store asks for patience."""
+"""Seconds between extra tries to send a part or complete an upload. They apply after the usual
+tries, while the store answers that it is busy."""
 
 DENIED_SECONDS = 10.0
-"""Seconds between lookups of credentials while access is denied. Each drops all connections."""
+"""While access is denied, credentials are looked up again at most once in this many seconds,
+because each lookup drops all connections."""
 
 FILL_BYTES = 2**18
 """Bytes read from a connection at a time."""
@@ -71,16 +74,18 @@ class Requests:
     # Objects
 
     def put(self, name: str, body: bytes | Body, *, condition: bool = True) -> bool:
-        """Create an object in one request; False if it exists, which a second request confirms.
+        """Create an object in one request; return False if it exists.
 
-        The store checks the body's sha256. Raises ``Damaged`` if that does not match.
+        If the store says that the object exists, a second request confirms that. The store checks
+        the body's sha256, and a mismatch raises ``Damaged``.
         """
         params: dict[str, Any] = {"Key": name, "Body": body}
         if condition:
             params["IfNoneMatch"] = "*"
         if self._checksums:
             sha256 = body.sha256 if isinstance(body, Body) else hashlib.sha256(body).hexdigest()
-            # Some stores see a checksum only if it is named. Given the value, boto3 computes none.
+            # Some stores ignore a checksum unless its algorithm is named. Passing the value as well
+            # keeps boto3 from computing it again.
             params["ChecksumAlgorithm"] = "SHA256"
             params["ChecksumSHA256"] = _base64(bytes.fromhex(sha256 or ""))
         expected = (Meaning.EXISTS, Meaning.CONFLICT, Meaning.DAMAGED)
@@ -96,7 +101,7 @@ class Requests:
             if not isinstance(answer, Meaning):
                 self.keeps_versions = answer.get("VersionId") not in (None, "", "null")
                 return True
-            self._sleep(pause)  # in conflict, or deleted between the two requests
+            self._sleep(pause)  # a write conflicted, or the object was deleted before the read
         if answer is Meaning.EXISTS:
             raise self._in_the_way(name)
         raise MailboxUnavailable(
@@ -106,7 +111,7 @@ class Requests:
     def lost_race(self, name: str, error: MailboxUnavailable) -> bool:
         """Whether a put was throttled because another writer created the object.
 
-        Cloudflare R2 takes one write a key and second, and answers 429 to the losers of a race.
+        Cloudflare R2 allows one write per key per second, and answers 429 to the losers of a race.
         """
         if code_of(error.__cause__ or error)[1] != 429:
             return False
@@ -116,7 +121,7 @@ class Requests:
         return False
 
     def _in_the_way(self, name: str) -> MailboxRefused:
-        """The error for a put that the store rejects as existing, though a read finds nothing."""
+        """The error for a put that fails because the key exists, though a read finds nothing."""
         return MailboxRefused(
             f"putting {name!r} in {self.where}: the store says that it exists and has no such "
             f"object. Stores that keep folders do so when there is a folder of that name: remove "
@@ -165,7 +170,7 @@ class Requests:
         )
 
     def fill(self, name: str, found: Content, view: memoryview) -> None:
-        """Read the body of an answer, which must be as long as ``view``, into it."""
+        """Read an answer's body into ``view``. The two must have the same length."""
         body, done = found.body, 0
         try:
             while done < view.nbytes:
@@ -241,7 +246,10 @@ class Requests:
         *,
         condition: bool,
     ) -> bool:
-        """Join the parts. With ``condition``, False if the object exists, confirmed by a read."""
+        """Join the parts into an object.
+
+        With ``condition``, return False if the object exists and a read confirms that.
+        """
         params = {"Key": name, "UploadId": upload, "MultipartUpload": {"Parts": list(parts)}}
         if condition:
             params["IfNoneMatch"] = "*"
@@ -266,7 +274,7 @@ class Requests:
         raise self._in_the_way(name)
 
     def abort(self, name: str, upload: str) -> bool:
-        """Abort a multipart upload, ignoring the store's errors; False if a retry may help."""
+        """Abort a multipart upload, ignoring errors. Return False if a retry may help."""
         params = {"Key": name, "UploadId": upload}
         try:
             self.call(f"giving up {name!r}", "abort_multipart_upload", (Meaning.ENDED,), **params)
@@ -277,7 +285,7 @@ class Requests:
     # Listing and deleting
 
     def list_names(self, prefix: str, start_after: str) -> list[str]:
-        """The names below ``prefix``, in the store's order. It may ignore ``start_after``."""
+        """The names with ``prefix``, in the store's order. A store may ignore ``start_after``."""
         names: list[str] = []
         params: dict[str, Any] = {"StartAfter": start_after} if start_after else {}
         seen: set[str] = set()
@@ -285,7 +293,7 @@ class Requests:
             ask = partial(
                 self.call, f"listing {prefix!r}", "list_objects_v2", Prefix=prefix, **params
             )
-            # The caller's retry would start from the first page.
+            # Retry later pages here, since the caller's retry would start from the first page.
             answer = self._persist(ask, COMPLETION_PAUSES_SECONDS) if seen else ask()
             names.extend(one["Key"] for one in answer.get("Contents", ()))
             token = answer.get("NextContinuationToken")
@@ -324,7 +332,7 @@ class Requests:
         )
 
     def _not_deleted(self, errors: Sequence[dict[str, str]]) -> list[str]:
-        """The names to try again; raises for one that the store refuses to delete."""
+        """Return the names to retry. Raise ``MailboxRefused`` if the store refused a deletion."""
         again: list[str] = []
         for error in errors:
             name, code = error.get("Key", ""), error.get("Code", "")
@@ -359,7 +367,8 @@ class Requests:
             except Exception as error:
                 meaning = meaning_of(error)
                 if meaning is Meaning.BARE_404 and Meaning.MISSING in expected:
-                    # Some stores answer so for a missing object. A proxy would fail a listing too.
+                    # Some stores answer a bare 404 for a missing object. A listing rules out a
+                    # proxy's 404, because the proxy would fail the listing too.
                     if params["Key"] not in self.list_names(params["Key"], ""):
                         meaning = Meaning.MISSING
                     elif not last:
@@ -378,7 +387,7 @@ class Requests:
         raise AssertionError("unreachable")
 
     def _may_be_revoked(self, error: Exception) -> bool:
-        """Whether credentials that worked before are denied, and it is time to look for others."""
+        """Whether credentials that worked before are now denied, and a new lookup is due."""
         now = time.monotonic()
         denied = code_of(error)[1] == 403 and meaning_of(error) is Meaning.REFUSED
         if not (denied and self._answered) or now - self._denied_at < DENIED_SECONDS:
@@ -426,8 +435,8 @@ class Requests:
     ) -> T:
         """Retry one part of a transfer a few times, before the whole transfer fails.
 
-        An upload passes ``abandoned``, which ends any pause. It waits longer for a busy store,
-        because a new upload would send all parts again.
+        Only uploads pass ``abandoned``. Setting it ends any pause. Uploads also get extra tries
+        while the store is busy, because a new upload would send all parts again.
         """
         usual = iter(PAUSES_SECONDS if pauses is None else pauses)
         longer = iter(() if abandoned is None else BUSY_PAUSES_SECONDS)
@@ -442,7 +451,7 @@ class Requests:
                     raise
 
     def _sleep(self, pause: float, abandoned: threading.Event | None = None) -> bool:
-        """Wait for half of ``pause`` or more; True if ``abandoned`` ended the wait."""
+        """Wait a random 50 to 100 % of ``pause``; return True if ``abandoned`` ended the wait."""
         return (abandoned or threading.Event()).wait(pause * self._random.uniform(0.5, 1.0))
 
 

@@ -1,11 +1,11 @@
-"""A store in an S3 bucket: AWS's, or any that speaks its protocol.
+"""A store in a bucket of AWS S3, or of any service that speaks the S3 protocol.
 
 Create-once is S3's conditional write (``If-None-Match: *``). A store that ignores the condition
-would let two nodes commit one round, so the first put of an instance tries it out.
+would let two nodes commit one round, so a mailbox tests the condition before its first put.
 
-A record takes one request. A payload is sent without a copy and fetched into pooled memory, a large
-one in parallel parts. The store checks the sha256 in a payload's key, so the client need not
-compute it again.
+A record takes one request. A payload is sent without a copy and fetched into pooled memory. Large
+payloads are transferred in parallel parts. A payload that is sent whole is not hashed again: the
+request carries the sha256 from its key, and the store checks the bytes against it.
 """
 
 import hashlib
@@ -51,28 +51,28 @@ from gradientmail.runtime.lanes import Lanes
 BATCH = 1000
 """How many keys S3 deletes in one request."""
 MOST_CONNECTIONS = 1000
-"""The largest ``max_concurrency``. The pool reserves a slot for each connection up front."""
+"""The limit on ``max_concurrency``, since the connection pool allocates all its slots up front."""
 LOOKS = 3
-"""Tries to fetch a large object that is replaced during the download."""
+"""If a large object is replaced during its download, ``get`` makes up to this many tries in all."""
 
 NOT_IN_XML = re.compile("[\x00-\x1f\x7f-\x9f\ufffe\uffff]")
 """Characters that some stores do not accept in a batch deletion."""
 BELOW_SLASH = re.compile(r"[\x00-\x2e]")
-"""The characters below ``/``. Stores disagree on the order of keys that contain them."""
+"""Matches characters that sort before ``/``. Stores order keys that contain them differently."""
 
 
 class S3Mailbox:
     """Objects in an S3 bucket. Safe from many processes, machines, threads and event loops.
 
-    Credentials are those that boto3 finds: environment, ``~/.aws``, the role of the machine; they
+    boto3 finds the credentials in the environment, in ``~/.aws`` or in the machine's role. They
     are looked up again when they expire. Requests run on up to ``max_concurrency`` daemon threads
     of the instance. A cancelled put creates the object from the bytes as they were before the
     cancellation, or not at all.
 
-    Raises ``MailboxUnavailable`` when the store does not answer, is too busy, or breaks off; and
-    ``MailboxRefused``, which says what to do, when there is no bucket, no permission, or the store
-    cannot keep a mailbox's promises. ``ValueError`` for a key that ``check_key`` refuses, that is
-    too long with the prefix, or that lies below ``.tmp``.
+    Raises ``MailboxUnavailable`` if the store does not answer, is too busy, or drops a transfer.
+    Raises ``MailboxRefused``, with advice, if the bucket or a permission is missing, or if the
+    store cannot give a mailbox's guarantees. Raises ``ValueError`` if a key fails ``check_key``,
+    is too long together with the prefix, or lies below ``.tmp``.
 
     Args:
         bucket: its name, or the ARN of an access point. It is never created.
@@ -83,8 +83,9 @@ class S3Mailbox:
         parameters: parameters that the bucket requires in each request, by boto3's names:
             ``{"RequestPayer": "requester"}``, ``{"ServerSideEncryption": "aws:kms"}``.
             ``SSECustomerKey`` is 32 bytes, or their base64 text.
-        request_checksums: ``"when_required"`` sends no checksum headers, which Cloudflare R2,
-            Hugging Face and older stores do not take. The signature covers the sha256 either way.
+        request_checksums: ``"when_required"`` omits optional checksum headers. Cloudflare R2,
+            Hugging Face and older stores do not accept them. If an object is sent in one request,
+            the signature covers its sha256 either way.
         addressing: ``"path"`` (the bucket in the URL's path), ``"virtual"`` (in the host's name),
             or ``"auto"``: virtual at AWS, path elsewhere.
         allow_overwrites: accept a store that ignores ``If-None-Match``. Two nodes may then both
@@ -148,7 +149,7 @@ class S3Mailbox:
         return f"S3Mailbox({self.bucket!r}, {self.prefix!r}{where})"
 
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
-        """Create ``key`` with ``data``, stored when this returns; False when it exists.
+        """Create ``key`` with ``data``, and wait until it is stored. Return False if it exists.
 
         A multipart upload of a payload is unconditional, because every writer of this key writes
         the same bytes.
@@ -191,7 +192,10 @@ class S3Mailbox:
         raise MailboxUnavailable(f"{name!r} in {here.requests.where} changes all the time")
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
-        """The keys with this prefix and beyond ``after``, skipping names that are invalid keys."""
+        """The keys that start with ``prefix`` and are greater than ``after``.
+
+        Objects whose names are not valid keys are skipped.
+        """
         here = self._here()
         if not self._may_begin_a_key(prefix):
             return ()
@@ -233,7 +237,7 @@ class S3Mailbox:
         return await here.lanes.run(partial(here.requests.call, doing, operation, **parameters))
 
     def limit_ranges(self, most: int) -> None:
-        """In this process, transfer at most so many parts of payloads at a time."""
+        """In this process, transfer no more than ``most`` parts of payloads at a time."""
         lanes = self._here().lanes
         lanes.bulk_width = min(lanes.bulk_width, most)
 
@@ -244,7 +248,7 @@ class S3Mailbox:
         return _Process(os.getpid(), lanes, Requests(self.bucket, **self._options))
 
     def _here(self) -> "_Process":
-        """Threads and connections of this process; a forked child has none of its parent's."""
+        """Return this process's threads and connections. A forked child gets new ones."""
         if self._process.pid != os.getpid():
             self._process = self._begin()
         return self._process
@@ -273,12 +277,14 @@ class S3Mailbox:
             return False
 
     def _start_after(self, prefix: str, after: str) -> str:
-        """A ``StartAfter`` that is safe on every store and no later than ``after``; or empty.
+        """Return a ``StartAfter`` that skips no wanted key on any store; empty if there is none.
 
-        It is used only for a flat prefix, such as ``rounds/``. Some stores compare folder by
-        folder, so that ``a/b`` comes before ``a-b``. Given ``after`` itself, they would drop valid
-        keys. All stores agree if it is cut before its first character below ``/``, and then by one
-        more. The caller drops the few extra keys.
+        Some stores compare keys folder by folder, so that ``a/b`` comes before ``a-b``. Given
+        ``after`` itself, they would skip wanted keys. So this cuts the file name in ``after`` at
+        its first character that sorts before ``/``, and then drops one more character. All stores
+        agree on which keys follow the result. The caller filters out the few extra keys.
+
+        This applies only if ``after`` lies directly in the folder ``prefix``, such as ``rounds/``.
         """
         rest = after.removeprefix(prefix)
         if not prefix.endswith("/") or rest == after or "/" in rest:
@@ -329,7 +335,11 @@ class _Process:
     def put_view(
         self, name: str, view: memoryview, digest: str | None, abandoned: threading.Event
     ) -> bool:
-        """``put`` without a copy. It trusts the key's ``digest`` until the store rejects that."""
+        """Like ``put``, but without a copy.
+
+        It sends ``digest``, the hash in the key, as the body's sha256. It hashes ``view`` only if
+        there is no ``digest`` or the store rejects it.
+        """
         body = Body(view, abandoned, digest or hashlib.sha256(view).hexdigest())
         try:
             try:

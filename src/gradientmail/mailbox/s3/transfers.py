@@ -78,7 +78,10 @@ def _give_up(
 
 
 def _abort(lanes: Lanes, attempt: Callable[[], bool], pauses: Sequence[float]) -> None:
-    """Retry on a daemon timer, so that a pause holds up neither other calls nor the exit."""
+    """Call ``attempt``, and retry it after each of ``pauses`` until it returns True.
+
+    The pauses run on a daemon timer, so that they delay neither other calls nor the process's exit.
+    """
     if not attempt() and pauses:
         timer = threading.Timer(pauses[0], lanes.submit, (_abort, lanes, attempt, pauses[1:]))
         timer.daemon = True
@@ -123,7 +126,7 @@ async def fetch(
         return await first
     finally:
         first.cancel()
-        del first  # its error refers to this frame, a cycle that would keep the payload alive
+        del first  # its error refers to this frame; that cycle would keep the payload alive
 
 
 def _note_first(parts: dict[int, int], first: asyncio.Future[memoryview | None]) -> None:
@@ -193,4 +196,4 @@ async def side_by_side(work: Iterator[Coroutine[Any, Any, None]], width: int) ->
         await asyncio.gather(*lanes, return_exceptions=True)
         raise
     finally:
-        del lanes  # an error refers to this frame, a cycle that would keep the payload alive
+        del lanes  # an error refers to this frame; that cycle would keep the payload alive

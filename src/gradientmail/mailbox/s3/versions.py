@@ -21,9 +21,9 @@ KEPT = Caution(
 
 
 def version_cautions(requests: Requests, base: str) -> Sequence[Caution]:
-    """A caution unless the bucket has no versions, or soon removes those below ``base``.
+    """Return a caution if deleted objects below ``base`` are kept for over ``MOST_DAYS`` days.
 
-    If the credentials may not read the lifecycle rules, it warns.
+    If the credentials may not read the lifecycle rules, it assumes that no rule removes versions.
     """
     if not requests.keeps_versions:
         return ()
@@ -56,6 +56,6 @@ def _removes_versions(rule: dict[str, Any], base: str) -> bool:
         rule.get("Status") == "Enabled"
         and 0 < expiration.get("NoncurrentDays", 0) <= MOST_DAYS
         and not expiration.get("NewerNoncurrentVersions")  # would keep each key's only version
-        and not filters.keys() - {"Prefix"}  # by tag or size: not all objects
+        and not filters.keys() - {"Prefix"}  # a filter by tag or size would miss some objects
         and base.startswith(prefix)
     )
