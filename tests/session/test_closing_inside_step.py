@@ -1,11 +1,13 @@
 """A signal handler may close the session at any line of ``step``, and return."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 from tests.session.test_notebooks import Interrupts
 
 import gradientmail as gm
-from gradientmail.runtime.buffers import BufferPool
+from gradientmail.runtime.buffers import BufferPool, is_inside_take
 
 
 class Handles(Interrupts):
@@ -23,6 +25,15 @@ class Handles(Interrupts):
         return self._line
 
 
+def close_unless_allocating(session):
+    """Inside an allocation ``close`` refuses, and the ``with`` block closes after the step."""
+    if is_inside_take():
+        with pytest.raises(RuntimeError, match="set a flag"):
+            session.close()
+    else:
+        session.close()
+
+
 @pytest.mark.parametrize(("overlap_steps", "stride"), [(0, 17), (1, 19)])
 def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
     algorithm = gm.DiLoCo(1, 1, overlap_steps=overlap_steps, flush_on_close=True)
@@ -30,7 +41,7 @@ def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
         model, box = {"w": np.zeros(2, np.float32)}, gm.MemoryMailbox()
         with (
             gm.Session(model, box, algorithm=algorithm, poll_interval=0.002) as session,
-            Handles(line, session.close) as signal,
+            Handles(line, partial(close_unless_allocating, session)) as signal,
         ):
             while signal.left > 0 and session._learner.rounds_seen < 0:
                 model["w"] += 1
