@@ -371,7 +371,7 @@ class Session:
             SessionClosed: the session has been closed, and the model holds the newest commit.
 
         """
-        self._check_open("take the state_dict before its end")
+        self._check_open("call state_dict before close")
         state: dict[str, Any] = {}
         try:
             self._own.end_training()  # the model may be frozen, for an evaluation or for good
@@ -394,7 +394,7 @@ class Session:
             SessionClosed: the session has been closed.
 
         """
-        self._check_open("load its state into an open one")
+        self._check_open("call load_state_dict on an open session")
         self._together("load_state_dict", lambda: self._restore(state))
 
     def _restore(self, state: Mapping[str, Any]) -> None:
@@ -412,13 +412,12 @@ class Session:
     def close(self) -> None:
         """Leave the run: wait for this learner's rounds in flight, then load the newest commit.
 
-        Steps since a fragment's last snapshot are dropped; ``flush_on_close`` publishes them
-        instead. The wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout.
-        Closing twice is not an error.
+        Steps since a fragment's last snapshot are dropped, unless ``flush_on_close`` is set. The
+        wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout. Closing
+        twice is not an error.
 
         Raises:
-            PayloadCorrupt: a fragment's newest commit is still unreadable after retries. The model
-                then holds the newest commits that could be read.
+            PayloadCorrupt: a newest commit is unreadable. The model holds the newest readable ones.
             ValueError: parameters have left the model, as when an adapter was merged into it.
             LearnerReplaced, or any other error that has stopped the background work for good.
             MailboxRefused, OSError: the store refuses to return the newest commits.
@@ -432,7 +431,8 @@ class Session:
             self._refuse(0)
         try:
             self._closing_thread = threading.get_ident()
-            self._together("close", self._close)
+            if not self._closed:  # a signal handler may have closed it since the check above
+                self._together("close", self._close)
         finally:
             self._end(clean=False)  # needed on the other ranks, or if the ranks could not meet
 
@@ -456,7 +456,7 @@ class Session:
             try:
                 failed = self._thread.call(courier.bring_newest(), patience)
             except TimeoutError:
-                error = f"they could not be looked for or fetched within {patience:g} s"
+                error = f"the newest commits did not arrive within {patience:g} s"
                 self._report_timeout(TaskFailed(task="fetch", error=error, repeated=False))
             self._learner.take_news()
             if event := self._checkpoint.unshared(unseen=unseen, reached=courier.in_time >= 0):

@@ -55,7 +55,7 @@ def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
     assert line > 200
 
 
-@pytest.mark.parametrize("line", range(1, 400, 57))
+@pytest.mark.parametrize("line", [*range(1, 6), 20, *range(58, 400, 57)])
 def test_closing_inside_close(line):
     model, heard = {"w": np.zeros(2, np.float32)}, []
     options = {"algorithm": gm.DiLoCo(1, 1, outer_lr=1), "callbacks": [heard.append]}
