@@ -456,7 +456,7 @@ class Session:
             try:
                 failed = self._thread.call(courier.bring_newest(), patience)
             except TimeoutError:
-                error = f"the newest commits did not arrive within {patience:g} s"
+                error = f"they did not arrive within {patience:g} s"
                 self._report_timeout(TaskFailed(task="fetch", error=error, repeated=False))
             self._learner.take_news()
             if event := self._checkpoint.unshared(unseen=unseen, reached=courier.in_time >= 0):

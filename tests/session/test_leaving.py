@@ -200,8 +200,8 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     fetch, lease = seen.of(events.TaskFailed)
     assert (fetch.task, lease.task) == ("fetch", "lease")
     assert str(fetch) == (
-        "this node leaves, and its model may lack the newest commits: they could not be looked "
-        "for or fetched within 0.8 s"
+        "this node leaves, and its model may lack the newest commits: they did not "
+        "arrive within 0.8 s"
     )
     assert session.rounds_seen == sent
     box.hang = False
