@@ -41,3 +41,19 @@ def test_close_writes_no_raw_values_into_a_weight_whose_parametrization_was_remo
     ):
         session.close()
     assert model.weight.tolist() == finished
+
+
+@pytest.mark.parametrize("case", ["registered again", "tied"])
+def test_a_removed_parametrization_is_noticed_whatever_the_tensor_is_called(case):
+    model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))
+    if case == "tied":
+        model[1].weight = model[0].weight
+    nn.utils.parametrize.register_parametrization(model[1], "weight", nn.Tanh())
+    session = gm.Session(model, gm.MemoryMailbox())
+    nn.utils.parametrize.remove_parametrizations(model[1], "weight")
+    if case == "registered again":
+        nn.utils.parametrize.register_parametrization(model[1], "weight", nn.ReLU())
+    finished = model[1].weight.tolist()
+    with pytest.raises(ValueError, match=r"parametrization of '1\.parametrizations\.weight"):
+        session.close()
+    assert model[1].weight.tolist() == finished

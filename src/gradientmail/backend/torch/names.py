@@ -256,6 +256,14 @@ class TrainedSet:
         ]
         self.parameters = {place.name: p for place, _, _, p, trained in self._places if trained}
         """The trainable parameters by name."""
+        self._parametrized = {
+            prefix + key: module
+            for prefix, _, module in modules(model)
+            if "parametrizations." in prefix
+            for key, parameter in module.named_parameters(recurse=False)
+            if key.startswith("original") and parameter.requires_grad
+        }
+        """By the name of a raw trainable tensor: the parametrization that holds it."""
         self._is_training = True
         self._note_tables()
 
@@ -300,9 +308,9 @@ class TrainedSet:
     def _check_modules(self) -> None:
         """Walk the model again. Wrapping or regrouping modules is fine if the tensors stay."""
         known = {id(parameter) for _, _, _, parameter, _ in self._places}
-        found: dict[int, str] = {}
+        found: set[int] = set()
         for place in places(self._model, "parameter"):
-            found[id(place.tensor)] = place.name
+            found.add(id(place.tensor))
             if id(place.tensor) not in known and place.tensor.requires_grad:
                 if place.name in self.parameters:
                     raise ValueError(_replaced("parameter", place.name, place.tensor))
@@ -313,9 +321,11 @@ class TrainedSet:
         for name, parameter in self.parameters.items():
             if id(parameter) not in found:
                 raise ValueError(_replaced("parameter", name, None))
-            # When a parametrization is removed, PyTorch keeps the parameter object. But the object
-            # then holds the computed weight instead of the raw one.
-            if "parametrizations." in name and "parametrizations." not in found[id(parameter)]:
+        # When a parametrization is removed, PyTorch keeps the parameter object. But the object
+        # then holds the computed weight instead of the raw one.
+        present = {id(module) for _, _, module in modules(self._model)}
+        for name, holder in self._parametrized.items():
+            if id(holder) not in present:
                 raise ValueError(
                     f"the parametrization of {name!r} was removed since the session began, so a "
                     f"commit no longer fits the tensor. {_BEFORE}"
