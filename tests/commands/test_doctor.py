@@ -494,3 +494,28 @@ def test_an_upload_that_outlasts_the_doctor_is_mentioned():
 
     (finding,) = run_virtual(main, limit_seconds=1000)
     assert (finding.state, "still under way" in finding.detail) == ("warning", True)
+
+
+@pytest.mark.parametrize(("refusals", "state"), [(1, "skipped"), (10_000, "fault")])
+def test_one_refusal_before_a_slow_upload_is_no_fault(refusals, state):
+    class Slow(MemoryMailbox):
+        left = refusals
+
+        @override
+        async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
+            if "blobs/" in key:
+                self.left -= 1
+                if self.left >= 0:
+                    raise MailboxUnavailable("SlowDown")
+                await asyncio.sleep(10_000)
+            return await super().put_if_absent(key, data)
+
+    async def main():
+        box = Slow()
+        store = Examination((box, box))
+        report = await examine(store, SMALL)
+        for call in tuple(store.running):
+            call.cancel()
+        return {one.check: one.state for one in report.findings}
+
+    assert run_virtual(main, limit_seconds=1000)["large object"] == state

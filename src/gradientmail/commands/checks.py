@@ -66,6 +66,8 @@ class Examination:
     """The current check's calls whose latest attempt failed."""
     answered_at: float = -math.inf
     """The event loop's time of the last call that succeeded."""
+    failed_at: float = -math.inf
+    """The event loop's time of the last attempt that failed."""
     running: set[asyncio.Future[Any]] = field(default_factory=set)
     """Calls that the store has not answered yet, including those of checks that timed out."""
 
@@ -158,6 +160,7 @@ class Examination:
                 return result
             except MailboxUnavailable as error:
                 self.failing.add(call)
+                self.failed_at = asyncio.get_running_loop().time()
                 self.failures.append(str(error))
                 await asyncio.sleep(PAUSE_SECONDS)
 

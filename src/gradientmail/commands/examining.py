@@ -121,7 +121,7 @@ async def _tried(store: Examination, name: str, check: Check, limit: float) -> F
     except Fault as fault:
         return Finding(name, fault.state, str(fault), fault.advice)
     except TimeoutError:
-        silent = asyncio.get_running_loop().time() - store.answered_at
+        silent = store.failed_at - store.answered_at  # a retry that still runs may yet succeed
         if store.failing and silent >= min(limit / 2, SILENT_SECONDS):  # else it is just busy
             return Finding(name, "fault", f"no usable answer: {store.failures[-1]}", UNREACHED)
         if name == "reachable":
