@@ -97,6 +97,35 @@ def test_the_patience_allows_for_a_step_time_that_an_evaluation_has_inflated(ste
     assert grace < patience
 
 
+@pytest.mark.parametrize("more", [2, 6, 10, 14])
+def test_another_learners_evaluation_does_not_stretch_a_final_round_past_the_patience(more):
+    """Node b is back from 15 minutes of evaluation, c begins its own, and a leaves."""
+
+    async def main():
+        world = World(DiLoCo(flush_on_close=True))
+        a, b, c = (world.node(name, step_seconds=1.0, poll=1.0) for name in "abc")
+        await asyncio.gather(a.join(), b.join(), c.join())
+
+        async def evaluate_and_train():
+            await b.train(80)
+            await asyncio.sleep(900)
+            await b.train(200)
+
+        async def train_and_leave():
+            await a.train(980 + more)
+            patience = a.node.patience()
+            await a.close(patience=10_000)
+            return patience
+
+        patience, *_ = await asyncio.gather(train_and_leave(), evaluate_and_train(), c.train(978))
+        graces = [one["grace_seconds"] for one in check_history(world.archive)]
+        await asyncio.gather(b.kill(), c.kill())
+        return max(graces), patience
+
+    grace, patience = run_virtual(main, limit_seconds=50_000)
+    assert grace < patience / 2
+
+
 def test_a_round_that_waits_for_its_quorum_says_so_long_before_a_takeover():
     async def main():
         world = World(DiLoCo(500, 1, quorum_size=2))

@@ -94,10 +94,14 @@ class Collector:
             for learner, record in sorted(self.accepted.items())
         )
 
-    def step_seconds(self) -> float | None:
-        """The mean step time of the contributions that report a plausible one."""
+    def step_times(self) -> list[float]:
+        """The seconds per step of each contribution that reports a plausible time."""
         told = (record.step_seconds for record in self.accepted.values())
-        known = [seconds for seconds in told if seconds and seconds <= LONGEST_STEP]
+        return [seconds for seconds in told if seconds and seconds <= LONGEST_STEP]
+
+    def step_seconds(self) -> float | None:
+        """The mean of ``step_times``."""
+        known = self.step_times()
         return sum(seconds / len(known) for seconds in known) if known else None
 
     async def take_new(self) -> bool:

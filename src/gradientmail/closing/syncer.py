@@ -9,6 +9,7 @@ import asyncio
 import math
 from collections import deque
 from dataclasses import replace
+from functools import partial
 
 from gradientmail.closing.collecting import Collector
 from gradientmail.closing.committing import Closing, Committer
@@ -207,9 +208,9 @@ class Syncer:
         gap = self._node.run.schedule.gap(number, least=math.inf)
         # A leaving learner publishes early, before the others poll for the round's snapshots.
         is_final = any(record.final for record in collector.accepted.values())
-        if self._is_beginning(number) or (is_final and self._awaits_regular(collector)):
-            step = collector.step_seconds()
-            return first_grace_seconds(step, gap=gap, poll_interval=poll_interval)
+        longest = partial(first_grace_seconds, gap=gap, poll_interval=poll_interval)
+        if self._is_beginning(number):
+            return longest(collector.step_seconds())
         known = map(self._watch.progress.history.get, range(number - RECENT, number))
         quorums = [record.quorum_seconds for record in known if record is not None]
         estimates = replace(
@@ -218,6 +219,10 @@ class Syncer:
             sync=outlived(estimates.sync, self._syncs),
         )
         least = least_grace_seconds(estimates, gap=gap, poll_interval=poll_interval)
+        if is_final and self._awaits_regular(collector):
+            # Use the shortest step time, because the others may include a pause for an evaluation.
+            steps = filter(None, (estimates.step, *collector.step_times()))
+            return max(longest(min(steps, default=None)), least)
         if is_final:  # a leaving learner is waiting, and the missing learners were idle lately
             return least
         grace = grace_seconds(
