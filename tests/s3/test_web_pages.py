@@ -7,12 +7,16 @@ from tests.s3.conftest import BUCKET
 from tests.s3.fault_proxy import Fault, FaultProxy
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
+from gradientmail.mailbox.s3 import requests, store
 from gradientmail.mailbox.s3.store import S3Mailbox
 
 HTML = ("Content-Type: text/html; charset=utf-8",)
 PAGES = {
     "well-formed": Fault("answer", 200, body="<html><body>maintenance</body></html>", headers=HTML),
     "static": Fault("answer", 200, body="\n<!DOCTYPE html><p>soon", headers=(*HTML, 'ETag: "1"')),
+    "fragment": Fault("answer", 200, body="<h1>Down for maintenance</h1>", headers=HTML),
+    "xhtml": Fault("answer", 200, body='<?xml version="1.0"?><html><p/></html>', headers=HTML),
+    "cloudfront": Fault("answer", 200, body="<p>soon", headers=(*HTML, "X-Amz-Cf-Id: 1")),
 }
 
 
@@ -45,6 +49,38 @@ def test_a_put_that_is_answered_with_text_is_not_stored(proxy, box):
     proxy.decide = lambda _: Fault("answer", 200, body="OK")
     with pytest.raises(MailboxUnavailable, match="a web server answered"):
         asyncio.run(box.put_if_absent("b", b""))
+
+
+@pytest.mark.parametrize("body", ["", '{"up": false}'])
+def test_an_unmarked_answer_is_no_object_no_listing_and_no_write(proxy, box, body):
+    assert asyncio.run(box.put_if_absent("a", b"held"))
+    assert asyncio.run(box.get("a")) == b"held"
+    proxy.decide = lambda _: Fault("answer", 200, body=body)
+    for call, *arguments in (box.get, "a"), (box.list, ""), (box.put_if_absent, "b", b"new"):
+        with pytest.raises(MailboxUnavailable, match="a web server answered"):
+            asyncio.run(call(*arguments))
+
+
+@pytest.mark.parametrize("request_with", ["?uploads", "partNumber=", "?uploadId="])
+def test_an_upload_in_parts_is_not_stored_by_an_empty_answer(proxy, box, request_with, monkeypatch):
+    monkeypatch.setattr(store, "MAX_WHOLE_BYTES", 2**17)
+    for name in ("PAUSES_SECONDS", "COMPLETION_PAUSES_SECONDS"):
+        monkeypatch.setattr(requests, name, (0.001,))
+    assert asyncio.run(box.put_if_absent("a", b""))
+
+    def decide(request):
+        is_meant = request.method in ("PUT", "POST") and request_with in request.path
+        return Fault("answer", 200) if is_meant else None
+
+    proxy.decide = decide
+    with pytest.raises(MailboxUnavailable, match="a web server answered"):
+        asyncio.run(box.put_if_absent("b", bytes(2**21)))
+
+
+def test_an_empty_first_answer_is_no_manifest(proxy, box):
+    proxy.decide = lambda _: Fault("answer", 200)
+    with pytest.raises(MailboxRefused, match="a web server answered"):
+        asyncio.run(box.get("manifest.json"))
 
 
 def test_an_object_may_hold_a_page(box):

@@ -118,7 +118,7 @@ async def fails() -> None:
     [
         lambda: asyncio.create_task(uncancelled(fails())),
         lambda: all_ended([fails(), fails()]),
-        lambda: side_by_side(iter([fails()]), 2),
+        lambda: side_by_side(lambda _: fails(), [0], 2),
     ],
     ids=["uncancelled", "all_ended", "side_by_side"],
 )

@@ -1,34 +1,69 @@
 """Reads the byte range of a GET response, and detects answers from a web server instead of S3."""
 
 import re
+from codecs import BOM_UTF8
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,16})-([0-9]{1,16})/([0-9]{1,16})")
+_ANSWERED_IN_XML = ("ListObjectsV2", "CreateMultipartUpload", "CompleteMultipartUpload")
+_ABOUT_OBJECTS = ("GetObject", "PutObject")
 
 
 class WebPage(Exception):
     """A successful answer came from a web server, not from the store."""
 
 
-def refuse_web_page(event_name: str, response_dict: Any, **_: Any) -> None:
-    """Raise ``WebPage`` for a 2xx answer that cannot be from S3.
+class AnswerCheck:
+    """Raises ``WebPage`` for a 2xx answer that cannot be from S3. botocore calls it for each one.
 
-    botocore calls this for every answer. Without it, a proxy's maintenance page would count as a
-    stored object.
+    Without it, a proxy's maintenance page or empty answer would count as a stored object. A store
+    marks its answers about objects with a request id or an ETag. Very simple stores do not, so the
+    mark is required only after the store has sent one.
     """
-    if response_dict is None or not 200 <= response_dict["status_code"] < 300:
-        return
-    headers, body = response_dict["headers"], response_dict["body"]
-    is_foreign = not any(name.lower().startswith("x-amz") for name in headers)
-    if isinstance(body, bytes):
-        is_write = event_name.endswith((".PutObject", ".UploadPart"))  # S3 sends no body then
-        is_page = re.match(rb"(?i)\s*<(!doctype\s+)?html", body) is not None
-        if is_page or (is_write and is_foreign and body.strip()[:1] not in (b"", b"<")):
-            raise WebPage
-    elif is_foreign and headers.get("content-type", "").startswith("text/html"):
-        body.close()
-        raise WebPage
+
+    def __init__(self) -> None:
+        self._marked = {"UploadPart"}  # no upload can be completed without the ETags
+        """The operations whose answers must be marked."""
+
+    def __call__(self, event_name: str, response_dict: Any, **_: Any) -> None:
+        """Check the answer to the operation that ``event_name`` ends with."""
+        if response_dict is None or not 200 <= response_dict["status_code"] < 300:
+            return
+        operation = event_name.rpartition(".")[2]
+        headers, body = response_dict["headers"], response_dict["body"]
+        is_marked = _has_request_id(headers) or "etag" in headers
+        lacks_mark = operation in self._marked and not is_marked
+        if isinstance(body, bytes):
+            if lacks_mark or not _has_form_of(operation, headers, body):
+                raise WebPage
+        else:  # an object, whose bytes may be anything
+            is_blank = not is_marked and headers.get("content-length") == "0"
+            if lacks_mark or is_blank or _says_html(headers):
+                body.close()
+                raise WebPage
+        if is_marked and operation in _ABOUT_OBJECTS:
+            self._marked.add(operation)
+
+
+def _has_form_of(operation: str, headers: Mapping[str, str], body: bytes) -> bool:
+    """Whether a body has the form that S3 gives it: XML, or for some operations nothing."""
+    start = body.removeprefix(BOM_UTF8).lstrip()[:1024].lower()
+    if b"<html" in start or b"<!doctype html" in start:
+        return False
+    if operation not in _ANSWERED_IN_XML and (not start or _has_request_id(headers)):
+        return True
+    return start.startswith(b"<?xml" if _says_html(headers) else b"<")
+
+
+def _has_request_id(headers: Mapping[str, str]) -> bool:
+    return "x-amz-request-id" in headers or "x-amzn-requestid" in headers
+
+
+def _says_html(headers: Mapping[str, str]) -> bool:
+    """Whether the content type is HTML, in an answer that has no request id of a store."""
+    return headers.get("content-type", "").startswith("text/html") and not _has_request_id(headers)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from gradientmail.errors import MissingExtra
-from gradientmail.mailbox.s3.answers import refuse_web_page
+from gradientmail.mailbox.s3.answers import AnswerCheck
 
 CONNECT_SECONDS = 15.0
 """Seconds allowed for connecting, and for sending each chunk over a new connection."""
@@ -143,7 +143,7 @@ def make_client(
     events.register_last("before-call.s3.PutObject", _expect_if_large)
     events.register_last("before-call.s3.UploadPart", _expect_nothing)
     events.register_first("needs-retry.s3.HeadBucket", _follow_only_regions)
-    events.register("response-received.s3", refuse_web_page)
+    events.register("response-received.s3", AnswerCheck())
     if checksums == "when_required":
         events.register_last("before-call.s3.DeleteObjects", _sum_by_md5)
     return client

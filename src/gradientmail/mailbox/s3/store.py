@@ -218,8 +218,7 @@ class S3Mailbox:
             elif not await here.lanes.run(here.requests.delete_batch, batch):
                 here.batches = False
                 single.extend(batch)
-        work = (here.lanes.run(here.requests.delete_one, name) for name in single)
-        await side_by_side(work, self._width)
+        await side_by_side(partial(here.lanes.run, here.requests.delete_one), single, self._width)
 
     async def cautions(self) -> Sequence[Caution]:
         """A warning if the bucket keeps deleted objects as versions and no rule removes them."""

@@ -6,12 +6,14 @@ transfer queues no more parts than there are bulk threads, so that two transfers
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.download import Download, current_download
 from gradientmail.mailbox.s3.errors import Meaning
 from gradientmail.mailbox.s3.parts import WHOLE_BYTES, cut
@@ -53,11 +55,15 @@ async def send(
             requests.put_part, name, upload, index + 1, view[start:stop], abandoned, bulk=True
         )
         running.add(future)
-        parts[index] = await asyncio.wrap_future(future)
-        running.discard(future)
+        try:
+            parts[index] = await asyncio.wrap_future(future)
+        finally:
+            if future.done():  # a failed part's error refers to the payload
+                running.discard(future)
+            del future
 
     try:
-        await side_by_side(map(one, range(len(pieces))), lanes.bulk_width)
+        await side_by_side(one, range(len(pieces)), lanes.bulk_width)
         complete = partial(requests.complete, condition=condition)
         made = await lanes.run(complete, name, upload, parts, abandoned)
     except BaseException:
@@ -124,6 +130,9 @@ async def fetch(
             first.add_done_callback(partial(_note_first, download.parts))
             await _fetch_missing(lanes, requests, name, buffer, download, with_first=False)
         return await first
+    except MailboxUnavailable:
+        await asyncio.wait([first])  # the first range may still arrive, for the next attempt
+        raise
     finally:
         first.cancel()
         del first  # its error refers to this frame; that cycle would keep the payload alive
@@ -145,7 +154,8 @@ async def _fetch_missing(
 ) -> None:
     get_range = partial(requests.get_range, total=buffer.nbytes, etag=download.etag)
 
-    async def one(start: int, stop: int) -> None:
+    async def one(piece: tuple[int, int]) -> None:
+        start, stop = piece
         if not await lanes.run(get_range, name, buffer[start:stop], start, bulk=True):
             download.buffer = None
             raise Changed
@@ -154,8 +164,8 @@ async def _fetch_missing(
     pieces = [(0, WHOLE_BYTES)] if with_first else []
     for start, stop in cut(buffer.nbytes - WHOLE_BYTES, lanes.bulk_width):
         pieces.append((WHOLE_BYTES + start, WHOLE_BYTES + stop))
-    missing = (one(start, stop) for start, stop in pieces if start not in download.parts)
-    await side_by_side(missing, lanes.bulk_width)
+    missing = [piece for piece in pieces if piece[0] not in download.parts]
+    await side_by_side(one, missing, lanes.bulk_width)
 
 
 def _fetch_first(
@@ -180,12 +190,29 @@ def _fetch_first(
     return buffer
 
 
-async def side_by_side(work: Iterator[Coroutine[Any, Any, None]], width: int) -> None:
-    """Run all of ``work``, ``width`` at a time. On an error, cancel the rest, then raise it."""
+async def side_by_side[T](
+    work: Callable[[T], Awaitable[None]], items: Iterable[T], width: int
+) -> None:
+    """Call ``work`` for each item, in ``width`` parallel lanes.
+
+    A lane that meets ``MailboxUnavailable`` leaves its item to the other lanes, and ends. The work
+    thus narrows to as many connections as the store allows. The last lane raises the error. Any
+    other error cancels the remaining work at once.
+    """
+    waiting, running = deque(items), width
 
     async def lane() -> None:
-        for one in work:
-            await one
+        nonlocal running
+        while waiting:
+            item = waiting.popleft()
+            try:
+                await work(item)
+            except MailboxUnavailable:
+                if running == 1:
+                    raise
+                waiting.appendleft(item)
+                break
+        running -= 1
 
     lanes = [asyncio.ensure_future(lane()) for _ in range(width)]
     try:
