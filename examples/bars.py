@@ -104,7 +104,7 @@ class Row[Options]:
         if not self.running:
             words.append(self.state)
         elif now.participants:
-            words.append(f"round {now.round} by {now.participants}")
+            words.append(f"round {now.round}, merged from {now.participants}")
         return "  ".join(words)
 
 

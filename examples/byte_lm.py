@@ -227,7 +227,7 @@ def parse_options() -> Options:
     parser.add_argument("--depth", type=int, default=3, help="blocks of the model (default: 3)")
     options = Options(**vars(parser.parse_args()))
     if options.width < 32 or options.width % 32:
-        parser.error(f"--width is a multiple of 32, not {options.width}")
+        parser.error(f"--width must be a multiple of 32, not {options.width}")
     return options
 
 

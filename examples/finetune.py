@@ -142,7 +142,7 @@ def main() -> None:
     )
     parser.add_argument("--model", default="distilbert/distilgpt2", help="a name or a folder")
     parser.add_argument("--lora", action="store_true", help="train a LoRA adapter")
-    parser.add_argument("--steps", type=int, default=24, help="of each process (default 24)")
+    parser.add_argument("--steps", type=int, default=24, help="steps per process (default 24)")
     parser.add_argument("--learning-rate", type=float, help="default 1e-4, with --lora 2e-3")
     options = parser.parse_args()
     if options.steps < 1:

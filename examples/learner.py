@@ -72,7 +72,7 @@ def await_others(where: str, done: str, learner: str, options: argparse.Namespac
     if options.world == 1:
         return
     barrier = Barrier(mailbox=gm.open_mailbox(options.mailbox), learner_id=learner)
-    say(f"waits {options.wait:g} s at most until all {options.world} have {done}")
+    say(f"waiting up to {options.wait:g} s until all {options.world} learners have {done}")
     try:
         barrier.wait(where, parties=options.world, timeout=options.wait)
     except TimeoutError as missing:
@@ -115,23 +115,28 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("mailbox", help="folder, or s3://bucket/prefix?endpoint=URL")
     parser.add_argument("--rank", type=int, default=0, help="which share of the data, from 0")
     parser.add_argument(
-        "--world", type=int, default=1, help="how many shares there are; a run keeps its number"
+        "--world", type=int, default=1, help="number of data shares; fixed for the whole run"
     )
     parser.add_argument(
-        "--steps", type=int, default=1440, help="of each, how long the run is (default: 1440)"
+        "--steps",
+        type=int,
+        default=1440,
+        help="length of the run, in steps per learner (default: 1440)",
     )
     parser.add_argument("--wait", type=float, default=60.0, help="seconds to wait for the others")
     parser.add_argument("--width", type=int, default=128, help="a multiple of 32 (default: 128)")
     parser.add_argument("--depth", type=int, default=2, help="blocks of the model (default: 2)")
     options = parser.parse_args()
     if options.width < 32 or options.width % 32:
-        parser.error(f"--width is a multiple of 32, not {options.width}")
+        parser.error(f"--width must be a multiple of 32, not {options.width}")
     try:
         gm.open_mailbox(options.mailbox)
     except (ValueError, OSError) as error:
         parser.error(f"MAILBOX: {error}")
     if not 0 <= options.rank < options.world:
-        parser.error(f"--rank is from 0 to {options.world - 1} when --world is {options.world}")
+        parser.error(
+            f"--rank must be from 0 to {options.world - 1} when --world is {options.world}"
+        )
     return options
 
 

@@ -97,7 +97,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("mailbox", help="the folder or bucket of the run")
     parser.add_argument("--fsdp", action="store_true", help="shard the model; default: DDP")
-    parser.add_argument("--rounds", type=int, default=200, help="train until the run has so many")
+    parser.add_argument(
+        "--rounds", type=int, default=200, help="train until the run has this many rounds"
+    )
     options = parser.parse_args()
     if not dist.is_torchelastic_launched():
         parser.error(f"start it with: torchrun --nproc-per-node 2 {' '.join(sys.argv)}")

@@ -52,9 +52,13 @@ class NextByte(nn.Module):
 def main() -> None:
     """Join the run, train until it has ``--rounds`` rounds, leave, and evaluate the last commit."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    parser.add_argument("folder", help="where the run is, or a new one is to be")
-    parser.add_argument("--rounds", type=int, default=100, help="train until the run has so many")
-    parser.add_argument("--learners", type=int, default=1, help="begin when so many have joined")
+    parser.add_argument("folder", help="the folder of an existing or a new run")
+    parser.add_argument(
+        "--rounds", type=int, default=100, help="train until the run has this many rounds"
+    )
+    parser.add_argument(
+        "--learners", type=int, default=1, help="begin when this many learners have joined"
+    )
     options = parser.parse_args()
 
     torch.set_num_threads(1)  # the model is small

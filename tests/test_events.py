@@ -78,8 +78,8 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.RunCreated(fragments=4, parameters=1153, asked=8, mailbox="S3Mailbox('b', 'p')"),
         (
-            "created the run in S3Mailbox('b', 'p'): 1,153 parameters in 4 fragments (8 were asked "
-            "for: no tensor is cut)"
+            "created the run in S3Mailbox('b', 'p'): 1,153 parameters in 4 fragments (8 were "
+            "asked for, but a tensor is never split)"
         ),
     ),
     (
@@ -118,8 +118,8 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         TookOver(round=0, previous=None, reason="silence", after_seconds=3.0),
         (
-            "round 0: this node closes rounds from now on, as no commit has come for 3 s (a first "
-            "round may take so long)"
+            "round 0: this node closes rounds from now on, as no commit has come for 3 s (this "
+            "can be normal for the first round)"
         ),
     ),
     (
@@ -168,11 +168,11 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.UntrainedPartsDiffer(parts=("waves",), created_by="a"),
         (
-            "the run does not carry 1 tensor (waves), and a, which created it, had other values "
-            "there. If these are constants that the model computes with, the nodes train different "
-            "models: load them from one file on every node, or draw them with one seed. Caches and "
-            "results may differ. A teacher network may too, if you copy the model into it after "
-            "joining. For "
+            "the run does not carry 1 tensor (waves), and the values here differ from those of a, "
+            "which created the run. If these are constants that the model computes with, the "
+            "nodes train different models: load them from one file on every node, or draw them "
+            "with one seed. A difference is harmless in caches and stored results. It is also "
+            "harmless in a teacher network, if you copy the model into it after joining. For "
             'buffers that training changes, a new run can have buffers="average" (PyTorch only)'
         ),
     ),
@@ -193,7 +193,7 @@ SENTENCES: list[tuple[Event, str]] = [
     ),
     (
         events.StoreUnavailable(operation="get", error="timed out", retry_seconds=0.5),
-        "mailbox get failed, again in 0.5 s: timed out",
+        "mailbox get failed, retrying in 0.5 s: timed out",
     ),
     (
         events.StoreUnavailable(operation="get", error="gone", retry_seconds=0.5, answered=False),
@@ -235,16 +235,16 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.MomentumLost(round=3, fragment=1, error="it is gone"),
         (
-            "round 3: the outer state of fragment 1 cannot be read (it is gone); its momentum"
-            " starts again at zero, and the parameters go on"
+            "round 3: the outer state of fragment 1 cannot be read (it is gone); its momentum "
+            "starts again at zero, and the parameters are kept"
         ),
     ),
     (
         events.DeltasParallel(rounds=(3, 4, 6), cosine=0.9951),
         (
-            "rounds 3 to 6: the learners' deltas are parallel (cosine 0.995 or more), so that"
-            " several learn no more than one; probably all of them train on the same data in "
-            "the same order: give each its own shard, or a seed of its own"
+            "rounds 3 to 6: the learners' deltas are parallel (cosine 0.995 or more), so together "
+            "they learn no more than one learner would; probably all of them train on the same "
+            "data in the same order: give each its own shard, or a seed of its own"
         ),
     ),
     (
@@ -341,8 +341,8 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.NothingShared(learner="a", steps=0, every=13, fragments=4, of=4),
         (
-            "a never called session.step, and its model was changed: that is dropped, and "
-            "the model holds the run's parameters. Call it after every optimizer step"
+            "a never called session.step, but its model was changed: the changes are dropped, and "
+            "the model holds the run's parameters. Call session.step after every optimizer step"
         ),
     ),
     (
@@ -371,9 +371,8 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.StateRestored(local_step=9, kept=(0,), moved=(1,), steps_replaced=4),
         (
-            "this node goes on at local step 9, "
-            "with the local parameters of 1 fragment; the run went "
-            "on in 1, replacing 4 local steps"
+            "this node goes on at local step 9, with the local parameters of 1 fragment; newer "
+            "commits of 1 fragment replace 4 local steps"
         ),
     ),
     (

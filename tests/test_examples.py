@@ -197,7 +197,7 @@ def test_one_script_on_every_machine_goes_on_after_a_kill(tmp_path: Path) -> Non
         assert stopped.wait() == 130
         text = stopped.stdout
     assert re.match(rf"\d\d:\d\d:\d\d rank-0 looks for the run in file://{run}\n", text)
-    assert "waits 60 s at most until all 2 have joined" in text
+    assert "waiting up to 60 s until all 2 learners have joined" in text
     assert "rank-0 of 2 learners is in the run, which begins" in text
     assert "is made of what rank-0 and rank-1 learned" in text
     assert text.endswith("stopped; start it again with the same line to go on\n")
@@ -238,7 +238,7 @@ def test_options_that_no_learner_can_have_are_named() -> None:
     for name, *options in (["byte_lm.py"], ["learner.py", "memory://x"]):
         with script(EXAMPLES / name, *options, "--width", "100") as wrong:
             assert wrong.wait() == 2
-            assert wrong.stderr.endswith("--width is a multiple of 32, not 100\n")
+            assert wrong.stderr.endswith("--width must be a multiple of 32, not 100\n")
 
 
 @pytest.mark.parametrize("example", ["byte_lm", "learner", "mlx_learner", "torch_learner"])

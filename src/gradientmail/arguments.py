@@ -42,17 +42,18 @@ def refusing_run_options[**P](init: Callable[P, None]) -> Callable[P, None]:
 
 def positive_integer(samples: object, *, or_zero: bool = False) -> int:
     """Check the ``samples`` of one step, of any integer type, and return it as an int."""
+    wanted = "a positive integer or 0" if or_zero else "a positive integer"
     if isinstance(samples, bool):
-        raise TypeError("samples must be a positive integer, not a bool")
+        raise TypeError(f"samples must be {wanted}, not a bool")
     try:
         count = operator.index(samples)  # type: ignore[arg-type]
     except TypeError:
         raise TypeError(
-            f"samples must be a positive integer, not {type(samples).__name__}: the number of "
-            "samples (or tokens) in this optimizer step. Pass int(...) of it"
+            f"samples must be {wanted}, not {type(samples).__name__}: the number of samples (or "
+            "tokens) in this optimizer step. Pass int(...) of it"
         ) from None
     if not (0 if or_zero else 1) <= count <= MOST_SAMPLES:
-        raise ValueError(f"samples must be a positive integer (2**40 at most), not {count}")
+        raise ValueError(f"samples must be {wanted} (2**40 at most), not {count}")
     return count
 
 
@@ -86,11 +87,11 @@ def numbers_of(loss: object, metrics: object) -> dict[str, object]:
     if metrics is None:
         return named
     if not isinstance(metrics, Mapping):
-        raise TypeError(f"metrics must be numbers by name, not {type(metrics).__name__}")
+        raise TypeError(f"metrics must be a dict of names to numbers, not {type(metrics).__name__}")
     for name in metrics:
         if not isinstance(name, str) or not is_metric(name):
             raise ValueError(
-                f"metrics has the name {name!r:.120}, not 1 to 100 printable characters"
+                f"a metric's name must be 1 to 100 printable characters, not {name!r:.120}"
             )
     if len(metrics) >= MOST_METRICS:
         raise ValueError(f"there are {len(metrics)} metrics; pass fewer than {MOST_METRICS}")

@@ -117,7 +117,7 @@ class Session:
     _untrained: UntrainedCheck | None = None
     _closed = False
     _closing_thread: int | None = None
-    _closed_because = "this session is closed; make a new Session to train on"
+    _closed_because = "this session is closed; make a new Session to keep training"
 
     @refusing_run_options
     def __init__(

@@ -241,12 +241,12 @@ REFUSED: dict[str, tuple[Any, type[Exception], str]] = {
     "broadcast": (
         as_strided(np.zeros(1, np.float32), (3,), (0,)),
         ValueError,
-        r"one place in memory.*copy",
+        r"share one memory location.*copy",
     ),
     "sliding": (
         as_strided(np.zeros(9, np.float32), (3, 4), (4, 8)),
         ValueError,
-        r"one place in memory.*copy",
+        r"share one memory location.*copy",
     ),
 }
 
@@ -268,7 +268,7 @@ def test_names_are_strings(name: Any) -> None:
 
 @pytest.mark.parametrize("model", [{}, {"step": np.arange(3)}], ids=["empty", "integers"])
 def test_a_model_without_a_floating_array_is_an_error(model: Model) -> None:
-    with pytest.raises(ValueError, match="no floating array"):
+    with pytest.raises(ValueError, match="no floating-point array"):
         BACKEND.bind(model)
 
 
@@ -320,7 +320,7 @@ def test_what_is_loaded_anew_each_time_is_an_error(tmp_path: Any) -> None:
     """A ``NpzFile`` is a mapping, and what is written into its arrays is lost."""
     np.savez(tmp_path / "model.npz", w=draw(3))
     with np.load(tmp_path / "model.npz") as stored:
-        with pytest.raises(TypeError, match=r"another array 'w' each time.*pass a dict"):
+        with pytest.raises(TypeError, match=r"a new array for 'w' on every access.*pass a dict"):
             BACKEND.bind(stored)
         assert len(BACKEND.bind(dict(stored)).schema) == 1
 

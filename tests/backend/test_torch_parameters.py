@@ -243,7 +243,7 @@ def test_other_dtypes_are_errors_that_name_the_parameter(dtype: torch.dtype) -> 
 
 
 def test_parameters_without_memory_are_errors() -> None:
-    with pytest.raises(ValueError, match=r"'bias' is on the device meta .*to_empty"):
+    with pytest.raises(ValueError, match=r"'bias' is on the meta device .*to_empty"):
         BACKEND.bind(nn.Linear(2, 2, device="meta"))
     sparse = nn.Module()
     sparse.register_parameter("weight", nn.Parameter(torch.eye(3).to_sparse()))

@@ -198,7 +198,7 @@ def test_backends_by_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["verify", str(GOLDEN / RUNS[0]), "--backend", "none"]) == 0
     shown = capsys.readouterr().out
     assert "no arithmetic was checked" in shown
-    assert shown.endswith("\nevery invariant that can be checked without numbers holds\n")
+    assert shown.endswith("\nevery invariant that can be checked without arithmetic holds\n")
 
 
 def test_a_backend_that_is_not_installed_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -113,6 +113,6 @@ def test_a_manifest_that_nobody_could_read_is_not_written() -> None:
     mailbox, init = MemoryMailbox(), layout.init_blob_key(0, SHA256, layout.RAW_EXT)
     plan = (tuple(one.name for one in many),)
     manifest = Manifest(many, plan, {}, (Ref(init, SHA256, 1),), "a", ())
-    with pytest.raises(ValueError, match="70000 parameters are more than a manifest can name"):
+    with pytest.raises(ValueError, match="70000 parameters are too many for a manifest"):
         asyncio.run(exchange(mailbox).create_manifest(manifest))
     assert asyncio.run(mailbox.list("")) == ()

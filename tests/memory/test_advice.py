@@ -27,7 +27,10 @@ def test_a_node_short_of_memory_and_disk_hears_of_fragments_too():
 def test_doctor_says_why_it_ignores_a_scratch_folder_in_memory(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(doctor, "file_system", lambda _: "tmpfs")
     assert main(["doctor", "--params", "100M", "--scratch", str(tmp_path)]) == 0
-    assert f"{tmp_path} cannot be the scratch folder: its files lie" in capsys.readouterr().err
+    assert (
+        f"{tmp_path} cannot be the scratch folder: it keeps its files in memory"
+        in capsys.readouterr().err
+    )
 
 
 @pytest.mark.parametrize(("available", "warned"), [(10**9, True), (10**12, False)])

@@ -314,12 +314,12 @@ def test_closing_races_with_claiming() -> None:
 
 def test_it_is_read_inside_its_block_and_serves_once() -> None:
     queue = sharing(gm.MemoryMailbox())
-    with pytest.raises(RuntimeError, match="inside its with block"):
+    with pytest.raises(RuntimeError, match="inside its `with` block"):
         next(queue)
     with queue as items:
         assert isinstance(items, SharedQueue)
         assert list(items) == [0, 1, 2, 3, 4]
-    with pytest.raises(RuntimeError, match="one with block"), queue:
+    with pytest.raises(RuntimeError, match="entered only once"), queue:
         pass
     with pytest.raises(TypeError, match="another learner_id"):
         pickle.dumps(queue)

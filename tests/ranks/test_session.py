@@ -139,7 +139,7 @@ def measured(folder):
             session.step(samples=3 * rank, loss=torch.tensor(10.0 * rank + step), metrics=metrics)
         for _ in range(3):
             session.step(samples=1, metrics={f"{rank} {i}": 1 for i in range(40)})
-        with pytest.raises(ValueError, match="80 names"):
+        with pytest.raises(ValueError, match="80 different metric names"):
             session.step(samples=1)
 
 

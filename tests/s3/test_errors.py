@@ -241,7 +241,9 @@ def test_a_server_that_tls_cannot_be_had_with_is_reported() -> None:
     )
     shown = translate(plain, "getting 'a'", answered=False)
     assert type(shown) is MailboxRefused
-    assert str(shown).endswith("the server answers without TLS: write http:// for https:// there")
+    assert str(shown).endswith(
+        "the server answers without TLS: change the endpoint from https:// to http://"
+    )
     other = botocore.exceptions.SSLError(endpoint_url="https://x", error=ValueError("EOF occurred"))
     assert type(translate(other, "getting 'a'", answered=False)) is MailboxUnavailable
 

@@ -201,7 +201,9 @@ def test_a_folder_in_the_place_of_an_object_is_told(seaweedfs: str, prefix: str)
     name = f"{prefix}/leases/a/0000000001.json/x"
     servers.client(seaweedfs).put_object(Bucket="tests", Key=name, Body=b"x")
     box = gm.S3Mailbox("tests", prefix, endpoint_url=seaweedfs, region="us-east-1")
-    with pytest.raises(gm.MailboxRefused, match="a folder of that name: remove what begins with"):
+    with pytest.raises(
+        gm.MailboxRefused, match="has that name: remove everything that begins with"
+    ):
         gm.Session(
             torch.nn.Linear(2, 2),
             algorithm=gm.DiLoCo(sync_every=2, fragments=1, in_flight=1),
@@ -223,7 +225,7 @@ def test_no_size_hides_a_folder_in_the_place(
 
     async def main() -> None:
         assert await box.put_if_absent("odd/inner", b"x")
-        with pytest.raises(gm.MailboxRefused, match="a folder of that name: remove what begins"):
+        with pytest.raises(gm.MailboxRefused, match="has that name: remove everything that begins"):
             await box.put_if_absent("odd", bytes(nbytes))
         assert await box.get("odd") is None
         assert await box.put_if_absent("even", bytes(nbytes)) is True

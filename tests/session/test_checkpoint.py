@@ -328,14 +328,18 @@ def test_what_is_no_state_of_this_run_is_refused_and_changes_nothing() -> None:
         (broken(state, run="0" * 64), ValueError, "another run"),
         (broken(state, fragments=rows[:1]), ValueError, "another run"),
         (broken(state, fragments=[{**row, "anchor": "0" * 64} for row in rows]), ValueError, "run"),
-        (broken(state, fragments=[{**row, "version": 9} for row in rows]), ValueError, "set back"),
+        (
+            broken(state, fragments=[{**row, "version": 9} for row in rows]),
+            ValueError,
+            "rolled back",
+        ),
         (broken(state, fragments=[1, 2]), TypeError, "fragment 0"),
         (broken(state, parameters=shape), ValueError, "0.bias"),
         (broken(state, parameters=dtype), ValueError, "float64"),
         (broken(state, parameters=others), TypeError, "is a numpy.ndarray, and .* gave a torch"),
         (broken(state, parameters=words), TypeError, "'0.bias' is a builtins.str"),
         (broken(state, parameters=more), ValueError, "not have: 'module.0.bias', 7; pass"),
-        (broken(state, parameters=less), ValueError, "in training: '0.bias'; pass"),
+        (broken(state, parameters=less), ValueError, "when it was saved: '0.bias'; pass"),
         (broken(state, in_flight=["x"]), ValueError, "in_flight"),
     ]
     with gm.Session(model, algorithm=SLOW, mailbox=box, learner_id="a", **QUICK) as session:
@@ -350,7 +354,7 @@ def test_what_is_no_state_of_this_run_is_refused_and_changes_nothing() -> None:
             session.load_state_dict(state)
     with pytest.raises(gm.SessionClosed, match="before close"):
         session.state_dict()
-    with pytest.raises(gm.SessionClosed, match="open one"):
+    with pytest.raises(gm.SessionClosed, match="on an open session"):
         session.load_state_dict(state)
 
 

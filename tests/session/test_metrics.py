@@ -56,7 +56,7 @@ def test_a_tensor_may_be_reused() -> None:
 
 
 def test_names_that_vary_by_step_are_refused_before_a_snapshot_has_too_many() -> None:
-    with pytest.raises(ValueError, match="80 names"):
+    with pytest.raises(ValueError, match="80 different metric names"):
         run(lambda step: {"metrics": {f"{step} {i}": 1 for i in range(40)}}, steps=4)
 
 
@@ -90,8 +90,8 @@ def test_a_loss_keeps_no_graph() -> None:
         ({"metrics": {"a": None}}, "metric 'a'"),
         ({"metrics": {"phase": "warm"}}, "metric 'phase'"),
         ({"metrics": 3}, "metrics must be"),
-        ({"metrics": {"": 1}}, "metrics has the name ''"),
-        ({"metrics": {"a\nb": 1}}, "metrics has the name"),
+        ({"metrics": {"": 1}}, "a metric's name must be .*, not ''"),
+        ({"metrics": {"a\nb": 1}}, "a metric's name must be"),
         ({"metrics": {str(i): 1 for i in range(64)}}, "fewer than 64"),
     ],
 )

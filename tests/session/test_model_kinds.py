@@ -142,7 +142,7 @@ def test_sharding_without_dtensors_is_refused_in_words(monkeypatch: pytest.Monke
     piece = nn.Linear(2, 2)
     kind = type("Sharded", (nn.Parameter,), {"__module__": "torch.distributed._shard"})
     piece.weight = kind(torch.zeros(2, 2))
-    with pytest.raises(ValueError, match=r"'weight' is a piece .*no DTensor.*FSDP2"):
+    with pytest.raises(ValueError, match=r"'weight' is a piece .*not a DTensor.*FSDP2"):
         session(gm.MemoryMailbox(), piece)
 
 

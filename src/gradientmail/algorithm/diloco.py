@@ -168,14 +168,15 @@ class DiLoCo:
     def _check_together(self) -> None:
         if self.fragments > self.sync_every:
             raise ValueError(
-                f"fragments={self.fragments!r} must be at most sync_every={self.sync_every!r}: "
-                "a step can exchange one fragment. With fragments=None it follows sync_every"
+                f"fragments={self.fragments!r} must be at most sync_every={self.sync_every!r}: a "
+                "step can exchange one fragment. Pass fragments=None for a default that fits "
+                "sync_every"
             )
         if self.in_flight > self.fragments:
             limit = "sync_every" if self.fragments == self.sync_every else "fragments"
             raise ValueError(
-                f"in_flight={self.in_flight!r} must be at most {limit}={self.fragments!r}. "
-                "With in_flight=None it follows fragments"
+                f"in_flight={self.in_flight!r} must be at most {limit}={self.fragments!r}. Pass "
+                "in_flight=None for a default that fits fragments"
             )
         if (self.sync_warmup or 0) > LARGEST_SYNC_WARMUP:
             raise ValueError(

@@ -224,14 +224,15 @@ async def read_after_write(store: Examination) -> str:
     for number in range(10):
         name, data = f"read/{number:03d}", secrets.token_bytes(100)
         if await store.get(name) is not None:
-            raise Fault("an object is there that nobody wrote")
+            raise Fault("the store returned an object that nobody wrote")
         await store.put(name, data)
         found = await store.get(name)
         if found != data:
             raise Fault(
                 f"another reader got {_shown(found)} instead of the {len(data)} bytes just written",
-                "nodes would wait for what is there. Turn off caches between the nodes and the "
-                "store (a CDN, NFS attribute caches: mount with lookupcache=none), or use another",
+                "nodes would wait for objects that already exist. Turn off caches between the "
+                "nodes and the store (a CDN, NFS attribute caches: mount with lookupcache=none), "
+                "or use another store",
             )
     return "seen at once by another reader"
 
@@ -268,9 +269,10 @@ async def ordered(store: Examination) -> str:
         if found != [name for name in expected if name > start]:
             raise Fault(
                 f"a listing after {start!r} is {' '.join(found)}",
-                "the mailbox must cut what its store lists by itself (S3Mailbox does)",
+                "the mailbox must filter the store's listing itself, and return only the keys "
+                "after the given one (S3Mailbox does)",
             )
-    return "complete, in byte order, cut where asked"
+    return "complete, in byte order, starts after a given key"
 
 
 async def many_keys(store: Examination, count: int) -> str:

@@ -41,22 +41,28 @@ def add_to(subcommands: Subcommands) -> None:
     parser.add_argument(
         "url",
         nargs="?",
-        help="s3://bucket/prefix, file:///folder, or a folder; none for the estimates alone",
+        help="s3://bucket/prefix, file:///folder, or a folder; omit it to get only the estimates",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument(
-        "--large", type=_count, default=64, metavar="MIB", help="payload to try (default: 64)"
+        "--large",
+        type=_count,
+        default=64,
+        metavar="MIB",
+        help="size of the test payload (default: 64)",
     )
     parser.add_argument("--keys", type=_count, default=1100, help="keys to list (default: 1100)")
-    parser.add_argument("--samples", type=_count, default=20, help="of each latency (default: 20)")
+    parser.add_argument(
+        "--samples", type=_count, default=20, help="measurements of each latency (default: 20)"
+    )
     parser.add_argument("--seconds", type=_seconds, default=120.0, help="time limit (default: 120)")
     _add_run_options(parser.add_argument_group("the run whose bill and memory are estimated"))
     prices = parser.add_argument_group("prices in dollars (default: AWS S3 Standard, us-east-1)")
     for name, what in (
-        ("writes", "a million PUT and LIST"),
-        ("reads", "a million GET"),
-        ("storage", "a GB and month"),
-        ("egress", "a GB that leaves the store"),
+        ("writes", "per million PUT and LIST requests"),
+        ("reads", "per million GET requests"),
+        ("storage", "per GB stored for a month"),
+        ("egress", "per GB that leaves the store"),
     ):
         default = getattr(bill.Prices(), name)
         text = f"{what} (default: {default:g})"
@@ -89,12 +95,16 @@ def _add_run_options(run_options: argparse._ArgumentGroup) -> None:
         help=f"as in DiLoCo (default: {usual.fragments}, or --sync-every if that is less)",
     )
     for name, choices, text in (
-        ("--dtype", PARAMETER_DTYPES, "of the parameters (default: F32)"),
-        ("--precision", bill.BITS, "of deltas, as delta_dtype (default: that of the parameters)"),
+        ("--dtype", PARAMETER_DTYPES, "dtype of the parameters (default: F32)"),
+        (
+            "--precision",
+            bill.BITS,
+            "dtype of deltas, as delta_dtype (default: that of the parameters)",
+        ),
         (
             "--commit-precision",
             bill.BITS,
-            "of commits, as commit_dtype (default: that of the parameters)",
+            "dtype of commits, as commit_dtype (default: that of the parameters)",
         ),
     ):
         add(name, type=_dtype, choices=choices, default=None, help=text)
@@ -211,7 +221,9 @@ def _memory(plan: bill.Plan, scratch: str) -> MemoryPlanned:
     if not disk.is_dir():
         raise ValueError(f"--scratch must be a folder, and {disk} is a file")
     if file_system(disk) in IN_MEMORY:
-        fault = f"{folder} cannot be the scratch folder: its files lie in memory"
+        fault = (
+            f"{folder} cannot be the scratch folder: it keeps its files in memory (such as tmpfs)"
+        )
         print(f"warning: {fault}", file=sys.stderr)
         return estimate(budget, None, available)
     return replace(estimate(budget, MappedFiles(disk), available), scratch=str(folder))

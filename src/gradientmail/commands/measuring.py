@@ -62,7 +62,7 @@ async def clock_skew(store: Examination) -> str:
     # S3 reports its time in whole seconds.
     skew = 0.0 if before - 1 <= there <= after else there - (before + after) / 2
     if abs(skew) <= SKEW_SECONDS:
-        return f"agrees to {max(abs(skew), 1.0):.0f} s"
+        return f"agrees with this machine's to within {max(abs(skew), 1.0):.0f} s"
     raise Fault(
         f"the store's clock is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} this one's",
         "nodes compare no clocks, but S3 refuses requests that are 15 minutes off: set the time of "
@@ -106,7 +106,7 @@ async def own_listing(store: Examination) -> str:
         habits.append("StartAfter honoured")
     else:
         habits.append("StartAfter ignored" if cut == whole else "StartAfter cuts in folder order")
-    return f"{', '.join(habits)}; the client sorts and cuts"
+    return f"{', '.join(habits)}; the client sorts and filters"
 
 
 async def _listed(box: S3Mailbox, store: Examination, after: str) -> list[str]:

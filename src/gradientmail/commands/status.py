@@ -35,9 +35,11 @@ def add_to(subcommands: Subcommands) -> None:
     parser = subcommands.add_parser(
         "status",
         help="show who trains in a run, how fast, and what is wrong",
-        description="Read the newest records of a run and show its learners, its pace and loss, "
-        "and what is wrong. Some forty requests, however long the run. Exit status: 0 if nothing "
-        "is wrong, 1 if something is, or no run is there, 2 for a wrong command line.",
+        description=(
+            "Read the newest records of a run and show its learners, its pace and loss, and what "
+            "is wrong. It takes about forty requests, however long the run is. Exit status: 0 if "
+            "nothing is wrong, 1 if something is, or no run is there, 2 for a wrong command line."
+        ),
     )
     url = parser.add_argument(
         "url", help="s3://bucket/prefix, file:///folder, or the path of a folder"
@@ -50,7 +52,7 @@ def add_to(subcommands: Subcommands) -> None:
         nargs="?",
         const=WATCH_SECONDS,
         metavar="SECONDS",
-        help="show it again every so many seconds (default: 10), until Ctrl-C",
+        help="show it again at this interval in seconds (default: 10), until Ctrl-C",
     )
     parser.set_defaults(run=run, misused=parser.error)
 

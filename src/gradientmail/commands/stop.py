@@ -19,7 +19,11 @@ def add_to(subcommands: Subcommands) -> None:
     when = parser.add_mutually_exclusive_group()
     when.add_argument("--at-round", type=whole_number, metavar="N", help="after this round")
     when.add_argument(
-        "--at-tokens", type=amount, metavar="N", help="after so many samples of all learners"
+        "--at-tokens",
+        type=amount,
+        metavar="N",
+        help="after this many samples in total over all learners, counting the samples passed to "
+        "session.step",
     )
     when.add_argument("--cancel", action="store_true", help="take the request back")
     parser.set_defaults(run=run)

@@ -38,9 +38,11 @@ REMEDIES = {
     "(docs/damaged-mailbox.md); if it lies beyond the last round, it is a stray: delete it",
     "versions": _FOREIGN,
     "participants": _FOREIGN,
-    "payloads": "put the object back from a copy of the mailbox. A running node may still hold "
-    "it; then the fragment's next commit replaces it. Otherwise see docs/damaged-mailbox.md. After "
-    "a rollback as described there, do nothing: the next commit ends this",
+    "payloads": (
+        "put the object back from a copy of the mailbox. A running node may still hold it; then "
+        "the fragment's next commit replaces it. Otherwise see docs/damaged-mailbox.md. After a "
+        "rollback as described there, do nothing: the next commit clears this violation"
+    ),
     "snapshots": "nothing: closers reject this contribution; delete its record if it stays",
     "bases": _FOREIGN,
     "commits": _FOREIGN,
@@ -206,7 +208,7 @@ def as_text(url: str, backend: str, report: Report, since: int = 0, wanted: str 
             ]
         lines += [*wrong, f"      what to do: {REMEDIES[invariant]}"]
     count = len(report.violations)
-    checked = " that can be checked without numbers" if backend == "none" else ""
+    checked = " that can be checked without arithmetic" if backend == "none" else ""
     lines.append(f"violations: {count}" if count else f"every invariant{checked} holds")
     return "\n".join(lines)
 

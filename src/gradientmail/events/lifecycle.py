@@ -26,7 +26,7 @@ class RunCreated(Event):
     """The store's ``repr``, if it defines one."""
 
     def __str__(self) -> str:
-        asked = f" ({self.asked} were asked for: no tensor is cut)" if self.asked else ""
+        asked = f" ({self.asked} were asked for, but a tensor is never split)" if self.asked else ""
         return (
             f"created the run{_where(self.mailbox)}: {self.parameters:,} parameters in "
             f"{counted(self.fragments, 'fragment')}{asked}"
@@ -125,7 +125,7 @@ class TookOver(Event):
         why = "which has left or died" if self.previous else "as no other node does"
         if self.reason != "lease":
             why = f"as no commit has come for {self.after_seconds:.0f} s"
-            why += "" if self.round else " (a first round may take so long)"
+            why += "" if self.round else " (this can be normal for the first round)"
         return f"round {self.round}: this node closes rounds from now on{who}, {why}"
 
 

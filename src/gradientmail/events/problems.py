@@ -39,7 +39,7 @@ class ParametersNotFinite(Event):
         if self.local_buffers and sick:
             buffers = (
                 f". Local buffers ({shown_names(self.local_buffers)}) were not restored, and may "
-                "hold NaN for good; batch norm has reset_running_stats()"
+                "keep their NaN; for batch norm, call reset_running_stats()"
             )
         return (
             f"round {self.round}: {'; '.join(parts)}; no delta was published, and "
@@ -51,7 +51,7 @@ class ParametersNotFinite(Event):
 _LEADS_THERE = (
     ". It has happened before: the committed values themselves may cause it. If the loop keeps "
     "parameters within bounds, clamp them after session.step, too, and before the first forward "
-    "pass: a commit may lie outside"
+    "pass: a commit may lie outside the bounds"
 )
 
 
@@ -94,12 +94,13 @@ class UntrainedPartsDiffer(Event):
 
     def __str__(self) -> str:
         return (
-            f"the run does not carry {_shown(self.parts)}, and {self.created_by}, which created "
-            "it, had other values there. If these are constants that the model computes with, the "
-            "nodes train different models: load them from one file on every node, or draw them "
-            "with one seed. Caches and results may differ. A teacher network may too, if you copy "
-            "the model into it after joining. For "
-            'buffers that training changes, a new run can have buffers="average" (PyTorch only)'
+            f"the run does not carry {_shown(self.parts)}, and the values here differ from those "
+            f"of {self.created_by}, which created the run. If these are constants that the model "
+            "computes with, the nodes train different models: load them from one file on every "
+            "node, or draw them with one seed. A difference is harmless in caches and stored "
+            "results. It is also harmless in a teacher network, if you copy the model into it "
+            "after joining. For buffers that training changes, a new run can have "
+            'buffers="average" (PyTorch only)'
         )
 
 
@@ -128,7 +129,7 @@ class MomentumLost(Event):
     def __str__(self) -> str:
         return (
             f"round {self.round}: the outer state of fragment {self.fragment} cannot be read "
-            f"({self.error}); its momentum starts again at zero, and the parameters go on"
+            f"({self.error}); its momentum starts again at zero, and the parameters are kept"
         )
 
 
@@ -144,9 +145,9 @@ class DeltasParallel(Event):
     def __str__(self) -> str:
         return (
             f"rounds {self.rounds[0]} to {self.rounds[-1]}: the learners' deltas are parallel "
-            f"(cosine {self.cosine:.3f} or more), so that several learn no more than one; probably "
-            "all of them train on the same data in the same order: give each its own shard, or a "
-            "seed of its own"
+            f"(cosine {self.cosine:.3f} or more), so together they learn no more than one learner "
+            "would; probably all of them train on the same data in the same order: give each its "
+            "own shard, or a seed of its own"
         )
 
 
@@ -294,9 +295,9 @@ class NothingShared(Event):
     def __str__(self) -> str:
         if not self.steps:
             return (
-                f"{self.learner} never called session.step, and its model was changed: that is "
-                "dropped, and the model holds the run's parameters. Call it after every optimizer "
-                "step"
+                f"{self.learner} never called session.step, but its model was changed: the changes "
+                "are dropped, and the model holds the run's parameters. Call session.step after "
+                "every optimizer step"
             )
         some = "" if self.fragments == self.of else f"in {self.fragments} of {self.of} fragments "
         return (
@@ -340,7 +341,7 @@ class StateRestored(Event):
 
     def __str__(self) -> str:
         moved = (
-            f"; the run went on in {len(self.moved)}, replacing "
+            f"; newer commits of {counted(len(self.moved), 'fragment')} replace "
             f"{counted(self.steps_replaced, 'local step')}"
             if self.moved
             else ""
@@ -367,7 +368,9 @@ class StoreUnavailable(Event):
                 "no usable answer from the mailbox yet: check its address, or wait; it is asked "
                 f"again in {self.retry_seconds:.1f} s, and Ctrl-C stops. {self.error}"
             )
-        return f"mailbox {self.operation} failed, again in {self.retry_seconds:.1f} s: {self.error}"
+        return (
+            f"mailbox {self.operation} failed, retrying in {self.retry_seconds:.1f} s: {self.error}"
+        )
 
 
 @event_class(ERROR)

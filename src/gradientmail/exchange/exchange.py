@@ -33,8 +33,8 @@ from gradientmail.runtime.buffers import Take, show
 from gradientmail.runtime.clock import Offload
 
 REPAIR = (
-    "Put the object back from a copy of the mailbox, or see docs/damaged-mailbox.md for how the "
-    "run goes on from the commit before"
+    "Put the object back from a copy of the mailbox, or see docs/damaged-mailbox.md for how to "
+    "continue the run from the previous commit"
 )
 """Error messages end with this advice when an object of the run cannot be read."""
 CREATIONS = 5
@@ -206,7 +206,8 @@ class Exchange:
         """
         if ref.size > payload_layout.nbytes + (payload_layout.nbytes // 64 + 4096):
             raise PayloadCorrupt(
-                f"{ref.key}: {ref.size} bytes are more than its tensors' {payload_layout.nbytes}"
+                f"{ref.key}: its recorded size, {ref.size} bytes, is too large for tensors of "
+                f"{payload_layout.nbytes} bytes"
             )
         try:
             with downloading(download or Download()):
@@ -225,7 +226,7 @@ class Exchange:
         """Create the run; return the stored manifest, which may be another node's."""
         data = manifest.to_bytes()
         if len(data) > MANIFEST_LIMIT:
-            raise ValueError(f"{len(manifest.schema)} parameters are more than a manifest can name")
+            raise ValueError(f"{len(manifest.schema)} parameters are too many for a manifest")
         return await self._create(layout.MANIFEST, data, self.manifest) or manifest
 
     async def round(self, number: int) -> RoundRecord | None:

@@ -181,7 +181,9 @@ def _read_header(view: memoryview, limit: int) -> tuple[dict[str, object], int]:
     A header of more than ``limit`` bytes is refused without being parsed.
     """
     if view.nbytes < _LENGTH_BYTES:
-        raise PayloadCorrupt(f"payload of {view.nbytes} bytes is shorter than a header's length")
+        raise PayloadCorrupt(
+            f"payload of {view.nbytes} bytes is too short to hold its header's length"
+        )
     length = int.from_bytes(view[:_LENGTH_BYTES], "little")
     base = _LENGTH_BYTES + length
     if base > view.nbytes:

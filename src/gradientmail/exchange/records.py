@@ -172,7 +172,7 @@ class Manifest(_Record):
         if not strictly_increasing(names):
             raise ValueError("schema is not sorted by name, or has a name twice")
         if sum(spec.nbytes for spec in self.schema) >= INT_LIMIT:
-            raise ValueError("schema has more bytes than any machine")
+            raise ValueError("schema describes more bytes than any machine can hold")
         for p, fragment in enumerate(self.plan):
             if not fragment or not strictly_increasing(fragment):
                 raise ValueError(f"plan[{p}] is empty, not sorted, or has a name twice")

@@ -143,4 +143,6 @@ def _prepare(folder: Path) -> str:
         return broken_link(folder) or "it is a file"
     except OSError as error:
         return error.strerror or repr(error)
-    return "its files lie in memory" if file_system(folder) in IN_MEMORY else ""
+    return (
+        "it keeps its files in memory (such as tmpfs)" if file_system(folder) in IN_MEMORY else ""
+    )

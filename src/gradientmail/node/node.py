@@ -306,7 +306,7 @@ class Node:
     ) -> Courier:
         """Start the background tasks. Call ``enter`` and ``hold_lease`` first."""
         if self.watch is None or self._keeping is None:
-            raise RuntimeError("start comes after enter and hold_lease")
+            raise RuntimeError("call enter and hold_lease before start")
         context = Context(
             learner=self.settings.learner,
             run=run,

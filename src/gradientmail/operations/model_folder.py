@@ -73,8 +73,8 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     rest = {n: one for n, one in stored.items() if not any(_tied(one, old) for old in trained)}
     stale = _stale(rest, new, {renamed[name] for name in frozen}, related=bool(trained))
     untrained = [one for name, one in rest.items() if name not in stale]
-    warning = f"{len(stale)} tensors of {folder} have no place in the run's model, or another name "
-    warning += f"there, and are left out: {shown_names(sorted(stale))}"
+    warning = f"{len(stale)} tensors of {folder} are left out, because the run's model "
+    warning += f"lacks them or names them differently: {shown_names(sorted(stale))}"
     return ModelFolder(stem, renamed, untrained, _other_files(folder), warning if stale else "")
 
 

@@ -86,7 +86,7 @@ def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, o
         "sync": _rounded([record.estimates.sync for record in records]),
         "up": [up for up, _ in traffic],
         "down": [down for _, down in traffic],
-        "presence_note": f"The {len(names)} that were in most rounds, of {len(counts)}"
+        "presence_note": f"The {len(names)} of {len(counts)} learners that were in the most rounds"
         if more
         else "A line for each learner",
         "learners": [_learner(name, records) for name in names],

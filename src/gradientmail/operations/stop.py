@@ -28,7 +28,9 @@ async def stop(
     if at_samples is not None:
         done = 0 if record is None else record.samples
         if done is None:
-            raise ValueError("an older version closed rounds without counting: use --at-round")
+            raise ValueError(
+                "an older version closed rounds without counting samples: use --at-round"
+            )
         if at_samples <= done:
             raise ValueError(f"the run has {done:,} samples already")
         key, text = layout.stop_key("samples", at_samples), f"after {at_samples:,} samples"
@@ -43,7 +45,10 @@ async def stop(
     await exchange.mailbox.put_if_absent(key, b"{}")  # first, so a request always exists
     await exchange.delete(older)
     if record is not None and record.closed_at is None:
-        text += "; a node of an older version closed the newest round, and those do not stop"
+        text += (
+            "; a node of an older version closed the newest round, and nodes of that version "
+            "ignore stop requests"
+        )
     return f"the learners end {text}"
 
 

@@ -113,9 +113,11 @@ def _not_negative(timeout: float) -> float:
 
 def _missing(meeting: Meeting, seconds: float, store: Store) -> str:
     who = f" ({', '.join(sorted(meeting.arrived))})" if meeting.arrived else ""
-    failure = "" if store.last_failure is None else f"; the store last said: {store.last_failure}"
+    failure = (
+        "" if store.last_failure is None else f"; the store's last error was: {store.last_failure}"
+    )
     own = (
-        "This node's arrival stays, and waiting again goes on from it"
+        "This node's arrival stays in the mailbox; call wait again to keep waiting"
         if meeting.present
         else f"This node's arrival may not have been written{failure}"
     )

@@ -59,7 +59,8 @@ def shared_queue[V, T](
     """
     if not isinstance(units, Mapping):
         raise TypeError(
-            f"units must be a mapping of ids to what load is given, not {type(units).__name__}"
+            "units must be a mapping of ids to the values that are passed to load, not "
+            f"{type(units).__name__}"
         )
     for unit in units:
         layout.unit_key(unit)
@@ -127,7 +128,9 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
     def __enter__(self) -> Self:
         """Begin to claim and to load."""
         if self._store is not None:
-            raise RuntimeError("a shared queue serves one with block; make another for the next")
+            raise RuntimeError(
+                "a shared queue can be entered only once; make a new one for each `with` block"
+            )
         name = f"gradientmail-queue-{self._learner}"
         self._store = Store(self._mailbox, name)
         # A daemon, so that a loader that hangs does not keep the process alive.
@@ -177,9 +180,11 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
                 "run; make it there, with another learner_id, or read it in the parent"
             )
         if self._store is None:
-            raise RuntimeError("a shared queue is read inside its with block")
+            raise RuntimeError(
+                "this shared queue is not open yet; take items inside its `with` block"
+            )
         if self._closed:
-            raise RuntimeError("this shared queue is closed; take items inside its with block")
+            raise RuntimeError("this shared queue is closed; take items inside its `with` block")
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(

@@ -269,7 +269,9 @@ class Life:
         for version in node.learner.versions:
             for name, committed in version.arrays.items():
                 if model.values[name].tolist() != committed.tolist():
-                    self.recording.tell("convergence", self.own.name, f"{name} is not committed")
+                    self.recording.tell(
+                        "convergence", self.own.name, f"{name} differs from the newest commit"
+                    )
 
     def _check_anchors(self, node: SimulatedNode) -> None:
         """Check that the node's anchors equal committed payloads, byte for byte."""
@@ -281,12 +283,14 @@ class Life:
             else:
                 number = (version.number - 1) * len(run.fragments) + fragment
                 if number >= len(records):
-                    self.recording.tell("anchors", self.own.name, f"version of round {number}")
+                    self.recording.tell(
+                        "anchors", self.own.name, f"holds a version from uncommitted round {number}"
+                    )
                     return
                 ref = records[number].theta
             found = hashlib.sha256(version.payload.buffer).hexdigest()
             if found != self.recording.plain_sha256(ref):
-                self.recording.tell("anchors", self.own.name, f"is not the bytes of {ref.key}")
+                self.recording.tell("anchors", self.own.name, f"its anchor differs from {ref.key}")
 
     def _heard(self, node: SimulatedNode, event: Event) -> None:
         """Check that an event of the node agrees with what really happened."""
@@ -298,13 +302,23 @@ class Life:
                 if record is None or said != [
                     (one.learner, one.steps, one.tokens) for one in record.participants
                 ]:
-                    self.recording.tell("told", self.own.name, f"did not commit round {number}")
+                    self.recording.tell(
+                        "told",
+                        self.own.name,
+                        f"reported a commit of round {number} that is not recorded",
+                    )
                 elif node.node.syncer is not None:
                     held = node.node.syncer._holding._held[event.fragment]
                     if held.theta.ref.key != record.theta.key:
-                        self.recording.tell("told", self.own.name, f"lost round {number}")
+                        self.recording.tell(
+                            "told",
+                            self.own.name,
+                            f"reported a commit of round {number}, but holds other parameters",
+                        )
             case LearnerLost(learner=learner) if self.fault_free and self._beats_in_time():
-                self.recording.tell("lives", learner, f"is lost to {self.own.name}")
+                self.recording.tell(
+                    "lives", learner, f"was wrongly reported lost by {self.own.name}"
+                )
             case TookOver(previous=str(name), reason="lease") if (
                 self.fault_free and self._beats_in_time()
             ):

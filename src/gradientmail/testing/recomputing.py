@@ -67,7 +67,7 @@ def delta_fault(
     if not math.isfinite(square):
         return "snapshots", "its delta is not finite"
     if math.sqrt(square) > furthest and not run.algorithm.mixing:
-        length = f"{math.sqrt(square):g} long, {record.steps} steps go {furthest:g}"
+        length = f"{math.sqrt(square):g} long, but {record.steps} steps can move {furthest:g}"
         return "deltas", f"its delta is {length} at most"
     return None
 

@@ -365,7 +365,7 @@ class RecordingMailbox(MemoryMailbox):
             self.tell("deletes", key, f"its learner renewed it {self._now() - since:.0f} s ago")
         noted = map(layout.parse_swept_key, self._objects)
         if not any(number is not None and number >= beat[1] for number in noted):
-            self.tell("deletes", key, "nothing says that beats went so far")
+            self.tell("deletes", key, "no note in leases/_swept/ covers this beat's number")
 
     def _counts(self, key: str, number: int) -> bool:
         """Whether a snapshot can be merged. If it cannot, its learner may delete and replace it."""

@@ -306,7 +306,9 @@ def main(
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=100, help="how many seeds")
     parser.add_argument(
-        "--long", action="store_true", help="hours of learners that die, and that sleep for long"
+        "--long",
+        action="store_true",
+        help="simulate runs of hours, in which learners die or pause for a long time",
     )
     chosen = parser.parse_args(arguments)
     if not chosen.long:

@@ -137,7 +137,7 @@ class Checkpoint:
         """
         if self.learner.local_step:
             raise RuntimeError(
-                "load_state_dict comes before the first step: make the session, load its state, "
+                "call load_state_dict before the first step: make the session, load its state, "
                 "then train"
             )
         rows = list(self._checked(state))
@@ -189,8 +189,8 @@ class Checkpoint:
             if row["version"] > version.number:
                 raise ValueError(
                     f"the state was saved at version {row['version']} of fragment {p}, and the "
-                    f"mailbox has version {version.number}: it was set back, or is another copy. "
-                    "Train on without load_state_dict"
+                    f"mailbox has version {version.number}: the mailbox was rolled back, or is a "
+                    "different copy of the run. Train on without load_state_dict"
                 )
             same = row["version"] == version.number
             if same and row["anchor"] != version.payload.ref.sha256:
@@ -203,7 +203,10 @@ class Checkpoint:
         saved = [own for own, row in zip(names, rows, strict=True) if row["trained"]]
         for found, what in (
             (arrays.keys() - set().union(*names), "has parameters that the run does not have"),
-            (set().union(*saved) - arrays.keys(), "lacks parameters that were in training"),
+            (
+                set().union(*saved) - arrays.keys(),
+                "lacks parameters that had local steps when it was saved",
+            ),
         ):
             if found:
                 listed = ", ".join(sorted(map(repr, found))[:5]) + ", …" * (len(found) > 5)

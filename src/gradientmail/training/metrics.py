@@ -28,6 +28,6 @@ def check_count(names: int) -> None:
     """Raise ``ValueError`` if a snapshot cannot hold this many metrics."""
     if names > MOST_METRICS:
         raise ValueError(
-            f"metrics have had {names} names since the last snapshot, and {MOST_METRICS} is the "
-            "limit; use the same names in every step and on every rank"
+            f"{names} different metric names were passed since the last snapshot, and the limit "
+            f"is {MOST_METRICS}; use the same names in every step and on every rank"
         )

@@ -90,7 +90,7 @@ class Arithmetic:
                 continue  # version 0.1.0 merged these differently; ``trace_faults`` checks them
             apart = self._apart(spec, before, after, expected, MERGING)
             if apart is not None:
-                yield f"{spec.name}: {apart} from the outer step on the deltas that it lists"
+                yield f"{spec.name}: {apart} from the outer step on the listed deltas"
 
     def _blank(self, layout: PayloadLayout) -> tuple[memoryview, dict[str, Array]]:
         buffer = layout.blank(memory)
@@ -171,7 +171,7 @@ class Arithmetic:
         for what, found, wanted, allowed in checks:
             distance = self._distance(spec, found, wanted)
             if math.isfinite(allowed) and not distance <= allowed:
-                return f"{what} is {distance:.3g} (rounding: {allowed:.3g})"
+                return f"{what} differs by {distance:.3g} (rounding allows {allowed:.3g})"
         return None
 
     def _length(self, x: Array | None) -> float:

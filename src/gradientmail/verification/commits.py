@@ -94,7 +94,10 @@ class Commits:
             report("theta", arithmetic.theta_faults(fragment, old, new, update, digest))
         stored, cosine = record.cosine, None if fold is None else fold.merged().cosine
         if stored is not None and cosine is not None and not abs(stored - cosine) <= COSINE:
-            text = f"cosine {stored:.6f}, and that of the deltas that it lists is {cosine:.6f}"
+            text = (
+                f"the recorded cosine is {stored:.6f}, but that of the listed deltas is "
+                f"{cosine:.6f}"
+            )
             report("participants", [text])
         if old is None:
             return new
@@ -121,7 +124,7 @@ class Commits:
             snapshot, delta = found
             final = final and snapshot.final
             if arithmetic and fold and not arithmetic.add(fold, fragment, snapshot, delta):
-                text = f"the delta of {one.learner} counts nothing or is not finite"
+                text = f"the delta of {one.learner} has no weight or is not finite"
                 self._tell(Violation("commits", record.key, text))
                 return None, False
         return fold, final

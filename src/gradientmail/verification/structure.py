@@ -70,8 +70,9 @@ def leftover_violations(keys: Iterable[str], last: int, fragments: int) -> Itera
         yield Violation(
             "leftovers",
             oldest,
-            f"objects of {len(left)} rounds, {min(left)} to {max(left)}, are left that nobody "
-            f"needs after round {last}; expected at most {most_leftover_rounds(fragments)}",
+            f"objects of {len(left)} rounds, {min(left)} to {max(left)}, remain although no node "
+            f"needs them after round {last}; expected at most {most_leftover_rounds(fragments)} "
+            "such rounds",
         )
 
 

@@ -198,7 +198,7 @@ def explain_silence(
     if idle and not step_seconds:
         return (
             "session.step was never called here; call it after every optimizer step. If the loop "
-            "does, its first steps are slow"
+            "already calls it, the first steps are just slow"
         )
     if step_seconds > max(round_seconds, poll_interval) and not idle:
         return (
@@ -207,7 +207,7 @@ def explain_silence(
         )
     if idle:
         return (
-            f"session.step was not called during the last one ({pace}, a step here "
+            f"session.step was not called during the last round ({pace}, a step here "
             f"{step_seconds:.2g} s); if this node trains, make rounds rarer (sync_every) or raise "
             "quorum_size; if not, close its session"
         )

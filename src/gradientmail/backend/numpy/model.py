@@ -34,7 +34,8 @@ class NumpyParameters(GrowingParameters):
         found = dict(_trained(model))
         if not found:
             raise ValueError(
-                "the model has no floating array: train float32, float16 or bfloat16 ones"
+                "the model has no floating-point array to train; pass at least one of float32, "
+                "float16 or bfloat16"
             )
         _check_memory(found)
         self._model: Mapping[str, Any] = model
@@ -122,7 +123,7 @@ def _trained(model: Mapping[Any, Any]) -> Iterator[tuple[str, Values]]:
         value = model[name]
         if not isinstance(name, str):
             raise TypeError(
-                f"the model has the name {name!r}, a {type(name).__qualname__}; names of arrays "
+                f"the model has the key {name!r}, a {type(name).__qualname__}; names of arrays "
                 "are strings, the same on every node"
             )
         array = _checked_array(name, value)
@@ -130,8 +131,8 @@ def _trained(model: Mapping[Any, Any]) -> Iterator[tuple[str, Values]]:
             continue
         if model[name] is not value:
             raise TypeError(
-                f"the model gives another array {name!r} each time that it is asked, so what is "
-                f"written into it is lost; pass a dict: dict({type(model).__qualname__.lower()})"
+                f"the model returns a new array for {name!r} on every access, so writes to it are "
+                f"lost; pass a dict: dict({type(model).__qualname__.lower()})"
             )
         yield str(name), _checked_parameter(name, array)
 
@@ -164,7 +165,7 @@ def _checked_parameter(name: str, array: Values) -> Values:
         )
     if _overlaps_itself(array):
         raise ValueError(
-            f"several elements of the array {name!r} are one place in memory (a broadcast or a "
+            f"several elements of the array {name!r} share one memory location (a broadcast or a "
             f"sliding view); copy it: model[{name!r}] = model[{name!r}].copy()"
         )
     return _writable(name, array)

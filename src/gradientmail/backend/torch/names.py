@@ -130,10 +130,10 @@ def _modules(
     if id(module) in seen:
         return
     seen.add(id(module))
-    where = prefix.removesuffix(".") or "itself"
+    where = f"the module {prefix.removesuffix('.')}" if prefix else "the model"
     if isinstance(module, _loaded(*_SHARDING) or ()):
         raise ValueError(  # noqa: TRY004 - as for every model that cannot be exchanged
-            f"the module {where} is sharded by FullyShardedDataParallel (FSDP1). {_USE_FSDP2}"
+            f"{where} is sharded by FullyShardedDataParallel (FSDP1). {_USE_FSDP2}"
         )
     if isinstance(module, _loaded(*_SCRIPTED) or ()):
         module = _scripted_tables(where, module)
@@ -146,7 +146,7 @@ def _modules(
             yield from _modules(below, traced_below, child, wrappers, seen)
 
 
-def _scripted_tables(name: str, module: Any) -> Any:
+def _scripted_tables(where: str, module: Any) -> Any:
     """Return a stand-in for a frozen scripted module, with the tables that an eager one has.
 
     Its buffers are marked as not persistent, so they stay local.
@@ -154,7 +154,7 @@ def _scripted_tables(name: str, module: Any) -> Any:
     parameters, buffers = dict(module.named_parameters()), dict(module.named_buffers())
     if any(one.requires_grad for one in parameters.values()):
         raise ValueError(
-            f"the module {name} is scripted (torch.jit) and has trainable parameters. Train the "
+            f"{where} is scripted (torch.jit) and has trainable parameters. Train the "
             "eager model and script it afterwards, or freeze each parameter of this module"
         )
     return SimpleNamespace(
@@ -200,12 +200,12 @@ def tensor_spec(name: str, tensor: Any, kind: Kind = "parameter") -> TensorSpec:
     is_marked = hasattr(tensor, "_st_info") or hasattr(tensor, "ds_tensor")
     if not is_sharded(tensor) and (is_marked or "torch.distributed." in of_class.__module__):
         raise ValueError(
-            f"the {kind} {name!r} is a piece of a sharded tensor, and no DTensor. {_USE_FSDP2}"
+            f"the {kind} {name!r} is a piece of a sharded tensor, but not a DTensor. {_USE_FSDP2}"
         )
     if tensor.device.type == "meta":
         raise ValueError(
-            f"the {kind} {name!r} is on the device meta and has no values: give the model memory "
-            "with model.to_empty(device=…), and load or initialize its weights, before the session"
+            f"the {kind} {name!r} is on the meta device and has no values. Before the session, "
+            "allocate the model with model.to_empty(device=…), then load or initialize its weights"
         )
     if str(tensor.layout) != "torch.strided":
         raise ValueError(

@@ -122,7 +122,7 @@ def rename_once(source: str, target: str, turn: str, make_folder: MakeFolder) ->
     finally:
         discard(os.unlink, os.path.join(own, name), source)
         discard(os.rmdir, own, turn)
-    raise MailboxUnavailable(f"others write {target} all the time; try again")
+    raise MailboxUnavailable(f"other writers blocked every attempt to create {target}; try again")
 
 
 def _take_turn(own: str, turn: str) -> bool:

@@ -89,8 +89,8 @@ class FilesystemMailbox:
             )
         if os.fspath(path).startswith("~"):
             raise ValueError(
-                f"{os.fspath(path)!r}: ~ is expanded by a shell, not here; write the whole path (a "
-                f"folder that is really called so is ./{os.fspath(path)})"
+                f"{os.fspath(path)!r}: ~ is expanded by a shell, not here; write the whole path "
+                f"(if the folder's name really begins with ~, write ./{os.fspath(path)})"
             )
         warn_of_path(os.fspath(path))
         self.path = as_spelled_there(os.path.abspath(os.fspath(path)))

@@ -252,7 +252,9 @@ TLS_ADVICE = {
         "the server's certificate is not trusted here: check the endpoint, or name the authority's "
         "file in AWS_CA_BUNDLE"
     ),
-    "WRONG_VERSION_NUMBER": "the server answers without TLS: write http:// for https:// there",
+    "WRONG_VERSION_NUMBER": (
+        "the server answers without TLS: change the endpoint from https:// to http://"
+    ),
 }
 """Advice on permanent TLS errors, by OpenSSL's names for them."""
 
@@ -334,7 +336,7 @@ def _said(error: BaseException) -> str:
     if quotes_header(error):
         return "the access key, the session token or a parameter contains a line break"
     if type(error).__name__ == "WebPage":
-        return "the answer is a page"
+        return "the answer is a web page"
     code, status = code_of(error)
     if not code and not status:
         return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__

@@ -123,9 +123,9 @@ class Requests:
     def _in_the_way(self, name: str) -> MailboxRefused:
         """The error for a put that fails because the key exists, though a read finds nothing."""
         return MailboxRefused(
-            f"putting {name!r} in {self.where}: the store says that it exists and has no such "
-            f"object. Stores that keep folders do so when there is a folder of that name: remove "
-            f"what begins with {name + '/'!r}"
+            f"putting {name!r} in {self.where}: the store says that the key exists, but a read "
+            "finds no object. Stores that keep folders do this when a folder has that name: "
+            f"remove everything that begins with {name + '/'!r}"
         )
 
     def exists(self, name: str) -> bool:
@@ -185,7 +185,7 @@ class Requests:
                 body.close()
         if done < view.nbytes:
             raise MailboxUnavailable(
-                f"getting {name!r} from {self.where}: {done} of {view.nbytes} bytes came"
+                f"getting {name!r} from {self.where}: only {done} of {view.nbytes} bytes arrived"
             )
 
     def get_range(
@@ -328,7 +328,7 @@ class Requests:
                 return True
             self._sleep(pause)
         raise MailboxUnavailable(
-            f"deleting in {self.where}: {len(left)} objects are still there, {left[0]!r} for one"
+            f"deleting in {self.where}: {len(left)} objects are still there, such as {left[0]!r}"
         )
 
     def _not_deleted(self, errors: Sequence[dict[str, str]]) -> list[str]:

@@ -189,7 +189,10 @@ class S3Mailbox:
                 if found is None:
                     return None
                 return found.toreadonly() if found.nbytes >= POOLED_BYTES else bytes(found)
-        raise MailboxUnavailable(f"{name!r} in {here.requests.where} changes all the time")
+        raise MailboxUnavailable(
+            f"{name!r} in {here.requests.where} was replaced during every attempt to read it; try "
+            "again"
+        )
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         """The keys that start with ``prefix`` and are greater than ``after``.
