@@ -9,6 +9,7 @@ from tests.s3.fault_proxy import Fault, FaultProxy
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.s3 import requests, store
 from gradientmail.mailbox.s3.store import S3Mailbox
+from gradientmail.verification.reading import reading_exchange
 
 HTML = ("Content-Type: text/html; charset=utf-8",)
 PAGES = {
@@ -77,10 +78,11 @@ def test_an_upload_in_parts_is_not_stored_by_an_empty_answer(proxy, box, request
         asyncio.run(box.put_if_absent("b", bytes(2**21)))
 
 
-def test_an_empty_first_answer_is_no_manifest(proxy, box):
-    proxy.decide = lambda _: Fault("answer", 200)
+@pytest.mark.parametrize("body", ["", "OK"])
+def test_a_first_answer_of_a_proxy_is_no_damaged_manifest(proxy, box, body):
+    proxy.decide = lambda _: Fault("answer", 200, body=body)
     with pytest.raises(MailboxRefused, match="a web server answered"):
-        asyncio.run(box.get("manifest.json"))
+        asyncio.run(reading_exchange(box).manifest())
 
 
 def test_an_object_may_hold_a_page(box):

@@ -220,7 +220,12 @@ class Exchange:
 
     async def manifest(self) -> Manifest | None:
         """The run's manifest, or None if absent. Raises ``ProtocolError`` if it is invalid."""
-        return await self._record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
+        try:
+            return await self._record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
+        except ProtocolError:
+            # If a proxy has answered in place of the store, a listing raises an error that says so.
+            await self.mailbox.list(layout.MANIFEST)
+            raise
 
     async def create_manifest(self, manifest: Manifest) -> Manifest:
         """Create the run; return the stored manifest, which may be another node's."""

@@ -38,11 +38,9 @@ class AnswerCheck:
         if isinstance(body, bytes):
             if lacks_mark or not _has_form_of(operation, headers, body):
                 raise WebPage
-        else:  # an object, whose bytes may be anything
-            is_blank = not is_marked and headers.get("content-length") == "0"
-            if lacks_mark or is_blank or _says_html(headers):
-                body.close()
-                raise WebPage
+        elif lacks_mark or _says_html(headers):  # an object's bytes may be anything
+            body.close()
+            raise WebPage
         if is_marked and operation in _ABOUT_OBJECTS:
             self._marked.add(operation)
 
