@@ -92,7 +92,7 @@ class Session:
         lease_timeout: a learner counts as gone after this many seconds without a renewal.
         callbacks: called with every event. ``gradientmail.events`` says on which thread.
         buffers: ``"average"`` exchanges floating-point buffers, such as batch norm's, by weighted
-            mean. ``"local"`` only lists them in an event. All nodes must pass the same value.
+            mean. ``"local"`` does not, and warns of that. All nodes must pass the same value.
         carry: a learner trains on while a commit is on its way, and keeps this share (0 to 1) of
             those steps. It has no effect if the run has ``mixing`` or ``overlap_steps=0``.
         scratch: a folder on a local disk for the committed parameters and the outer state, so that
@@ -417,8 +417,8 @@ class Session:
         twice is not an error.
 
         Raises:
-            PayloadCorrupt: a newest commit is unreadable. The model holds the newest readable ones.
-            ValueError: parameters have left the model, as when an adapter was merged into it.
+            PayloadCorrupt: a commit is unreadable. The model holds the newest readable commits.
+            ValueError: the model has lost parameters, for example because an adapter was merged.
             LearnerReplaced, or any other error that has stopped the background work for good.
             MailboxRefused, OSError: the store refuses to return the newest commits.
 
@@ -547,7 +547,7 @@ class Session:
                 self._limit_callbacks()
                 self._announce(NeverClosed(learner=self.learner_id))
             self._drop(None)
-            gc.collect()  # free cancelled calls' buffer views before shutdown removes their classes
+            gc.collect()  # cancelled calls hold buffer views: free them while their classes exist
 
     def _refuse(self, _: int) -> None:
         raise SessionClosed(self._closed_because)

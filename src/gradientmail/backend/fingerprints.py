@@ -7,7 +7,8 @@ almost everywhere. Floats are rounded to bfloat16 first, so that a bfloat16 copy
 A float16 copy ends up rounded twice, so its hash may differ from the original's. It is therefore
 compared with other dtypes by a coarser summary, the *sketch*.
 
-A tensor may have several entries. Each is stored under the tensor's name plus a suffix.
+A tensor's hashes, sketch and marks are its *entries* in a dict of strings. The first hash is stored
+under the tensor's name, and each other entry under that name plus a suffix.
 """
 
 import hashlib

@@ -67,8 +67,8 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
             raise ValueError(f"{folder} holds another model: {spec.name!r} is {shapes}. {WAY_OUT}")
     if any(".lora_" in spec.name for spec in new):
         raise ValueError(
-            f"the run trains an adapter that {folder} does not hold. Pass --like a folder that "
-            "save_pretrained of the PEFT model wrote, trained or not"
+            f"the run trains an adapter that {folder} does not hold. Save the PEFT model, trained "
+            "or not, with save_pretrained, and pass that folder as --like"
         )
     rest = {n: one for n, one in stored.items() if not any(_tied(one, old) for old in trained)}
     stale = _stale(rest, new, {renamed[name] for name in frozen}, related=bool(trained))

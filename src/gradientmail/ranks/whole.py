@@ -1,4 +1,7 @@
-"""The leader's view of the whole model: each read or write is an order to all ranks.
+"""Lets a group's first rank, the leader, treat the parameters of all ranks as one model.
+
+Each read or write becomes an order: a call that the leader and the other ranks, its followers, all
+make on their own parts.
 
 If an order depends on an earlier one, the leader first waits for the answers to the earlier one. A
 follower's two threads therefore need no lock, and never wait for each other.
