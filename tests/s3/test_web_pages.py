@@ -81,7 +81,7 @@ def test_an_upload_in_parts_is_not_stored_by_an_empty_answer(proxy, box, request
 @pytest.mark.parametrize("body", ["", "OK"])
 def test_a_first_answer_of_a_proxy_is_no_damaged_manifest(proxy, box, body):
     proxy.decide = lambda _: Fault("answer", 200, body=body)
-    with pytest.raises(MailboxRefused, match="a web server answered"):
+    with pytest.raises(MailboxUnavailable, match="a web server answered"):
         asyncio.run(reading_exchange(box).manifest())
 
 

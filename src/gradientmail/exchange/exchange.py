@@ -10,6 +10,7 @@ never downloads a payload that is still in memory, and two users of one version 
 
 import asyncio
 from collections.abc import Awaitable, Buffer, Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from weakref import WeakValueDictionary
 
@@ -220,12 +221,11 @@ class Exchange:
 
     async def manifest(self) -> Manifest | None:
         """The run's manifest, or None if absent. Raises ``ProtocolError`` if it is invalid."""
-        try:
+        with suppress(ProtocolError):
             return await self._record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
-        except ProtocolError:
-            # If a proxy has answered in place of the store, a listing raises an error that says so.
-            await self.mailbox.list(layout.MANIFEST)
-            raise
+        # A proxy may have answered in place of the store. A listing fails for as long as it does.
+        await self.mailbox.list(layout.MANIFEST)
+        return await self._record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
 
     async def create_manifest(self, manifest: Manifest) -> Manifest:
         """Create the run; return the stored manifest, which may be another node's."""
