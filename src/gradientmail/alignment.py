@@ -46,10 +46,15 @@ def align(
 
     def load() -> int:
         store = store_at(mailbox, create=False)
-        if leader is not None:
-            return _load(model, store, *leader.bind(), buffers)
-        backend = backend_for(model)
-        return _load(model, store, backend, bound(backend, model, buffers), buffers)
+        if leader is None:
+            backend = backend_for(model)
+            parameters = bound(backend, model, buffers)
+        else:
+            backend, parameters = leader.bind()
+        try:
+            return _load(model, store, backend, parameters, buffers)
+        finally:
+            backend.pool().trim()  # or the pool would keep memory of the model's size
 
     rank = leader or follower
     return load() if rank is None else rank.meet("align", load)

@@ -15,6 +15,7 @@ from gradientmail.commands import main
 from gradientmail.memory import budget
 from gradientmail.memory.machine import available_memory
 from gradientmail.node import joining
+from gradientmail.runtime.buffers import BufferPool
 
 GIB = 2**30
 
@@ -116,3 +117,19 @@ def test_doctor_warns_of_a_folder_too_small_for_the_run(
     quick = ["--large", "1", "--keys", "3", "--samples", "1"]
     assert main(["doctor", str(tmp_path / "run"), *SEVEN_BILLION, *quick]) == 0
     assert ("the run will keep 156.3 GB" in capsys.readouterr().out) == warned
+
+
+def test_the_estimate_covers_the_downloads_of_joining(tmp_path):
+    needs = budget.Budget(anchors=2400, outer=9600, theta=100, delta=25, fp32=200, in_flight=1)
+    assert needs.follower(budget.MappedFiles(tmp_path)) == joining.DOWNLOADS * 100
+
+
+def test_align_gives_its_copy_of_the_model_back(tmp_path, monkeypatch):
+    model = {name: np.ones(2**20, np.float32) for name in "ab"}
+    gm.Session(model, tmp_path).close()
+    pool, box = BufferPool(), gm.FilesystemMailbox(tmp_path)
+    monkeypatch.setattr(box, "_pool", pool)
+    monkeypatch.setattr("gradientmail.backend.base.HOST", pool)
+    gm.align(model, box)
+    assert pool._most >= 8 * 2**20
+    assert (pool._lent, pool._idle()) == (0, 0)

@@ -19,6 +19,8 @@ SCRATCH_FROM = 640 * 2**20
 """If anchors and outer state take this many bytes or more, "auto" looks for a scratch folder."""
 REPORTED_FROM = 64 * 2**20
 """If a joining node expects to need this many bytes or more, it reports its estimate."""
+DOWNLOADS = 4
+"""A joining node downloads up to this many fragments at a time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +62,9 @@ class Budget:
         """Bytes of unevictable memory that this node needs while another node is the closer."""
         # Each round in flight holds a copy of its fragment and a delta. A commit may also arrive.
         transit = self.in_flight * (self.theta + self.delta) + self.theta
-        return transit + (self.anchors if files is None else 0)
+        if files is None:
+            return transit + self.anchors
+        return max(transit, min(DOWNLOADS * self.theta, self.anchors))
 
     def closer(self, files: MappedFiles | None) -> int:
         """Bytes of unevictable memory that this node needs while it is the closer."""

@@ -19,6 +19,7 @@ from gradientmail.exchange.records import Manifest, Ref
 from gradientmail.exchange.sealing import Payload, Sealing
 from gradientmail.handoff import Version
 from gradientmail.mailbox.download import Download
+from gradientmail.memory.budget import DOWNLOADS
 from gradientmail.memory.scratch import Scratch
 from gradientmail.run import Fragment, Run, matching_run, payload_arrays
 from gradientmail.runtime.clock import Clock
@@ -28,8 +29,6 @@ from gradientmail.watching.progress import BEYOND, Progress
 STALLED_POLLS = 30
 SLOWEST_UPLOAD = 2**20
 """The slowest upload rate expected of a run's creator, in bytes per second."""
-DOWNLOADS = 4
-"""A joining node downloads up to this many fragments at a time."""
 FIRST_REPORT_SECONDS, REPORT_SECONDS = 2.0, 30.0
 """The first and the longest interval between reports of the download, in seconds."""
 
