@@ -1,6 +1,7 @@
 """The commands on damaged runs, with unusual outputs, and in other locales."""
 
 import asyncio
+import errno
 import io
 import os
 import shutil
@@ -123,3 +124,12 @@ def test_watch_may_stand_before_the_url(line, seconds, monkeypatch, capsys):
 def test_status_needs_one_url(line):
     with pytest.raises(SystemExit, match="2"):
         main(["status", *line.split()])
+
+
+@pytest.mark.parametrize("command", WRITERS)
+def test_a_mount_that_cannot_rename_is_refused_with_the_way_out(command, monkeypatch, capsys):
+    for name in ("rename", "replace"):
+        monkeypatch.setattr(os, name, Mock(side_effect=OSError(errno.ENOSYS, "not implemented")))
+    assert main([*command, "out"]) != 0
+    assert "write to a local disk, and copy" in capsys.readouterr().err
+    assert [path.name for path in Path().iterdir()] == ["run"]

@@ -433,6 +433,14 @@ def test_a_mount_that_can_neither_link_nor_rename_is_told_at_once(
     with pytest.raises(OSError, match="open the bucket itself: s3://"):
         FilesystemMailbox(tmp_path / "mounted")
 
+    def forbid(*_: object) -> None:
+        raise PermissionError(errno.EPERM, "not permitted")
+
+    monkeypatch.setattr(os, "rmdir", forbid)
+    monkeypatch.setattr(os, "unlink", forbid)
+    with pytest.raises(OSError, match="open the bucket itself: s3://"):
+        FilesystemMailbox(tmp_path / "mounted without deletion")
+
 
 def test_a_folder_is_found_in_whatever_unicode_form_it_is_spelled(tmp_path: Path) -> None:
     one, two = (unicodedata.normalize(form, "läufe/größe") for form in ("NFC", "NFD"))

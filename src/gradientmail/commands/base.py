@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import errno
 import os
+import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -112,7 +113,7 @@ def local_path(text: str) -> Path:
 
 
 def check_writable(folder: Path) -> None:
-    """Raise ``OSError`` unless files can be created in ``folder``.
+    """Raise ``OSError`` unless files can be created and renamed in ``folder``.
 
     If ``folder`` does not exist yet, its nearest existing parent is checked.
     """
@@ -121,6 +122,18 @@ def check_writable(folder: Path) -> None:
         raise OSError(errno.ENOTDIR, "not a folder", str(nearest))
     if not os.access(nearest, os.W_OK, effective_ids=os.access in os.supports_effective_ids):
         raise OSError(errno.EACCES, "this user cannot write there: choose another", str(nearest))
+    with tempfile.TemporaryDirectory(
+        prefix=".gradientmail-", dir=nearest, ignore_cleanup_errors=True
+    ) as name:
+        Path(name, "old").touch()
+        try:
+            Path(name, "old").replace(Path(name, "new"))
+        except OSError as error:
+            reason = (
+                f"files cannot be renamed there ({error.strerror}), as in some mounted buckets: "
+                "write to a local disk, and copy the result"
+            )
+            raise OSError(error.errno, reason, str(nearest)) from error
 
 
 def whole_number(text: str) -> int:

@@ -51,7 +51,8 @@ def withheld(root: str, probe: str) -> int:
     try:
         return os.stat(root).st_mode & ~os.stat(probe).st_mode & 0o777
     finally:
-        os.rmdir(probe)
+        with suppress(PermissionError):  # a mount that forbids it is refused later, with advice
+            os.rmdir(probe)
 
 
 def make_folder(folder: str, own: str, more: int) -> None:
