@@ -14,6 +14,7 @@ from gradientmail.mailbox.download import Download, downloading
 from gradientmail.mailbox.s3 import parts, transfers
 from gradientmail.mailbox.s3.answers import Content
 from gradientmail.runtime.lanes import Lanes
+from gradientmail.testing.virtual_time import run_virtual
 
 MIB = parts.MIB
 DATA = b"".join(bytes([number]) * MIB for number in range(10))
@@ -113,3 +114,23 @@ def test_an_upload_fails_when_no_part_gets_through():
     with pytest.raises(MailboxUnavailable, match="too many connections"):
         upload(store)
     assert store.stored is None
+
+
+def test_a_transfer_widens_again_after_a_short_refusal():
+    async def main():
+        clock = asyncio.get_running_loop().time
+        refusals, running, widths = [MailboxUnavailable] * 5, set(), []
+
+        async def work(item):
+            if item and refusals:
+                raise refusals.pop()("503")
+            running.add(item)
+            widths.append(len(running))
+            await asyncio.sleep(1 + item / 1000)
+            running.remove(item)
+
+        began = clock()
+        await transfers.side_by_side(work, range(60), 6)
+        return len(widths), max(widths), round(clock() - began)
+
+    assert run_virtual(main, limit_seconds=1000) == (60, 6, 12)

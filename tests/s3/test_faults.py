@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import sys
+import threading
 import time
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass
@@ -639,3 +640,26 @@ def test_a_key_that_a_policy_revokes_is_replaced(moto, prefix, monkeypatch, code
         monkeypatch.setattr(requests, "DENIED_SECONDS", 0.0)
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "new")
         assert asyncio.run(box.get("a")) is None
+
+
+def test_all_requests_in_flight_get_the_new_key(moto, prefix, monkeypatch):
+    sent = threading.Barrier(4)
+
+    def wait_for_the_others(**_):
+        sent.wait(60)
+
+    def decide(request):
+        is_new = "Credential=new/" in request.header("authorization")
+        return None if is_new else Fault("answer", 403, "AccessDenied")
+
+    async def read():
+        return await asyncio.gather(*map(box.get, "abcd"))
+
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "old")
+    with FaultProxy(moto) as proxy:
+        box = mailbox(proxy, prefix)
+        assert asyncio.run(box.get("a")) is None
+        box._here().requests.client().meta.events.register("before-send.s3", wait_for_the_others)
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "new")
+        proxy.decide = decide
+        assert asyncio.run(read()) == [None] * 4

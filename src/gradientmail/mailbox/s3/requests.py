@@ -376,23 +376,27 @@ class Requests:
                 if meaning in expected:
                     self._answered = True
                     return meaning
-                if last or not (meaning is Meaning.EXPIRED or self._may_be_revoked(error)):
+                if last or not self._renew(client, error):
                     self._raise(doing, error)
-                with self._lock:  # a new client looks up the credentials again
-                    if self._client is client:
-                        self._client = None
             else:
                 self._answered = True
                 return answer
         raise AssertionError("unreachable")
 
-    def _may_be_revoked(self, error: Exception) -> bool:
-        """Whether credentials that worked before are now denied, and a new lookup is due."""
-        now = time.monotonic()
-        denied = code_of(error)[1] == 403 and meaning_of(error) is Meaning.REFUSED
-        if not (denied and self._answered) or now - self._denied_at < DENIED_SECONDS:
+    def _renew(self, client: Any, error: Exception) -> bool:
+        """Drop ``client`` if its credentials may be outdated. Return whether to try a new one."""
+        meaning, now = meaning_of(error), time.monotonic()
+        may_be_revoked = self._answered and meaning is Meaning.REFUSED and code_of(error)[1] == 403
+        if not (may_be_revoked or meaning is Meaning.EXPIRED):
             return False
-        self._denied_at = now
+        with self._lock:
+            if self._client is not client:  # another thread has dropped it already
+                return True
+            if may_be_revoked:
+                if now - self._denied_at < DENIED_SECONDS:
+                    return False
+                self._denied_at = now
+            self._client = None  # a new client looks up the credentials again
         return True
 
     def _wanted(self, client: Any, operation: str) -> dict[str, str | bytes]:

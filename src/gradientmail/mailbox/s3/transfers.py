@@ -193,34 +193,32 @@ def _fetch_first(
 async def side_by_side[T](
     work: Callable[[T], Awaitable[None]], items: Iterable[T], width: int
 ) -> None:
-    """Call ``work`` for each item, in ``width`` parallel lanes.
+    """Call ``work`` for each item, up to ``width`` at a time.
 
-    A lane that meets ``MailboxUnavailable`` leaves its item to the other lanes, and ends. The work
-    thus narrows to as many connections as the store allows. The last lane raises the error. Any
-    other error cancels the remaining work at once.
+    A call that raises ``MailboxUnavailable`` while others run is repeated later. It narrows the
+    work to those others, and each success widens it by one. The work thus adapts to the number of
+    connections that the store allows. Any other failure cancels the rest, and is raised.
     """
-    waiting, running = deque(items), width
-
-    async def lane() -> None:
-        nonlocal running
-        while waiting:
-            item = waiting.popleft()
-            try:
-                await work(item)
-            except MailboxUnavailable:
-                if running == 1:
-                    raise
-                waiting.appendleft(item)
-                break
-        running -= 1
-
-    lanes = [asyncio.ensure_future(lane()) for _ in range(width)]
+    waiting, allowed = deque(items), width
+    running: dict[asyncio.Future[None], T] = {}
     try:
-        await asyncio.gather(*lanes)
-    except BaseException:
-        for number in range(width):
-            lanes[number].cancel()
-        await asyncio.gather(*lanes, return_exceptions=True)
-        raise
+        while waiting or running:
+            while waiting and len(running) < allowed:
+                item = waiting.popleft()
+                running[asyncio.ensure_future(work(item))] = item
+            await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+            # Failures come first, so that a call that has just succeeded still counts as running.
+            call = min(filter(asyncio.Future.done, running), key=lambda one: not one.exception())
+            item = running.pop(call)
+            if running and isinstance(call.exception(), MailboxUnavailable):
+                waiting.appendleft(item)
+                allowed = len(running)
+            else:
+                call.result()
+                allowed = min(allowed + 1, width)
     finally:
-        del lanes  # an error refers to this frame; that cycle would keep the payload alive
+        for call in running:
+            call.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+        running.clear()
+        call = None  # an error refers to this frame; that cycle would keep the payload alive
