@@ -34,8 +34,11 @@ _FOREIGN = (
 REMEDIES = {
     "manifest": "check that this is the run's URL; if it is, put the manifest back from any copy "
     "of the mailbox (it never changes)",
-    "records": "put the object back from a copy of the mailbox, or roll the run back "
-    "(docs/damaged-mailbox.md); if it lies beyond the last round, it is a stray: delete it",
+    "records": (
+        "put the object back from a copy of the mailbox. Without a copy, see "
+        "docs/damaged-mailbox.md if it is the newest record of its fragment; an older record is "
+        "not needed: do nothing. If it lies beyond the last round, it is a stray: delete it"
+    ),
     "versions": _FOREIGN,
     "participants": _FOREIGN,
     "payloads": (

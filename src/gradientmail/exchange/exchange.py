@@ -34,8 +34,8 @@ from gradientmail.runtime.buffers import Take, show
 from gradientmail.runtime.clock import Offload
 
 REPAIR = (
-    "Put the object back from a copy of the mailbox, or see docs/damaged-mailbox.md for how to "
-    "continue the run from the previous commit"
+    "Put the object back from a copy of the mailbox, or see docs/damaged-mailbox.md for what to "
+    "do without one"
 )
 """Error messages end with this advice when an object of the run cannot be read."""
 CREATIONS = 5

@@ -59,9 +59,10 @@ class Commits:
         self._on_fetch(self.counts["payloads"])
         try:
             payload, fault = await self._exchange.fetch(ref, payload_layout), "it does not exist"
+            self.counts["payloads"] += payload is not None
         except PayloadCorrupt as error:
             payload, fault = None, str(error)
-        self.counts["payloads"] += payload is not None or invariant is not None
+            self.counts["payloads"] += 1
         if payload is None and invariant is not None:
             self._tell(Violation(invariant, ref.key, fault))
         return payload

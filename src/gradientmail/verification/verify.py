@@ -1,8 +1,9 @@
 """The verification of a whole mailbox."""
 
+import itertools
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Buffer, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Buffer, Callable, Mapping, Sequence
 from contextlib import aclosing
 
 from gradientmail.backend.base import Backend
@@ -76,6 +77,10 @@ class _Verification:
         self._swept = swept
         self._violations: list[Violation] = []
         self._strays: list[str] = []
+        self._next_number = 0
+        """The round whose record ``_check_record`` expects next."""
+        self._gaps: list[range] = []
+        """Rounds without a record, since the last readable one."""
 
     async def report(self, since: int, on_progress: Callable[[int, int], object]) -> Report:
         keys = await all_keys(self._exchange.mailbox)
@@ -87,23 +92,24 @@ class _Verification:
         kept = last - 2 * len(run.fragments) if run is not None and self._swept else -1
         first = max(min(since, kept + 1) if self._swept else since, 0)
         wanted = numbers[bisect_left(numbers, first) :]
-        records: dict[int, RoundRecord] = {}  # only those after ``kept``: a run may have millions
-        previous, count, gaps = first - 1, 0, list[range]()
-        async with aclosing(each(wanted, self._read_record)) as found:
-            async for number, record in found:
-                count += 1
-                on_progress(count, len(wanted))
-                gaps.append(range(previous + 1, number))
-                previous = number
-                if record is None:  # only a readable record proves that earlier ones are missing
-                    continue
-                self._violations += [_missing(gap, number) for gap in gaps if gap]
-                gaps.clear()
-                if run is not None:
-                    self._violations += record_violations(run, number, record)
-                    if number > kept:
-                        records[number] = record
-        counts = Counter[str]() if run is None else await self._check_run(run, keys, records, last)
+        split = len(wanted) if run is None else bisect_left(wanted, kept + 1)
+        count = itertools.count(1)
+
+        async def read(some: Sequence[int]) -> AsyncGenerator[tuple[int, RoundRecord | None]]:
+            async with aclosing(each(some, self._read_record)) as found:
+                async for one in found:
+                    on_progress(next(count), len(wanted))
+                    yield one
+
+        # The newest rounds come first: a live run would sweep them while older records are read.
+        newest = {number: one async for number, one in read(wanted[split:]) if one is not None}
+        counts = Counter[str]() if run is None else await self._check_run(run, keys, newest, last)
+        self._next_number = first
+        async with aclosing(read(wanted[:split])) as older:
+            async for number, record in older:  # one at a time: a run may have millions
+                self._check_record(run, number, record)
+        for number in wanted[split:]:
+            self._check_record(run, number, newest.get(number))
         return Report(
             rounds=len(wanted),
             since=first,
@@ -114,6 +120,17 @@ class _Verification:
             strays=tuple(self._strays),
             violations=tuple(self._violations),
         )
+
+    def _check_record(self, run: Run | None, number: int, record: RoundRecord | None) -> None:
+        """Check a record, and report rounds missing before it. Call it in the order of rounds."""
+        self._gaps.append(range(self._next_number, number))
+        self._next_number = number + 1
+        if record is None:  # only a readable record proves that earlier ones are missing
+            return
+        self._violations += [_missing(gap, number) for gap in self._gaps if gap]
+        self._gaps.clear()
+        if run is not None:
+            self._violations += record_violations(run, number, record)
 
     async def _read_record(self, number: int) -> RoundRecord | None:
         key = layout.round_key(number)
