@@ -1,6 +1,7 @@
 """While one learner evaluates, the rounds have all the others."""
 
 import asyncio
+from collections import Counter
 
 import pytest
 from tests.node.history import check_history
@@ -8,7 +9,10 @@ from tests.node.worlds import World
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import RoundWaits, TookOver
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.world import train_together
 from gradientmail.watching.watch import Watch
 
 
@@ -137,3 +141,24 @@ def test_a_round_that_waits_for_its_quorum_says_so_long_before_a_takeover():
         return [one.missing for one in a.events if isinstance(one, RoundWaits)]
 
     assert run_virtual(main, limit_seconds=5000) == [("b",)]
+
+
+def test_a_follower_does_not_ask_for_the_snapshot_of_every_dead_lease(monkeypatch):
+    asked, snapshot = Counter(), Exchange.snapshot
+
+    async def counted(exchange, number, learner):
+        asked[number] += learner.startswith("dead")
+        return await snapshot(exchange, number, learner)
+
+    async def main():
+        world = World(DiLoCo(10, 1))
+        for number in range(500):
+            beat = b'{"after":[],"token":"%016x"}' % number
+            await world.archive.put_if_absent(layout.beat_key(f"dead-{number}", 7), beat)
+        options = {"poll": 1.0, "lease_every": 30.0, "lease_timeout": 120.0}
+        nodes = [world.node(f"n{i}", step_seconds=1 + 0.15 * i, **options) for i in range(4)]
+        await train_together(nodes, 150)
+
+    monkeypatch.setattr(Exchange, "snapshot", counted)
+    run_virtual(main, limit_seconds=5000)
+    assert 0 < max(asked.values()) < 50

@@ -369,7 +369,7 @@ class Watch:
         elif not self._rhythm.due_in(now + self._lead()):
             one = self._next_missing(number)
             if one is not None and (await self._ask(number, one) or await self._ask_faster(number)):
-                await self._ask_all(number, self._missing(number))
+                await self.look_for_missing(number)
 
     async def _ask_faster(self, number: int) -> bool:
         """Request the fastest learner's snapshot, which probably arrives first.
