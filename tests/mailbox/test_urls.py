@@ -165,7 +165,7 @@ def test_memory_is_one_store_a_name() -> None:
         ("s3://b/x#y", "%23"),
         ("s3://b/x?endpoint_url=http://h", "did you mean endpoint"),
         ("s3://b/x?requestpayer=requester", "did you mean RequestPayer"),
-        ("s3://b/x?SSECustomerKey=abc", "unknown option 'SSECustomerKey'"),
+        ("s3://b/x?SSECustomerKey=abc", "does not belong in a URL"),
         ("s3://b/x?profile=me", "there are endpoint, region"),
         ("s3://b/x?region=a&region=b", "given twice"),
         ("s3://b/x?region", "no value"),

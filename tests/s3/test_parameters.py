@@ -9,6 +9,7 @@ from tests.s3.fault_proxy import Fault, FaultProxy
 from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.s3 import probe
 from gradientmail.mailbox.s3.store import S3Mailbox
+from gradientmail.mailbox.urls import open_mailbox
 
 KEY = bytes(range(200, 232))
 
@@ -48,8 +49,15 @@ def test_a_customer_key_is_sent_and_never_shown(store, given, key):
     shown = refusal(store, parameters={"SSECustomerKey": given})
     encoded = base64.b64encode(key).decode()
     assert sent["x-amz-server-side-encryption-customer-key"] == encoded
+    assert sent["x-amz-server-side-encryption-customer-algorithm"] == "AES256"
     assert not any(form in shown for form in (encoded, repr(key)[2:-1]))
     assert ("must be 32 bytes" in shown) == (len(key) != 32)
+
+
+def test_a_customer_key_in_a_url_is_sent_to_the_parameters():
+    with pytest.raises(ValueError, match=r"pass it in S3Mailbox's parameters") as caught:
+        open_mailbox("s3://tests/p?SSECustomerKey=secret-text")
+    assert "secret-text" not in str(caught.value)
 
 
 def test_an_acl_is_sent_and_the_advice_names_the_url(store):

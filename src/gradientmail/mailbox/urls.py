@@ -30,6 +30,7 @@ from gradientmail.mailbox.s3.client import (
     check_endpoint,
     did_you_mean,
 )
+from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.typos import OPTION, OPTION_ADVICE
 from gradientmail.runtime.clock import MonotonicClock
@@ -127,7 +128,7 @@ def open_with_key(url: str, customer_key: str, *, create: bool = True, **options
         return open_mailbox(url, create=create)
     arguments = asdict(parse_s3_url(url))
     if customer_key:
-        secret = {"SSECustomerKey": customer_key, "SSECustomerAlgorithm": "AES256"}
+        secret = {"SSECustomerKey": customer_key}
         arguments["parameters"] = {**secret, **arguments["parameters"]}
     return S3Mailbox(**arguments, **options)
 
@@ -281,6 +282,11 @@ def _s3_options(query: str, url: str) -> dict[str, Any]:
     for piece in query.split("&") if query else ():
         name, equals, value = piece.partition("=")
         name, value = _decoded(name, url), _decoded(value, url, slashes=True)
+        if name == "SSECustomerKey":
+            raise ValueError(
+                "SSECustomerKey is a secret and does not belong in a URL: pass it in S3Mailbox's "
+                f"parameters, or for a command put its base64 text into {KEY_VARIABLE}"
+            )
         if name not in S3_OPTIONS:
             raise ValueError(f"unknown option {name!r} in the URL{did_you_mean(name, S3_OPTIONS)}")
         if name in options:

@@ -55,6 +55,7 @@ def check_parameters(parameters: Mapping[str, str | bytes]) -> dict[str, str | b
             raise ValueError(f"unknown {name!r} in parameters{did_you_mean(name, PARAMETERS)}")
         if name == "SSECustomerKey" and value and isinstance(value, str | bytes):
             checked[name] = _customer_key(value)
+            checked.setdefault("SSECustomerAlgorithm", "AES256")  # the only one that S3 has
         elif not isinstance(value, str) or not value:
             raise ValueError(f"{name} in parameters must be a non-empty string")
     return checked
