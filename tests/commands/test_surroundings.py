@@ -133,3 +133,8 @@ def test_a_mount_that_cannot_rename_is_refused_with_the_way_out(command, monkeyp
     assert main([*command, "out"]) != 0
     assert "write to a local disk, and copy" in capsys.readouterr().err
     assert [path.name for path in Path().iterdir()] == ["run"]
+    with monkeypatch.context() as without_deletion:
+        for name in ("unlink", "rmdir", "chmod"):
+            without_deletion.setattr(os, name, Mock(side_effect=PermissionError(errno.EPERM, "no")))
+        assert main([*command, "out"]) != 0
+    assert "write to a local disk, and copy" in capsys.readouterr().err

@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import errno
 import os
+import shutil
 import tempfile
 import time
 from collections.abc import Sequence
@@ -122,18 +123,19 @@ def check_writable(folder: Path) -> None:
         raise OSError(errno.ENOTDIR, "not a folder", str(nearest))
     if not os.access(nearest, os.W_OK, effective_ids=os.access in os.supports_effective_ids):
         raise OSError(errno.EACCES, "this user cannot write there: choose another", str(nearest))
-    with tempfile.TemporaryDirectory(
-        prefix=".gradientmail-", dir=nearest, ignore_cleanup_errors=True
-    ) as name:
-        Path(name, "old").touch()
+    probe = Path(tempfile.mkdtemp(prefix=".gradientmail-", dir=nearest))
+    try:
+        (probe / "old").touch()
         try:
-            Path(name, "old").replace(Path(name, "new"))
+            (probe / "old").replace(probe / "new")
         except OSError as error:
             reason = (
                 f"files cannot be renamed there ({error.strerror}), as in some mounted buckets: "
                 "write to a local disk, and copy the result"
             )
             raise OSError(error.errno, reason, str(nearest)) from error
+    finally:
+        shutil.rmtree(probe, ignore_errors=True)  # such a mount may also forbid deletion
 
 
 def whole_number(text: str) -> int:
