@@ -79,8 +79,8 @@ def node(options: argparse.Namespace, billions: float, folder: str, rank: int) -
             began = time.perf_counter()
             session.step(samples=1)
             waited += time.perf_counter() - began
-        anchors = [one.payload for one in session._learner.versions]  # noqa: SLF001
-        held = tuple(session._node.syncer._holding._held.values())  # noqa: SLF001
+        anchors = [one.payload for one in session._host.learner.versions]  # noqa: SLF001
+        held = tuple(session._host.node.syncer._holding._held.values())  # noqa: SLF001
         outer = [one.outer for one in held if one.outer]
         kept = {"anchors": size(anchors, mapped=False), "outer state": size(outer, mapped=False)}
         in_files = size(anchors + outer, mapped=True)

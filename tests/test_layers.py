@@ -24,7 +24,7 @@ LAYERS = {
     **dict.fromkeys(("training", "closing"), 7),
     "node": 8,
     "arguments": 9,
-    "ranks": 10,
+    **dict.fromkeys(("ranks", "host"), 10),
     **dict.fromkeys(("session", "alignment", "patterns", "verification"), 11),
     **dict.fromkeys(("testing", "operations", "__init__"), 12),
     **dict.fromkeys(("commands", "integrations"), 13),

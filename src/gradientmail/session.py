@@ -1,13 +1,11 @@
-"""``Session``, the main entry point: builds a node around a model and runs its loop thread."""
+"""``Session``, the main entry point. It checks the user's calls and passes them to its ``Host``."""
 
 import atexit
 import gc
 import threading
-import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
@@ -16,11 +14,7 @@ from gradientmail.arguments import (
     MOST_SAMPLES,
     bound,
     check_arguments,
-    check_finite,
-    check_formats,
-    in_the_runs_names,
     numbers_of,
-    options_for,
     positive_integer,
     refusing_run_options,
     settings_of,
@@ -28,41 +22,23 @@ from gradientmail.arguments import (
 )
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend
-from gradientmail.backend.growing import GrowingParameters
 from gradientmail.errors import SessionClosed
 from gradientmail.events import (
-    AdaptersMerged,
     Callback,
-    Closed,
-    GaveUp,
     NeverClosed,
-    TaskFailed,
     log_events,
 )
 from gradientmail.events.reporting import Announcer, checked
-from gradientmail.exchange.records import Manifest
-from gradientmail.handoff import Handoff, Version
+from gradientmail.host import Host
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.node.node import Node, Settings, planned
+from gradientmail.node.node import Settings
 from gradientmail.ranks.membership import connect, suggest_group
-from gradientmail.run import Run, arrays_over
 from gradientmail.runtime import open_sessions
-from gradientmail.runtime.clock import MonotonicClock
-from gradientmail.runtime.loop_thread import LoopThread
-from gradientmail.training.checkpoint import Checkpoint
-from gradientmail.training.learner import Learner, Outlook
-from gradientmail.training.model_warnings import model_warnings
+from gradientmail.training.learner import Outlook
 from gradientmail.training.untrained import UntrainedCheck
 
 if TYPE_CHECKING:
     from gradientmail.ranks.rank import Call
-
-LEAVE_SECONDS = 30.0
-"""Seconds that a clean exit waits for the store to finish a commit and delete the lease."""
-ABANDON_SECONDS = 0.8
-"""Seconds that an exit by exception waits for the store to delete the lease."""
-EXIT_CALLBACKS_SECONDS = 5.0
-"""Seconds that an exit waits for callbacks that may be blocked."""
 
 
 class Session:
@@ -112,7 +88,7 @@ class Session:
 
     """
 
-    _has_node = False
+    _has_host = False
     """Whether this process runs the node. In a group only the first rank does."""
     _untrained: UntrainedCheck | None = None
     _closed = False
@@ -140,7 +116,7 @@ class Session:
     ) -> None:
         """Join the run. Blocks until the model holds its newest parameters."""
         callbacks = checked(callbacks)
-        self._announce, self._wanted = Announcer(callbacks), algorithm
+        self._announce = Announcer(callbacks)
         self._model = model  # held, so that no other object gets its id
         self._leader, self._follower = connect(model, group, buffers, callbacks)
         self._rank = self._leader or self._follower
@@ -152,10 +128,11 @@ class Session:
             check_arguments(algorithm, compression, backend)
             times = poll_interval, lease_every, lease_timeout
             settings = settings_of(learner_id, *times, compression, carry, scratch)
-            self._bind(buffers, backend)
-            self._make_node(store, settings)
-            self._learner = self._join()
-            return settings.learner, self._algorithm
+            self._make_host(store, settings, buffers, backend)
+            options = self._host.join(algorithm, partial(open_sessions.give_way_to, self))
+            if self._leader is not None:
+                self._leader.lead(self._host.learner, self._withdraw)
+            return settings.learner, options
 
         try:
             self._learner_id, self._algorithm = self._together("Session", join)
@@ -170,130 +147,40 @@ class Session:
 
     # Joining
 
-    def _bind(self, buffers: object, merging: Backend | None) -> None:
+    def _make_host(
+        self, mailbox: Mailbox, settings: Settings, buffers: object, merging: Backend | None
+    ) -> None:
         if self._leader is None:
-            self._backend = backend_for(self._model)
-            self._parameters = bound(self._backend, self._model, buffers)
+            backend = backend_for(self._model)
+            parameters, in_step = bound(backend, self._model, buffers), self._announce
             suggest_group(self._model)
         else:
-            self._backend, self._parameters = self._leader.bind()
-        self._merging = self._backend if merging is None else merging
-        self.identity = self._parameters.identity | {id(self._model)}
-
-    def _make_node(self, mailbox: Mailbox, settings: Settings) -> None:
-        self._settings, self._pool = settings, self._backend.pool()
-        self._thread = LoopThread(f"gradientmail-{settings.learner}")
-        in_step = self._announce if self._leader is None else self._leader.parameters.announce
-        self._handoff = handoff = Handoff(wake=self._wake, tell_here=in_step)
-        self._thread.gives_way = lambda: handoff.is_copying
-        self._node = Node(
+            (backend, parameters), in_step = self._leader.bind(), self._leader.parameters.announce
+        self.identity = parameters.identity | {id(self._model)}
+        self._host = Host(
+            parameters,
             mailbox,
             settings,
-            self._handoff,
-            clock=MonotonicClock(),
-            random=Random(),
-            offload=self._thread.offload,
-            hashing=self._thread.hash,
-            take=self._pool.take,
+            backend=backend,
+            merging=backend if merging is None else merging,
             announce=self._announce,
+            announce_in_step=in_step,
         )
-        self._has_node = True
+        self._has_host = True
 
     def _begin(self, buffers: str) -> None:
-        self._step: Callable[[int], None] = (self._rank or self._learner).step
-        self._note = (self._learner if self._rank is None else self._rank.part).note
-        self._own = self._parameters if self._rank is None else self._rank.part.own
+        rank = self._rank
+        self._step: Callable[[int], None] = (rank or self._host.learner).step
+        self._note = (self._host.learner if rank is None else rank.part).note
+        self._own = self._host.parameters if rank is None else rank.part.own
         if self._follower is not None:
             self.identity = self._follower.part.own.identity | {id(self._model)}
             open_sessions.give_way_to(self)
         atexit.register(self._abandon)
         open_sessions.opened(self)
-        if not self._has_node:
-            return
-        seen = self._learner.rounds_seen
-        for event in model_warnings(self._parameters, self._checkpoint.run, buffers, seen):
-            self._handoff.announce(event)
-        if self._untrained is not None and seen < 0:
-            self._untrained.report()
-        if isinstance(self._parameters, GrowingParameters):
-            self._parameters.announce = self._handoff.announce
-
-    def _join(self) -> Learner:
-        parameters, wanted, call = self._parameters, self._wanted, self._thread.call
-        if wanted is not None:
-            self._check_formats(wanted)
-        manifest = in_the_runs_names(
-            parameters,
-            lambda: call(self._node.look(parameters.schema, wanted, parameters.averaged)),
-        )
-        schema, averaged = parameters.schema, parameters.averaged
-        algorithm = wanted or options_for(schema)
-        call(self._node.make_room(manifest, schema, algorithm))
-        if manifest is None:
-            open_sessions.give_way_to(self)
-            largest = max(fragment.theta.nbytes for fragment in planned(schema, algorithm))
-            manifest = call(self._node.find(largest)) or self._create(algorithm)
-        run, versions = call(self._node.enter(manifest, schema, wanted, self._backend, averaged))
-        self._algorithm = run.algorithm
-        self._check_formats(run.algorithm)
-        self._untrained = UntrainedCheck(
-            manifest, parameters.fingerprints(), self._handoff.announce
-        )
-        open_sessions.give_way_to(self)  # only now is it certain that this session can join
-        call(self._node.hold_lease())
-        for version in versions:
-            self._parameters.apply(self._parameters.stage(version.arrays))
-        return self._start(run, versions)
-
-    def _check_formats(self, algorithm: DiLoCo) -> None:
-        for each in {self._backend, self._merging}:
-            check_formats(each, self._parameters.schema, algorithm)
-
-    def _create(self, algorithm: DiLoCo) -> Manifest:
-        """Copy the model's parameters and create the run from them."""
-        schema = self._parameters.schema
-        check_finite(self._parameters)
-        buffers = []
-        for fragment in planned(schema, algorithm):
-            buffer = fragment.theta.blank(self._pool.take)
-            self._parameters.capture(arrays_over(self._backend, buffer, fragment.theta))()
-            buffers.append(self._thread.call(self._node.set_aside(buffer)))
-        averaged, untrained = self._parameters.averaged, self._parameters.fingerprints()
-        return self._thread.call(self._node.create(schema, algorithm, buffers, averaged, untrained))
-
-    def _start(self, run: Run, versions: list[Version]) -> Learner:
-        courier = self._thread.call(
-            self._node.start(
-                run,
-                versions,
-                parameters=self._parameters,
-                backend=self._backend,
-                merging=self._merging,
-            )
-        )
-        learner = Learner(
-            self._parameters,
-            versions,
-            learner=self._settings.learner,
-            rounds_seen=self._node.rounds_seen,
-            algorithm=self._algorithm,
-            schedule=run.schedule,
-            handoff=self._handoff,
-            make_blank=courier.blanks.make,
-            carry=self._node.carry(self._algorithm),
-            poll_interval=self._settings.poll_interval,
-        )
-        self._checkpoint = Checkpoint(
-            run, self._settings.learner, learner, self._parameters, self._backend
-        )
-        if self._leader is not None:
-            self._leader.lead(learner, self._withdraw)
-        return learner
-
-    def _wake(self) -> None:
-        """Wake the loop thread, so that it reads the handoff."""
-        if (courier := self._node.courier) is not None:
-            self._thread.notify(courier.woken.set)
+        if self._has_host:
+            self._untrained = self._host.untrained
+            self._host.warn_about_model(buffers)
 
     # Training
 
@@ -324,7 +211,7 @@ class Session:
             self._note(numbers_of(loss, metrics))
         self._step(samples)
         if self._untrained is not None and self._untrained.is_pending:
-            self._untrained.step(self._own, resumed=self._learner.resumed_at > 0)
+            self._untrained.step(self._own, resumed=self._host.learner.resumed_at > 0)
 
     @property
     def learner_id(self) -> str:
@@ -339,7 +226,7 @@ class Session:
     @property
     def rounds_seen(self) -> int:
         """The newest committed round that the model holds, −1 in a fresh run."""
-        return (self._learner if self._rank is None else self._rank.outlook).rounds_seen
+        return (self._host.learner if self._rank is None else self._rank.outlook).rounds_seen
 
     @property
     def stopping(self) -> bool:
@@ -356,7 +243,7 @@ class Session:
         return None if whole is None else -(-whole // self._outlook().live)
 
     def _outlook(self) -> Outlook:
-        return self._learner.outlook() if self._rank is None else self._rank.outlook
+        return self._host.learner.outlook() if self._rank is None else self._rank.outlook
 
     # Stopping and starting again
 
@@ -375,7 +262,7 @@ class Session:
         state: dict[str, Any] = {}
         try:
             self._own.end_training()  # the model may be frozen, for an evaluation or for good
-            self._together("state_dict", lambda: state.update(self._checkpoint.save()))
+            self._together("state_dict", lambda: state.update(self._host.checkpoint.save()))
         finally:
             self._own.resume_training()
         return state
@@ -395,11 +282,7 @@ class Session:
 
         """
         self._check_open("call load_state_dict on an open session")
-        self._together("load_state_dict", lambda: self._restore(state))
-
-    def _restore(self, state: Mapping[str, Any]) -> None:
-        records = self._thread.call(self._node.history())
-        self._handoff.announce(self._checkpoint.restore(state, records))
+        self._together("load_state_dict", lambda: self._host.restore(state))
 
     def _check_open(self, advice: str) -> None:
         if self._closed:
@@ -425,8 +308,8 @@ class Session:
         """
         if self._closed or self._closing_thread == threading.get_ident():  # a signal handler's call
             return
-        if self._has_node:
-            self._thread.check_waitable()
+        if self._has_host:
+            self._host.thread.check_waitable()
         elif not self._is_here():
             self._refuse(0)
         try:
@@ -438,70 +321,22 @@ class Session:
 
     def _close(self) -> None:
         try:
-            self._leave()
+            self._host.finish_rounds()
         except BaseException:
             self._end(clean=False)
             raise
         self._end(clean=True)
-
-    def _leave(self) -> None:
-        self._parameters.end_training()
-        self._parameters.check()  # else the commit could go into tensors that left the model
-        unseen = self._checkpoint.has_moved_unseen()
-        missed = self._learner.leave(self._node.patience)
-        courier, failed, patience = self._node.courier, None, self._node.patience()
-        if missed:
-            self._report_timeout(GaveUp(rounds=missed, waited_seconds=patience))
-        if courier is not None and (not missed or courier.cannot_fetch):
-            try:
-                failed = self._thread.call(courier.bring_newest(), patience)
-            except TimeoutError:
-                error = f"they did not arrive within {patience:g} s"
-                self._report_timeout(TaskFailed(task="fetch", error=error, repeated=False))
-            self._learner.take_news()
-            if event := self._checkpoint.unshared(unseen=unseen, reached=courier.in_time >= 0):
-                self._announce(event)
-        self._learner.settle()
-        if merged := self._parameters.merged_adapters():
-            self._announce(AdaptersMerged(modules=merged))
-        if failed is not None:
-            raise failed
-
-    def _report_timeout(self, event: GaveUp | TaskFailed) -> None:
-        if self._announce.running:  # a blocked callback may be the cause
-            self._limit_callbacks()
-        self._announce(event)
 
     def _end(self, *, clean: bool, joined: bool = True) -> None:
         """Stop the node and its thread. Unless ``clean``, wait only briefly for the store."""
         if self._closed:
             return
         self._closed, self._step = True, self._refuse  # so that no other thread does the same
-        if not self._has_node:
+        if self._has_host:
+            error = SessionClosed(self._closed_because)
+            self._host.stop(error, self._unregister, clean=clean, joined=joined)
+        else:
             self._unregister()
-            return
-        try:
-            if joined and self._untrained is not None:
-                self._untrained.end()
-            self._sign_off(LEAVE_SECONDS if clean else ABANDON_SECONDS, finish=clean)
-        except (KeyboardInterrupt, SystemExit):  # a signal ends the wait; delete the lease anyway
-            self._sign_off(ABANDON_SECONDS, finish=False)
-            raise
-        finally:
-            try:
-                while self._handoff.events:
-                    self._announce(self._handoff.events.popleft())
-                if joined:
-                    name, seen = self.learner_id, self._learner.rounds_seen
-                    self._announce(Closed(learner=name, rounds_seen=seen, clean=clean))
-            finally:
-                self._thread.stop(0.3)
-                self._node.let_go()  # the user still holds the session after the ``with`` block
-                if joined and self._thread.was_made_here():  # else another thread may be in a step
-                    self._learner.let_go()
-                else:
-                    self._handoff.fail(SessionClosed(self._closed_because))  # in case a step waits
-                self._pool.trim()
 
     def _drop(self, error: BaseException | None) -> None:
         """Leave at once. Delete the lease first: ``torchrun`` kills all ranks when one exits."""
@@ -514,9 +349,7 @@ class Session:
     def _withdraw(self, error: SessionClosed) -> None:
         """Delete the lease when a rank is lost, even during a step. Safe on any thread."""
         if not self._closed:
-            self._handoff.fail(error)
-            leave = partial(self._node.leave, patience=LEAVE_SECONDS, finish=False)
-            self._thread.notify(lambda: self._thread.loop.create_task(leave()))
+            self._host.withdraw(error)
 
     def _unregister(self) -> None:
         open_sessions.closed(self)
@@ -524,27 +357,13 @@ class Session:
 
     def _is_here(self) -> bool:
         """False in a child made by fork."""
-        return (self._thread if self._rank is None else self._rank.link).is_here()
-
-    def _sign_off(self, patience: float, *, finish: bool) -> None:
-        self._unregister()
-        try:
-            self._thread.call(self._node.leave(patience=patience, finish=finish), patience + 0.3)
-        except TimeoutError:  # the store or a callback hangs; the lease will run out
-            if self._announce.running:
-                self._limit_callbacks()
-
-    def _limit_callbacks(self) -> None:
-        """Deliver the last events on the background thread, where they cannot block the exit."""
-        if self._announce.detour is None:
-            ends = time.monotonic() + EXIT_CALLBACKS_SECONDS
-            self._announce.detour = partial(self._thread.call_until, ends)
+        return (self._host.thread if self._rank is None else self._rank.link).is_here()
 
     def _abandon(self) -> None:
         """Leave at interpreter exit if the session is open. A forked child does not own it."""
         if self._is_here():
-            if self._has_node:
-                self._limit_callbacks()
+            if self._has_host:
+                self._host.limit_callbacks()
                 self._announce(NeverClosed(learner=self.learner_id))
             self._drop(None)
             gc.collect()  # cancelled calls hold buffer views: free them while their classes exist
@@ -558,14 +377,14 @@ class Session:
         """Close at once: a new session takes over the model."""
         self._closed_because = "this session was closed: another Session was made with its model"
         error = SessionClosed(self._closed_because)
-        if self._has_node:
-            self._handoff.fail(error)  # in case a step waits
+        if self._has_host:
+            self._host.handoff.fail(error)  # in case a step waits
         self._drop(error)
 
     def check_lease(self) -> None:
         """Check soon whether the learner id is still this session's."""
-        if self._has_node:
-            self._thread.notify(self._node.check_lease)
+        if self._has_host:
+            self._host.thread.notify(self._host.node.check_lease)
 
     def disown(self) -> None:
         """Refuse to train, in a child made by fork."""

@@ -34,7 +34,7 @@ def test_a_merged_snapshot_is_released_while_the_next_one_uploads():
 
     model = {name: np.zeros(3, np.float32) for name in "ab"}
     with gm.Session(model, Stuck(), algorithm=gm.DiLoCo(2, 2), learner_id="a", **QUICK) as session:
-        anchor = weakref.ref(session._learner.versions[0].payload)
+        anchor = weakref.ref(session._host.learner.versions[0].payload)
         for _ in range(3000):
             session.step(samples=1)
             if anchor() is None:
@@ -52,7 +52,7 @@ def test_the_scratch_folder_gives_way_only_while_step_copies(tmp_path, monkeypat
     monkeypatch.setattr(mapped_files, "sleep", lambda _: slept.append(threading.get_ident()))
 
     def pauses():
-        files = session._node._scratch._files
+        files = session._host.node._scratch._files
         slept.clear()
         files.page_in(files.copy(memoryview(bytes(3 * 2**16))), write=False)
         return slept.count(threading.get_ident())
@@ -67,7 +67,7 @@ def test_the_scratch_folder_gives_way_only_while_step_copies(tmp_path, monkeypat
     model, algorithm = {"w": np.zeros(3, np.float32)}, gm.DiLoCo(1, 1, overlap_steps=0)
     box = gm.MemoryMailbox()
     with gm.Session(model, box, algorithm=algorithm, scratch=tmp_path, **QUICK) as session:
-        handoff = type(session._handoff)
+        handoff = type(session._host.handoff)
         monkeypatch.setattr(NumpyParameters, "apply", probing("commit", apply))
         monkeypatch.setattr(
             NumpyParameters, "capture", probing("snapshot", NumpyParameters.capture)

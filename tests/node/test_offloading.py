@@ -134,7 +134,7 @@ def test_a_session_offloads_to_threads_of_its_own(monkeypatch: pytest.MonkeyPatc
                 for array in model.values():
                     np.multiply(array, 0.99, out=array)
                 session.step(samples=1)
-        own = session._thread._thread.name
+        own = session._host.thread._thread.name
     print(found)
     assert {"hash_until", "subtract_squares", "nesterov"} <= found.keys()
     hashing = {thread for name in HASHING for thread in found.pop(name, ())}

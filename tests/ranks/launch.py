@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from tests.forked import CONTEXT
 
-from gradientmail import session
+from gradientmail import host
 
 PATIENCE = 100.0
 """Seconds after which a rank counts as hanging."""
@@ -23,7 +23,7 @@ PATIENCE = 100.0
 def _main(folder, rank, size, timeout, work, arguments):
     faulthandler.dump_traceback_later(PATIENCE - 5)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    session.ABANDON_SECONDS = 60.0  # a busy machine may need over 0.8 s to delete the lease
+    host.ABANDON_SECONDS = 60.0  # a busy machine may need over 0.8 s to delete the lease
     torch.set_num_threads(1)
     store = dist.FileStore(f"{folder}/store", -1)
     store.set(str(rank), "started")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.forked import run_script
 
-from gradientmail import session
+from gradientmail import host, session
 
 step = session.Session.step
 
@@ -24,6 +24,6 @@ def held_step(*arguments, **options):
 
 if __name__ == "__main__":
     os.write(1, f"rank {os.environ['RANK']} is process {os.getpid()}\n".encode())
-    session.ABANDON_SECONDS = 20.0  # torchrun kills its workers after 30 s
+    host.ABANDON_SECONDS = 20.0  # torchrun kills its workers after 30 s
     session.Session.step = held_step
     run_script(*sys.argv[1:])

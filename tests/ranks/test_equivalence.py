@@ -118,7 +118,7 @@ def one_of_three(kind, number, folder, barrier):
     options = {"learner_id": f"node-{number}", "lease_every": 0.2}
     with training.session(folder, algorithm, **options) as session:
         if dist.get_rank() == 0:
-            until(lambda: session._handoff.live == 3)
+            until(lambda: session._host.handoff.live == 3)
         barrier.wait()
         training.train(session, 8)
         size = session.batch_size

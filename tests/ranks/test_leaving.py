@@ -100,10 +100,10 @@ def test_a_new_session_takes_over_the_model_on_every_rank(tmp_path):
 
 def test_the_lease_goes_though_sigterm_comes_while_the_session_leaves(tmp_path, monkeypatch):
     """``torchrun`` sends it to the first rank as soon as another one has failed."""
-    monkeypatch.setattr("gradientmail.session.ABANDON_SECONDS", 60.0)
+    monkeypatch.setattr("gradientmail.host.ABANDON_SECONDS", 60.0)
     session = Training("plain").session(tmp_path)
     with (
-        patch.object(session._node, "leave", Mock(wraps=session._node.leave)) as leave,
+        patch.object(session._host.node, "leave", Mock(wraps=session._host.node.leave)) as leave,
         suppress(SystemExit),
         session,
     ):

@@ -12,7 +12,7 @@ import gradientmail as gm
 def closes_in_a_meeting(folder):
     session = joined(folder)
     if dist.get_rank() == 0:
-        session._learner.act = session.close
+        session._host.learner.act = session.close
     with pytest.raises((RuntimeError, gm.SessionClosed)) as raised, session:
         step_on(session)
     return str(raised.value)

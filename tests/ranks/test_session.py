@@ -246,7 +246,7 @@ def paused(folder):
             other = Training("plain")
             with other.session(folder, learner_id="other") as its:
                 other.train(its, 20)
-            until(lambda: session._node.courier._newest_posted() == its.rounds_seen)
+            until(lambda: session._host.node.courier._newest_posted() == its.rounds_seen)
         dist.barrier()
         until(lambda: len(part._staged) == 2)
         held = sum(one.numel() for staged in part._staged.values() for one in staged.values())

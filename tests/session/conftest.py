@@ -2,10 +2,10 @@
 
 import pytest
 
-from gradientmail import session
+from gradientmail import host
 
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine may take longer than 0.8 s for the last words; who hangs sets it again."""
-    monkeypatch.setattr(session, "ABANDON_SECONDS", 60.0)
+    monkeypatch.setattr(host, "ABANDON_SECONDS", 60.0)

@@ -12,8 +12,8 @@ import gradientmail as gm
 PROGRAM = """
 import logging, sys, threading, numpy, gradientmail as gm
 logging.basicConfig(level="INFO")
-gm.session.EXIT_CALLBACKS_SECONDS = {patience}
-gm.session.ABANDON_SECONDS = {patience}
+gm.host.EXIT_CALLBACKS_SECONDS = {patience}
+gm.host.ABANDON_SECONDS = {patience}
 def callback(event):
     if isinstance(event, gm.events.NeverClosed):
         {reaction}
@@ -38,10 +38,10 @@ def test_a_log_that_is_closed_leaves_no_lease(tmp_path):
 
 @pytest.mark.parametrize("error", [KeyError, None])
 def test_the_block_ends_although_a_callback_blocks(error, monkeypatch):
-    monkeypatch.setattr(gm.session, "LEAVE_SECONDS", 0.01)
-    monkeypatch.setattr(gm.session.Node, "patience", lambda _: 0.01)
-    monkeypatch.setattr(gm.session, "EXIT_CALLBACKS_SECONDS", 0.1)
-    monkeypatch.setattr(gm.session, "ABANDON_SECONDS", 0.01)
+    monkeypatch.setattr(gm.host, "LEAVE_SECONDS", 0.01)
+    monkeypatch.setattr(gm.host.Node, "patience", lambda _: 0.01)
+    monkeypatch.setattr(gm.host, "EXIT_CALLBACKS_SECONDS", 0.1)
+    monkeypatch.setattr(gm.host, "ABANDON_SECONDS", 0.01)
     blocked, released, on_main = threading.Event(), threading.Event(), []
 
     def callback(event):
@@ -57,5 +57,5 @@ def test_the_block_ends_although_a_callback_blocks(error, monkeypatch):
         session.step(samples=1)
     session.__exit__(error, None, None)
     released.set()
-    session._thread.stop(60)
+    session._host.thread.stop(60)
     assert on_main == []

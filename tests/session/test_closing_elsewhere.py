@@ -21,7 +21,7 @@ def test_a_waiting_step_ends_when_another_thread_closes(monkeypatch):
             return await super().put_if_absent(key, data)
 
     monkeypatch.setattr(Node, "patience", lambda _: 0.01)
-    monkeypatch.setattr("gradientmail.session.LEAVE_SECONDS", 0.1)
+    monkeypatch.setattr("gradientmail.host.LEAVE_SECONDS", 0.1)
     model, algorithm = {"w": np.zeros(3, np.float32)}, gm.DiLoCo(1, overlap_steps=0)
     session = gm.Session(model, NeverCommits(), algorithm=algorithm, poll_interval=0.01)
     watcher = threading.Thread(target=session.close)

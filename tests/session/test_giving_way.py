@@ -35,8 +35,8 @@ def test_the_loop_sleeps_until_the_step_has_copied(steps):
 @pytest.mark.parametrize(("copies", "waited"), [(0, 0), (0.03, 0.03), (60, 0.1)])
 def test_heavy_work_waits_for_the_step_but_not_for_long(monkeypatch, kind, copies, waited):
     with session_of() as session, monkeypatch.context() as patch:
-        thread, handoff, clock = session._thread, session._handoff, threading.local()
-        thread.call(session._node.courier.blanks.prepare(-1))
+        thread, handoff, clock = session._host.thread, session._host.handoff, threading.local()
+        thread.call(session._host.node.courier.blanks.prepare(-1))
 
         def now():
             return getattr(clock, "seconds", 0)
@@ -55,7 +55,7 @@ def test_the_next_buffer_is_warm_before_the_delta_is_computed(monkeypatch):
     found, computed, make_delta = [], threading.Event(), courier.make_delta
 
     def noting(*args, **options):
-        found.append(list(session._handoff.blanks))
+        found.append(list(session._host.handoff.blanks))
         computed.set()
         return make_delta(*args, **options)
 

@@ -31,6 +31,7 @@ from tests.session.models import (
 )
 
 import gradientmail as gm
+import gradientmail.host
 import gradientmail.session
 from gradientmail import events
 from gradientmail.exchange import layout
@@ -149,7 +150,7 @@ def test_a_newest_commit_that_cannot_be_read_leaves_the_newest_that_can(
 
         def train(rounds: int) -> None:
             train_until(session, ours, rounds)
-            sent = session._learner._last_published  # which an event tells later
+            sent = session._host.learner._last_published  # which an event tells later
             until(lambda: heard.of(events.RoundCommitted)[-1].round >= sent)
 
         train(2)
@@ -187,14 +188,14 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The model then holds the newest commits that were known, and no local steps."""
-    monkeypatch.setattr(gradientmail.session, "LEAVE_SECONDS", SOON)
-    monkeypatch.setattr(gradientmail.session.Node, "patience", soon)
+    monkeypatch.setattr(gradientmail.host, "LEAVE_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.host.Node, "patience", soon)
     box, model, seen = Hanging(gm.MemoryMailbox(), "awaits"), net(), Events()
     with gm.Session(
         model, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
     ) as session:
         train_until(session, model, 4)
-        sent = session._learner._last_published  # perhaps not in the mailbox yet
+        sent = session._host.learner._last_published  # perhaps not in the mailbox yet
         until(lambda: seen.of(events.RoundCommitted)[-1].round >= sent)
         box.hang = True
     fetch, lease = seen.of(events.TaskFailed)
@@ -222,7 +223,7 @@ def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
                 await asyncio.sleep(3 * SOON)
             return await act()
 
-    monkeypatch.setattr(gradientmail.session, "LEAVE_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.host, "LEAVE_SECONDS", SOON)
     box, ours, model, seen = gm.MemoryMailbox(), net(), net(), Events()
     with gm.Session(ours, algorithm=ALGORITHM, mailbox=box, learner_id="a", **QUICK) as session:
         seldom = QUICK | {"poll_interval": 0.5}  # so that it takes no round over
@@ -270,7 +271,7 @@ def test_ctrl_c_in_the_last_words_leaves_nothing_behind(
         owner, name = {
             "forgets": (gradientmail.session.open_sessions, "closed"),
             "unregisters": (gradientmail.session.atexit, "unregister"),
-            "calls": (session._node, "leave"),
+            "calls": (session._host.node, "leave"),
             "tells": (heard, "inner"),
         }[where]
         if where != "tells":
@@ -306,7 +307,7 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
         other = gm.Session(
             model, algorithm=ALGORITHM, mailbox=Damaged(box), callbacks=[seen], **seldom
         )
-        learner = other._learner
+        learner = other._host.learner
         numbers, settle = list[int](), learner.settle
 
         def settling() -> None:
@@ -315,9 +316,9 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
 
         monkeypatch.setattr(learner, "settle", settling)
         train_until(session, ours, 5)
-        sent = session._learner._last_published  # which an event tells later
+        sent = session._host.learner._last_published  # which an event tells later
         until(lambda: max((e.round for e in seen.of(events.RoundSeen)), default=-1) >= sent)
-        until(lambda: other._node.courier and other._node.courier._left_out)
+        until(lambda: other._host.node.courier and other._host.node.courier._left_out)
         damaged = not mended
         if mended:
             other.close()
@@ -337,7 +338,7 @@ def test_a_session_can_be_closed_whatever_python_thinks_of_its_thread() -> None:
         session = gm.Session(
             net(), algorithm=ALGORITHM, mailbox=gm.MemoryMailbox(), callbacks=(), **QUICK
         )
-        thread = session._thread._thread
+        thread = session._host.thread._thread
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(thread, "is_alive", lambda: False)
             session.close()
@@ -399,8 +400,8 @@ def test_an_exception_is_not_held_up_by_a_store_that_hangs(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever waited for the store, or as long as a clean exit may, would wait for ever here."""
-    monkeypatch.setattr(gradientmail.session, "ABANDON_SECONDS", SOON)
-    monkeypatch.setattr(gradientmail.session, "LEAVE_SECONDS", 1000.0)
+    monkeypatch.setattr(gradientmail.host, "ABANDON_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.host, "LEAVE_SECONDS", 1000.0)
     box, model, seen = Hanging(gm.MemoryMailbox(), how), net(), Events()
     with (  # noqa: PT012
         pytest.raises(Boom),
@@ -419,7 +420,7 @@ def test_an_exception_is_not_held_up_by_a_store_that_hangs(
 @pytest.mark.parametrize("where", ["body", "close"])
 def test_ctrl_c(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """In the body, and in ``close`` while it waits for a round that does not commit."""
-    monkeypatch.setattr(gradientmail.session, "ABANDON_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.host, "ABANDON_SECONDS", SOON)
     box = Hanging(gm.MemoryMailbox(), "awaits")
     model, seen = net(), Events()
     settings: dict[str, Any] = {**QUICK, "lease_timeout": 500.0}
@@ -442,7 +443,7 @@ def test_ctrl_c(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_ctrl_c_while_joining_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gradientmail.session, "ABANDON_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.host, "ABANDON_SECONDS", SOON)
     box = Hanging(gm.MemoryMailbox(), "awaits")
     box.hang = True
     with no_threads_left(), pytest.raises(KeyboardInterrupt):  # noqa: PT012
@@ -613,7 +614,7 @@ def test_a_model_that_was_never_finite_has_shared_nothing() -> None:
             other.step(samples=6)
             time.sleep(0.005)
     (event,) = heard.of(events.NothingShared)
-    assert (event.steps, event.fragments) == (sick._learner.local_step, 2)
+    assert (event.steps, event.fragments) == (sick._host.learner.local_step, 2)
 
 
 SCRIPT = textwrap.dedent(
@@ -622,11 +623,11 @@ SCRIPT = textwrap.dedent(
     import torch
     gc.freeze()  # or each child spends a second on collecting PyTorch's modules
     import gradientmail as gm
-    import gradientmail.session
+    import gradientmail.host
     from tests.session.models import ALGORITHM, QUICK, net
 
     folder, *hows = sys.argv[1:]
-    quickly = gradientmail.session.ABANDON_SECONDS
+    quickly = gradientmail.host.ABANDON_SECONDS
     children = {}
     for how in hows:
         children[how] = os.fork()
@@ -640,7 +641,7 @@ SCRIPT = textwrap.dedent(
         os.dup2(os.open(f"{folder}/{how}.{name}", os.O_WRONLY | os.O_CREAT), number)
     box = gm.FilesystemMailbox(f"{folder}/{how}")
     # A busy machine may need longer for the last words than who hangs is waited for.
-    gradientmail.session.ABANDON_SECONDS = quickly if how == "hangs" else 60.0
+    gradientmail.host.ABANDON_SECONDS = quickly if how == "hangs" else 60.0
     if how in ("hangs", "waits"):
         import asyncio
         from gradientmail.mailbox.wrapped import Call, WrappedMailbox
@@ -801,7 +802,7 @@ def test_a_process_that_exits_on_sigterm_leaves_no_lease(tmp_path: Path) -> None
     import numpy
     import gradientmail as gm
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    gm.session.ABANDON_SECONDS = 30.0  # for a busy machine
+    gm.host.ABANDON_SECONDS = 30.0  # for a busy machine
     with gm.Session({"w": numpy.ones(2, "float32")}, algorithm=gm.DiLoCo(2, 1, in_flight=1),
                     mailbox=gm.FilesystemMailbox(sys.argv[1]), learner_id="a") as session:
         print("trains", flush=True)

@@ -48,7 +48,7 @@ def wait(sessions: tuple[gm.Session, ...], number: int) -> None:
     while any(session.rounds_seen < number for session in sessions):
         assert time.monotonic() < ends
         for session in sessions:
-            session._learner.take_news()
+            session._host.learner.take_news()
         time.sleep(0.01)
 
 
@@ -60,9 +60,9 @@ def test_a_commit_that_is_there_is_not_dropped_for_one_that_cannot_be_read() -> 
                 model["w"] += 1
                 a.step(samples=1)
             wait((a,), number)
-            a._learner._act_at = 0
+            a._host.learner._act_at = 0
             ends = time.monotonic() + 60
-            while [one.record.round for one in b._handoff.arrivals] != list(range(number + 1)):
+            while [one.record.round for one in b._host.handoff.arrivals] != list(range(number + 1)):
                 assert time.monotonic() < ends
                 time.sleep(0.01)
         assert model["w"][0] == 8.0
@@ -91,8 +91,8 @@ def test_no_step_counts_twice_after_a_round_that_was_passed_over(mixing: float) 
                 a.step(samples=1)
                 b.step(samples=1)
             wait((a, b), number)
-            a._learner._act_at = b._learner._act_at = 0
-            left.append(b._learner.counts().steps[0])
+            a._host.learner._act_at = b._host.learner._act_at = 0
+            left.append(b._host.learner.counts().steps[0])
         # The four of round 0 are in it, though b cannot read it; of the others mixing keeps half.
         assert left == [0, int(4 * mixing)]
 
@@ -120,9 +120,9 @@ def test_close_raises_why_the_commit_of_its_round_in_flight_cannot_be_read(monke
             joining.setattr(refusing, "around", lambda _, act: act())
             b = gm.Session({"w": np.zeros(3, np.float32)}, refusing, learner_id="b", **options)
         b.step(samples=1)
-        while not b._node.courier.cannot_fetch:
+        while not b._host.node.courier.cannot_fetch:
             a.step(samples=1)
             time.sleep(0.01)
-        monkeypatch.setattr(b._learner, "leave", lambda _: (1,))  # as after its patience
+        monkeypatch.setattr(b._host.learner, "leave", lambda _: (1,))  # as after its patience
         with pytest.raises(gm.MailboxRefused, match="not for this node"):
             b.close()

@@ -91,11 +91,11 @@ def test_a_sessions_step_with_nothing_due_does_no_more_than_count() -> None:
     with gm.Session(net(), algorithm=algorithm, mailbox=mailbox, callbacks=(), **QUICK) as session:
         for _ in range(9000):
             session.step(samples=1)
-            if session._handoff.others == (0, 0):
+            if session._host.handoff.others == (0, 0):
                 break
             time.sleep(0.01)
-        assert session._handoff.others == (0, 0)
-        session._thread.call(_nothing())  # it has raised the flag by now
+        assert session._host.handoff.others == (0, 0)
+        session._host.thread.call(_nothing())  # it has raised the flag by now
         session.step(samples=1)
         calls = calls_of(lambda: session.step(samples=1), 1000)
     assert calls == {"Session.step": 1000, "Learner.step": 1000, "perf_counter": 1000}
@@ -155,12 +155,12 @@ def test_the_training_thread_waits_for_no_copy(monkeypatch: pytest.MonkeyPatch) 
     mailbox = gm.MemoryMailbox()
     with gm.Session(model, algorithm=algorithm, mailbox=mailbox, callbacks=(), **QUICK) as session:
         with monkeypatch.context() as patched:  # joining and leaving may do both
-            threads = Threads(session._parameters, patched)
+            threads = Threads(session._host.parameters, patched)
             while session.rounds_seen < 6:
                 for array in model.values():
                     np.multiply(array, 0.99, out=array)
                 session.step(samples=1)
-        busy = {threading.get_ident(), session._thread._thread.ident}
+        busy = {threading.get_ident(), session._host.thread._thread.ident}
         assert len(threads.waited) >= 7
         assert busy.isdisjoint(threads.waited)
         assert busy.isdisjoint(threads.staged)

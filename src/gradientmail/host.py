@@ -1,0 +1,253 @@
+"""Runs a node in this process: starts its loop thread, joins the run, and stops the node again.
+
+A node has two halves, the ``Learner`` on the training thread and the ``Node`` on the loop thread.
+Joining and leaving need both, so the training thread calls into the loop here and waits for it.
+"""
+
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from random import Random
+from typing import Any
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.arguments import check_finite, check_formats, in_the_runs_names, options_for
+from gradientmail.backend.base import Backend, Parameters
+from gradientmail.backend.growing import GrowingParameters
+from gradientmail.errors import SessionClosed
+from gradientmail.events import AdaptersMerged, Closed, Event, GaveUp, TaskFailed
+from gradientmail.events.reporting import Announcer
+from gradientmail.exchange.records import Manifest
+from gradientmail.handoff import Handoff, Version
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.node.node import Node, Settings, planned
+from gradientmail.run import Run, arrays_over
+from gradientmail.runtime.clock import MonotonicClock
+from gradientmail.runtime.loop_thread import LoopThread
+from gradientmail.training.checkpoint import Checkpoint
+from gradientmail.training.learner import Learner
+from gradientmail.training.model_warnings import model_warnings
+from gradientmail.training.untrained import UntrainedCheck
+
+LEAVE_SECONDS = 30.0
+"""Seconds that a clean exit waits for the store to finish a commit and delete the lease."""
+ABANDON_SECONDS = 0.8
+"""Seconds that an exit by exception waits for the store to delete the lease."""
+EXIT_CALLBACKS_SECONDS = 5.0
+"""Seconds that an exit waits for callbacks that may be blocked."""
+
+
+class Host:
+    """Owns both halves of a node. Used on the training thread.
+
+    ``join`` sets the attributes ``learner``, ``checkpoint`` and ``untrained``.
+    """
+
+    learner: Learner
+    checkpoint: Checkpoint
+    untrained: UntrainedCheck
+
+    def __init__(
+        self,
+        parameters: Parameters,
+        mailbox: Mailbox,
+        settings: Settings,
+        *,
+        backend: Backend,
+        merging: Backend,
+        announce: Announcer,
+        announce_in_step: Callable[[Event], None],
+    ) -> None:
+        """Start the loop thread. ``backend`` is the model's; ``merging`` closes the rounds."""
+        self.parameters, self._settings, self._announce = parameters, settings, announce
+        self._backend, self._merging, self._pool = backend, merging, backend.pool()
+        self.thread = LoopThread(f"gradientmail-{settings.learner}")
+        self.handoff = handoff = Handoff(wake=self._wake, tell_here=announce_in_step)
+        self.thread.gives_way = lambda: handoff.is_copying
+        self.node = Node(
+            mailbox,
+            settings,
+            handoff,
+            clock=MonotonicClock(),
+            random=Random(),
+            offload=self.thread.offload,
+            hashing=self.thread.hash,
+            take=self._pool.take,
+            announce=announce,
+        )
+
+    def _wake(self) -> None:
+        """Wake the loop thread, so that it reads the handoff."""
+        if (courier := self.node.courier) is not None:
+            self.thread.notify(courier.woken.set)
+
+    # Joining
+
+    def join(self, wanted: DiLoCo | None, claim_model: Callable[[], None]) -> DiLoCo:
+        """Create the run, or load its newest commits into the model. Return the run's options.
+
+        ``claim_model`` closes other sessions that train the same model. It is called as late as
+        possible, so that they stay open if the run refuses this node.
+        """
+        parameters, node, call = self.parameters, self.node, self.thread.call
+        if wanted is not None:
+            self._check_formats(wanted)
+        manifest = in_the_runs_names(
+            parameters, lambda: call(node.look(parameters.schema, wanted, parameters.averaged))
+        )
+        schema, averaged = parameters.schema, parameters.averaged
+        algorithm = wanted or options_for(schema)
+        call(node.make_room(manifest, schema, algorithm))
+        if manifest is None:
+            claim_model()
+            largest = max(fragment.theta.nbytes for fragment in planned(schema, algorithm))
+            manifest = call(node.find(largest)) or self._create(algorithm)
+        run, versions = call(node.enter(manifest, schema, wanted, self._backend, averaged))
+        self._check_formats(run.algorithm)
+        self.untrained = UntrainedCheck(manifest, parameters.fingerprints(), self.handoff.announce)
+        claim_model()
+        call(node.hold_lease())
+        for version in versions:
+            parameters.apply(parameters.stage(version.arrays))
+        self._start(run, versions)
+        return run.algorithm
+
+    def _check_formats(self, algorithm: DiLoCo) -> None:
+        for each in {self._backend, self._merging}:
+            check_formats(each, self.parameters.schema, algorithm)
+
+    def _create(self, algorithm: DiLoCo) -> Manifest:
+        """Copy the model's parameters and create the run from them."""
+        schema = self.parameters.schema
+        check_finite(self.parameters)
+        buffers = []
+        for fragment in planned(schema, algorithm):
+            buffer = fragment.theta.blank(self._pool.take)
+            self.parameters.capture(arrays_over(self._backend, buffer, fragment.theta))()
+            buffers.append(self.thread.call(self.node.set_aside(buffer)))
+        averaged, untrained = self.parameters.averaged, self.parameters.fingerprints()
+        return self.thread.call(self.node.create(schema, algorithm, buffers, averaged, untrained))
+
+    def _start(self, run: Run, versions: list[Version]) -> None:
+        courier = self.thread.call(
+            self.node.start(
+                run,
+                versions,
+                parameters=self.parameters,
+                backend=self._backend,
+                merging=self._merging,
+            )
+        )
+        self.learner = Learner(
+            self.parameters,
+            versions,
+            learner=self._settings.learner,
+            rounds_seen=self.node.rounds_seen,
+            algorithm=run.algorithm,
+            schedule=run.schedule,
+            handoff=self.handoff,
+            make_blank=courier.blanks.make,
+            carry=self.node.carry(run.algorithm),
+            poll_interval=self._settings.poll_interval,
+        )
+        self.checkpoint = Checkpoint(
+            run, self._settings.learner, self.learner, self.parameters, self._backend
+        )
+
+    def warn_about_model(self, buffers: str) -> None:
+        """Report the parts of the model that the run does not exchange, now and as they appear."""
+        seen = self.learner.rounds_seen
+        for event in model_warnings(self.parameters, self.checkpoint.run, buffers, seen):
+            self.handoff.announce(event)
+        if seen < 0:
+            self.untrained.report()
+        if isinstance(self.parameters, GrowingParameters):
+            self.parameters.announce = self.handoff.announce
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Resume from a saved state, given the commits that the run has made since."""
+        records = self.thread.call(self.node.history())
+        self.handoff.announce(self.checkpoint.restore(state, records))
+
+    # Leaving
+
+    def finish_rounds(self) -> None:
+        """Wait for the learner's rounds in flight, then write the newest commits into the model."""
+        self.parameters.end_training()
+        self.parameters.check()  # else the commit could go into tensors that left the model
+        unseen = self.checkpoint.has_moved_unseen()
+        missed = self.learner.leave(self.node.patience)
+        courier, failed, patience = self.node.courier, None, self.node.patience()
+        if missed:
+            self._report_timeout(GaveUp(rounds=missed, waited_seconds=patience))
+        if courier is not None and (not missed or courier.cannot_fetch):
+            try:
+                failed = self.thread.call(courier.bring_newest(), patience)
+            except TimeoutError:
+                error = f"they did not arrive within {patience:g} s"
+                self._report_timeout(TaskFailed(task="fetch", error=error, repeated=False))
+            self.learner.take_news()
+            if event := self.checkpoint.unshared(unseen=unseen, reached=courier.in_time >= 0):
+                self._announce(event)
+        self.learner.settle()
+        if merged := self.parameters.merged_adapters():
+            self._announce(AdaptersMerged(modules=merged))
+        if failed is not None:
+            raise failed
+
+    def _report_timeout(self, event: GaveUp | TaskFailed) -> None:
+        if self._announce.running:  # a blocked callback may be the cause
+            self.limit_callbacks()
+        self._announce(event)
+
+    def stop(
+        self, error: SessionClosed, unregister: Callable[[], None], *, clean: bool, joined: bool
+    ) -> None:
+        """Delete the lease and stop the loop thread. Unless ``clean``, wait only briefly.
+
+        A step that is waiting on another thread raises ``error``. ``unregister`` is called before
+        the wait for the store, and again if a signal interrupts either of them.
+        """
+        try:
+            if joined:
+                self.untrained.end()
+            unregister()
+            self._sign_off(LEAVE_SECONDS if clean else ABANDON_SECONDS, finish=clean)
+        except (KeyboardInterrupt, SystemExit):  # a signal ends the wait; delete the lease anyway
+            unregister()
+            self._sign_off(ABANDON_SECONDS, finish=False)
+            raise
+        finally:
+            try:
+                while self.handoff.events:
+                    self._announce(self.handoff.events.popleft())
+                if joined:
+                    name, seen = self._settings.learner, self.learner.rounds_seen
+                    self._announce(Closed(learner=name, rounds_seen=seen, clean=clean))
+            finally:
+                self.thread.stop(0.3)
+                self.node.let_go()  # the user still holds the session after the ``with`` block
+                if joined and self.thread.was_made_here():  # else another thread may be in a step
+                    self.learner.let_go()
+                else:
+                    self.handoff.fail(error)
+                self._pool.trim()
+
+    def _sign_off(self, patience: float, *, finish: bool) -> None:
+        try:
+            self.thread.call(self.node.leave(patience=patience, finish=finish), patience + 0.3)
+        except TimeoutError:  # the store or a callback hangs; the lease will run out
+            if self._announce.running:
+                self.limit_callbacks()
+
+    def withdraw(self, error: SessionClosed) -> None:
+        """Make ``step`` raise ``error``, and start to delete the lease. Safe on any thread."""
+        self.handoff.fail(error)
+        leave = partial(self.node.leave, patience=LEAVE_SECONDS, finish=False)
+        self.thread.notify(lambda: self.thread.loop.create_task(leave()))
+
+    def limit_callbacks(self) -> None:
+        """Deliver the last events on the loop thread, where they cannot block the exit."""
+        if self._announce.detour is None:
+            ends = time.monotonic() + EXIT_CALLBACKS_SECONDS
+            self._announce.detour = partial(self.thread.call_until, ends)
