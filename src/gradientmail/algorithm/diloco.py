@@ -99,8 +99,8 @@ class DiLoCo:
     sync_every: the number of local steps in which every fragment is exchanged once (H); 100 by
         default.
     fragments: the parameters are cut into at most this many parts (P); 8 by default.
-    in_flight: the most rounds that a learner may have published while it still waits for their
-        commits; 2 by default, or 1 with one fragment.
+    in_flight: a learner may have this many rounds published but not yet committed; 2 by default, or
+        1 with one fragment.
     overlap_steps: if a round's commit has not arrived this many steps after its snapshot, the
         learner waits for it. With None it never waits.
     mixing: the share of its own parameters that a learner keeps when it writes a commit into its
@@ -109,9 +109,9 @@ class DiLoCo:
     outer_lr, outer_momentum: η > 0 and β in [0, 1) of the outer Nesterov step.
     sync_warmup: makes a run exchange more often at first. The period in which every fragment is
         exchanged once is then the number of steps so far divided by ``sync_warmup``, up to
-        ``sync_every``. 0 turns this off. The default is the run's value, or 0 in a new run.
+        ``sync_every``. 0 turns this off. Default: 0 in a new run, else the existing run's value.
     momentum_warmup: β grows linearly from 0 to ``outer_momentum`` over this many commits of each
-        fragment. 0 turns this off. The default is the run's value, or 60 in a new run.
+        fragment. 0 turns this off. Default: 60 in a new run, else the existing run's value.
     merge: how contributions become one delta.
     partition: how tensors are assigned to fragments.
     global_batch_size: the total that ``Session.batch_size`` divides among the live learners.
@@ -119,7 +119,7 @@ class DiLoCo:
         each parameter's own dtype.
     commit_dtype: the precision of the update that each commit carries. With None, commits carry
         only parameters.
-    flush_on_close: whether a clean close publishes the steps since the last snapshot first.
+    flush_on_close: whether a clean close first publishes the steps made since the last snapshot.
     """
 
     sync_every: int = _SYNC_EVERY
@@ -198,8 +198,9 @@ class DiLoCo:
         """The options as the manifest of a new run holds them; ``from_json`` reads them back.
 
         An option with a warmup is written as a JSON object instead of a number, so versions that do
-        not know warmups refuse the run. If the run averages buffers, a dtype option that would
-        round them is also written as an object: see ``has_exact_buffers``.
+        not know warmups refuse the run. If the run averages buffers, a 16-, 8- or 4-bit
+        ``delta_dtype`` or ``commit_dtype`` is also written as an object. That object keeps the
+        buffers in F32: see ``has_exact_buffers``.
         """
         row = {option.name: getattr(self, option.name) for option in fields(self)}
         for name, warmup in _WARMUPS.items():
@@ -241,7 +242,7 @@ class DiLoCo:
         return cls(**known)
 
     def differences(self, other: "DiLoCo") -> list[str]:
-        """Describe each option that differs from ``other``, the run's options, in one line."""
+        """Return one line for each option whose value differs in ``other``, the run's options."""
         free = {warmup for warmup in _WARMUPS.values() if getattr(self, warmup) is None}
         free |= set() if self.outer_momentum else {"momentum_warmup"}
         return [

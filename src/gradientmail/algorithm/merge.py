@@ -36,7 +36,7 @@ NOISE = 2.0**-23
 """An fp32 sum of ``n`` unit vectors has a rounding error of at most ``(n + 1)·NOISE``."""
 
 WEIGHTS = (1e-100, 1e100)
-"""A weight must lie between these bounds. ``tokens² / steps`` of 64-bit counts is well inside."""
+"""A weight must lie between these bounds. With 64-bit counts, ``tokens² / steps`` always does."""
 
 KEPT = 2
 """The number of contributions that a fold keeps without summing them."""
@@ -96,8 +96,9 @@ class Fold:
 
     The first two are kept as they are, and their merge is a linear combination of their own arrays.
     From the third on, all are summed into two accumulators, so memory stays constant. Equal
-    contributions in the same order give equal bytes. The exception is a fold on which ``sum_up``
-    was called for a third contribution that was never added. A fold is not thread-safe.
+    contributions in the same order give equal bytes. There is one exception: if ``sum_up`` was
+    called and no third contribution followed, the result may be rounded differently. A fold is not
+    thread-safe.
     """
 
     def __init__(
@@ -181,7 +182,7 @@ class Fold:
     def keeps_next(self) -> bool:
         """Whether the next ``add`` will keep its contribution instead of summing it.
 
-        Keeping takes no time.
+        Such an ``add`` does no tensor arithmetic if it is given ``measured``.
         """
         return self._sums is None and self.count < KEPT
 
@@ -192,7 +193,7 @@ class Fold:
 
     @property
     def sums_too_few(self) -> bool:
-        """Whether ``sum_up`` was called for a third contribution that was never added."""
+        """Whether ``sum_up`` has been called, but no third contribution has been added since."""
         return self._sums is not None and self.count <= KEPT
 
     def sum_up(self, sum_in: SumIn | None = None) -> "_Sums":
@@ -301,7 +302,7 @@ class _Sums:
             self._radii[name] = self._radii[name] * keep + share * norm
             self._most[name] = self._most[name] * keep + share * (norm / unit)
             scale = share if self._direct[name] else share / unit
-            # The total comes last, since it may overwrite the first contribution.
+            # Update ``_totals`` last, because it may share memory with the first contribution.
             for out, kept, factor in (
                 (self._units[name], float(self._count > 0), 1.0 / length if norm else 0.0),
                 (self._totals[name], keep, scale if norm else 0.0),
@@ -330,8 +331,8 @@ class _Sums:
 def _is_direct(merge: Rda | WeightedMean, spec: TensorSpec) -> bool:
     """Whether a tensor takes the weighted mean.
 
-    A tensor of one element always does. Its direction is just its sign, so under RDA the learner
-    with the larger weight would decide that alone.
+    A tensor of one element always does. Its direction is just its sign, so under RDA the weights
+    alone would decide the merged sign, whatever the sizes of the deltas.
     """
     if isinstance(merge, WeightedMean) or spec.count == 1:
         return True

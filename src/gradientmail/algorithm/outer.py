@@ -141,8 +141,8 @@ class OuterStep:
         """After ``move``, write Θ (unless it is the master) and the update (if there is one).
 
         ``beyond`` names the masters that ``move`` clamped. The outputs must be separate from
-        ``old.theta``. Returns the names of the parameters that this call clamped. These include the
-        ``specs`` in ``beyond``, unless their theta is the master.
+        ``old.theta``. Returns the names of the parameters that this call clamped. A parameter in
+        ``beyond`` is always clamped again, unless its theta is the master.
         """
         held = []
         new = change.new
@@ -153,8 +153,8 @@ class OuterStep:
                 self._commit_update(backend, spec, change, take)
             else:
                 backend.encode(new.master(spec.name), spec.dtype, new.theta[spec.name], None)
-            # Theta may have overflowed. Or the master was clamped while theta is still finite,
-            # because the update saturated.
+            # Clamp if theta has overflowed, or if the master was clamped. In the second case theta
+            # may still be finite, because encoding the update can saturate instead of overflowing.
             if spec.name in beyond or not backend.is_finite(new.theta[spec.name]):
                 self._hold(backend, spec, change, take)
                 held.append(spec.name)
@@ -198,7 +198,7 @@ class OuterStep:
     def _commit_update(
         self, backend: Backend, spec: TensorSpec, change: Transition, take: Take
     ) -> None:
-        """Encode the update and add it to the old Θ. The master keeps what rounding lost."""
+        """Encode the update and add it to the old Θ. The master itself stays unrounded."""
         master = {spec.name: change.new.master(spec.name)}
         encode_difference(
             backend, master, change.old.theta, [spec], self.commit_dtype, change.update, take

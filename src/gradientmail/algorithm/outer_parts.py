@@ -28,8 +28,8 @@ class Part:
     written: Mapping[str, Mapping[str, int]]
     """How many of a tensor's elements are complete after this part, by payload and tensor name.
 
-    The payloads are ``theta``, ``outer`` and ``update``. They have separate mappings because a
-    parameter may have the same name as the scales of another.
+    The payloads are ``theta``, ``outer`` and ``update``. Each has its own mapping, because a
+    parameter in ``theta`` may have the same name as a tensor of quantization scales in ``update``.
     """
 
 
@@ -52,11 +52,11 @@ class OuterParts:
     ) -> None:
         """``specs`` are the fragment's tensors, and ``commits`` counts its earlier commits."""
         self.beyond: set[str] = set()
-        """The names of the parameters clamped so far. The caller adds what parts return."""
+        """The names of the parameters clamped so far. The caller adds each part's result."""
         self.moves: deque[Part] = deque()
         """The parts that write masters and momenta. If theta is the master, they write theta."""
         self.follows: deque[Part] = deque()
-        """The parts that compute the update from the masters, and theta if it is not the master."""
+        """The parts that write the update, and theta if it is not the master."""
         dtype = algorithm.commit_dtype
         moved = replace(change, deltas={})  # lets the deltas be released before ``follows`` run
         for outer, those in outer_steps(algorithm, specs, averaged, commits):

@@ -48,7 +48,8 @@ def scale_name(name: str) -> str:
 def delta_specs(specs: Iterable[TensorSpec], dtype: str | None) -> tuple[TensorSpec, ...]:
     """The tensors in a delta payload of precision ``dtype``. None means each parameter's own dtype.
 
-    Raises ``ValueError`` if a parameter has the same name as the scales of another.
+    Raises ``ValueError`` if a parameter is named ``<name>.scale``, and the quantized parameter
+    ``<name>`` needs that name for its scales.
     """
     found = [part for spec in specs for part in _encoded_specs(spec, format_of(spec, dtype))]
     names = [spec.name for spec in found]

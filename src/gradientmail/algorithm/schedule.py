@@ -34,7 +34,7 @@ class Schedule:
 
     @cached_property
     def _starts(self) -> tuple[int, ...]:
-        """The start step of each warmup period, then that of the first full period of H steps."""
+        """The step at which each warmup period starts. The last entry is where the warmup ends."""
         starts = [0]
         while self.warmup and (period := starts[-1] // self.warmup) < self.sync_every:
             starts.append(starts[-1] + max(period, self.fragments))
@@ -57,7 +57,7 @@ class Schedule:
         return round_ % self.fragments
 
     def version(self, round_: int) -> int:
-        """The fragment's version once this round is committed; it starts at 0."""
+        """The fragment's version once this round is committed. Its initial version is 0."""
         return round_ // self.fragments + 1
 
     def due_step(self, round_: int) -> int:
@@ -73,8 +73,9 @@ class Schedule:
     def gap(self, round_: int, least: float = 0.0) -> int:
         """The number of steps between the previous round and this one, at least 1.
 
-        The scheduled gaps of a period add up to its length. During the warmup a gap is raised to
-        ``least``, but never above the gap that the round would have after the warmup.
+        The scheduled gaps of a period add up to its length. During the warmup, a gap below
+        ``least`` is raised to ``least``, but never above the gap that the same fragment has after
+        the warmup.
         """
         gap = self.due_step(round_) - (self.due_step(round_ - 1) if round_ else 0)
         if gap >= least:

@@ -53,9 +53,9 @@ class Collector:
         self.accepted: dict[str, SnapshotRecord] = {}
         self.rejected: dict[str, str] = {}
         self.payload_keys: set[str] = set()
-        """The keys of the deltas of all snapshots whose records can be read."""
+        """The payload keys in all readable snapshot records, whether accepted or rejected."""
         self._judged: dict[str, bytes] = {}
-        """The records judged, by learner. A rejected learner may publish the round again."""
+        """The last record judged, by learner. After a rejection a learner may send a new one."""
         self._node = node
         self._begin_merge()
 
@@ -125,9 +125,10 @@ class Collector:
     async def settle(self) -> bool:
         """End the collection. Return False if another node has committed the round and swept it.
 
-        Two contributions are summed early to make room for a third. If the third was then rejected,
-        the two are fetched and merged again, so that the same contributions always give the same
-        bytes. If one of them is gone while the round is still open, raises ``PayloadCorrupt``.
+        The first two contributions are summed before a third is fetched, to free their memory. That
+        sum is rounded differently from the usual merge of two, but the same contributions must
+        always give the same bytes. So if the third was rejected, the two are fetched and merged
+        again. If one of them is gone while the round is still open, raises ``PayloadCorrupt``.
         """
         if self.fold.sums_too_few:
             accepted = self._begin_anew()
@@ -169,7 +170,7 @@ class Collector:
         if verdict is None:
             self.rejected.pop(learner, None)
             self.accepted[learner] = record
-        # A missing payload is no fault if another node has committed the round and swept it.
+        # If another node has committed the round, its sweep explains a missing payload.
         elif verdict[0] != "missing" or not await self._node.exchange.readable_round(self.number):
             self._reject(learner, *verdict)
 

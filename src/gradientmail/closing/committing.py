@@ -19,9 +19,9 @@ from gradientmail.run import arrays_over
 from gradientmail.runtime.clock import Flag
 
 MOST_COUNTED = 2**53
-"""The cap on a run's sample count, so that no snapshot can make a record unreadable."""
+"""A run's sample count is capped at this number, so that it always fits into a record."""
 MOST_REJECTED = 10_000
-"""The most rejected learners that a record lists, which keeps it within its size limit."""
+"""A record lists at most this many rejected learners, so that it stays within its size limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +57,8 @@ class Committer:
         """Take the outer step and store its payloads; return the record and the new state.
 
         Finished parts are hashed while the rest is written. The outer state, the largest payload,
-        is uploaded while theta and the update are derived from it. ``merged`` is set when
-        everything is written, after the contributions are released.
+        is uploaded while theta and the update are derived from it. ``merged`` is set once the
+        contributions are released and all payloads are computed. Uploads may still be running then.
         """
         collector, number = closing.collector, closing.collector.number
         step = await self._node.offload(self._prepare, collector, state)
@@ -92,7 +92,7 @@ class Committer:
         return record, Held(record.version, payloads["theta"], payloads["outer"])
 
     async def _finish(self, number: int, step: _Step, merged: Flag) -> dict[str, Payload]:
-        """Upload the finished payloads while the others are written, then upload those."""
+        """Upload the finished payloads while the rest are computed, then upload the rest."""
         # Start with the largest payload, whose transfer takes longest.
         names = sorted(step.sealings, key=lambda name: -step.sealings[name].layout.nbytes)
         rest = {name for part in step.parts.follows for name in part.written}
@@ -141,9 +141,9 @@ class Committer:
     def _samples(self, closing: Closing) -> int | None:
         """The run's total of samples, including this round; None if the last record has no total.
 
-        Each contributor adds its steps since its previous contribution, times its current samples
-        per step. One that has restarted or has no recent contribution adds the samples of its
-        snapshot.
+        For each contributor, the total grows by the steps since its previous contribution,
+        multiplied by its current samples per step. If the contributor has restarted or has no
+        recent contribution, the total grows by the samples in its snapshot.
         """
         progress, left = self._node.watch.progress, dict(closing.collector.accepted)
         total = 0 if progress.latest is None else progress.latest.samples

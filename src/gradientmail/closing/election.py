@@ -36,10 +36,11 @@ class Election:
     async def wait(self, number: int) -> int | None:
         """Wait for this node's turn to close the round; return the number of its claim.
 
-        None when the round was committed by another node meanwhile, or this node is leaving.
+        Returns None if another node commits the round meanwhile, or if this node is leaving.
         """
         began = self._node.clock.now()
-        # The role is also free if this node closed the last round and failed to claim this one.
+        # In two cases this node reads the claims at once, and claims the round if nobody has: it
+        # has just joined, or it closed the last round and failed to claim this one.
         fresh = looked = self._fresh or self._closer == self._node.learner
         self._fresh = False
         claim = await self._node.exchange.last_claim(number) if looked else None

@@ -23,8 +23,11 @@ class Held:
     version: int
     theta: Payload
     outer: Payload | None
-    """None before the first commit, or if the outer state was lost. The momentum is then zero, and
-    theta serves as the master."""
+    """The outer optimizer's state; None before the first commit, or if it was lost.
+
+    Without it, the momentum is zero, and the outer step starts from ``theta`` instead of an
+    unrounded fp32 copy (the master).
+    """
     spare: memoryview | None = None
     """A scratch file for the next outer state, if ``outer`` cannot be overwritten."""
 
@@ -45,7 +48,7 @@ class Holding:
         self._node = node
         self._held: dict[int, Held] = {}
         self._damaged: set[int] = set()
-        """Rounds whose outer state failed to load. A second failure drops the momentum."""
+        """Rounds whose outer state failed to load. If it fails again, the momentum is reset."""
 
     def put(self, fragment: int, held: Held) -> None:
         """Hold what this node has committed."""

@@ -25,7 +25,7 @@ class RoundBuffers:
         self._own: Payload | None = None
         """This node's own delta, while the merge reads it."""
         self._first: Payload | memoryview | None = None
-        """The first contribution's memory, if it is a candidate for holding the sum."""
+        """The first contribution's memory, if the sum might be written over it."""
         self._decoded: memoryview | None = None
         """Where the newest contribution was decoded."""
         self._summed: memoryview | None = None
@@ -70,9 +70,9 @@ class RoundBuffers:
         prepared.
 
         Inputs can serve as outputs, because the outer step reads each element before it overwrites
-        it. If the commit fails, the closer redoes the round from the mailbox. If all snapshots are
-        ``final``, no input is reused: that outer step uses the new momentum's buffer as temporary
-        space for the delta.
+        it. If the commit fails, the closer redoes the round from the mailbox. ``final`` means that
+        all snapshots come from learners that are leaving. In that case no input is reused, because
+        the outer step needs the new momentum's buffer as temporary space.
         """
         fragment, over = self._fragment, dict[str, memoryview | None]()
         if not final:

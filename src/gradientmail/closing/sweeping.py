@@ -6,8 +6,8 @@ initial payloads and the round records stay.
 
 Usually the closer deletes keys that it already knows, which needs no listing. A thorough sweep
 lists three prefixes to find the rest: late snapshots, leftovers of a crash, and the payloads of a
-closer that lost a race. It runs when a node becomes the closer, after late snapshots, and once in
-4·P rounds.
+closer that lost a race. A thorough sweep runs when a node becomes the closer, after it has seen
+late snapshots, and every 4·P rounds.
 """
 
 from collections.abc import Iterable
@@ -17,7 +17,7 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 
 RACERS = 4
-"""The number of claims on the previous round that a sweep deletes without listing them."""
+"""A sweep also deletes this many claims on the previous round, without listing them first."""
 
 
 def known_keys(
@@ -36,7 +36,8 @@ def known_keys(
     """
     keys = [layout.snapshot_key(number, learner) for learner in snapshots]
     keys += payloads
-    # Losers of a race may claim late, so include one extra claim and those of the previous round.
+    # A node that loses a race may create its claim late. So also delete the claim after the
+    # closer's, and the claims of the previous round.
     keys += [layout.claim_key(number, attempt) for attempt in range(1, claims + 2)]
     if number > 0:
         keys += [layout.claim_key(number - 1, attempt) for attempt in range(1, RACERS + 1)]

@@ -66,7 +66,7 @@ class Syncer:
         """The sync times of the last rounds that this node committed."""
         self._commits_in_a_row = 0
         self._collectors: dict[int, Collector] = {}
-        """The collector of each open round. During a commit, the next round already collects."""
+        """The collector of each open round. A round opens while the previous one is committing."""
         self._sweeping: asyncio.Future[bool] | None = None
 
     def stop(self) -> None:
@@ -198,7 +198,8 @@ class Syncer:
     def _is_beginning(self, number: int) -> bool:
         """Whether the run has too few timing estimates to compute the regular grace."""
         known = self._watch.estimates
-        # Round 0 must not be among the recent rounds: its quorum time includes the nodes' startup.
+        # Round 0's quorum time includes the nodes' startup. So the estimates are not used until
+        # round 0 is no longer among the last ``RECENT`` rounds.
         return number <= RECENT or None in (known.step, known.quorum, known.sync)
 
     def _grace(self, collector: Collector) -> float:
@@ -220,10 +221,11 @@ class Syncer:
         )
         least = least_grace_seconds(estimates, gap=gap, poll_interval=poll_interval)
         if is_final and self._awaits_regular(collector):
-            # Use the shortest step time, because the others may include a pause for an evaluation.
+            # Use the shortest step time, because longer ones may include a pause for an evaluation.
             steps = filter(None, (estimates.step, *collector.step_times()))
             return max(longest(min(steps, default=None)), least)
-        if is_final:  # a leaving learner is waiting, and the missing learners were idle lately
+        if is_final:
+            # A learner is waiting to leave, and no missing learner was in the last two rounds.
             return least
         grace = grace_seconds(
             estimates,
@@ -234,7 +236,7 @@ class Syncer:
         return max(grace, least)
 
     def _awaits_regular(self, collector: Collector) -> bool:
-        """Whether the round lacks a live learner that was in one of the last two rounds."""
+        """Whether a live learner from either of the last two rounds has not reported yet."""
         history, missing = self._watch.progress.history, self._watch.live - collector.reported
         last = filter(None, map(history.get, (collector.number - 1, collector.number - 2)))
         return any(part.learner in missing for record in last for part in record.participants)

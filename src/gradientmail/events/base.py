@@ -34,7 +34,7 @@ class OfLearner(Event):
 
     learner: str
     among: tuple[str, ...] = ()
-    """All learners that have this event at the same moment; empty if ``SEVERAL`` or fewer do."""
+    """All learners that have this event at the same moment, if there are more than ``SEVERAL``."""
 
     @property
     def is_in_another(self) -> bool:
@@ -55,7 +55,7 @@ def of_each[E: OfLearner](kind: type[E], learners: Sequence[str]) -> list[E]:
 
 
 def together[E: OfLearner](events: Iterable[E]) -> list[E]:
-    """Group events that differ only by learner. Set ``among`` in groups larger than ``SEVERAL``."""
+    """Return the events, with ``among`` set where more than ``SEVERAL`` differ only by learner."""
     events, alike = list(events), dict[E, list[E]]()
     if len(events) <= SEVERAL:
         return events

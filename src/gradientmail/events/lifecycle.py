@@ -59,7 +59,7 @@ class BuffersStayLocal(Event):
 
     buffers: tuple[str, ...]
     infinite: bool = False
-    """Whether they stay local despite ``buffers="average"``, since all values are infinite."""
+    """True if ``buffers="average"`` was given, but all values of these buffers are infinite."""
 
     def __str__(self) -> str:
         are, them = ("buffer is", "it") if len(self.buffers) == 1 else ("buffers are", "them")
@@ -195,17 +195,17 @@ class RoundSuperseded(Event):
 
 @event_class(DEBUG)
 class RoundSeen(Event):
-    """A commit by any node, as this node learned of it."""
+    """This node has seen a new commit, its own or another node's."""
 
     round: int
     fragment: int
     version: int
     learners: tuple[str, ...]
-    """The learners whose deltas are in it."""
+    """The learners whose deltas are in the commit."""
     rejected: tuple[tuple[str, str], ...]
     cosine: float | None
     loss: float | None = None
-    """The mean loss of its first 32 learners; None unless they pass a loss to ``step``."""
+    """The mean loss of the first 32 ``learners``; None unless they pass a loss to ``step``."""
 
     def __str__(self) -> str:
         return f"round {self.round}: committed with {', '.join(self.learners)}"
@@ -297,7 +297,10 @@ class LearnerLost(OfLearner):
 
 @event_class(INFO)
 class LeasesLeftOver(Event):
-    """On joining, this node found leases of learners that are in none of the last rounds."""
+    """Some leases that existed when this node joined seem to be those of dead processes.
+
+    Their learners are in none of the last rounds.
+    """
 
     learners: tuple[str, ...]
 
@@ -324,7 +327,7 @@ class ClosingWaits(Event):
 
     rounds: tuple[int, ...]
     at_most_seconds: float
-    """Seconds without any commit after which the node leaves anyway."""
+    """If no commit comes for this many seconds, the node leaves anyway."""
 
     def __str__(self) -> str:
         rounds = ", ".join(map(str, self.rounds))

@@ -22,7 +22,7 @@ ROUND = f"{PREFIX}round"
 
 
 def metrics_of(event: Event) -> dict[str, float]:
-    """The event's numbers by name, with their round under ``ROUND``; empty for most events."""
+    """The event's metrics by name; the key ``ROUND`` holds its round. Most events have none."""
     numbers: dict[str, float | None]
     match event:
         case RoundSeen():

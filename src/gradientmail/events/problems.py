@@ -27,7 +27,7 @@ class ParametersNotFinite(Event):
     again: bool = False
     """Whether the same tensors were restored before, with no commit in between."""
     local_buffers: tuple[str, ...] = ()
-    """The model's buffers that the run does not hold, and so cannot restore."""
+    """The model's buffers that are not exchanged, and so cannot be restored."""
 
     def __str__(self) -> str:
         sick = tuple(name for name in self.tensors if name not in self.beyond)
@@ -122,7 +122,7 @@ class MomentumLost(Event):
     """The outer state of a fragment could not be read; its next round starts without momentum."""
 
     round: int
-    """The round that is closed without it."""
+    """The round that is closed without the outer state."""
     fragment: int
     error: str
 
@@ -190,7 +190,7 @@ class LearnerMissing(OfLearner):
 
 @event_class(WARNING)
 class TrainsAlone(Event):
-    """No other learner was in a run's first rounds, or has been seen since."""
+    """This node has seen no other learner since the run began."""
 
     learner: str
     rounds: int
@@ -213,7 +213,7 @@ class RoundWaits(Event):
 
     round: int
     seconds: float
-    """How long it has been open."""
+    """Seconds since this node judged the round's first snapshot."""
     accepted: tuple[str, ...]
     rejected: tuple[str, ...]
     missing: tuple[str, ...]
@@ -252,7 +252,7 @@ class AdaptersMerged(Event):
 
 @event_class(WARNING)
 class BuffersQuantized(Event):
-    """An older version created the run, which rounds the changes of buffers to 8 or 4 bits."""
+    """The run rounds changes of buffers to 8 or 4 bits, because an older version created it."""
 
     buffers: tuple[str, ...]
 
@@ -286,7 +286,7 @@ class NothingShared(Event):
     steps: int
     """How often ``step`` was called."""
     every: int
-    """Steps after which a round is due."""
+    """The number of steps from one round to the next."""
     fragments: int
     """The number of fragments to which this session contributed nothing."""
     of: int
@@ -337,7 +337,7 @@ class StateRestored(Event):
     moved: tuple[int, ...]
     """The fragments that were committed after the state was saved. They hold the newest commit."""
     steps_replaced: int
-    """The largest number of uncommitted local steps that any moved fragment lost."""
+    """The largest number of uncommitted local steps that any fragment in ``moved`` lost."""
 
     def __str__(self) -> str:
         moved = (

@@ -14,7 +14,7 @@ from gradientmail.runtime.daemon_calls import is_main_thread
 logger = logging.getLogger("gradientmail")
 
 QUIET_SECONDS = 300.0
-"""A repeated warning is always logged if this many seconds have passed since it was last logged."""
+"""A repeated warning is suppressed for at most this many seconds after it was last logged."""
 _DETAILS = re.compile(r"\([^()]*\)|(?<!\S)\S*\d\S*")
 """The parts of a sentence that vary between repetitions: parentheses, and words with digits."""
 
@@ -36,7 +36,7 @@ class EventLog:
         """For each topic: its count so far, its count when last logged, and when that was."""
 
     def __call__(self, event: Event) -> None:
-        """Log ``event``, unless other lines cover it."""
+        """Log ``event``, unless it is a suppressed repeat or another event's line includes it."""
         if isinstance(event, OfLearner) and event.is_in_another:
             return
         topic = None
@@ -74,7 +74,10 @@ class Announcer:
         self._log = EventLog()
         self._callbacks = [self._log if one is log_events else one for one in callbacks]
         self.detour: Callable[[Callable[[], None]], None] | None = None
-        """If set, the main thread has this function run the callbacks on another thread."""
+        """If set, this function takes over events announced on the main thread.
+
+        It runs their callbacks on another thread.
+        """
         self.running: list[Event] = []
         """The events whose callbacks have not returned yet."""
 
@@ -102,7 +105,7 @@ class Announcer:
 
 
 def in_words(error: BaseException) -> str:
-    """An error as the last line of a traceback shows it."""
+    """Format an error like the last line of a traceback."""
     return f"{type(error).__name__}: {error}" if str(error) else repr(error)
 
 

@@ -4,8 +4,8 @@ Shuffling writes the first byte of every element of a tensor, then the second by
 and so on. That puts the exponents side by side, where they compress well. The header is not
 shuffled, nor are tensors whose elements take one byte or less.
 
-Decompression does not trust its input. Its memory is bounded by the expected payload, whatever the
-stored bytes claim. It accepts exactly one frame (RFC 8878) and no trailing bytes.
+Decompression does not trust its input. Its memory use is bounded by the expected payload's size,
+whatever size the stored bytes claim. It accepts exactly one frame (RFC 8878) and no trailing bytes.
 """
 
 from collections.abc import Buffer, Callable, Mapping
@@ -180,8 +180,9 @@ def slice_unshuffle(source: memoryview, out: memoryview, width: int) -> None:
 def numpy_shuffle(source: memoryview, out: memoryview, width: int) -> None:
     """Shuffle by casts to uint8, which keep the lowest byte and are vectorized.
 
-    Byte ``i`` of an element is the lowest byte of the element read ``i`` bytes later. For the last
-    element that would read past the end, so it is copied separately.
+    To get byte ``i`` of every element, it views the source at an offset of ``i`` bytes, and casts
+    that view. The view would reach past the end of the last element, so that element is copied
+    separately.
     """
     numpy = _numpy()
     count, step = source.nbytes // width, _CHUNK // width

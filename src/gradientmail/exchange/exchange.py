@@ -1,11 +1,13 @@
 """The protocol's operations: writes records and payloads, and validates them on reading.
 
 A write succeeds, loses a race, or has an unknown outcome. A lost race is a value that the caller
-must check. The mailbox below retries an unknown outcome (``MailboxUnavailable``). If an earlier
-attempt may have succeeded without an answer, the object is read back and compared.
+must check. If the outcome is unknown (``MailboxUnavailable``), the underlying mailbox retries the
+write. An earlier attempt may have succeeded although its answer was lost, so an object that already
+exists is read back and compared.
 
-The exchange caches each payload that it made or fetched for as long as anything refers to it. So it
-never downloads a payload that is still in memory, and two users of one version share one buffer.
+Each payload that the exchange makes or fetches stays cached for as long as anything refers to it.
+So the exchange never downloads a payload that is still in memory, and two users of one version
+share one buffer.
 """
 
 import asyncio
@@ -61,7 +63,7 @@ class Exchange:
     # Payloads
 
     async def hash_written(self, sealing: Sealing) -> None:
-        """Hash as much of the payload as is written.
+        """Hash the part of the payload that has been written so far.
 
         Calls for one payload must not overlap. A payload that will be compressed is hashed by
         ``seal`` instead.
@@ -187,7 +189,7 @@ class Exchange:
                 try:
                     return payload, looking.result()
                 finally:
-                    del looking  # its error refers to this frame, and would keep the payload
+                    del looking  # its error refers to this frame, and keeps the payload alive
             payload = await self._open(stored, ref, payload_layout, self.take)
         return payload, await look(payload)
 
@@ -223,7 +225,8 @@ class Exchange:
         """The run's manifest, or None if absent. Raises ``ProtocolError`` if it is invalid."""
         with suppress(ProtocolError):
             return await self._record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
-        # A proxy may have answered in place of the store. A listing fails for as long as it does.
+        # The invalid bytes may come from a proxy that answers in place of the store. While that
+        # lasts, listings fail too. So read the manifest again after a listing has succeeded.
         await self.mailbox.list(layout.MANIFEST)
         return await self._record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
 
@@ -257,9 +260,9 @@ class Exchange:
         return ""
 
     async def rounds_from(self, number: int) -> list[int]:
-        """List the rounds from ``number`` upward whose key exists, even if its record is invalid.
+        """List the rounds that have a key in the mailbox, from ``number`` upward.
 
-        The result is sorted.
+        The result is sorted. It includes rounds whose record is invalid.
         """
         after = layout.round_key(number - 1) if number else ""
         keys = await self.mailbox.list(layout.ROUNDS, after=after)
@@ -313,7 +316,7 @@ class Exchange:
         return await self.mailbox.put_if_absent(key, record.to_bytes())
 
     async def snapshots(self) -> list[tuple[int, str]]:
-        """The round and learner of every snapshot record, including late ones of closed rounds."""
+        """List the round and learner of every snapshot record, even if its round has closed."""
         keys = await self.mailbox.list(layout.SNAPSHOTS)
         parsed = (layout.parse_snapshot_key(key) for key in keys)
         return [found for found in parsed if found is not None]
@@ -332,7 +335,7 @@ class Exchange:
         return data is not None and _learner_of(data) == learner
 
     async def last_claim(self, number: int | None) -> tuple[int, str | None] | None:
-        """Number and learner of the newest claim, None without one. Claims count from 1.
+        """Return the newest claim's number (from 1) and learner, or None if there is no claim.
 
         If the claim cannot be decoded, the learner is None, and the claimant never counts as live.
         """

@@ -129,7 +129,7 @@ def sequence(reader: Reader, limit: int | None = None) -> Reader:
 
 
 def or_default(reader: Reader, default: object) -> Reader:
-    """Like ``reader``, but a bad value becomes ``default``. For members that only people read."""
+    """Like ``reader``, but a bad value becomes ``default``. Use it for informational fields."""
 
     def read(value: object, where: str) -> Any:
         try:

@@ -1,8 +1,9 @@
 """The keys of a run. No other module builds or parses them.
 
-Keys are relative to the run's prefix. A builder raises ``ValueError`` for an argument that cannot
-be part of a key. A parser returns None for any key that its builder could not have made, such as a
-user's notes, a folder marker, a number of another width or an invalid id.
+Keys are relative to the run's prefix. A function that builds a key raises ``ValueError`` for an
+argument that cannot be part of one. A function that parses a key returns None for any key that this
+module could not have built. Examples are a user's own file, a folder marker, and a key with an
+invalid id or the wrong number of digits.
 
 Round and beat numbers have ten digits, so that their keys sort in numeric order. Fragment and claim
 numbers are padded to three digits, and grow longer from 1000 on.
@@ -25,8 +26,10 @@ SNAPSHOTS = "snapshots/"
 CLAIMS = "claims/"
 LEASES = "leases/"
 SWEPT = "leases/_swept/"
-"""The prefix of the notes that record the highest beat number that a sweep has deleted. It cannot
-clash with a learner's prefix, because ids cannot contain ``_``."""
+"""The prefix of sweep notes. A note records the highest beat number that a sweep has deleted.
+
+The prefix cannot clash with a learner's, because ids cannot contain ``_``.
+"""
 STOPS = "leases/_stop/"
 """The prefix of stop requests. Every node sees them when it lists the leases."""
 BLOBS = "blobs/"
@@ -105,7 +108,8 @@ def check_name(name: str, what: str) -> str:
     """Check a user's name for a unit or a barrier, which becomes one part of a key.
 
     Raises ``ValueError`` if it is empty, ``.`` or ``..``, or has a ``/`` or a control character,
-    and ``TypeError`` if it is not a string. The messages call it ``what``.
+    and ``TypeError`` if it is not a string. ``what`` describes the name in the error message, as in
+    "barrier name".
     """
     if not isinstance(name, str):
         raise TypeError(f"{what} {name!r} is not a string")
@@ -147,7 +151,7 @@ def _stored(sha256: str, ext: str) -> str:
 
 
 def round_key(r: int) -> str:
-    """The commit of round ``r``."""
+    """The key of the record of round ``r``."""
     return f"{ROUNDS}{_long(r, 'round')}.json"
 
 
@@ -158,7 +162,7 @@ def parse_round_key(key: str) -> int | None:
 
 
 def snapshot_key(r: int, learner: str) -> str:
-    """The snapshot of ``learner`` for round ``r``."""
+    """The key of the snapshot record of ``learner`` for round ``r``."""
     return f"{SNAPSHOTS}{_long(r, 'round')}/{check_learner_id(learner)}.json"
 
 
@@ -169,7 +173,7 @@ def parse_snapshot_key(key: str) -> tuple[int, str] | None:
 
 
 def claim_key(r: int | None, n: int) -> str:
-    """The ``n``-th claim (from 1) on round ``r``, or on creating the run if ``r`` is None."""
+    """The key of claim ``n`` (from 1) on round ``r``, or on creating the run if ``r`` is None."""
     return f"{CLAIMS}{'manifest' if r is None else _long(r, 'round')}/{_short(n, 'claim', 1)}.json"
 
 
@@ -187,7 +191,7 @@ def beats_prefix(learner: str) -> str:
 
 
 def beat_key(learner: str, n: int) -> str:
-    """Beat ``n`` (from 0) of the lease of ``learner``."""
+    """The key of beat ``n`` (from 0) of the lease of ``learner``."""
     return f"{beats_prefix(learner)}{_long(n, 'beat')}.json"
 
 
@@ -215,7 +219,7 @@ def parse_swept_key(key: str) -> int | None:
 
 
 def stop_key(after: Literal["round", "samples"], number: int) -> str:
-    """The request to stop after round ``number``, or after ``number`` samples in all."""
+    """The key of a request to stop after round ``number``, or after ``number`` samples in all."""
     if not 0 <= number < 10**18:
         raise ValueError(f"{after} {number} is not between 0 and 10**18")
     return f"{STOPS}{after}-{number}.json"
@@ -279,7 +283,7 @@ def parse_blob_key(key: str) -> BlobKey | None:
 
 
 def unit_key(unit: str) -> str:
-    """The claim on a unit of a shared queue. The id is normalized to NFC."""
+    """The key of the claim on a unit of a shared queue. The id is normalized to NFC."""
     return check_key(UNITS + unicodedata.normalize("NFC", check_name(unit, "unit id")))
 
 
@@ -289,7 +293,7 @@ def arrivals_prefix(name: str) -> str:
 
 
 def arrival_key(name: str, learner: str) -> str:
-    """The arrival of ``learner`` at the barrier ``name``."""
+    """The key that marks the arrival of ``learner`` at the barrier ``name``."""
     return check_key(arrivals_prefix(name) + check_learner_id(learner))
 
 

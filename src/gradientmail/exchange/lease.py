@@ -3,14 +3,14 @@
 A learner creates a numbered beat at intervals and deletes its older ones.
 
 If two processes have the same learner id, the newer process keeps it, so that a restart is never
-blocked. Each process writes its own random token into its beats. It also lists the tokens of the
-processes that it knows to be older: its predecessor, and those that the predecessor listed. A
-process has been replaced if another process lists its token, or if its last beat is gone and an
-unknown process has a beat.
+blocked. Each process writes its own random token into its beats. Each beat also lists the tokens of
+the processes known to be older: the writer's predecessor, and those that the predecessor listed. A
+process knows that it has been replaced if it finds its own token in such a list. It draws the same
+conclusion if its last beat is gone and it finds a beat of an unknown process.
 
 Beat numbers alone do not show which process is newer. Suppose that A is paused, B replaces it and
 leaves, and C starts. B has deleted all beats, so C begins at 1, below A's number. When A wakes, it
-finds its last beat gone and stops. If C sees A's high beat, it continues above it.
+finds its last beat gone and stops. If C sees A's higher beat number, C continues above that number.
 
 A killed process leaves its beats behind. A closer sweeps them once they have not changed for
 ``kept_seconds``. A process that was only paused for that long continues with its next beat. It must
@@ -33,21 +33,22 @@ LAST_BEAT = layout.MAX_ROUND // 2
 """The highest valid beat number. Renewals never reach it, so a higher beat is garbage."""
 
 LAST_FIRST = LAST_BEAT - 10**8
-"""A lease begins at this beat number at most, which leaves room for a hundred million renewals."""
+"""A lease's first beat has at most this number, to leave room for a hundred million renewals."""
 
 LAST_SWEPT = LAST_BEAT // 2
 """A sweep's note never exceeds this number, so that a garbage key cannot use up all numbers."""
 
 MOST_OLDER = 64
-"""The most tokens of older processes that a beat lists; the oldest are dropped first."""
+"""A beat lists at most this many tokens of older processes. The oldest are dropped first."""
 
 LONGEST_TOKEN = 64
-"""The longest token that a beat lists, in characters. It keeps beats within ``SMALL_LIMIT``."""
+"""A beat lists only tokens of up to this many characters, to stay within ``SMALL_LIMIT``."""
 
 MOST_LOOKS = 8
-"""``acquire`` lists beats up to this many times if listed ones are gone when it reads them.
+"""``acquire`` repeats its listing, up to this many times in all, while beats keep vanishing.
 
-That happens if the listing lags, or if another process renews meanwhile.
+If the listing lags, or if another process renews meanwhile, a listed beat can be gone by the time
+it is read.
 """
 
 
@@ -77,7 +78,7 @@ class Lease:
         self._turn = asyncio.Lock()
         self._older: tuple[str, ...] = ()
         self._shown = 0
-        """This process's newest beat when it last checked for another process."""
+        """The number of this process's newest beat at its last check for a rival with its id."""
         self._looked_at, self._noted = now(), 0
         """The time of that check, and the number in the sweep's note at that time."""
         self._released = self._replaced = False
@@ -104,7 +105,7 @@ class Lease:
                 return
             # This is the first try, or a paused process wrote a higher beat since the listing.
             self._learn_of(found.values())
-            # Read the note after the beats, since a sweep writes it before it deletes them.
+            # Read the note after the beats, because a sweep writes its note before deleting beats.
             noted = max(_noted(await self._mailbox.list(layout.SWEPT)), default=0)
             first = max([*numbers, taken, noted]) + 1 + lost
             if first > LAST_FIRST and look < MOST_LOOKS:
@@ -140,8 +141,8 @@ class Lease:
         # Read only the newest beats: without permission to delete, they pile up. Always read our
         # previous beat, since a lagging listing may lack it.
         read = {*numbers[-MOST_OLDER:], *([self._shown] if self._shown else [])}
-        # Read our own beat last. Before another process deletes it, that process writes a beat
-        # that lists our token.
+        # Read our own beat last. A process that replaces us first writes a beat that lists our
+        # token, and only then deletes our beat.
         found, gone = await self._beats(sorted(read, key=lambda n: (n == self._shown, n)))
         others = {n: beat for n, beat in found.items() if beat.token != self._token}
         own = found.keys() - others.keys()
@@ -150,7 +151,7 @@ class Lease:
         if self._is_replaced(others, lost, noted):
             self._replaced = True
             await self._remove([*own, *([number] if written else [])])
-            return 0  # the newer process skips any beat that remains
+            return 0  # if a beat remains, the newer process skips its number
         furthest = max(found, default=0)
         if furthest > self.beat or not written:
             self._learn_of(beat for n, beat in others.items() if n > self.beat)
@@ -179,8 +180,8 @@ class Lease:
     def _may_be_swept(self, lost: int, noted: int) -> bool:
         """Whether a sweep may have deleted the last beat.
 
-        A sweep deletes only beats that have long been unchanged. It also raises the number in its
-        note, at least to that of the highest beat that it deletes.
+        A sweep deletes only beats that have long been unchanged. It also increases the number in
+        its note, to at least the highest beat number that it deletes.
         """
         silent = self._now() - self._looked_at
         return silent > KEPT_SECONDS / 2 and noted >= lost and noted > self._noted
@@ -222,7 +223,7 @@ class Lease:
         return [n for _, n in layout.beats_among(key for key in keys if key.startswith(own))]
 
     def _learn_of(self, beats: Iterable[Beat]) -> None:
-        """Add the writers of these beats, and the processes they list, to the older processes."""
+        """Add each beat's own token, and the tokens that it lists, to ``_older``."""
         tokens = [t for beat in beats for t in (beat.token, *(beat.after or ())) if t]
         known = dict.fromkeys([*tokens, *self._older])
         named = (t for t in known if t != self._token and len(t) <= LONGEST_TOKEN)
@@ -291,7 +292,7 @@ async def sweep_beats(mailbox: Mailbox, beats: Sequence[str]) -> None:
     """
     numbers = [number for _, number in layout.beats_among(beats) if number <= LAST_SWEPT]
     noted = _noted(await mailbox.list(layout.SWEPT))
-    # The note always rises, so that a paused process can see that there was a sweep.
+    # Every sweep increases the note's number, so that a paused process can detect the sweep.
     furthest = min(max([*numbers, *(number + 1 for number in noted)], default=0), LAST_SWEPT)
     if furthest not in noted:
         await mailbox.put_if_absent(layout.swept_key(furthest), b"{}")

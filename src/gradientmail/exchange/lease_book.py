@@ -36,7 +36,7 @@ class LeaseBook:
         """By learner: its newest beat, and when that was first seen."""
         self._observed_at = -math.inf
         self._live: frozenset[str] = frozenset()
-        """The learners that were live when last computed. The set is valid until ``_first_end``."""
+        """The cached set of live learners. It is valid until ``_first_end``."""
         self._first_end = math.inf
         """No lease in ``_live`` expires before this time. Renewals only postpone the expiry."""
         self._live_when_listed = self._live
@@ -120,8 +120,8 @@ class LeaseBook:
         """Extend all leases by the time in which this node could observe nothing.
 
         After an outage of the store or a pause of this process, every beat seems old. The other
-        learners either could not renew, or renewed without this node seeing it. So a gap between
-        two listings counts as half a timeout at most.
+        learners either could not renew, or renewed without this node seeing it. So at most half a
+        timeout of the time between two listings counts against a lease.
         """
         blind = now - self._observed_at - self._timeout / 2
         if 0 < blind < math.inf:

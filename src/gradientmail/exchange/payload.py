@@ -43,7 +43,7 @@ class Slot:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the data."""
+        """The size of the tensor's data in bytes."""
         return self.stop - self.start
 
 
@@ -96,19 +96,20 @@ class PayloadLayout:
 
     @property
     def most_header(self) -> int:
-        """Bytes of the longest header accepted. Other writers may add padding and free text."""
+        """The size limit for a header, in bytes. Other writers may add padding and free text."""
         return 8 * len(self.header) + 2**16
 
     @property
     def most_bytes(self) -> int:
-        """Bytes of the largest payload accepted."""
+        """The size limit for a whole payload, in bytes."""
         return self.nbytes - len(self.header) + _LENGTH_BYTES + self.most_header
 
     def check(self, buffer: Buffer) -> Mapping[str, Slot]:
         """Return the slots of ``buffer``, or raise ``PayloadCorrupt`` if its tensors differ.
 
-        Any valid header is accepted, even one with another order, padding or free text. The data is
-        not read. Memory use is bounded by ``most_header``, whatever the bytes are.
+        Any valid header is accepted, even if it orders the tensors differently, or has padding or
+        free text. The data is not read. Memory use is bounded by ``most_header``, whatever the
+        bytes are.
         """
         view = memoryview(buffer).cast("B")
         try:

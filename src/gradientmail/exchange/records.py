@@ -1,11 +1,11 @@
 """The JSON objects of a run as frozen values, and their canonical bytes.
 
-Each field has its name in the wire format, and is annotated with the reader that checks it. A field
-with a default is optional: it is left out while it is empty, and older versions ignore it.
+Each field has the same name as in the wire format, and is annotated with the reader that checks it.
+A field with a default is optional: it is left out while it is empty, and older versions ignore it.
 
 A constructor raises ``ValueError`` if its members contradict each other, so that no node writes
-what another would refuse. The caller checks whatever needs more than the record, such as whether
-its payloads exist.
+what another would refuse. Checks that need more than the record itself, such as whether its
+payloads exist, are left to the caller.
 """
 
 from collections.abc import Buffer, Mapping
@@ -104,7 +104,7 @@ class Ref:
     size: _Count
 
     def __post_init__(self) -> None:
-        """Refuse a key that is not a payload's, or names another sha256."""
+        """Refuse a key that is not a payload's key, or whose hash differs from ``sha256``."""
         if self.blob.sha256 != self.sha256:
             raise ValueError(f"payload {self.key} is recorded with another sha256, {self.sha256}")
 
@@ -203,9 +203,12 @@ class Beat(_Record):
 
     token: Annotated[str | None, optional(_token)] = None
     after: Annotated[tuple[str, ...] | None, optional(sequence(_token))] = None
-    """Tokens of older processes with this id, newest first. None if an older library wrote it."""
+    """The tokens of older processes with this id, newest first.
+
+    None if an earlier version of the library wrote the beat.
+    """
     at: _WallTime = None
-    """Seconds since 1970 by the learner's clock, for people."""
+    """Seconds since 1970 by the learner's clock. The protocol does not depend on it."""
 
     @override
     def to_bytes(self) -> bytes:
@@ -268,7 +271,7 @@ class Update:
 
     payload: _Ref
     theta_digest: _Sha256
-    """The sha256 of the uncompressed theta payload that results from applying the update."""
+    """The sha256 of the parameters' uncompressed payload after the update is applied."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ class Payload:
     buffer: memoryview
     slots: Mapping[str, Slot]
     squares: Mapping[str, float] | None = None
-    """``Σ x²`` of each tensor, if it was computed with the payload."""
+    """Each tensor's sum of squares, if that was computed when the payload was made."""
     sole: bool = False
     """Whether this process made the buffer and the store holds no view of it."""
 

@@ -1,4 +1,4 @@
-"""The hooks of the callback for Lightning, which is published as two packages."""
+"""The hooks that the callbacks for ``lightning`` and ``pytorch_lightning`` share."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -39,7 +39,7 @@ class LightningHooks:
         self._member = Membership(mailbox, count, options)
         self._submodule = submodule
         self._state: dict[str, Any] = {}
-        """The saved session state. It is kept here before joining, and after an exception."""
+        """The session's state while no session is open: before joining, or after an exception."""
         self._losses: list[Any] = []
         self._global_step = 0
         self._stepped = False
@@ -89,7 +89,10 @@ class LightningHooks:
     def on_train_batch_end(
         self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        """Count the batch, and a step if any optimizer made one. Leave after the last batch."""
+        """Count the batch. If any optimizer has stepped, count a step too.
+
+        After the last batch, leave the run.
+        """
         if self.session is None:
             return
         if batch is not None:
@@ -134,7 +137,7 @@ class LightningHooks:
                 _save_last(trainer, saver)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
-        """Leave at once. A checkpoint that is saved on exceptions still gets the state."""
+        """Leave the run at once. Keep the session's state if a checkpoint will be saved now."""
         self._unhook()
         savers = trainer.checkpoint_callbacks
         wanted = any(getattr(saver, "save_on_exception", False) for saver in savers)
@@ -171,7 +174,10 @@ def _is_last_batch(trainer: Any) -> bool:
 
 
 def _save_last(trainer: Any, saver: Any) -> None:
-    """Make a ``ModelCheckpoint`` save its newest files again, except those chosen by a metric."""
+    """Make a ``ModelCheckpoint`` save its latest checkpoints again.
+
+    Checkpoints that it keeps for their monitored metric are left alone.
+    """
     metrics = saver._monitor_candidates(trainer)
     if saver.monitor is None and saver.save_top_k != 0:
         saver._save_none_monitor_checkpoint(trainer, metrics)

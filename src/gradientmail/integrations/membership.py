@@ -33,7 +33,7 @@ class Membership:
     def __init__(
         self, mailbox: Mailbox | str | Path, count: Count, options: Mapping[str, Any]
     ) -> None:
-        """``options`` are those of ``Session``; a wrong name is a ``TypeError`` at once."""
+        """``options`` are passed to ``Session``. An unknown name raises ``TypeError`` at once."""
         known = inspect.signature(Session).parameters.keys() - {"model", "mailbox"}
         if unknown := sorted(options.keys() - known):
             raise TypeError(
@@ -93,7 +93,8 @@ class Membership:
         """End an optimizer step over the batches counted since the last one."""
         samples, self._samples = self._samples, 0
         if self.session is not None and not skipped:
-            # Count a step without labels too: it moves the parameters, and ranks must stay in sync.
+            # Count a step even if its batches had no labels. It still moves the parameters, and all
+            # ranks must count the same steps.
             self.session.step(samples=max(int(samples), 1), loss=loss)
 
     @property

@@ -1,7 +1,7 @@
 """A callback for the ``Trainer`` of transformers, and for TRL's trainers.
 
-``Trainer`` does not pass a callback the batches, the loss of a step, or the checkpoint that it
-resumes from. It also calls its own loggers before a user's callbacks. So this callback finds the
+A callback is not given the batches, the loss of a step, or the checkpoint that training resumes
+from. ``Trainer`` also calls its own loggers before a user's callbacks. So this callback finds the
 trainer that calls it, and wraps four of the trainer's methods during training.
 """
 
@@ -40,8 +40,8 @@ class GradientMailCallback(TrainerCallback):
     """Makes a ``Trainer``, with all its processes, a node of the run in ``mailbox``.
 
     It leaves the run after the last step, before the trainer evaluates and saves. The last
-    checkpoint therefore holds the newest commit, and competes for best checkpoint with that
-    commit's metrics.
+    checkpoint therefore holds the newest commit. When the trainer chooses the best checkpoint, it
+    judges the last one by that commit's metrics.
 
     Args:
         mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
@@ -118,13 +118,13 @@ class GradientMailCallback(TrainerCallback):
     on_log = on_save = on_evaluate
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Release the trainer. It may have loaded its best model, so write no commit into it."""
+        """Detach without writing a commit: the trainer may have loaded its best checkpoint."""
         self._detach()
 
     def _finish(self, args: Any, state: Any, control: Any) -> None:
         """Close the session, and ask the trainer to evaluate and save the final commit.
 
-        With a per-epoch strategy, the trainer does so without being asked.
+        If the trainer evaluates and saves once per epoch, it does both without being asked.
         """
         # A schedule-free optimizer rewrites the weights in ``eval``. Call it before closing, so
         # that the model ends with the last commit.

@@ -15,7 +15,7 @@ from gradientmail.training.learner import Learner, Outlook
 MEETING_SECONDS = 0.1
 """Meetings are scheduled at most this many seconds apart, rounded up to whole steps.
 
-That is hundreds of times as long as an idle meeting takes.
+That is hundreds of times the duration of a meeting that has nothing to do.
 """
 MEETINGS_IN_GAP = 4
 """At least this many meetings are scheduled per round, because only a meeting applies a commit."""
@@ -64,7 +64,7 @@ class Leader(Rank):
             self._skipped = None
 
     def _skip_meeting(self) -> None:
-        """Cancel the next meeting, unless a round will be due by then.
+        """Tell the followers that the next meeting is cancelled, unless a round is due by then.
 
         If possible, the message is sent a step early, so that no follower has to wait for it.
         """

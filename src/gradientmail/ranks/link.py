@@ -8,9 +8,9 @@ Ctrl-C ends every wait. When a rank leaves or dies, every wait on every rank end
 ``SessionClosed``. Three properties of gloo shape the code:
 
 * A wait for a collective may time out and be repeated. Messages are therefore collectives.
-* A wait for ``send`` or ``recv`` that times out closes all connections of the group. That is the
-  only way to end the waits of other threads, and ``Channel.disconnect`` uses it.
-* A transfer whose peer dies halfway waits for the whole timeout. Transfers therefore run on a
+* If a wait for ``send`` or ``recv`` times out, all connections of the group close. That is the only
+  way to end the waits of other threads, and ``Channel.disconnect`` uses it.
+* If the peer dies during a transfer, the wait lasts the whole timeout. Transfers therefore run on a
   thread that can be abandoned. The *tripwire* detects the death: it is a collective that stays
   pending until a connection closes.
 """
@@ -36,7 +36,7 @@ from gradientmail.ranks.rendezvous import Members, turns
 from gradientmail.runtime.lanes import Lanes
 
 FRAME_BYTES = 4096
-"""A message travels in a frame of this many bytes. One that does not fit follows as a transfer."""
+"""A message travels in a frame of this many bytes. A larger one is sent in a separate transfer."""
 LENGTH_BYTES = 8
 """This many bytes at the start of a frame hold the message's length."""
 TURN_SECONDS = 0.25
@@ -85,8 +85,9 @@ class Link:
     def check(self) -> None:
         """Raise ``SessionClosed`` if a rank has left.
 
-        A rank's forked children keep its sockets open, so the tripwire may miss that it has left.
-        This method therefore also checks for the note that ``fail`` leaves in the store.
+        If a rank has forked, its children keep the sockets open, and the tripwire may miss that the
+        rank has left. This method therefore also checks for the note that ``fail`` leaves in the
+        store.
         """
         tripwire = self._tripwire
         if self._reason or (tripwire is not None and tripwire.is_completed()) or self._note():
@@ -159,7 +160,7 @@ class Channel:
         self._broadcast_options = _from_leader(dist.BroadcastOptions())
         self._gather_options = _from_leader(dist.GatherOptions())
         self._broadcast: Any = None
-        """The broadcast of ``_order`` that has not been waited for."""
+        """The broadcast of ``_order`` that may still be running, if any."""
         self._moving: list[Any] = []
         """Keeps running transfers alive: gloo writes into their tensors even after an error."""
 

@@ -32,7 +32,7 @@ class Order(NamedTuple):
     method: Callable[..., Any]
     arguments: tuple[Any, ...]
     unused: list[int]
-    """The numbers that identify snapshots and staged commits which the ranks may now release."""
+    """The ranks may now release the snapshots and staged commits that have these numbers."""
 
 
 class _Snapshot(NamedTuple):
@@ -53,7 +53,7 @@ class Part:
     def __init__(
         self, link: Link, model: object, buffers: object, callbacks: Iterable[Callback]
     ) -> None:
-        """Leave the model unchecked until ``bind``: an error in an order reaches all ranks."""
+        """Do not check the model yet. ``bind`` does that, and its errors reach all ranks."""
         self._link, self._model, self._buffers = link, model, buffers
         self._announce = Announcer(
             tuple(one for one in callbacks if not link.index or one is not log_events)
@@ -163,7 +163,7 @@ class Part:
         return {name: (float(total), count) for name, (total, count) in sums.items()}
 
     def scatter(self, number: int, names: Sequence[str], whole: Arrays | None = None) -> bool:
-        """Stage this rank's pieces of ``whole``; return whether its devices had room for them."""
+        """Copy this rank's pieces of ``whole`` to its devices; return whether they all fit."""
         hops = list(self._layout.scattering(names, self._link.index))
         own = [(name, self._pieces[name]) for name in names]
         slots = self._slots([*own, *((hop.name, hop.piece) for hop in hops)], whole)

@@ -20,7 +20,7 @@ most frequent message, and a plain tuple is the quickest to pickle.
 
 
 class Opening(NamedTuple):
-    """Begins a meeting. Each follower answers with its count of samples since the last opening."""
+    """Begins a meeting. Each follower answers with its count of samples since the last meeting."""
 
     call: Call
 
@@ -58,7 +58,7 @@ class Rank(ABC):
     def __init__(self, link: Link, part: Part) -> None:
         self.link, self.part = link, part
         self.outlook = Outlook()
-        """The run as of the last meeting, the same on all ranks."""
+        """The state of the run as of the last meeting, the same on all ranks."""
         self._steps_left = 0
         self._is_meeting = False
 

@@ -1,8 +1,9 @@
 """How the ranks of a node find each other, through the store of the default process group.
 
 The store may hold keys of earlier sessions and of processes that ``torchrun`` has replaced. Each
-follower therefore posts a random name as its greeting. The leader uses that name as a key, and
-stores a new prefix for the session's keys under it. Processes outside the node take no part.
+follower therefore posts a random name as its greeting. The leader chooses a new prefix for the
+session's keys, and replies by storing that prefix under the follower's name. Processes outside the
+node take no part.
 """
 
 import logging
@@ -100,7 +101,7 @@ def _greet(store: dist.Store, leader: int, timeout: float) -> str:
 
 
 def turns(seconds: float, timeout: float, awaited: Callable[[], str]) -> Iterator[None]:
-    """Yield once per turn of a polling loop in which the caller waits ``seconds`` each turn.
+    """Drive a polling loop. The caller must wait ``seconds`` in each turn of the loop.
 
     After ``HINT_SECONDS`` it logs a warning, and after ``timeout`` it raises ``TimeoutError``. Both
     messages include ``awaited()``. It counts turns and reads no clock, so that a job does not time

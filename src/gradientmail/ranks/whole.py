@@ -27,7 +27,7 @@ from gradientmail.training.metrics import check_count
 
 
 class _Staged(dict[str, Array]):
-    """A handle on the ranks' staged pieces. When it is garbage-collected, they can be released."""
+    """A handle on the pieces that the ranks have staged. Dropping it releases the pieces."""
 
     number: int
     is_on_device: bool
@@ -141,7 +141,7 @@ class WholeParameters(Parameters):
         return super().carry_over(staged, origin, share)
 
     def ping(self) -> None:
-        """``SessionClosed`` if a rank has left, or does not answer within the group's timeout."""
+        """Raise ``SessionClosed`` if a rank has left, or does not answer within the timeout."""
         if not self._background.locked():  # a running transfer detects a lost rank too
             self._order_in_background(Part.ping)
 
@@ -188,7 +188,7 @@ class WholeParameters(Parameters):
                 raise
 
     def take_unused(self) -> list[int]:
-        """Release this rank's copies that nothing refers to, and return their numbers."""
+        """Release this rank's unreferenced snapshots and staged commits; return their numbers."""
         unused: list[int] = []
         with suppress(IndexError):  # another thread may empty the queue meanwhile
             while self._unused:

@@ -21,9 +21,10 @@ def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | N
 
 
 def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> list[float | None]:
-    """The run's speed at each record: the sum of its learners' rates since their last record.
+    """The run's speed at each record: the sum of the speeds of the record's learners.
 
-    If a record has more than ``most`` learners, the sum is extrapolated from the first ``most``.
+    A learner's speed is measured from the previous record in which it took part. If a record has
+    more than ``most`` learners, the sum is extrapolated from the first ``most``.
     """
     last: dict[str, tuple[float, Participant]] = {}
     found: list[float | None] = []

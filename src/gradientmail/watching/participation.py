@@ -59,8 +59,8 @@ class _Streak:
 class Movement:
     """Detects deltas that never change, such as those of a model that is not being trained.
 
-    Each fragment is compared with its own last delta, so that frozen fragments beside trained ones
-    do not count.
+    Each delta is compared with the previous delta of the same fragment. Any change resets the
+    count, so a model is not reported if only some of its fragments are frozen.
     """
 
     def __init__(self, fragments: int) -> None:
@@ -84,7 +84,7 @@ class Movement:
 
 
 class Attendance:
-    """The participation that the records so far show. Used on the loop's thread."""
+    """Tracks which learners take part in the rounds. Used on the loop's thread."""
 
     def __init__(self, always_parallel: Collection[int] = ()) -> None:
         """The cosines of the fragments in ``always_parallel`` are ignored."""
@@ -94,11 +94,14 @@ class Attendance:
         self._alike = _Streak()
         """The rounds in a row whose deltas were parallel, with their cosines."""
         self._alone = 0
-        """Rounds so far without another learner; -1 once there may have been one."""
+        """The number of rounds, from round 0 on, in which this learner has been alone.
+
+        It becomes -1 if another learner appears, or if this node did not see the earlier rounds.
+        """
         self.may_be_alone = False
-        """Whether ``TrainsAlone`` is due, unless a fresh listing shows another lease."""
+        """Whether ``TrainsAlone`` is due. A fresh listing of the leases must still confirm it."""
         self.suspects: set[str] = set()
-        """The learners that are due for a report."""
+        """The learners that have missed enough rounds to be reported now."""
 
     def observe(self, record: RoundRecord, live: Collection[str]) -> None:
         """Count the next record, given the learners that were live."""
@@ -143,7 +146,10 @@ class Attendance:
     def missing(
         self, live: Collection[str], own: str, explain: Callable[[], str]
     ) -> list[LearnerMissing]:
-        """Events for the suspects that are still live. ``explain`` gives the cause for ``own``."""
+        """Return an event for each of the ``suspects`` that is still live.
+
+        ``own`` is this node's learner. If it is among them, ``explain`` says why it missed rounds.
+        """
         told, self.suspects = sorted(self.suspects & set(live)), set()
         return together(
             self._event(who, explain if who == own else lambda: _SILENT) for who in told
@@ -232,7 +238,10 @@ class Waiting:
         self._next = 0.0
 
     def overdue(self, now: float, patience: float) -> float | None:
-        """The seconds since the first snapshot, if a report is due now."""
+        """If a report is due, return the seconds since the first call; else None.
+
+        The first report is due after ``patience`` seconds, and another whenever the wait doubles.
+        """
         if self._since is None:
             self._since, self._next = now, now + patience
         if now < self._next:

@@ -17,7 +17,7 @@ BEYOND = 64
 class Progress:
     """Keeps each fragment's newest record, and older records whose payloads still exist.
 
-    Nodes never delete records, and leave no gap. Used on the loop's thread.
+    Nodes never delete a round's record, and never skip a round number. Used on the loop's thread.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class Progress:
         self._on_record = on_record
         self.next_round = 0
         self.history: dict[int, RoundRecord] = {}
-        """Records by round: the last P (one per fragment), and up to P + 1 earlier ones."""
+        """Records by round. With P fragments, it holds the last P and up to P + 1 earlier ones."""
         self.blocked: ProtocolError | None = None
         """The error to report while an invalid object occupies the next round's key."""
 
@@ -77,9 +77,9 @@ class Progress:
         return True
 
     async def find_end(self) -> None:
-        """``catch_up`` for a joining node, which also finds records beyond a gap.
+        """Like ``catch_up``, but also find the records after a missing one. Used when joining.
 
-        It costs one more LIST. Raises ``ProtocolError`` if one of the last P records is gone.
+        It costs one more LIST. Raises ``ProtocolError`` if a fragment's newest record is gone.
         """
         await self.catch_up(listing=True)
 
@@ -122,7 +122,7 @@ class Progress:
         return await _last(low, low + step, lambda number: self._is_taken(number, found))
 
     async def _newest_listed(self, last: int, found: dict[int, RoundRecord]) -> int:
-        """The newest round after ``last`` with a record, else ``last``."""
+        """List the rounds after ``last``; return the newest with a valid record, or ``last``."""
 
         async def is_readable(number: int) -> bool:
             return await self._is_taken(number, found) and number in found

@@ -20,7 +20,7 @@ class StopRequests:
         """The round after which the run stops; None unless a stop was requested."""
 
     def begin(self, last: RoundRecord | None) -> None:
-        """Note the record at which the node joins. Requests for earlier stops are ignored."""
+        """Note the newest record when the node joins. Stop points already passed are ignored."""
         self._came_at = (-1, 0) if last is None else (last.round, last.samples or 0)
         self.decide(last)
 

@@ -3,7 +3,7 @@
 Each poll costs requests. Rounds are about evenly spaced, so a node polls rarely until shortly
 before the next commit is due, and then at every ``poll_interval``. It tracks the mean time between
 commits and the mean deviation from it, as TCP does for round trips (RFC 6298). Frequent polling
-begins four deviations before the mean time has passed.
+begins four deviations before the next commit is expected.
 """
 
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ SOONER_POLLS = 2
 """Frequent polling begins at least this many poll intervals before a commit is expected."""
 
 LONGEST_PAUSE_SECONDS = 30.0
-"""The most seconds between polls while no commit is due, unless ``poll_interval`` is longer."""
+"""Polls are at most this many seconds apart, unless ``poll_interval`` is longer."""
 
 LEAST_PAUSE = 0.01
 """The shortest wait, as a share of ``poll_interval``. A clock may round a shorter one to zero."""
@@ -35,7 +35,7 @@ class Rhythm:
         """Mean seconds from one commit to the next; None before the second commit."""
         self._deviation = 0.0
         self._margin = float(SOONER_POLLS * poll_interval)
-        """Seconds that a commit may come early or late without being unusual."""
+        """A commit that is up to this many seconds early or late still counts as on time."""
 
     def advance(self, now: float) -> None:
         """Count a commit. Commits seen at the same moment do not change the means."""
@@ -66,7 +66,7 @@ class Rhythm:
         return began + self.round_seconds + min(self._margin, self.round_seconds / 2)
 
     def due_in(self, now: float) -> float:
-        """Seconds until the earliest usual time for the next commit; 0 if it may come now."""
+        """Seconds until the next commit is expected, minus the margin; never below 0."""
         if self.round_seconds is None or self._advanced_at is None:
             return 0.0
         return max(self._advanced_at + self.round_seconds - self._margin - now, 0.0)
@@ -86,9 +86,9 @@ class Rhythm:
 class Turn:
     """Decides when a learner polls for others' snapshots of its next round.
 
-    Those snapshots can make the round due earlier. Usually the round is due within one poll
-    interval anyway, and the learner saves the requests. If steps have slowed down and that interval
-    has passed, it polls after all.
+    Those snapshots can make the round due earlier. If the round will be due within one poll
+    interval anyway, as it usually is, the learner does not poll. If that interval passes and the
+    round is still not due, because steps have slowed down, the learner starts to poll.
     """
 
     def __init__(self, poll_interval: float) -> None:
@@ -99,8 +99,8 @@ class Turn:
     def pause(self, number: int | None, due_seconds: float, now: float) -> float:
         """Seconds until the next poll for snapshots; the longest pause if ``number`` is None.
 
-        ``number`` is the learner's next round. At the learner's last update, that round was due in
-        ``due_seconds``.
+        ``number`` is the learner's next round. ``due_seconds`` is the learner's latest estimate of
+        the time until that round is due.
         """
         if self._number != number:
             self._number, self._since = number, now
@@ -128,7 +128,7 @@ def moving_average(old: float | None, value: float | None) -> float | None:
 
 
 def outlived(average: float | None, recent: Sequence[float]) -> float | None:
-    """Cap the average at the largest of ``RECENT`` recent values.
+    """Cap ``average`` at the largest of the ``recent`` values, once there are ``RECENT`` of them.
 
     Otherwise one slow round, such as the first, would inflate the average for dozens of rounds.
     """
@@ -138,13 +138,14 @@ def outlived(average: float | None, recent: Sequence[float]) -> float | None:
 
 
 FIRST_POLLS = 3
-"""A run's first rounds stay open for one gap plus this many poll intervals."""
+"""The grace of a run's first rounds lasts one gap plus this many poll intervals."""
 
 
 def first_grace_seconds(step: float | None, *, gap: int, poll_interval: float) -> float:
     """How long a run's first rounds wait for live learners after their quorum.
 
-    Learners that start together then miss no round. An idle one delays a round by at most this.
+    With this wait, learners that start together miss no round. An idle learner delays a round by at
+    most this long.
     """
     return gap * (step or 0.0) + FIRST_POLLS * poll_interval
 
@@ -152,7 +153,7 @@ def first_grace_seconds(step: float | None, *, gap: int, poll_interval: float) -
 LEAST_STEPS = 1.5
 """The shortest grace includes the time of this many average steps.
 
-If one of two learners is half as fast as the other, that is enough for it to finish a step.
+That lets the slower of two learners finish a step, even at half the other's speed.
 """
 
 
@@ -170,8 +171,8 @@ def least_grace_seconds(estimates: Estimates, *, gap: int, poll_interval: float)
 def grace_seconds(estimates: Estimates, *, gap: int, in_flight: int, overlap: int | None) -> float:
     """How long a round stays open after its quorum, 0 while an estimate is missing.
 
-    It is half of the slack: the time that learners can train without the commit, less the time that
-    closing takes. It never exceeds one gap.
+    The grace is half of the slack, and never exceeds one gap. The slack is the time for which
+    learners can train on without the commit, minus the time to reach the quorum and commit.
     """
     step, quorum, sync = estimates.step, estimates.quorum, estimates.sync
     if step is None or quorum is None or sync is None:

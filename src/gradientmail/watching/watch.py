@@ -1,10 +1,10 @@
 """Polls the mailbox for one node: new records, snapshots of a round, leases.
 
-The courier and the syncer read its results. Requests cost money, and a GET costs a twelfth of a
-LIST. So the watch requests objects by key where it can: the next record, and the live learners'
-snapshots for the rounds that the courier or the syncer needs. It polls rarely until the next commit
-is due (see ``Rhythm``). It lists leases every other round, or more often if that is needed to
-notice dead learners.
+The watch serves the courier, which publishes snapshots and fetches commits, and the syncer, which
+closes rounds. Requests cost money, and a GET costs a twelfth of a LIST. So the watch requests
+objects by key where it can: the next record, and the live learners' snapshots for the rounds that
+the courier or the syncer needs. It polls rarely until the next commit is due (see ``Rhythm``). It
+lists leases every other round, or more often if that is needed to notice dead learners.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, Rhythm, first_gr
 UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 
 ASKED_BY_KEY = 12
-"""The most snapshots requested by key at a time: a listing costs as much as this many GETs."""
+"""At most this many snapshots are requested by key at once. For more, a listing is cheaper."""
 
 SHARE = 3
 """At each poll the closer requests ``1 / SHARE`` of the missing snapshots, in rotation. If it finds
@@ -86,13 +86,13 @@ class Watch:
         self._hurry_until = -float("inf")
         self._hurried = -1
         self._rhythm = Rhythm(poll_interval, clock.now())
-        self._turn, self._closer_turns = 0, dict[int, int]()  # one shared turn could skip learners
+        self._turn, self._closer_turns = 0, dict[int, int]()  # one shared index could skip learners
         self._poke, self.changed = Signal(), Signal()
         self.progress = Progress(exchange, fragments, self._on_record)
         self.live = self.present = frozenset({learner})
-        """Rounds wait for the ``live`` learners. ``present`` omits those that are probably dead."""
-        self._left_over: dict[str, int] | None = None  # beats by learner; None before a listing
-        self._first_beats: dict[str, int] = {}  # beats at joining, of learners in no round since
+        """Rounds wait for all ``live`` learners. ``present`` omits those with leftover leases."""
+        self._left_over: dict[str, int] | None = None  # beat of each leftover lease, once listed
+        self._first_beats: dict[str, int] = {}  # each learner's beat when this node joined
         self.ordered: tuple[str, ...] = (learner,)  # ``live``, in the order of polling
         self.snapshots: dict[int, dict[str, bytes]] = {}
         """Raw snapshot records found so far, by round and learner."""
@@ -156,9 +156,10 @@ class Watch:
             self._poke.set()
 
     def hurry(self, number: int, polls: float) -> None:
-        """Poll four times as often for ``polls`` intervals, as this round's commit is imminent.
+        """Poll four times as often, because the commit of round ``number`` is expected soon.
 
-        If this node closes the round and few snapshots are missing, it polls eight times as often.
+        This lasts for ``polls`` poll intervals at most. If this node closes the round and few
+        snapshots are missing, it polls eight times as often.
         """
         if number >= self.next_round:
             self._hurried = number
@@ -172,7 +173,7 @@ class Watch:
             self.changed.set()
 
     def forget_others(self, number: int) -> None:
-        """Read the others' snapshots of this round again: they may have published new ones."""
+        """Forget the other learners' snapshots of this round: they may have published new ones."""
         mine = self.snapshots.get(number, {}).get(self._learner)
         self.snapshots[number] = {} if mine is None else {self._learner: mine}
 
@@ -219,9 +220,9 @@ class Watch:
     def _find_left_over(self, live: frozenset[str], keys: Iterable[str]) -> None:
         """At the first listing, find leases that are probably those of dead processes.
 
-        A lease is suspect if it has been renewed, and so is not new, but its learner is in none of
-        the last rounds. A new lease is recognized by its beat number, which is one above the number
-        in the sweep's note.
+        A lease counts as left over if it is not new, and its learner is in none of the last rounds.
+        A lease is new until its first renewal. Until then, its beat number is one above the number
+        in the sweep's note (see ``exchange/lease.py``).
         """
         records = self.progress.history.values()
         known = {part.learner for record in records for part in record.participants}
@@ -234,9 +235,10 @@ class Watch:
             self._announce(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
 
     def _add_left_over(self, missing: Iterable[str]) -> None:
-        """Treat as left over the ``missing`` learners that have not renewed since this node joined.
+        """Mark the leases of ``missing`` learners as left over if they seem abandoned.
 
-        This applies only if there are more than ``SEVERAL`` of them.
+        A lease qualifies if it has not been renewed since this node joined. Nothing is marked
+        unless more than ``SEVERAL`` leases qualify.
         """
         first, book = self._first_beats, self._book
         silent = {who: first[who] for who in missing if first.get(who) == book.newest_beat(who)}
@@ -309,7 +311,8 @@ class Watch:
         if latest is None or self._sought.get("learner") != self.next_round:
             return 0.0
         closing = latest.grace_seconds + (latest.estimates.sync or 0.0)
-        return closing if closing > self.poll_interval else 0.0  # the rhythm's margin covers that
+        # ``Rhythm`` starts to poll early enough to cover a lead of one poll interval or less.
+        return closing if closing > self.poll_interval else 0.0
 
     async def _poll(self) -> None:
         now = self._clock.now()
@@ -374,7 +377,7 @@ class Watch:
     async def _ask_faster(self, number: int) -> bool:
         """Request the fastest learner's snapshot, which probably arrives first.
 
-        The rotation alone may reach that learner too late.
+        Polling the learners in rotation might get to that learner too late.
         """
         who = self._faster
         if who is None or number != self.next_round or self.others_in(number):
@@ -422,8 +425,9 @@ class Watch:
         """Whether to list leases: every other round while rounds are on time.
 
         If a lease has expired or a round is late, the leases are listed at once. While a round
-        stays late, they are listed more often. So a learner that died before the round was due
-        delays it by one timeout at most. Each renewal of this node's lease lists them, too.
+        stays late, they are listed more often. So if a learner died before a round was due, the
+        round is delayed by one lease timeout at most. The leases are also listed whenever this node
+        renews its own.
         """
         listed, late_at = self._leases_listed, self._rhythm.late_at
         usual, waited = self.round_seconds, self._rhythm.waited(now)
@@ -458,7 +462,7 @@ class Watch:
         steps = {self._learner: 0} | {part.learner: part.steps for part in record.participants}
         fastest = max(steps, key=steps.__getitem__)
         self._faster = None if fastest == self._learner else fastest
-        for part in record.participants:
+        for part in record.participants:  # a learner that is in a round has no leftover lease
             (self._left_over or {}).pop(part.learner, None)
             self._first_beats.pop(part.learner, None)
         for learner, _ in record.rejected:
