@@ -168,7 +168,8 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.UntrainedPartsDiffer(parts=("waves",), created_by="a"),
         (
-            "the run does not carry 1 tensor (waves), and the values here differ from those of a, "
+            "the run does not exchange 1 tensor (waves), and the values here differ from those "
+            "of a, "
             "which created the run. If these are constants that the model computes with, the "
             "nodes train different models: load them from one file on every node, or draw them "
             "with one seed. A difference is harmless in caches and stored results. It is also "
@@ -217,13 +218,13 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.ClosingWaits(rounds=(3, 4), at_most_seconds=150.2),
         (
-            "closing waits for round 3, 4 to be committed, and leaves when no commit comes for "
-            "150 s; Ctrl-C leaves now"
+            "before it leaves, this node waits for rounds 3, 4 to be committed. It gives up if no "
+            "commit comes for 150 s; Ctrl-C leaves now"
         ),
     ),
     (
         GaveUp(rounds=(3, 4), waited_seconds=150.2),
-        "nothing was committed for 150 s; this node leaves without round 3, 4",
+        "nothing was committed for 150 s; this node leaves without rounds 3, 4",
     ),
     (
         events.ParametersOutOfRange(round=3, tensors=("w",)),
@@ -333,9 +334,9 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.LayersNotInitialized(flags=("initted",)),
         (
-            "flags that the run does not carry mark layers as not initialized: 1 tensor (initted). "
-            "The next forward pass may overwrite the trained values. Set each flag first, with "
-            "model.get_buffer(name).fill_(1)"
+            "some layers are still flagged as not initialized, because their flags are not "
+            "exchanged: 1 tensor (initted). The next forward pass may overwrite the trained "
+            "values. Set each flag first, with model.get_buffer(name).fill_(1)"
         ),
     ),
     (
@@ -357,7 +358,7 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.NothingShared(learner="a", steps=30, every=13, fragments=2, of=4),
         (
-            "in 2 of 4 fragments no round includes the 30 steps of a: that training is dropped, "
+            "for 2 of 4 fragments, no round includes the 30 steps of a: that training is dropped, "
             "and the model is reset to the run's parameters. A round exchanges one fragment, is "
             "due every 13 steps and takes some tenths of a second; train longer, or pass "
             "flush_on_close=True to DiLoCo. "

@@ -224,4 +224,4 @@ def test_a_node_that_loads_its_state_is_not_warned_of_its_teacher(caplog):
                 model.target.add_(1)
                 session.step(samples=1)
             state = session.state_dict()
-    assert "does not carry" not in caplog.text
+    assert "does not exchange" not in caplog.text

@@ -330,11 +330,15 @@ class ClosingWaits(Event):
     """If no commit comes for this many seconds, the node leaves anyway."""
 
     def __str__(self) -> str:
-        rounds = ", ".join(map(str, self.rounds))
         return (
-            f"closing waits for round {rounds} to be committed, and leaves when no commit comes "
-            f"for {self.at_most_seconds:.0f} s; Ctrl-C leaves now"
+            f"before it leaves, this node waits for {_rounds(self.rounds)} to be committed. It "
+            f"gives up if no commit comes for {self.at_most_seconds:.0f} s; Ctrl-C leaves now"
         )
+
+
+def _rounds(numbers: tuple[int, ...]) -> str:
+    """``round 3``, ``rounds 3, 4``."""
+    return f"round{'' if len(numbers) == 1 else 's'} {', '.join(map(str, numbers))}"
 
 
 @event_class(WARNING)
@@ -345,10 +349,9 @@ class GaveUp(Event):
     waited_seconds: float
 
     def __str__(self) -> str:
-        rounds = ", ".join(map(str, self.rounds))
         return (
             f"nothing was committed for {self.waited_seconds:.0f} s; "
-            f"this node leaves without round {rounds}"
+            f"this node leaves without {_rounds(self.rounds)}"
         )
 
 

@@ -94,7 +94,7 @@ class UntrainedPartsDiffer(Event):
 
     def __str__(self) -> str:
         return (
-            f"the run does not carry {_shown(self.parts)}, and the values here differ from those "
+            f"the run does not exchange {_shown(self.parts)}, and the values here differ from those "
             f"of {self.created_by}, which created the run. If these are constants that the model "
             "computes with, the nodes train different models: load them from one file on every "
             "node, or draw them with one seed. A difference is harmless in caches and stored "
@@ -272,9 +272,9 @@ class LayersNotInitialized(Event):
 
     def __str__(self) -> str:
         return (
-            f"flags that the run does not carry mark layers as not initialized: "
-            f"{_shown(self.flags)}. The next forward pass may overwrite the trained values. "
-            "Set each flag first, with model.get_buffer(name).fill_(1)"
+            "some layers are still flagged as not initialized, because their flags are not "
+            f"exchanged: {_shown(self.flags)}. The next forward pass may overwrite the trained "
+            "values. Set each flag first, with model.get_buffer(name).fill_(1)"
         )
 
 
@@ -299,7 +299,7 @@ class NothingShared(Event):
                 "are dropped, and the model holds the run's parameters. Call session.step after "
                 "every optimizer step"
             )
-        some = "" if self.fragments == self.of else f"in {self.fragments} of {self.of} fragments "
+        some = "" if self.fragments == self.of else f"for {self.fragments} of {self.of} fragments, "
         return (
             f"{some}no round includes the {counted(self.steps, 'step')} of {self.learner}: that "
             "training is dropped, and the model is reset to the run's parameters. A round "
