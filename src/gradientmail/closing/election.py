@@ -70,7 +70,7 @@ class Election:
 
     def _reason(self, began: float, *, fresh: bool) -> str | None:
         """The reason to take over now, ``lease`` or ``silence``; None if there is none."""
-        if fresh or self._closer not in self._node.watch.live:
+        if fresh or self._closer not in self._node.watch.roster.live:
             return "lease"
         if self._node.clock.now() - began > self._node.watch.takeover_seconds():
             return "silence"
@@ -87,7 +87,7 @@ class Election:
         previous = self._closer
         if reason == "lease" and previous not in (None, self._node.learner):
             await self._node.watch.refresh_leases()
-            if previous in self._node.watch.live:
+            if previous in self._node.watch.roster.live:
                 return claim, False
         newest = await self._node.exchange.last_claim(number)
         if newest != claim or self._node.watch.next_round != number:

@@ -143,7 +143,7 @@ class Syncer:
                 return None
             if await collector.take_new():
                 continue
-            everyone = self._watch.live <= collector.reported
+            everyone = self._watch.roster.live <= collector.reported
             now = self._node.clock.now()
             if not may_close(len(collector.accepted), self._quorum_size, everyone=everyone):
                 if everyone:
@@ -177,7 +177,7 @@ class Syncer:
                 seconds=waited,
                 accepted=tuple(sorted(collector.accepted)),
                 rejected=tuple(sorted(collector.rejected)),
-                missing=tuple(sorted(self._watch.live - collector.reported)),
+                missing=tuple(sorted(self._watch.roster.live - collector.reported)),
                 quorum_size=self._quorum_size,
             )
             self._node.announce(event)
@@ -237,7 +237,10 @@ class Syncer:
 
     def _awaits_regular(self, collector: Collector) -> bool:
         """Whether a live learner from either of the last two rounds has not reported yet."""
-        history, missing = self._watch.progress.history, self._watch.live - collector.reported
+        history, missing = (
+            self._watch.progress.history,
+            self._watch.roster.live - collector.reported,
+        )
         last = filter(None, map(history.get, (collector.number - 1, collector.number - 2)))
         return any(part.learner in missing for record in last for part in record.participants)
 
@@ -344,7 +347,7 @@ class Syncer:
         await self._node.exchange.delete(keys)
         if self._watch.late_snapshots or self._commits_in_a_row % (4 * fragments) == 0:
             await sweep_thoroughly(self._node.exchange, number, fragments)
-        if beats := self._watch.silent_beats():
+        if beats := self._watch.roster.silent_beats():
             await sweep_beats(self._node.exchange.mailbox, beats)
             await self._watch.refresh_leases()
 

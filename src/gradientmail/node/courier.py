@@ -137,7 +137,7 @@ class Courier:
         self._node.announce(
             TrainingProgress(
                 round=records[-1].round,
-                learners=len(self._node.watch.present),
+                learners=len(self._node.watch.roster.present),
                 loss=mean_loss(records[-len(self._node.run.fragments) :], SAMPLED),
                 samples_per_second=fmean(rates) if rates else None,
                 exchange_share=min(self._handoff.exchange_share, 1.0),
@@ -158,7 +158,7 @@ class Courier:
 
     def _report(self, number: int | None) -> None:
         """Update the handoff: live learners, others' snapshots, stop round, takeover timeout."""
-        handoff, live = self._handoff, len(self._node.watch.present)
+        handoff, live = self._handoff, len(self._node.watch.roster.present)
         self._node.watch.own_step_seconds = handoff.step_seconds
         handoff.takeover_seconds = self._node.watch.takeover_seconds()
         if handoff.stop_round != self._node.watch.stops.round:

@@ -323,7 +323,7 @@ class Node:
         )
         self.syncer = Syncer(replace(context, backend=merging))
         self._handoff.takeover_seconds = self.watch.takeover_seconds()
-        self._handoff.live = len(self.watch.present)
+        self._handoff.live = len(self.watch.roster.present)
         learner, seen = self.settings.learner, self.rounds_seen
         self._announce(Joined(learner=learner, rounds_seen=seen, mailbox=self._where))
         if isinstance(self._mailbox, Cautious):
@@ -434,7 +434,7 @@ class Node:
             if not held:
                 self._step_aside()
                 return
-            live = self.watch.ordered if self.watch is not None else ()
+            live = self.watch.roster.ordered if self.watch is not None else ()
             self._announce(LeaseRenewed(beat=self._lease.beat, live=live))
 
     def _observe_leases(self, keys: Sequence[str]) -> None:

@@ -13,23 +13,18 @@ from collections.abc import Callable, Iterable, Sequence
 from gradientmail.errors import ProtocolError
 from gradientmail.events import (
     Event,
-    LearnerAppeared,
-    LearnerLeft,
-    LearnerLost,
-    LeasesLeftOver,
     RoundSeen,
     TrainsAlone,
 )
-from gradientmail.events.base import SEVERAL, of_each
 from gradientmail.events.reporting import Failures
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.lease_book import LeaseBook, kept_seconds
 from gradientmail.exchange.records import Estimates, RoundRecord
 from gradientmail.runtime.clock import Clock, Signal, wait_or_sleep
 from gradientmail.watching.pace import mean_loss
 from gradientmail.watching.participation import ALONE, Attendance
 from gradientmail.watching.progress import Progress
+from gradientmail.watching.roster import Roster
 from gradientmail.watching.stopping import StopRequests
 from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, Rhythm, first_grace_seconds
 
@@ -81,19 +76,17 @@ class Watch:
         self._announce = announce
         self._listed = listed
         self._where = where
-        self._book = LeaseBook(lease_timeout)
+        self.roster = Roster(learner, lease_timeout, announce)
         self._leases_listed = self._snapshots_listed = self._record_asked = -float("inf")
         self._hurry_until = -float("inf")
         self._hurried = -1
         self._rhythm = Rhythm(poll_interval, clock.now())
-        self._turn, self._closer_turns = 0, dict[int, int]()  # one shared index could skip learners
+        self._turn = 0
+        """The learner polls for one snapshot at a time. This is its place in that rotation."""
+        self._closer_turns: dict[int, int] = {}
+        """By round, the closer's place in its own rotation. Sharing one could skip learners."""
         self._poke, self.changed = Signal(), Signal()
         self.progress = Progress(exchange, fragments, self._on_record)
-        self.live = self.present = frozenset({learner})
-        """Rounds wait for all ``live`` learners. ``present`` omits those with leftover leases."""
-        self._left_over: dict[str, int] | None = None  # beat of each leftover lease, once listed
-        self._first_beats: dict[str, int] = {}  # each learner's beat when this node joined
-        self.ordered: tuple[str, ...] = (learner,)  # ``live``, in the order of polling
         self.snapshots: dict[int, dict[str, bytes]] = {}
         """Raw snapshot records found so far, by round and learner."""
         self.late_snapshots = False
@@ -190,76 +183,8 @@ class Watch:
         now, keys = self._clock.now(), tuple(keys)
         self.stops.observe(keys, self.progress.latest)
         self._leases_listed = now
-        self._book.observe(keys, now)
-        live = self._book.live(now)
-        if self._learner not in live:
-            live |= {self._learner}
-        if self._left_over is None:
-            self._find_left_over(live, keys)
-        if live is self.live is self.present:  # nearly always
-            return
-        present = live - self._not_renewed() if self._left_over else live
-        if present != self.present:
-            self._tell_who_came_and_went(present)
-        if live != self.live:
-            self.ordered = tuple(sorted(live))
+        if self.roster.observe_leases(keys, now, self.progress.history.values()):
             self.changed.set()
-        self.live, self.present = live, present
-
-    def _tell_who_came_and_went(self, present: frozenset[str]) -> None:
-        gone = sorted(self.present - present)
-        listed = self._book.listed() if gone else frozenset[str]()
-        for kind, learners in (
-            (LearnerAppeared, sorted(present - self.present)),
-            (LearnerLost, [who for who in gone if who in listed]),
-            (LearnerLeft, [who for who in gone if who not in listed]),
-        ):
-            for event in of_each(kind, learners):
-                self._announce(event)
-
-    def _find_left_over(self, live: frozenset[str], keys: Iterable[str]) -> None:
-        """At the first listing, find leases that are probably those of dead processes.
-
-        A lease counts as left over if it is not new, and its learner is in none of the last rounds.
-        A lease is new until its first renewal. Until then, its beat number is one above the number
-        in the sweep's note (see ``exchange/lease.py``).
-        """
-        records = self.progress.history.values()
-        known = {part.learner for record in records for part in record.participants}
-        known |= {who for record in records for who, _ in record.rejected} | {self._learner}
-        swept = max((layout.parse_swept_key(key) or 0 for key in keys), default=0)
-        self._first_beats = {who: self._book.newest_beat(who) for who in live - {self._learner}}
-        beats = {who: self._first_beats[who] for who in live - known if records}
-        self._left_over = {who: beat for who, beat in beats.items() if beat > swept + 1}
-        if self._left_over:
-            self._announce(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
-
-    def _add_left_over(self, missing: Iterable[str]) -> None:
-        """Mark the leases of ``missing`` learners as left over if they seem abandoned.
-
-        A lease qualifies if it has not been renewed since this node joined. Nothing is marked
-        unless more than ``SEVERAL`` leases qualify.
-        """
-        first, book = self._first_beats, self._book
-        silent = {who: first[who] for who in missing if first.get(who) == book.newest_beat(who)}
-        if len(silent) > SEVERAL:
-            self._left_over = (self._left_over or {}) | silent
-            self.present = self.present.difference(silent)
-            self._announce(LeasesLeftOver(learners=tuple(sorted(silent))))
-            self.changed.set()
-
-    def _not_renewed(self) -> frozenset[str]:
-        """The learners with leftover leases that have still not renewed them."""
-        old = self._left_over or {}
-        for who in [who for who, beat in old.items() if self._book.newest_beat(who) != beat]:
-            del old[who]
-        return frozenset(old)
-
-    def silent_beats(self) -> list[str]:
-        """The keys of others' beats that are old enough to be swept."""
-        own = layout.beats_prefix(self._learner)
-        silent = self._book.silent(kept_seconds(self._lease_timeout))
-        return [key for key in silent if not key.startswith(own)]
 
     async def list_snapshots(self, number: int) -> None:
         """List and read the round's snapshots, including those of unknown learners."""
@@ -342,10 +267,11 @@ class Watch:
         if not (self._attendance.suspects or self._attendance.may_be_alone):
             return
         await self.refresh_leases()
-        self._add_left_over(self._attendance.suspects & self.present)
-        if self._attendance.is_alone(self.present, self._learner):
+        if self.roster.add_left_over(self._attendance.suspects & self.roster.present):
+            self.changed.set()
+        if self._attendance.is_alone(self.roster.present, self._learner):
             self._announce(TrainsAlone(learner=self._learner, rounds=ALONE, mailbox=self._where))
-        for event in self._attendance.missing(self.present, self._learner, self.explain):
+        for event in self._attendance.missing(self.roster.present, self._learner, self.explain):
             self._announce(event)
 
     def _closing(self, number: int) -> bool:
@@ -382,7 +308,7 @@ class Watch:
         who = self._faster
         if who is None or number != self.next_round or self.others_in(number):
             return False
-        return len(self.live) > 2 and await self._ask(number, who)
+        return len(self.roster.live) > 2 and await self._ask(number, who)
 
     async def _poll_as_closer(self, number: int, now: float) -> None:
         missing = self._missing(number)
@@ -399,14 +325,14 @@ class Watch:
     def _missing(self, number: int) -> list[str]:
         """The other live learners, in order, without a known snapshot in the round."""
         seen = self.snapshots.get(number, {})
-        return [who for who in self.ordered if who not in seen and who != self._learner]
+        return [who for who in self.roster.ordered if who not in seen and who != self._learner]
 
     def _next_missing(self, number: int) -> str | None:
         """The next of the missing learners, in rotation."""
         seen = self.snapshots.get(number, {})
-        for _ in self.ordered:
-            self._turn = (self._turn + 1) % len(self.ordered)
-            one = self.ordered[self._turn]
+        for _ in self.roster.ordered:
+            self._turn = (self._turn + 1) % len(self.roster.ordered)
+            one = self.roster.ordered[self._turn]
             if one not in seen and one != self._learner:
                 return one
         return None
@@ -431,7 +357,7 @@ class Watch:
         """
         listed, late_at = self._leases_listed, self._rhythm.late_at
         usual, waited = self.round_seconds, self._rhythm.waited(now)
-        if self._book.has_lost(now):
+        if self.roster.book.has_lost(now):
             return True
         if now < late_at:
             pause = min(2 * usual, 1.5 * self._lease_every)
@@ -462,16 +388,12 @@ class Watch:
         steps = {self._learner: 0} | {part.learner: part.steps for part in record.participants}
         fastest = max(steps, key=steps.__getitem__)
         self._faster = None if fastest == self._learner else fastest
-        for part in record.participants:  # a learner that is in a round has no leftover lease
-            (self._left_over or {}).pop(part.learner, None)
-            self._first_beats.pop(part.learner, None)
-        for learner, _ in record.rejected:
-            self._first_beats.pop(learner, None)
-        self._attendance.observe(record, self.present)
+        self.roster.observe_round(record)
+        self._attendance.observe(record, self.roster.present)
         parallel = self._attendance.parallel(record)
         if parallel is not None:
             self._announce(parallel)
-        self._attendance.notice_alone(record, self.present, self._learner)
+        self._attendance.notice_alone(record, self.roster.present, self._learner)
         self.stops.decide(record)
         self.changed.set()
 
