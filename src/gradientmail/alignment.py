@@ -54,7 +54,7 @@ def align(
         try:
             return _load(model, store, backend, parameters, buffers)
         finally:
-            backend.pool().trim()  # or the pool would keep memory of the model's size
+            backend.pool().trim()  # otherwise the pool would keep a model's worth of memory
 
     rank = leader or follower
     return load() if rank is None else rank.meet("align", load)

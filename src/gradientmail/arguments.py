@@ -24,11 +24,14 @@ MOST_SAMPLES = 2**40
 """A step may have at most this many samples. Sums of larger counts would not fit into a record."""
 
 MOST_SECONDS = 1e300
-"""The largest duration accepted, in seconds: sums of durations stay finite."""
+"""A duration may be at most this many seconds, so that sums of durations stay finite."""
 
 
 def refusing_run_options[**P](init: Callable[P, None]) -> Callable[P, None]:
-    """Make ``init`` reject ``DiLoCo`` options with advice. It keeps its type signature."""
+    """Wrap ``init`` so that a ``DiLoCo`` option raises ``TypeError``, which says where it belongs.
+
+    The wrapper has the same type signature as ``init``.
+    """
     names = {option.name for option in fields(DiLoCo)}
 
     @wraps(init)
@@ -180,18 +183,20 @@ def check_finite(parameters: Parameters) -> None:
 
 
 def bound(backend: Backend, model: object, buffers: object) -> Parameters:
-    """The parameters of ``model`` to exchange; ``ValueError`` for unknown ``buffers``."""
+    """Return the parameters of ``model`` to exchange. A bad ``buffers`` raises ``ValueError``."""
     if not isinstance(buffers, str) or buffers not in ("local", "average"):
         raise ValueError(f'buffers must be "local" or "average", not {buffers!r}')
     return backend.bind_with_buffers(model) if buffers == "average" else backend.bind(model)
 
 
 def in_the_runs_names[T](parameters: Parameters, attempt: Callable[[], T]) -> T:
-    """Run ``attempt``, which compares schemas; on a mismatch, adapt the binding and retry.
+    """Run ``attempt``, which compares the model's schema with the run's, and retry on a mismatch.
 
-    The first retry averages the same buffers as the run. This node and the run's creator may have
-    chosen differently, because a buffer looks like a mask while it holds infinities. Later retries
-    use the names of version 0.1.0. If all fail, the first ``SchemaMismatch`` is raised.
+    Each retry first changes which tensors ``parameters`` holds, or their names. The first retry
+    selects the same buffers for averaging as the run does. This node and the run's creator may have
+    selected different ones, because a buffer that holds infinities counts as a mask and is not
+    averaged. Later retries use the tensor names of version 0.1.0. If all retries fail, the first
+    ``SchemaMismatch`` is raised.
     """
 
     def choose(averaged: frozenset[str]) -> bool:

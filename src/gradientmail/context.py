@@ -23,8 +23,8 @@ class Context:
     exchange: Exchange
     watch: Watch
     backend: Backend
-    """Does the arithmetic. The courier gets the model's backend. The syncer gets the ``backend``
-    that was passed to ``Session``, by default also the model's."""
+    """Does the arithmetic. In the courier's context, this is the model's backend. In the syncer's,
+    it is the ``backend`` passed to ``Session``, which defaults to the model's."""
     clock: Clock
     offload: Offload
     """Runs work on tensors away from the event loop."""

@@ -1,9 +1,9 @@
 """The only state that the training thread and the loop's thread share.
 
 The training thread posts snapshots and takes arrivals (fetched commits); the loop does the reverse.
-Most fields have one writer. The rest change only by atomic operations. The loop adds to ``repairs``
-and ``blanks``, and the training thread removes from them. Both threads remove from ``arrivals``:
-the loop does so when a newer commit supersedes one.
+Most fields have one writer. The rest change only by atomic operations. The loop adds to
+``repairs``, ``blanks`` and ``arrivals``, and the training thread removes from them. The loop also
+removes a blank that is no longer needed, and an arrival that a newer commit supersedes.
 
 The loop sets ``news`` after each change, and the training thread clears it before reading. So the
 training thread may read a change twice, but never misses one.
@@ -63,12 +63,15 @@ class Outgoing:
     started: float
     """``time.perf_counter`` at the copy."""
     metrics: Mapping[str, tuple[Any, int]] = field(default_factory=dict)
-    """Each metric's sum and count since the last snapshot. Any thread may call ``float(sum)``."""
+    """Each metric's sum and count since the last snapshot.
+
+    Any thread may convert such a sum with ``float``.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The parameters and counts at which a learner's unmerged steps began."""
+    """The parameters and counts at the start of the steps that no commit has merged yet."""
 
     anchor: Version
     """The origin is valid only while the learner is aligned with this version."""
@@ -107,7 +110,7 @@ class Handoff:
     """The share of the learner's time that ``step`` spends on the exchange. It is updated together
     with ``step_seconds``."""
     publishing: int = -1
-    """The round whose snapshot the learner copies, or has copied last."""
+    """The round of the snapshot that the learner is copying, or of the last one that it copied."""
     is_copying: bool = False
     """Whether ``step`` is reading or writing a fragment of the model."""
     waits_for: int | None = None
@@ -119,13 +122,16 @@ class Handoff:
     news: bool = False
     arrivals: deque[Arrival] = field(default_factory=deque)
     blanks: dict[int, Blank] = field(default_factory=dict)
-    """A prepared buffer by fragment. The loop adds, the learner pops."""
+    """The prepared snapshot buffers, by fragment. The loop adds them, and the learner pops them."""
     others: tuple[int, int] = (-1, 0)
-    """A round and how many other learners' snapshots are in it."""
+    """A round's number, and how many other learners have published a snapshot for that round."""
     live: int = 1
     """The number of live learners, including this one."""
     repairs: deque[tuple[int, int, tuple[str, ...]]] = field(default_factory=deque)
-    """The snapshots to retake, each as its round, its local step and its non-finite tensors."""
+    """The snapshots that the learner must take again.
+
+    Each entry holds the round, the local step, and the names of the tensors that were not finite.
+    """
     failure: BaseException | None = None
     """Why this node cannot go on; ``step`` raises it."""
     tell_here: Callable[[Event], None] | None = None
@@ -168,7 +174,7 @@ class Handoff:
 
     @contextlib.contextmanager
     def copying(self) -> Generator[None]:
-        """Hold back events and heavy background work in this block, so the copy gets the cores."""
+        """Defer events and heavy background work during this block, to free cores for the copy."""
         try:
             self.is_copying = True
             yield

@@ -87,7 +87,7 @@ class Host:
         """Create the run, or load its newest commits into the model. Return the run's options.
 
         ``claim_model`` closes other sessions that train the same model. It is called as late as
-        possible, so that they stay open if the run refuses this node.
+        possible, so that those sessions stay open if this node cannot join.
         """
         parameters, node, call = self.parameters, self.node, self.thread.call
         if wanted is not None:
@@ -155,7 +155,7 @@ class Host:
         )
 
     def warn_about_model(self, buffers: str) -> None:
-        """Report the parts of the model that the run does not exchange, now and as they appear."""
+        """Report the parts of the model that the run does not exchange, and any added later."""
         seen = self.learner.rounds_seen
         for event in model_warnings(self.parameters, self.checkpoint.run, buffers, seen):
             self.handoff.announce(event)
@@ -165,7 +165,7 @@ class Host:
             self.parameters.announce = self.handoff.announce
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Resume from a saved state, given the commits that the run has made since."""
+        """Resume from a saved state, taking into account the commits made since it was saved."""
         records = self.thread.call(self.node.history())
         self.handoff.announce(self.checkpoint.restore(state, records))
 
@@ -174,7 +174,7 @@ class Host:
     def finish_rounds(self) -> None:
         """Wait for the learner's rounds in flight, then write the newest commits into the model."""
         self.parameters.end_training()
-        self.parameters.check()  # else the commit could go into tensors that left the model
+        self.parameters.check()  # so that no commit goes into tensors that the model has dropped
         unseen = self.checkpoint.has_moved_unseen()
         missed = self.learner.leave(self.node.patience)
         courier, failed, patience = self.node.courier, None, self.node.patience()
@@ -205,8 +205,9 @@ class Host:
     ) -> None:
         """Delete the lease and stop the loop thread. Unless ``clean``, wait only briefly.
 
-        A step that is waiting on another thread raises ``error``. ``unregister`` is called before
-        the wait for the store, and again if a signal interrupts either of them.
+        If ``step`` is waiting on another thread, it raises ``error``. ``unregister`` is called
+        before this method waits for the store. If a signal interrupts that call or the wait,
+        ``unregister`` is called again.
         """
         try:
             if joined:
@@ -247,7 +248,7 @@ class Host:
         self.thread.notify(lambda: self.thread.loop.create_task(leave()))
 
     def limit_callbacks(self) -> None:
-        """Deliver the last events on the loop thread, where they cannot block the exit."""
+        """Deliver the last events on the loop thread, so that no callback can block the exit."""
         if self._announce.detour is None:
             ends = time.monotonic() + EXIT_CALLBACKS_SECONDS
             self._announce.detour = partial(self.thread.call_until, ends)

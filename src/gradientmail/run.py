@@ -39,14 +39,14 @@ class Fragment:
         self.is_quantized = algorithm.delta_dtype in QUANTIZED
         """Whether deltas have to be decoded."""
         self.is_fp32 = self.fp32.slots == self.theta.slots
-        """Whether theta has the float32 layout. If so, a new theta can reuse the buffer of a
-        decoded delta or of a sum."""
+        """Whether the parameters (``theta``) have the float32 layout. If so, the new parameters can
+        reuse the buffer of a decoded delta or of a sum."""
 
 
 def fragments_of(
     schema: Schema, plan: Sequence[Sequence[str]], algorithm: DiLoCo
 ) -> tuple[Fragment, ...]:
-    """Lay out all fragments of a plan."""
+    """Make the fragments of ``plan``, which lists the tensor names of each fragment."""
     by_name = {spec.name: spec for spec in schema}
     return tuple(
         Fragment(index, [by_name[name] for name in names], algorithm)
@@ -78,8 +78,8 @@ class Run:
             if sum(spec.count for spec in one.specs) <= 1
             or any(spec.name in self.averaged for spec in one.specs)
         )
-        """The fragments in which learners' deltas may point the same way even if their data differ:
-        those that have at most one element, and those that contain buffers."""
+        """The fragments whose deltas may point in the same direction even if the learners train on
+        different data. Such a fragment has at most one element, or contains a buffer."""
         self.schedule = Schedule(
             algorithm.sync_every, len(self.fragments), algorithm.sync_warmup or 0
         )
@@ -151,10 +151,11 @@ def untrained_difference(
 
 
 def probable_statistics(manifest: Manifest, *, averages: bool = True) -> set[str]:
-    """Guess which unexchanged tensors change during training, by their names and initial values.
+    """Guess from names and initial values which of the local tensors change during training.
 
-    With ``averages``, tensors named ``ema`` count too. Their initial values may not reveal them,
-    since they can start as copies of random weights.
+    Local tensors are those that the run does not exchange. With ``averages``, the result includes
+    tensors with ``ema`` in their name. Their initial values are no clue, since a moving average may
+    start as a copy of random weights.
     """
     return {
         key.removesuffix(BLANK)

@@ -68,9 +68,10 @@ class Session:
         lease_timeout: a learner counts as gone after this many seconds without a renewal.
         callbacks: called with every event. ``gradientmail.events`` says on which thread.
         buffers: ``"average"`` exchanges floating-point buffers, such as batch norm's, by weighted
-            mean. ``"local"`` does not, and warns of that. All nodes must pass the same value.
-        carry: a learner trains on while a commit is on its way, and keeps this share (0 to 1) of
-            those steps. It has no effect if the run has ``mixing`` or ``overlap_steps=0``.
+            mean. ``"local"`` keeps them local, with a warning. All nodes must pass the same value.
+        carry: a learner keeps training while a commit is on its way. When the commit arrives, the
+            learner keeps this share (0 to 1) of those steps. ``carry`` has no effect if the run has
+            ``mixing`` or ``overlap_steps=0``.
         scratch: a folder on a local disk for the committed parameters and the outer state, so that
             they take no host memory. ``"auto"`` uses the system's temporary folder if the model is
             large and the folder has room. None keeps everything in memory.
@@ -142,7 +143,7 @@ class Session:
         self._begin(buffers)
 
     def _together[T](self, call: "Call", work: Callable[[], T]) -> T:
-        """Run ``work``. In a group, the first rank runs it while the others take part."""
+        """Run ``work``. In a group, all ranks must call this, and the first one runs ``work``."""
         return work() if self._rank is None else self._rank.meet(call, work)
 
     # Joining
@@ -271,9 +272,10 @@ class Session:
         """Resume from a saved ``state_dict``, as if this node had only been paused.
 
         Call it before the first step. Each fragment gets the parameters in ``state``, or the run's
-        commit if that is newer (``StateRestored`` reports which). ``mixing`` applies as usual. If
-        the ``learner_id`` has changed, snapshots in flight still count for the old id. In a group
-        all ranks call it, and only the first rank's ``state`` is read.
+        commit if that is newer (``StateRestored`` reports which). If the run has ``mixing``, a
+        newer commit is mixed with the saved parameters. If the ``learner_id`` has changed,
+        snapshots in flight still count for the old id. In a group all ranks call it, and only the
+        first rank's ``state`` is read.
 
         Raises:
             ValueError, TypeError: ``state`` is malformed or from another run. Nothing is loaded.
@@ -306,7 +308,8 @@ class Session:
             MailboxRefused, OSError: the store refuses to return the newest commits.
 
         """
-        if self._closed or self._closing_thread == threading.get_ident():  # a signal handler's call
+        # A signal handler may call ``close`` while this thread is already inside it.
+        if self._closed or self._closing_thread == threading.get_ident():
             return
         if self._has_host:
             self._host.thread.check_waitable()
@@ -360,13 +363,14 @@ class Session:
         return (self._host.thread if self._rank is None else self._rank.link).is_here()
 
     def _abandon(self) -> None:
-        """Leave at interpreter exit if the session is open. A forked child does not own it."""
+        """Leave the run at interpreter exit if the session is open, except in a forked child."""
         if self._is_here():
             if self._has_host:
                 self._host.limit_callbacks()
                 self._announce(NeverClosed(learner=self.learner_id))
             self._drop(None)
-            gc.collect()  # cancelled calls hold buffer views: free them while their classes exist
+            # Cancelled calls still hold views of buffers. Free them while their classes exist.
+            gc.collect()
 
     def _refuse(self, _: int) -> None:
         raise SessionClosed(self._closed_because)

@@ -1,7 +1,8 @@
 """Finds the attributes that a model's forward pass may read, without running it.
 
-A plain list on a module may hold constants, or results that the program collects. The values do not
-show which. If the code of the forward pass never mentions the list, it is assumed to hold results.
+A plain list on a module may hold constants of the model, or results that the program collects. Its
+values do not reveal which of the two it is. If the code of the forward pass never mentions the
+list, the list is assumed to hold results.
 """
 
 import inspect

@@ -22,7 +22,7 @@ type Array = Any
 """A tensor of the backend's framework (``torch.Tensor``, ``numpy.ndarray``, …)."""
 
 type Combination = Sequence[tuple[float, Array]]
-"""The tensor ``Σ cᵢ·xᵢ``, with up to two terms. An empty sequence stands for the zero tensor."""
+"""The tensor ``Σ cᵢ·xᵢ``, as a sequence of terms. An empty sequence stands for the zero tensor."""
 
 type Sums = Mapping[str, tuple[Any, int]]
 """Maps each metric's name to the sum of its values and their count."""
@@ -71,7 +71,10 @@ class Parameters(ABC):
         return False
 
     def average_only(self, names: frozenset[str]) -> None:
-        """Average only the buffers in ``names``, if the model has all and the backend allows it."""
+        """Average only the buffers in ``names``.
+
+        Do nothing if the model lacks one of them, or if the backend does not support this.
+        """
         del names
 
     @abstractmethod
@@ -125,7 +128,7 @@ class Parameters(ABC):
         return number if total is None else total + number
 
     def readable(self, total: Any) -> Any:
-        """Return ``total`` so that any thread can call ``float`` on it. ``float`` may block."""
+        """Return ``total`` in a form that any thread can pass to ``float``, which may block."""
         return total
 
     @abstractmethod
@@ -235,8 +238,8 @@ class Backend(ABC):
         two must not share memory.
 
         ``keep``, ``scale`` and each product are rounded to fp32 before the sum, so that exact
-        opposites cancel exactly. ``scale`` may exceed fp32's range; a result within that range must
-        still be correct.
+        opposites cancel exactly. ``scale`` may lie outside fp32's range. The result must still be
+        correct if it lies inside that range.
         """
 
     @abstractmethod

@@ -21,15 +21,16 @@ from typing import Any
 SAMPLED = 1024
 """A fingerprint covers up to this many evenly spaced elements of a tensor."""
 LAST = 16
-"""A larger tensor gets a second fingerprint, which covers this many elements at its end. That is
-where an embedding holds added tokens."""
+"""A tensor with more than ``SAMPLED`` elements gets a second fingerprint, which covers this many
+elements at its end. That is where an embedding holds added tokens."""
 SCATTERED = 256
 """The second fingerprint also covers this many scattered elements, because the evenly spaced ones
 may all lie in one column."""
 GOLDEN = 0x9E3779B97F4A7C15
 """2**64 divided by the golden ratio. Its multiples scatter evenly (Fibonacci hashing)."""
 END = "[+]"
-"""The suffix of the second fingerprint's name. Earlier versions ignore unknown names."""
+"""The second fingerprint's name has this suffix. Earlier releases ignore entries whose names they
+do not know."""
 SKETCH = "[~]"
 """The suffix of a sketch's name. A sketch holds the dtype, a hash of the sampled elements' signs,
 and a few of their magnitudes."""
@@ -40,8 +41,9 @@ SHAPE = "[#]"
 """The suffix of the entry that holds a cache's shape. A cache grows with use, so its values are
 compared only if the shapes are equal."""
 VALUES, INDICES = "[v]", "[i]"
-"""The suffixes for the values and the indices of a sparse tensor. MLX's complex arrays also get
-``VALUES``, because earlier versions store a different hash under their plain names."""
+"""The suffixes for the values and the indices of a sparse tensor. The entries of MLX's complex
+arrays also get the suffix ``VALUES``, because earlier releases store a different hash under the
+name without a suffix."""
 MOST_HELD = 64
 """At most this many items of a plain list or dict are read, since it may hold a whole data set."""
 TRANSIENT = re.compile(
@@ -88,7 +90,7 @@ def numpy_sample(value: Any) -> Any:
 def fingerprints(
     name: str, shape: Sequence[int], values: Sequence[int], dtype: object = None
 ) -> dict[str, str]:
-    """Return all entries of one tensor: its fingerprints and any sketch, shape or blank mark.
+    """Return the entries of one tensor: its fingerprints, and any others that apply to it.
 
     ``values`` are the bit patterns of the ``sampled`` elements. A complex element has two.
     """

@@ -8,7 +8,7 @@ from gradientmail.events import Callback, ParametersStayLocal
 
 
 class GrowingParameters(Parameters):
-    """The parameters of a model in which adding a parameter gives a warning, not an error."""
+    """Parameters that warn, instead of raising, if the model gains a trainable parameter."""
 
     announce: Callback | None = None
     """The callback that receives the ``ParametersStayLocal`` warning. The session sets it."""

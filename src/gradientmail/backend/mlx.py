@@ -220,8 +220,8 @@ def _unregistered(
 ) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each array in ``tree`` whose id is not in ``seen``.
 
-    ``read`` holds the attribute names that the forward pass uses. A module's scalars, and the
-    arrays in its lists and dicts, are yielded only if their attribute is in ``read``.
+    ``read`` holds the attribute names that the forward pass uses. It matters only for 0-d arrays,
+    and for arrays inside a list or dict: these are skipped unless their attribute is in ``read``.
     """
     if id(tree) in seen:
         return

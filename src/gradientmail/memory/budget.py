@@ -31,7 +31,8 @@ class Budget:
     outer: int
     """The outer state of all fragments, which only the closer holds."""
     theta: int
-    """Bytes of the largest fragment. ``delta`` and ``fp32`` are its size as a delta and in F32."""
+    """The size of the largest fragment's parameters. ``delta`` is the size of the largest delta,
+    and ``fp32`` that of the largest fragment in float32."""
     delta: int
     fp32: int
     in_flight: int
@@ -98,7 +99,7 @@ def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -
         with suppress(OSError):
             room = room_in(files.folder)
     lacking = max(budget.disk - room, 0)
-    # Outer state that does not fit on the disk stays in the mailbox. Other data stays in memory.
+    # Data that does not fit on the disk stays in memory, except outer state: the mailbox has that.
     closer = budget.closer(files) + min(lacking, budget.disk - budget.outer)
     kind = MemoryShort if available is not None and available < closer else MemoryPlanned
     return kind(
@@ -114,8 +115,8 @@ def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -
 def default_folder(budget: Budget, available: int | None) -> Path | None:
     """The system's folder for temporary files, if the model is large and the folder has room.
 
-    If the state would also fit in memory, it may take at most half of the folder's free space. The
-    rest remains for the user's checkpoints.
+    If the node's state would also fit in memory, the folder is used only if the state takes at most
+    half of its free space. The rest remains for the user's checkpoints.
     """
     fits = available is None or budget.closer(None) <= available
     if fits and budget.anchors + budget.outer < SCRATCH_FROM:

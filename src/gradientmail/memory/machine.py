@@ -30,7 +30,7 @@ def available_memory(root: Path = Path("/")) -> int | None:
 
 
 def _room_in_cgroups(root: Path) -> Iterator[int]:
-    """For each cgroup that contains this process, yield its limit minus its unevictable memory."""
+    """Yield the room in each cgroup of this process: the limit minus the unevictable memory."""
     for line in (root / "proc/self/cgroup").read_text().splitlines():
         _, controllers, name = line.split(":", 2)
         if not controllers:

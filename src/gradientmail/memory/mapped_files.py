@@ -26,7 +26,7 @@ from gradientmail.memory.machine import OVERWRITING, file_system
 from gradientmail.runtime.pages import libc, populate
 
 RESERVE_BYTES = 2**30
-"""This many bytes of disk stay free for other programs; 5 % if the disk is under 20 GiB."""
+"""This many bytes of disk stay free for other programs. On a disk under 20 GiB, 5 % stay free."""
 PIECE_BYTES = 2**23
 """Bytes written or paged in by one call. Paging in delays other threads that allocate memory."""
 GIVE_WAY_SECONDS = 0.05
@@ -39,7 +39,8 @@ class MappedFiles:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.writable = file_system(folder) in OVERWRITING
-        """Whether ``blank`` is safe. If not, a write could cause SIGBUS on a full disk."""
+        """Whether ``blank`` may be used. On other file systems, writing to a mapped file could
+        cause SIGBUS when the disk is full."""
         self.gives_way: Callable[[], bool] = lambda: False
         """Whether the training needs the cores at this moment."""
 

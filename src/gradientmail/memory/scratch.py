@@ -13,7 +13,8 @@ from gradientmail.runtime.buffers import SMALL, BufferPool
 from gradientmail.runtime.clock import Clock, Flag, Offload, wait_or_sleep
 
 PATIENCE_SECONDS = 20.0
-"""Seconds allowed for a disk call, on top of the time that its bytes take at ``SLOWEST_DISK``."""
+"""A disk call times out after this many seconds, plus the time that its bytes would take at the
+rate ``SLOWEST_DISK``."""
 SLOWEST_DISK = 20e6
 """The slowest read or write rate expected of the scratch folder, in bytes per second."""
 
@@ -110,5 +111,5 @@ class Scratch:
         """Return the result, or the error as text. The error itself would keep buffers alive."""
         try:
             return await self._offload(work)
-        except Exception as error:  # no fault of the folder may end the node
+        except Exception as error:  # a failure of the folder must never stop the node
             return getattr(error, "strerror", None) or repr(error)

@@ -1,4 +1,4 @@
-"""The loop half of the learner: publishes its snapshots and fetches commits."""
+"""The courier, which publishes a learner's snapshots and fetches commits on the loop's thread."""
 
 import asyncio
 import math
@@ -31,7 +31,7 @@ from gradientmail.watching.participation import Movement, explain_silence
 from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, Turn
 
 TRIES = 3
-"""Attempts to read the newest commit before this node goes on without it."""
+"""A node tries this many times to read the newest commit, and then goes on without it."""
 FIRST_SUMMARY_SECONDS, SUMMARY_SECONDS = 5.0, 60.0
 """The first and the longest interval between progress reports, in seconds."""
 SAMPLED = 32
@@ -55,8 +55,8 @@ class Courier:
     ) -> None:
         """``versions`` lists the model's anchors. The learner owns the list and keeps it current.
 
-        If ``carry`` is above 0, the learner keeps a share of its steps when a commit arrives, so
-        arrivals need an ``origin``.
+        If ``carry`` is above 0, the learner keeps a share of its steps when a commit arrives. The
+        courier then gives each ``Arrival`` the ``origin`` that the learner needs for this.
         """
         self._node = node
         self._handoff = handoff
@@ -147,8 +147,9 @@ class Courier:
     def _next_round(self) -> tuple[int | None, float]:
         """The round that the learner publishes next, and in how many seconds.
 
-        Commits that wait in the handoff count as seen. The step that applies them may also publish
-        the next round, so it must already know about other learners' snapshots for that round.
+        A commit that waits in the handoff counts as seen. The reason is that one step may both
+        apply that commit and publish the next round. By then, the learner must know how many others
+        have published that round.
         """
         handoff = self._handoff
         number, due_seconds = handoff.waits_for, handoff.due_seconds
@@ -200,7 +201,7 @@ class Courier:
             await wait_any(woken, changed)
 
     async def _prepare_blank(self) -> None:
-        """Prepare the next snapshot's buffer, or ``step`` would pay for its page faults."""
+        """Prepare the next snapshot's buffer, so that its page faults do not slow ``step`` down."""
         self._release_used()  # so that their memory is reused
         try:
             await self.blanks.prepare(self._newest_posted())
@@ -239,7 +240,7 @@ class Courier:
                 return
 
     async def _delta(self, outgoing: Outgoing) -> Delta | None:
-        """Compute the delta. If that fails or is not finite, request a new snapshot.
+        """Compute the delta. If that fails, or the delta is not finite, request a new snapshot.
 
         A failed attempt is not retried: it may have overwritten part of the parameters' copy.
         """
@@ -325,7 +326,7 @@ class Courier:
         return data
 
     async def _counts(self, outgoing: Outgoing, snapshot: bytes) -> bool:
-        """Whether this learner's existing snapshot can be merged, judged by record and payload."""
+        """Whether this learner's stored snapshot can be merged. Checks its record and payload."""
         delta = self._node.run.fragments[outgoing.fragment].delta
         base_version = self._node.run.schedule.version(outgoing.round) - 1
         try:
@@ -398,8 +399,9 @@ class Courier:
     async def _fetch_new(self) -> None:
         """Post the newest commit of each fragment, unless the learner already has it.
 
-        An unreadable commit is skipped after a few tries, or other nodes would wait for this
-        learner for ever. The learner's next snapshot of that fragment is then stale.
+        An unreadable commit is skipped after a few tries. Otherwise the other nodes would wait for
+        this learner forever. After a skip, the learner's next snapshot of that fragment is based on
+        an outdated version.
         """
         unreadable = ""
         for record in self._fresh():
@@ -417,7 +419,7 @@ class Courier:
                 self._post(Arrival(record, None, {}))
                 continue
             if payload is None:
-                continue  # swept: the next poll finds its successor
+                continue  # a newer commit has replaced it, and the next poll finds that one
             # Post first, so that the learner does not wait for the disk.
             await self._versions.set_aside(await self._deliver(record, payload))
         if unreadable:
@@ -426,7 +428,7 @@ class Courier:
     async def _deliver(self, record: RoundRecord, payload: Payload) -> Version:
         """Stage a commit for the model and post it."""
         if (scratch := self._node.scratch) is not None:
-            if self._handoff.arrivals:  # else commits fill the memory while training pauses
+            if self._handoff.arrivals:  # training has paused, and commits would pile up in memory
                 await scratch.set_aside(payload)
             if self._carry and all(p.learner != self._node.learner for p in record.participants):
                 # The commit lacks this learner, so the anchor is the origin of its steps.
@@ -443,7 +445,7 @@ class Courier:
         """Put a commit's arrays on the model's devices. Runs on a worker thread."""
         arrays = payload_arrays(self._node.backend, payload)
         version, staged = Version(record.version, payload, arrays), self._parameters.stage(arrays)
-        # A skipped commit may hold the learner's steps, which would then count twice.
+        # A skipped commit may have merged this learner's steps, so carrying could count them twice.
         origin = None if record.fragment in self._left_out else self._origins.stage(record)
         return version, Arrival(record, version, staged, origin)
 

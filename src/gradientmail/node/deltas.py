@@ -24,14 +24,16 @@ class Delta:
 
     buffer: memoryview
     squares: Mapping[str, float] | None
-    """``Σ x²`` of each tensor in the payload; None unless it was computed along with the delta."""
+    """``Σ x²`` of each tensor in the payload; None if the delta is quantized or not finite."""
     not_finite: tuple[str, ...]
     """The tensors whose delta is not finite. If there are any, the whole payload is zero."""
     metrics: Metrics = ()
 
 
 def make_delta(node: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
-    """Compute ``anchor − θ``. This overwrites θ's copy unless ``delta_dtype`` or ``keep`` is set.
+    """Compute ``anchor − θ``, by default in the buffer that holds the snapshot's copy of θ.
+
+    If ``keep`` or the run's ``delta_dtype`` is set, the delta gets a buffer of its own.
 
     If a difference overflows the payload's precision, its tensor counts as not finite, because the
     closer would reject it.

@@ -44,9 +44,10 @@ async def find_run(
 ) -> Manifest | None:
     """The run's manifest, or None when this node now holds the claim to create it.
 
-    ``largest`` is the largest fragment's size in bytes, which bounds how long a creator's uploads
-    may stall. If the run has lost its manifest, raises ``ProtocolError``: a new manifest could
-    differ from the options that running nodes use.
+    ``largest`` is the size of the largest fragment in bytes. The larger it is, the longer this node
+    waits for the creator's next upload before it takes over. If the run has lost its manifest, this
+    raises ``ProtocolError``, because a new manifest could differ from the options that running
+    nodes use.
     """
     patience = max(STALLED_POLLS * poll_interval, largest / SLOWEST_UPLOAD)
     uploads, moved = -1, clock.now()
@@ -81,7 +82,10 @@ async def find_manifest(exchange: Exchange) -> Manifest | None:
 
 
 async def _has_rounds(exchange: Exchange) -> bool:
-    """Whether any round is committed. Rounds after 0 count only if their record is readable."""
+    """Whether any round is committed.
+
+    A key for round 0 is enough. A later round counts only if its record is readable.
+    """
     found = await exchange.rounds_from(0)
     if 0 in found:
         return True
@@ -156,9 +160,10 @@ async def newest_versions(
 ) -> list[Version]:
     """Fetch the newest version of every fragment, and advance ``progress`` to the newest record.
 
-    If a sweep deletes a payload first, the node reads the new records and tries again. It keeps the
-    versions already fetched, even if newer ones exist (see ``rounds_held``). ``downloads`` receives
-    each fragment's progress. A lost or damaged payload raises ``PayloadCorrupt`` with its key.
+    If a payload is deleted before it is fetched, the node reads the new records and tries again. It
+    keeps the versions already fetched, even if newer ones exist (see ``rounds_held``).
+    ``downloads`` receives the progress of each fragment's download. If a payload is lost or
+    damaged, this raises ``PayloadCorrupt`` with its key.
     """
     begun = {} if downloads is None else downloads
     versions: dict[int, Version] = {}

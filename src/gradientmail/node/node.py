@@ -138,8 +138,8 @@ class Node:
     ) -> Manifest | None:
         """The run's manifest, None when there is none yet.
 
-        Raises if the model or the given options differ from the run's. This check precedes all
-        writes, so that a node that cannot join never replaces a session with the same id.
+        Raises if the model or the given options differ from the run's. This check comes before any
+        write. Otherwise a node that cannot join could replace a running session with the same id.
         """
         manifest = await self.exchange.manifest()
         if manifest is not None:
@@ -183,7 +183,10 @@ class Node:
         )
 
     async def set_aside(self, buffer: memoryview) -> memoryview:
-        """Return ``buffer`` for ``create``, moved into the scratch folder if there is one."""
+        """Return the copy of ``buffer`` in the scratch folder, or ``buffer`` if there is no folder.
+
+        The result is meant for ``create``.
+        """
         return buffer if self._scratch is None else await self._scratch.copy(buffer)
 
     async def find(self, largest: int) -> Manifest | None:
@@ -208,7 +211,7 @@ class Node:
         averaged: frozenset[str] = frozenset(),
         untrained: Mapping[str, str] | None = None,
     ) -> Manifest:
-        """Create the run from ``buffers``: a theta payload for each fragment of ``planned``.
+        """Create the run. ``buffers`` holds the initial parameters of each ``planned`` fragment.
 
         ``averaged`` names the tensors in ``schema`` that are buffers of the model, such as batch
         norm's. ``untrained`` holds the fingerprints of the model's tensors outside ``schema``.

@@ -44,10 +44,13 @@ class Origins:
     def stage(self, record: RoundRecord) -> Origin | None:
         """Find the origin for a commit and stage it for the model. Runs on a worker thread.
 
-        Returns None if the unmerged steps are to be dropped. That happens without ``carry``, and in
-        two other cases. If a commit since the anchor may have merged a snapshot that this node no
-        longer has, carried steps could count twice. If the warmup has shortened the round, the
-        model trains better without them (docs/quality.md).
+        Returns None if the unmerged steps are to be dropped. That happens in three cases:
+
+        * ``carry`` is 0.
+        * A commit since the anchor may have merged a snapshot that this node no longer has. Carried
+          steps could then count twice.
+        * The warmup has shortened the round. The model then trains better without these steps
+          (docs/quality.md).
         """
         steps = max((one.steps for one in record.participants), default=0)
         if not self._carry or self._node.run.schedule.is_short(record.round, steps):

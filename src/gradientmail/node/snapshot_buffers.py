@@ -27,7 +27,7 @@ class Blanks:
         return number if number <= seen + ahead else None
 
     async def prepare(self, seen: int) -> None:
-        """Prepare the buffer for the learner's next snapshot, once it has seen round ``seen``."""
+        """Prepare the next snapshot's buffer, assuming that the learner has seen round ``seen``."""
         number = self.next_round(seen)
         if number is None:
             return  # the learner waits for a commit, and needs no buffer yet

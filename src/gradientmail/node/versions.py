@@ -15,7 +15,10 @@ from gradientmail.run import Fragment, arrays_over, payload_arrays
 
 
 class Versions:
-    """Each fragment's newest version, the base for its next update. Used on the loop's thread."""
+    """Holds each fragment's newest version, to which the next commit's update can be added.
+
+    Used on the loop's thread.
+    """
 
     def __init__(self, node: Context, versions: Sequence[Version]) -> None:
         """``versions`` are the commits that the model holds."""
@@ -37,10 +40,12 @@ class Versions:
         self._newest.clear()
 
     async def theta(self, record: RoundRecord) -> Payload | None:
-        """Return a commit's parameters from memory, from its update, or else from the mailbox.
+        """Return a commit's parameters.
 
-        Returns None if they were deleted because a newer commit has replaced them. If they cannot
-        be read, or are missing without a newer commit, raises ``PayloadCorrupt`` with their key.
+        If they are not in memory, they are rebuilt from the commit's update where possible, and
+        otherwise downloaded. Returns None if they were deleted because a newer commit has replaced
+        them. If they cannot be read, or are missing without a newer commit, raises
+        ``PayloadCorrupt`` with their key.
         """
         fragment = self._node.run.fragments[record.fragment]
         held = self._node.exchange.held(record.theta)

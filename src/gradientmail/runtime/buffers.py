@@ -31,7 +31,8 @@ slightly in length can reuse each other's memory."""
 ADDRESS_SPACE = 2**34
 """Bytes of address space reserved at a time. Pages take memory only once they are touched."""
 TURNS = 2
-"""The pool releases memory that stays idle while it hands out this many times its own size."""
+"""Idle memory is released if it stays unused while the pool hands out this multiple of the pool's
+total size."""
 
 
 GIVEN_BACK = 2**24
@@ -44,9 +45,9 @@ type Take = Callable[[int], memoryview]
 
 
 class _Ranges:
-    """A set of offsets, kept as the sorted starts and stops of its ranges.
+    """A set of offsets, stored as one sorted list of the starts and stops (edges) of its ranges.
 
-    An offset is in the set if an odd number of these edges lie at or below it.
+    An offset is in the set if an odd number of edges lie at or below it.
     """
 
     def __init__(self, *edges: int) -> None:
@@ -74,7 +75,10 @@ class _Ranges:
 
 
 class _Block:
-    """Contiguous memory. ``gaps`` are its unused ranges; ``warm`` are their faulted-in parts."""
+    """A contiguous block of memory.
+
+    ``gaps`` holds its unused ranges. ``warm`` holds the parts of those gaps that are faulted in.
+    """
 
     def __init__(self, memory: memoryview, mapping: mmap.mmap | None) -> None:
         self.memory = memory
@@ -105,7 +109,7 @@ class _Block:
         return start
 
     def _starts(self, begin: int, end: int, nbytes: int) -> Iterator[int]:
-        """Offsets that align the buffer with the gap's start, or with an edge of a warm range."""
+        """Yield candidate offsets in a gap: its start, and those at either end of a warm range."""
         yield begin
         for start, stop in self.warm.within(begin, end):
             yield min(start, end - nbytes)
@@ -155,8 +159,9 @@ def show(memory: memoryview) -> tuple[memoryview, Callable[[], bool]]:
 class _Lease(int):
     """One use of a buffer. When its last view is gone, the memory returns to the pool.
 
-    A lease is a number without attributes, and its memoryview is kept in ``_lent``. If the lease
-    held the memoryview, the cyclic garbage collector could release it while views still exist.
+    A lease is an int without attributes, and serves as the key of its memoryview in ``_lent``. If
+    the lease itself held the memoryview, the cyclic garbage collector could release the memory
+    while views of it still exist.
     """
 
     __slots__ = ()
@@ -164,9 +169,9 @@ class _Lease(int):
     def __buffer__(self, flags: int, /) -> memoryview:
         return memoryview(_lent[self][1])
 
-    # This is not ``__release_buffer__``, because at exit Python may clear the class while views
-    # still exist. It then prints an error for a missing ``__release_buffer__``, but silently skips
-    # a missing ``__del__``.
+    # ``__del__`` is used instead of ``__release_buffer__``. At exit, Python may clear the class
+    # while views still exist. It then prints an error for a missing ``__release_buffer__``, but
+    # silently skips a missing ``__del__``.
     def __del__(self) -> None:
         if _lent is None:  # the program has ended, and the module's names are gone
             return

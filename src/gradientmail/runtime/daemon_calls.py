@@ -1,4 +1,4 @@
-"""Calls queued for daemon threads, and a guard against errors that end a task silently.
+"""Queues calls for daemon threads, and keeps errors from ending a task silently.
 
 ``concurrent.futures`` joins its threads at exit, so one hanging store call would keep the process
 alive. Daemon threads are not joined: an abandoned call dies with the process.

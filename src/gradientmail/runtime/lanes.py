@@ -35,7 +35,8 @@ class Lanes(ThreadPoolExecutor):
         self._width = width
         self._name = name
         self._idle_seconds = None if lasting else IDLE_SECONDS
-        # Code enters this lock directly: Ctrl-C could leave it held if entered via ``_changed``.
+        # Always acquire this lock directly. If it were acquired through ``_changed``, Ctrl-C could
+        # leave it held.
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._short: deque[PendingCall[Any]] = deque()

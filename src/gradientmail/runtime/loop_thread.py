@@ -17,7 +17,7 @@ from gradientmail.runtime.lanes import Lanes
 logger = logging.getLogger("gradientmail")
 
 HASHES = 2 if (os.cpu_count() or 1) > 2 else 1
-"""The number of hashing threads. On two cores a second one would slow the training."""
+"""This many threads hash payloads. On two cores, a second thread would slow the training."""
 
 GIVE_WAY_SECONDS = 0.1
 """While the training needs the cores, hashing and tensor work wait up to this many seconds."""
@@ -51,7 +51,7 @@ class LoopThread:
             while True:
                 try:
                     return self.loop.run_forever()
-                except BaseException as error:  # such as SystemExit, which the awaiter also gets
+                except BaseException as error:  # such as a task's SystemExit; its caller gets it
                     logger.error("a background task ended in %r; the others go on", error)
 
     async def offload[**P, T](

@@ -15,7 +15,10 @@ class OpenSession(Protocol):
     """The interface between sessions of one process. Safe on any thread."""
 
     identity: frozenset[int]
-    """The ``id()`` of the model and of each parameter. If two sets overlap, the model is shared."""
+    """The ``id()`` of the model and of each parameter.
+
+    If the sets of two sessions overlap, they train the same model.
+    """
 
     @property
     def learner_id(self) -> str:

@@ -15,11 +15,11 @@ from functools import cache
 POPULATE_READ, POPULATE_WRITE = 22, 23
 """The ``madvise`` options that fault in pages, from Linux 5.14 on. Python does not define them."""
 TOUCHED = 2**20
-"""Bytes faulted in at a time. Other threads that allocate memory wait meanwhile."""
+"""One call faults in this many bytes. Other threads cannot allocate memory during the call."""
 
 
 def touch(buffer: memoryview) -> None:
-    """Fault in all pages of a writable ``buffer``. The first byte of each may become zero."""
+    """Fault in all pages of a writable ``buffer``. This may zero the first byte of each page."""
     for start in range(0, buffer.nbytes, TOUCHED):
         piece = buffer[start : start + TOUCHED]
         address = ctypes.addressof(ctypes.c_char.from_buffer(piece))

@@ -96,7 +96,7 @@ class BackendArithmetic(OverArrays):
     def test_accumulate(
         self, shape: tuple[int, ...], dtype: str, keep: float, scale: float
     ) -> None:
-        """Coefficient, product and sum each round to fp32. With ``keep=0``, ``out`` is not read."""
+        """Coefficients, products and the sum are rounded to fp32. ``keep=0`` ignores ``out``."""
         x, start = draw(shape, 10, dtype), draw(shape, 11)
         out = self.blank(shape) if keep == 0.0 else self.put(start)
         self.make_backend().accumulate(out.array, self.put(x, dtype).array, keep=keep, scale=scale)
@@ -142,7 +142,7 @@ class BackendArithmetic(OverArrays):
 
     @pytest.mark.parametrize("scale", [1e-30, 0.3, 1.0, 1e30])
     def test_exact_opposites_cancel(self, scale: float) -> None:
-        """The result is exactly zero, without a rounding error."""
+        """Adding a term to its exact opposite gives exactly zero, without a rounding error."""
         x = draw((5000,), 12) * np.float32(1e5)
         backend, plus, minus = self.make_backend(), self.put(x), self.put(-x)
         out, both, momentum = (self.blank((5000,)) for _ in range(3))
@@ -167,7 +167,7 @@ class BackendArithmetic(OverArrays):
     @every_dtype
     @terms
     def test_combine(self, shape: tuple[int, ...], dtype: str, terms: int) -> None:
-        """Coefficients, products and the sum each round to fp32. No terms give a zero tensor."""
+        """Coefficients, products and the sum are rounded to fp32. An empty sum is zero."""
         xs = [draw(shape, 12 + i, dtype) for i in range(terms)]
         out, delta = self.blank(shape), zip(COEFFICIENTS, xs, strict=False)
         self.make_backend().combine([(c, self.put(x, dtype).array) for c, x in delta], out.array)
@@ -204,7 +204,7 @@ class BackendArithmetic(OverArrays):
 
     @pytest.mark.parametrize("over", ["master", "first", "second", "twice"])
     def test_nesterov_over_what_it_uses_up(self, over: str) -> None:
-        """Writing over the momentum, the old master or a term gives the same bytes.
+        """The result is the same if the outputs overwrite the momentum, the master or a term.
 
         That also holds with more than two terms, and if a term occurs twice.
         """

@@ -168,7 +168,7 @@ class BackendFormats(ABC):
     def test_e4m3_rounds_every_tie_to_even(self, k: int) -> None:
         """Checks the E4M3 values up to 256, their midpoints, and the fp32 neighbours of both.
 
-        The scale keeps an encoder from using larger values.
+        Larger values never occur, because the scale brings every magnitude down to 256 or less.
         """
         values = around([x * 2.0**k for x in ties("F8_E4M3") if x * 2.0**k <= LARGEST])
         near = values[np.abs(values).astype(np.float64) < 256.0 * 2.0**k]
@@ -182,7 +182,7 @@ class BackendFormats(ABC):
 
     @pytest.mark.parametrize("scale", [0, 1, 2, 127, 200, 252])
     def test_f4_decodes_every_byte(self, scale: int) -> None:
-        """This includes subnormal results and minus zero."""
+        """Every F4 byte decodes exactly, including those that give subnormals or minus zero."""
         data, scales = bytes(range(256)), bytes([scale] * 16)
         placed = put_bytes(self.make_backend(), data, "F4", (512,))
         factors = put_bytes(self.make_backend(), scales, "F8_E8M0", (16,))
@@ -191,7 +191,7 @@ class BackendFormats(ABC):
 
     @pytest.mark.parametrize("k", [-126, -20, 0, 119])
     def test_e4m3_decodes_every_byte(self, k: int) -> None:
-        """This includes minus zero and the two codes for NaN."""
+        """Every E4M3 byte decodes exactly, including minus zero and the two codes for NaN."""
         data = bytes(range(256))
         scale = put(self.make_backend(), np.array(2.0**k, np.float32))
         placed = put_bytes(self.make_backend(), data, "F8_E4M3", (256,))
@@ -221,7 +221,7 @@ class BackendFormats(ABC):
 
     @quantized
     def test_error_is_bounded(self, dtype: str) -> None:
-        """The bound is relative to the largest value of the tensor (E4M3) or block (F4)."""
+        """The error is small relative to the largest value of the tensor (E4M3) or block (F4)."""
         x = draw((33_000,), 21)
         data, scale = self.encode(put(self.make_backend(), x), dtype)
         found = self.decode(data, dtype, scale, x.shape).values()

@@ -76,7 +76,7 @@ class BackendRange(ABC):
     @every_dtype
     @every_count
     def test_clamp_brings_everything_within_the_limit(self, dtype: str, count: int) -> None:
-        """``clamp`` works in place, keeps values within the limit, and turns NaN into 0."""
+        """``clamp`` works in place, brings all values within the limit, and turns NaN into 0."""
         backend = self.make_backend()
         values = np.array(draw((count,), 2, dtype))
         limit = 0.5

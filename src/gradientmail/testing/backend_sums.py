@@ -64,7 +64,7 @@ class BackendSums(OverArrays):
 
     @pytest.mark.parametrize("count", [3000, 2**20 + 5])
     def test_one_large_value_among_small_ones_is_not_lost(self, count: int) -> None:
-        """Both the sum of squares and the dot product with small values stay accurate."""
+        """Both sums stay accurate if an array has one huge value among tiny ones."""
         x = np.full(count, 1e-30, np.float32)
         x[1234] = 1e30
         placed, backend = self.put(x), self.make_backend()

@@ -18,9 +18,9 @@ type Strike = Literal["before", "after"]
 """Whether a call fails before or after the store has acted."""
 
 type Decide = Callable[[Operation, str], Strike | None]
-"""Given a call's operation and its key or prefix, returns how the call fails, or None for success.
+"""Decides how a call fails, given its operation and its key or prefix. None means success.
 
-For a call with several keys, it gets the first one.
+If the call has several keys, the function gets the first one.
 """
 
 

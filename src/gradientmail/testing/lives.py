@@ -23,7 +23,7 @@ from gradientmail.testing.world import SimulatedNode, Training
 SHAPES = {"a.weight": 3, "b.weight": 2, "c.embed": 4}
 BUFFERS = {"d.mean": 2, "d.variance": 2}
 PAUSE_SECONDS = 30.0
-"""Seconds that a node stays paused after a "pause after" strike."""
+"""A node stays paused for this many seconds after an injected "pause after" failure."""
 
 
 def model_of(number: int, formats: Formats = PLAIN) -> Vector:
@@ -44,7 +44,8 @@ MOST_A_STEP = 504 / 20_000
 def drift(number: int) -> Callable[[object, int], None]:
     """A fake training step that moves the model differently on every node and in every step.
 
-    If a value would move by more than ``MOST_A_STEP`` after rounding, the step does not change it.
+    If rounding to a 16-bit dtype would move a value by more than ``MOST_A_STEP``, the step leaves
+    that value unchanged.
     """
 
     def change(model: object, local_step: int) -> None:
@@ -171,8 +172,8 @@ class Life:
     async def leave(self) -> None:
         """Leave the run cleanly. A process that is still joining is cancelled, as by Ctrl-C.
 
-        Otherwise that process would finish joining only to leave again. By joining late, it would
-        also replace any process that was started after it.
+        If that process were not cancelled, it would finish joining only to leave again. Its late
+        join would also replace any process with the same id that was started after it.
         """
         self._left = self._processes
         for task in self._joining:

@@ -203,7 +203,7 @@ class MailboxContract(MailboxRaces):
         asyncio.run(main())
 
     def test_list_of_impossible_prefixes_is_empty(self, open_mailbox: OpenMailbox) -> None:
-        """An invalid prefix matches nothing, and reveals nothing outside the store."""
+        """A malformed prefix matches nothing, and never lists anything outside the store."""
 
         async def main() -> None:
             mailbox = open_mailbox()

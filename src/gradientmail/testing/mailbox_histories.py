@@ -1,4 +1,4 @@
-"""Runs random *histories*, or sequences of calls, on a mailbox and a dict, and compares results."""
+"""Checks that random call sequences (*histories*) give equal results on a mailbox and a dict."""
 
 import asyncio
 import itertools
@@ -12,7 +12,8 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.testing.mailbox_races import content
 
 _FOLDERS = st.sampled_from(["", "a/", "b/", "a/b/", "é/", "a/é/"])
-# These names sort next to the folders' names. No name equals a folder's, which some stores forbid.
+# These names sort right beside the folders' names. None equals a folder's name, because some stores
+# forbid that.
 _NAMES = st.sampled_from(["a b", "a-b", "a.b", "ab", "b0", "é.", "\uff5e", "\U00010000"])
 _KEYS = st.builds(str.__add__, _FOLDERS, _NAMES)
 _TEXTS = st.one_of(_KEYS, _FOLDERS, st.sampled_from(["a", "a/a", "é", "\U0010ffff"]))

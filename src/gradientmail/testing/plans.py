@@ -93,12 +93,17 @@ class NodePlan:
 
 @dataclass(frozen=True, slots=True)
 class Formats:
-    """The formats of a world's models and payloads. The algorithm sets delta and commit dtypes."""
+    """The formats of a world's models and payloads, except the dtypes of deltas and commits.
+
+    Those two are options of the algorithm.
+    """
 
     parameters: tuple[str, ...] = ("F32",)
-    """The dtypes (F32, F16 or BF16), assigned to the tensors in rotation."""
+    """The dtype of each tensor: F32, F16 or BF16. If there are more tensors than entries, the
+    entries repeat."""
     compressed: tuple[bool, ...] = (False,)
-    """Whether a node compresses payloads (needs zstandard), assigned to the nodes in rotation."""
+    """Whether each node compresses its payloads, which needs zstandard. If there are more nodes
+    than entries, the entries repeat."""
     buffers: bool = False
     """Whether models have buffers, which are averaged."""
 
@@ -205,9 +210,9 @@ def faulty_plan(seed: int) -> Plan:
 def long_plan(seed: int) -> Plan:
     """Draw a plan of several hours, in which many short-lived nodes join and are killed.
 
-    Each of these has a unique id, like a session with the default id. One or two other nodes run
-    throughout, and one more is paused until its lease has been swept. Each round takes minutes,
-    which keeps the number of rounds small.
+    Each short-lived node has a unique id, like a session with the default id. One or two other
+    nodes run throughout. One more node is paused for so long that the closer deletes its lease.
+    Each round takes minutes, which keeps the number of rounds small.
     """
     random = Random(f"long plan {seed}")
     settled, passing = random.choice((1, 2)), random.choice((8, 20))

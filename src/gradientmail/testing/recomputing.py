@@ -20,9 +20,9 @@ from gradientmail.verification.reading import memory
 LENGTHENING = {"F8_E4M3": 1.0 + 2.0**-4, "F4": 1.2}
 """The largest factor by which rounding may increase a delta's norm, by format.
 
-The largest magnitude in a tensor or block bounds all of its values, also after rounding. In E4M3,
-rounding increases that magnitude by at most a sixteenth. In E2M1 (F4), the worst case is a value
-just over 5 that rounds to 6.
+Rounding can raise the largest magnitude in a tensor or block by at most this factor, and no other
+value ends up above that magnitude. In E4M3, the increase is at most a sixteenth. In E2M1 (F4), the
+worst case is a value just over 5 that rounds to 6.
 """
 ROUNDING = 1e-5
 """The relative error allowed in an averaged buffer, since a commit computes its sums in fp32."""

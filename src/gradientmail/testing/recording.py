@@ -1,8 +1,8 @@
 """A store that checks every write and delete against the protocol.
 
 It checks all invariants of ``gradientmail.verification`` at each commit, while the deltas still
-exist. It also checks two things that a later reader cannot: that writes come in the right order,
-and that nothing is deleted while a node may need it.
+exist. It also checks two things that cannot be seen in the mailbox afterward: that writes come in
+the right order, and that nothing is deleted while a node may need it.
 """
 
 import hashlib
@@ -113,7 +113,7 @@ class RecordingMailbox(MemoryMailbox):
         return MappingProxyType(self._objects)
 
     def plant(self, key: str, data: bytes) -> bool:
-        """Create a foreign object, which is exempt from all checks; False if the key exists."""
+        """Create a foreign object, exempt from all checks. Return False if ``key`` exists."""
         self._foreign.add(key)
         return at_once(self.put_if_absent(key, data))
 
@@ -219,7 +219,7 @@ class RecordingMailbox(MemoryMailbox):
             self._check_delta(record)
         if record.rounds_seen >= len(self.records):
             self.tell("anchors", key, f"has seen round {record.rounds_seen}, not committed yet")
-        # Mixing keeps part of the committed steps in the learner's next delta, so they count again.
+        # With mixing, some committed steps stay in the next delta, so they may count again.
         if self._counts_once(learner) and self.run is not None and record.steps:
             fragment = self.run.schedule.fragment(number)
             counted = self._counted.get((learner, fragment), 0)
@@ -292,8 +292,8 @@ class RecordingMailbox(MemoryMailbox):
     def _hash_delta(self, number: int, learner: str) -> Payload | None:
         """Check a delta's hash without using the exchange's code.
 
-        Return the delta only if the hash is right and the models have averaged buffers, whose check
-        needs it.
+        The check of averaged buffers needs the delta. So if the models have such buffers and the
+        hash is right, return the delta. Otherwise return None.
         """
         key = layout.snapshot_key(number, learner)
         try:

@@ -26,11 +26,12 @@ from gradientmail.verification import Violation
 
 LIMIT_SECONDS = 20_000.0
 CALM_SECONDS = 12.0
-"""Seconds without a commit after which nodes that no longer train count as settled."""
+"""After training stops, the nodes count as settled once this many seconds pass without a commit."""
 RETRY_SECONDS = 60.0
 """Seconds allowed for retries: twice the longest backoff, since the first retry may fail too."""
 CALL_BYTES = 500
-"""A call is assumed to transfer this many bytes: a record has about 700, most responses none."""
+"""An average call is assumed to transfer this many bytes. A record has about 700 bytes, and most
+responses are empty."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ class Connection:
     bytes_per_second: float = math.inf
     """The transfer rate of each call; calls do not slow each other down."""
     failures: float = 0.0
-    """The fraction of calls that fail, half of them after the store has acted."""
+    """The fraction of calls that fail. Half of these fail after the store has acted."""
     timeout_seconds: float = 5.0
     """Seconds until a call fails while the connection is cut."""
 

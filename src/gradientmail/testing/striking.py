@@ -70,7 +70,8 @@ class StrikingWork(Inline):
         """Keep only the strikes on background jobs. ``StrikingMailbox`` injects the others."""
         self.count = 0
         self.counts = False
-        """Whether jobs are counted yet. It is False while joining, where a failure only raises."""
+        """Whether jobs are counted yet. It is False while the node joins, because a failure there
+        would only make ``join`` raise."""
         self._strikes = {one.number: one.how for one in strikes if one.how in WORK_STRIKES}
 
     @override

@@ -36,7 +36,7 @@ _E4M3_MIDDLES, _E2M1_MIDDLES = _middles(_E4M3), _middles(_E2M1)
 
 
 class Packed:
-    """An array of 16-bit floats, or a 0-d array. This backend uses a ``memoryview`` for the rest.
+    """``VectorBackend``'s array type for F16, BF16 and 0-d arrays. All others are memoryviews.
 
     The elements are stored in a buffer, which the array keeps alive.
     """

@@ -146,7 +146,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def set_debug(self, enabled: bool) -> None:
         """Set the debug flag, and replace ``get_debug`` with a built-in function that returns it.
 
-        The built-in is faster, and every new future and handle calls it.
+        This saves time, because every new future and handle calls ``get_debug``.
         """
         super().set_debug(enabled)
         self.get_debug = enabled.__bool__

@@ -38,9 +38,9 @@ class Training:
     step_seconds: float = 1.0
     samples: int = 8
     steps_at_once: int = 1
-    """Up to this many steps may share one timer, and are then all applied when it fires.
+    """Up to this many steps share one timer, for speed. They are all applied when it fires.
 
-    Such a group ends early at a step in which the learner has work to do, such as publishing.
+    Such a batch ends early at a step in which the learner has work to do, such as publishing.
     """
     average_buffers: bool = False
     """Whether to average buffers, like a session's ``buffers="average"``."""

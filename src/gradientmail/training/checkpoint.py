@@ -3,7 +3,7 @@
 The state holds the node's counters, its locally trained parameters, and the number of the version
 that each fragment started from. On loading, a fragment without a newer commit keeps its local
 steps. Any other fragment gets the newest commit, mixed with the saved parameters if ``mixing`` is
-set. ``carry`` does not apply on loading, because it needs the last snapshot, which the state lacks.
+set. ``carry`` does not apply on loading: it needs the last snapshot, and the state has none.
 """
 
 import hashlib
@@ -90,7 +90,7 @@ class Checkpoint:
     # Leaving
 
     def has_moved_unseen(self) -> bool:
-        """Whether the model was trained, without any call of ``step``."""
+        """Whether the model's parameters have changed although ``step`` was never called."""
         return not self.learner.local_step and any(map(self._has_moved, self.run.fragments))
 
     def unshared(self, *, unseen: bool, reached: bool) -> NothingShared | StepsDropped | None:

@@ -35,9 +35,9 @@ def due_at(
     as soon as its fragment has been trained for one step. ``least`` is the shortest gap between
     rounds that this learner can use (``Schedule.gap``).
 
-    ``in_flight`` is capped at the number of fragments, which can be smaller if the model has few
-    tensors. One fragment cannot be in flight twice: the second snapshot would start from a version
-    that the first replaces.
+    A model with few tensors may have fewer fragments than ``in_flight``. The number of fragments is
+    then the limit, because one fragment cannot be in flight twice: the second snapshot would start
+    from a version that the first replaces.
     """
     number = next_round(standing)
     if number > standing.rounds_seen + min(in_flight, schedule.fragments):

@@ -22,8 +22,9 @@ from gradientmail.training.metrics import add_metrics
 DECAY = 0.1
 """Weight of the newest step in the moving average of the time between steps."""
 LATE_SHARE = 2
-"""The warmup never shortens a fragment's period below this multiple of the commit delay, in steps.
-The delay runs from a snapshot to its commit, and a learner loses part of the steps made in it."""
+"""The warmup never shortens the interval between a fragment's snapshots below this multiple of the
+delay from a snapshot to its commit. Both are counted in steps. The reason is that a learner loses
+part of the steps that it makes during that delay."""
 LATE_DECAY = 0.3
 """Weight of the newest commit in the moving average of the steps from a snapshot to its commit."""
 WARN_SHARE = 0.2
@@ -59,7 +60,8 @@ class Learner:
 
     _is_acting = _has_left = False
     _settled: tuple[Version, ...] = ()
-    """The final versions, if the session closed during a step. That step writes them last."""
+    """The final versions, if the session was closed during a step. The step writes them into the
+    model before it returns."""
 
     def __init__(
         self,
@@ -97,7 +99,7 @@ class Learner:
         self._base_tokens = [0] * fragments
         self._overwritten_at = [0] * fragments
         self._last_published = self._furthest = -1
-        """The last published round (a repair lowers it), and the highest round ever published."""
+        """The last published round, and the highest one ever. A repair lowers only the former."""
         self._published_at = 0
         self._published: tuple[tuple[int, int], ...] = ()
         """The round and local step of the last ``in_flight`` snapshots."""
@@ -134,7 +136,7 @@ class Learner:
     def needs_model(self) -> bool:
         """Whether ``act`` has work to do.
 
-        News that affects only the next round's due step is handled here, without ``act``.
+        If news merely moves the step at which the next round is due, this method handles it itself.
         """
         handoff = self._handoff
         if handoff.news:
@@ -154,7 +156,7 @@ class Learner:
             self._is_acting = True
             if not self._has_left:
                 self._act()
-            self._write(self._settled)  # the rest of the step may have written an older commit
+            self._write(self._settled)  # after a close, ``_act`` may have written an older commit
         finally:
             self._is_acting = False
             if self._has_left:
@@ -184,7 +186,7 @@ class Learner:
         return self._step_seconds
 
     def steps_to_count(self) -> float:
-        """The steps until the next call of ``act``, at least 1. News can make it come sooner."""
+        """The steps until ``act`` is next due, at least 1. News can make it due earlier."""
         return max(self._act_at - self.local_step, 1)
 
     def _take_notice(self) -> None:
@@ -260,9 +262,9 @@ class Learner:
     def _held_back_until(self, number: int) -> float:
         """The first local step at which round ``number`` may be published, given a stop request.
 
-        Only the round after the stop round is held back. It waits for ``sync_every`` steps after
-        the stop round's commit, so all nodes that leave in that time end with the same model. A
-        node that stays longer resumes the exchange.
+        Only the round after the stop round is held back. It is due ``sync_every`` steps after this
+        learner has applied the stop round's commit. So all nodes that leave within those steps end
+        with the same model. A node that stays longer resumes the exchange.
         """
         last = self._handoff.stop_round
         if last is None or number != last + 1:
@@ -272,7 +274,10 @@ class Learner:
         return self._overwritten_at[self._schedule.fragment(last)] + self._schedule.sync_every
 
     def _least_gap(self) -> float:
-        """The shortest usable gap in steps. A shorter one would waste steps or outrun polling."""
+        """The shortest usable gap between rounds, in steps.
+
+        With a shorter gap, too many steps would be lost, or rounds would come faster than polls.
+        """
         late = LATE_SHARE * self._late / self._schedule.fragments
         return max(late, least_gap(self._poll_interval, self._step_seconds))
 
@@ -342,12 +347,13 @@ class Learner:
             if number == record.round:
                 self._late += LATE_DECAY * (self.local_step - at - self._late)
         mine = next((part for part in record.participants if part.learner == self._learner), None)
-        if arrival.version is None:  # unreadable, but the run has this learner's merged steps
+        if arrival.version is None:  # unreadable, but the steps that it merged must not count again
             self._base_steps[fragment] += mine.steps if mine else 0
             self._base_tokens[fragment] += mine.tokens if mine else 0
             self.rounds_seen = max(self.rounds_seen, record.round)
             return
-        # Use the origin once: after Ctrl-C this runs again, and the model may hold the commit.
+        # Use the origin only once. If Ctrl-C makes this method run again, the model may already
+        # hold the commit.
         origin, arrival.origin = arrival.origin, None
         taken, kept = (mine.steps, mine.tokens) if mine else (0, 0), mixing
         if origin is not None and origin.anchor is self.versions[fragment]:
@@ -360,7 +366,7 @@ class Learner:
         left_steps = max(self.local_step - self._base_steps[fragment] - taken[0], 0)
         left_tokens = max(self._tokens - self._base_tokens[fragment] - taken[1], 0)
         steps, tokens = math.floor(kept * left_steps), math.floor(kept * left_tokens)
-        if kept and not mixing:  # keep the samples per step unchanged
+        if kept and not mixing:  # round so that the tokens per step stay the same
             tokens = left_tokens * steps // max(left_steps, 1)
         self._base_steps[fragment] = self.local_step - steps
         self._base_tokens[fragment] = self._tokens - tokens
@@ -383,9 +389,9 @@ class Learner:
         single NaN everywhere.
 
         ``found`` names the tensors that were not finite in the snapshot of round ``number``, taken
-        at step ``at``. They are ignored if that snapshot predates the last repair. An empty
-        ``found`` means that the snapshot was lost. Its replacement is then due at once; otherwise
-        the round might never close.
+        at step ``at``. These names are ignored if that snapshot predates the last repair. If
+        ``found`` is empty, the snapshot's delta could not be computed. A new snapshot is then due
+        at once, because the round might never close without one.
         """
         fresh = (number, at) in self._published
         sick = set(self._parameters.not_finite())
@@ -430,7 +436,7 @@ class Learner:
         )
 
     def keeps_steps(self) -> bool:
-        """Whether a fragment may still differ from a commit right after the commit is applied."""
+        """Whether applying a commit may leave some local steps in a fragment."""
         return bool(self._algorithm.mixing or (self._carry and self.local_step))
 
     def resume(self, counts: Counts) -> None:
@@ -517,7 +523,7 @@ class Learner:
 
     def _final_due(self) -> float:
         standing = self._standing()
-        if self._algorithm.flush_on_close and self._carry:  # carried steps are worth a snapshot
+        if self._algorithm.flush_on_close and self._carry:  # carried steps also count as training
             standing = replace(standing, overwritten_at=tuple(self._base_steps))
         return due_at(standing, self._schedule, self._algorithm.in_flight, closing=True)
 

@@ -1,10 +1,10 @@
 """Decides when to warn that tensors which are not exchanged differ from the run creator's.
 
-A node that resumes from a checkpoint has buffers that training has changed, which is no fault. So
-if the run has commits, the warning waits until the first steps show which tensors change. If the
-node has resumed, the warning omits all of those. Otherwise it omits only those that look like
-statistics, because a changing tensor may belong to a teacher network that was initialized at
-random.
+If a node resumes from a checkpoint, training has already changed its buffers, and that is no reason
+to warn. So if the run has commits, the warning waits until the first steps show which tensors
+change. After a resume, the warning omits all changing tensors. Otherwise it omits only those that
+also look like statistics. The others may be real differences, such as the weights of a teacher
+network that each node initialized at random.
 """
 
 from collections.abc import Collection, Mapping
@@ -30,7 +30,7 @@ class UntrainedCheck:
         self.is_pending = untrained_difference(manifest, joined) is not None
 
     def step(self, parameters: Parameters, *, resumed: bool = False) -> None:
-        """Count a step, and report after the last watched one."""
+        """Count a step, and report once ``WATCHED_STEPS`` steps have passed."""
         self._steps += 1
         if self._steps == WATCHED_STEPS:
             changed = set(differing(parameters.fingerprints(), self._joined))
@@ -38,7 +38,7 @@ class UntrainedCheck:
             self.report(changed if resumed else changed & statistics)
 
     def end(self) -> None:
-        """Report now if the session ended before the last watched step. Omits likely statistics."""
+        """Report now if the session ends before ``WATCHED_STEPS`` steps. Omit likely statistics."""
         self.report(probable_statistics(self._manifest))
 
     def report(self, changing: Collection[str] = ()) -> None:

@@ -1,4 +1,4 @@
-"""The NumPy backend. Its arithmetic is the reference, and its models are dicts of arrays.
+"""The NumPy backend, for models that are dicts of arrays. It is the reference implementation.
 
 With NumPy alone, a node can close rounds, train its own arrays and read a run.
 """

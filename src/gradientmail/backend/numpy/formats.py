@@ -112,8 +112,8 @@ def _encode_e2m1(pieces: Pieces, data: Values, scale: Values) -> bool:
     return finite
 
 
-# Each is 2**23 plus an offset. Where E2M1 values are 1/2, 1 or 2 apart, a value's code is
-# value / spacing + offset, with the offset 0, 2 or 4.
+# Each constant is 2**23 plus an offset. In a range where E2M1 values are evenly spaced, a value's
+# code is value / spacing + offset. The spacings 1/2, 1 and 2 have the offsets 0, 2 and 4.
 _STEP_HALF, _STEP_1, _STEP_2 = (np.float32(2.0**23 + offset) for offset in (0, 2, 4))
 _LARGEST_CODE = np.float32(2.0**23 + 7)
 _HALF, _TWO = np.float32(0.5), np.float32(2.0)
@@ -148,7 +148,8 @@ def _encode_blocks(x: Values, packed: Values, scales: Values) -> bool:
 def _exponent_fields(magnitude: Values) -> Values:
     """The scale byte ``k + 127`` of each block; 127 for a block of zeros."""
     largest = magnitude
-    for _ in range(BLOCK.bit_length() - 1):  # in pairs: a reduction of short rows is slow
+    # Take the maximum pairwise, because NumPy's reduction over short rows is slow.
+    for _ in range(BLOCK.bit_length() - 1):
         largest = np.maximum(largest[::2], largest[1::2])
     field = np.maximum((largest.view(np.int32) >> 23) - 2, 1)
     field[largest == 0.0] = 127

@@ -15,10 +15,11 @@ from gradientmail.backend.numpy.chunks import CHUNK, Values, np, quiet
 from gradientmail.schema import Schema, TensorSpec
 
 _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
-"""Maps dtype names to formats. A name matches any byte order, and needs no ``ml_dtypes`` import."""
+"""Maps NumPy's dtype names to formats. Going by name works for any byte order, and does not need
+``ml_dtypes`` to be imported."""
 
 _MOST_WORK = 100_000
-"""The ``max_work`` of ``np.shares_memory``. If it gives up, the two arrays count as overlapping."""
+"""``np.shares_memory`` gives up after this much work. The two arrays then count as overlapping."""
 
 
 class NumpyParameters(GrowingParameters):

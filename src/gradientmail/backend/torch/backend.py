@@ -72,8 +72,9 @@ class TorchBackend(Backend):
         buffers = [place for place in places(model, "buffer") if place.tensor.is_floating_point()]
         masks = [place for place in buffers if averaged and _is_mask(local(place.tensor))]
         exchanged = [place for place in buffers if averaged and place not in masks]
-        # The user is warned that the buffers in ``named`` stay local. This includes a "mask" of
-        # only infinities, which is really the initial value of a running minimum or maximum.
+        # ``named`` lists the local buffers that the user is warned about. A buffer that holds only
+        # infinities is among them: it is not a true mask, but the initial value of a running
+        # minimum or maximum.
         named = [one for one in masks if local(one.tensor).isinf().all()] if averaged else buffers
         trained = TrainedSet(model, exchanged)
         if not trained.parameters:
@@ -124,7 +125,7 @@ class TorchBackend(Backend):
 
         For F4, each byte holds two elements.
         """
-        if torch.is_inference_mode_enabled():  # threads outside that mode will write into it
+        if torch.is_inference_mode_enabled():  # other threads could not write an inference tensor
             with torch.inference_mode(mode=False):
                 return self.array(buffer, dtype, shape)
         if dtype == "F4":
@@ -240,7 +241,7 @@ class TorchBackend(Backend):
         """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, in one pass."""
         scales, finite, size = [factors(scale) for scale, _ in delta], True, piece_size()
         products = again(scratch(master, size=size), master)
-        # The output doubles as scratch memory, which saves cache, unless it is also an input.
+        # Use the output as scratch memory, which saves cache space, unless it is also an input.
         steps: Iterable[Tensor] = pieces(new_master, size)
         read_later = (master, *(x for _, x in delta[1:]))
         if any(x.data_ptr() == new_master.data_ptr() for x in read_later):

@@ -65,7 +65,7 @@ def scratch(like: Tensor, dtype: torch.dtype = torch.float32, size: int = CHUNK)
 def again(memory: Tensor, like: Tensor) -> Iterable[Tensor]:
     """Yield the scratch ``memory`` once for each piece of ``like``, cut to that piece's size.
 
-    It makes at most one view, since making a view takes a quarter as long as adding two pieces.
+    It makes at most one view, because a view costs a quarter of the time of adding two pieces.
     """
     whole, rest = divmod(like.numel(), max(memory.numel(), 1))
     return chain(repeat(memory, whole), (memory[:rest],) if rest else ())

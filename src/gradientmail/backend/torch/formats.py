@@ -61,13 +61,17 @@ def _decode_e4m3(
         yield target.mul_(scale)
 
 
-# F4 is rounded by one cast to F16. Call the smallest positive F16 number a unit. F16 numbers are
-# 1 unit apart up to 2^11 units, then 2 apart, then 4. E2M1 values are 1/2, then 1, then 2 apart, so
-# their spacing doubles in the same way. The input is scaled so that 1/2 becomes 509 units. Every
-# midpoint between two E2M1 values is then a midpoint between two F16 numbers. Since 509 mod 4 is 1,
-# the even F16 number is on the side of the even code, so the cast breaks ties as E2M1 does.
-# The F16 number is then multiplied by 1 + 12/2^11, and its bits are read as an integer. That
-# integer is at least 512 * i - 256 if and only if the value rounds to code i or higher.
+# The encoder rounds to F4 with a single cast to F16. This works as follows, where a "unit" is the
+# smallest positive F16 number.
+#
+# F16 numbers are 1 unit apart up to 2^11 units, then 2 apart, then 4. E2M1 values are 1/2, then 1,
+# then 2 apart, so their spacing doubles in the same way. The input is scaled so that 1/2 becomes
+# 509 units. Every midpoint between two E2M1 values is then a midpoint between two F16 numbers.
+# Since 509 mod 4 is 1, the even F16 number is on the side of the even code, so the cast breaks ties
+# as E2M1 does.
+#
+# To get the code, the F16 number is multiplied by 1 + 12/2^11, and its bits are read as an integer.
+# That integer is at least 512 * i - 256 if and only if the value rounds to code i or higher.
 _STEP = 2 * 509 * 2.0**-24
 _EVEN_OUT = constant(1 + 12 / 2**11, torch.float16)
 _HALF_A_CODE = constant(256, torch.int16)
@@ -112,7 +116,7 @@ class _BlockEncoder:
         self._factor = self._inverse.view(torch.float32).view(-1, 1)
 
     def encode(self, x: Tensor, packed: Tensor, largest: Tensor) -> None:
-        """Write the codes of ``x``, and the bits of the largest magnitude of each block."""
+        """Encode ``x`` into ``packed``. ``largest`` gets the bits of each block's ``max|x|``."""
         torch.abs(x, out=self._magnitude)
         self._sign.copy_(torch.lt(x, _ZERO, out=self._negative))  # false for -0.0
         torch.amax(self._row_bits, dim=1, out=largest)

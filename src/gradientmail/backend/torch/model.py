@@ -16,9 +16,9 @@ from gradientmail.backend.torch.shards import Piece, is_sharded, local, piece_of
 from gradientmail.schema import Schema
 
 TWO_PASSES_FROM = 2**16
-"""``carry_over`` handles CPU tensors of at least this many elements one by one, in two passes over
-memory instead of three. It batches all other tensors, because each separate call would launch a
-kernel or release the GIL."""
+"""``carry_over`` updates a CPU tensor separately if it has at least this many elements. That takes
+two passes over memory, while a batched update takes three. All other tensors are batched, because
+each separate call would launch a kernel or release the GIL."""
 
 
 class TorchParameters(Parameters):
@@ -49,8 +49,9 @@ class TorchParameters(Parameters):
 
         ``torch`` is the ``torch`` package, or a test's stand-in that simulates a CUDA device.
         ``buffers`` are looked up on every use, since a module may replace their tensors.
-        ``masks`` are buffers with infinities. By default, only runs of version 0.1.0 exchange them.
-        ``traced_names`` maps a tensor's name to its name in those runs, if the two differ.
+        ``masks`` are buffers with infinities. They stay local unless the run exchanges them, as
+        runs of version 0.1.0 do.
+        ``traced_names`` maps a tensor's name to its name in version 0.1.0, if the two differ.
         ``others`` gives the fingerprints of the tensors that are not exchanged.
         ``check`` is called before each snapshot, and raises if the model has changed.
         """
@@ -198,10 +199,11 @@ class TorchParameters(Parameters):
         if value.numel() != 1:
             raise ValueError(f"it is a tensor of shape {tuple(value.shape)}")
         number = value.detach()
-        if is_sharded(number):  # reduce here: it may need a collective of the user's group
+        if is_sharded(number):  # reduce on this thread: it may need the user's process group
             number = number.full_tensor()
         number = number.reshape(()).float()
-        return number.clone() if total is None else number + total  # the loop may reuse its tensor
+        # Clone the first value, because the user's training loop may reuse its tensor.
+        return number.clone() if total is None else number + total
 
     def _keep_until_read(self, staged: Iterable[Array]) -> None:
         """Keep CUDA's allocator from reusing staged arrays before the current stream has read them.

@@ -47,7 +47,8 @@ _TRACED_WRAPPERS = (
     ("timm.utils.model_ema", "ModelEmaV3", "module"),
     ("deepspeed.runtime.engine", "DeepSpeedEngine", "module"),
 )
-"""More wrappers, in the format of ``_WRAPPERS``. Traced names include their attribute."""
+"""More wrappers, in the format of ``_WRAPPERS``. The attributes of these wrappers are left out of
+the names, but not out of the traced names."""
 
 _SHARDING = ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel")
 """FSDP1's wrapper class, whose parameters are shards even if they look whole."""
@@ -226,7 +227,7 @@ def unset_flags(model: Any) -> tuple[str, ...]:
 
     Layers such as ActNorm set this flag once they have initialized themselves from a first batch.
     """
-    # Skip the flag of ema_pytorch's EMA: while it is unset, the EMA rightly copies the model.
+    # Skip the flag of ema_pytorch's EMA. While it is unset, the EMA just copies the model.
     emas = {f"{prefix}initted" for prefix, _, one in modules(model) if hasattr(one, "ema_model")}
     return tuple(
         place.name
@@ -263,7 +264,7 @@ class TrainedSet:
             for key, parameter in module.named_parameters(recurse=False)
             if key.startswith("original") and parameter.requires_grad
         }
-        """By the name of a raw trainable tensor: the parametrization that holds it."""
+        """Maps the name of each trainable ``original`` tensor to its parametrization."""
         self._is_training = True
         self._note_tables()
 

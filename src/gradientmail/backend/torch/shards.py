@@ -1,4 +1,4 @@
-"""Finds the piece that this process holds of a tensor that is spread over processes (``DTensor``).
+"""Finds this process's piece of a ``DTensor``, a tensor that is spread over several processes.
 
 It imports no framework: a model can only hold classes that its program has imported.
 """
@@ -56,10 +56,11 @@ def piece_of(name: str, tensor: Any) -> Piece:
 
 
 def resharding(model: Any) -> Callable[[], None]:
-    """A function that makes FSDP2 free the unsharded parameters left by an evaluation.
+    """Return a function that makes FSDP2 free the unsharded parameters left by an evaluation.
 
-    Without it, the next forward pass would use those copies and miss a commit. All ranks must call
-    it at the same step, because the next forward pass then gathers the parameters again.
+    If those copies stayed, the next forward pass would use them and miss a commit. All ranks must
+    call the function at the same step, because the next forward pass gathers the parameters again,
+    which needs all ranks.
     """
     homes = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
     kinds = tuple(filter(None, (getattr(sys.modules.get(at), "FSDPModule", None) for at in homes)))

@@ -9,8 +9,9 @@ ROW = 256
 1e-10 to 1e-8. If all values are equal, it can reach 3e-7, since every row rounds the same way."""
 
 NORM = 64
-"""A sum of squares takes fp32 norms of rows of this many elements. That is as accurate as the dot
-product with ``ROW``, because PyTorch adds at most eight of the elements in sequence."""
+"""A sum of squares is computed from the fp32 norms of rows of this many elements. That is as
+accurate as a dot product in rows of ``ROW``, because PyTorch adds at most eight elements of such a
+row one after another."""
 
 ROWS_FROM = 2**16
 """Tensors with fewer than this many elements are summed entirely in float64."""
@@ -22,8 +23,8 @@ class RowSums:
     def __init__(self, like: Tensor, size: int, *, squares: bool = False) -> None:
         """Prepare to sum tensors as large as ``like``, in pieces of ``size`` elements.
 
-        With ``squares``, ``add`` must get the same piece as ``x`` and ``y``. It then takes the
-        norms of the rows, which needs one pass and no memory for products.
+        With ``squares``, each call of ``add`` must pass the same piece as both ``x`` and ``y``.
+        ``add`` then takes the norms of the rows, which needs one pass and no memory for products.
         """
         self._product = None if squares else scratch(like, size=size)
         self._row = NORM if squares else ROW
@@ -50,7 +51,8 @@ class RowSums:
     def total(self) -> float | None:
         """The sum, or None if fp32 overflow or underflow may have affected it.
 
-        Underflow loses less than 2e-38 per element, which is negligible in a much larger sum.
+        Underflow loses less than 2e-38 per element. The sum is trusted if it is much larger than
+        this loss over all elements.
         """
         rows = (part.double() for part in pieces(self._rows))
         if self._product is None:

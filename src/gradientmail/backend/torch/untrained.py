@@ -23,7 +23,10 @@ from gradientmail.backend.torch.names import modules, places
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of
 
 type Sample = tuple[tuple[int, ...], dict[int, int], str]
-"""A tensor's shape, a dict from flat index to bit pattern for sampled elements, and its dtype."""
+"""A tensor's shape, its sampled elements, and its dtype.
+
+The sampled elements are a dict from flat index to bit pattern.
+"""
 
 _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 """Matches the names of buffers that training changes: averages, and spectral norm's vectors."""
@@ -32,8 +35,8 @@ _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
     """Fingerprints of the parameters, buffers and tensor attributes that are not in ``known``.
 
-    Leaves out counters, statistics, sharded tensors, and those that cannot be read. A model may
-    hold anything, and the comparison is only advice, so an error skips the tensor.
+    Leaves out counters, statistics and sharded tensors. If reading a tensor raises any error, the
+    tensor is skipped too: a model may hold anything, and the fingerprints only serve a warning.
     """
     found: dict[str, str] = {}
     for name, tensor in chain(_others(model, set(map(id, known))), _unregistered(model)):
@@ -167,7 +170,10 @@ def _changes(module: Any, key: str, buffer: Tensor) -> bool:
 
 
 def _attributes(module: object, parameters: Iterable[str]) -> dict[str, Tensor]:
-    """Plain tensor attributes, except those computed from parameters (``weight_orig``, say)."""
+    """The module's plain tensor attributes, except those that it computes from a parameter.
+
+    For example, a pruned module computes ``weight`` from the parameter ``weight_orig``.
+    """
     derived = {name.rpartition("_")[0] for name in parameters}
     skipped = derived | {"_example_input_array"}  # Lightning's example input, often random
     return {
