@@ -117,7 +117,7 @@ def check_schema(run: Run, schema: Schema, averaged: frozenset[str] = frozenset(
 def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:
     ours, theirs = {spec.name for spec in schema}, {spec.name for spec in run.schema}
     if {(one.name, one.shape) for one in schema} == {(one.name, one.shape) for one in run.schema}:
-        return "Only the dtypes differ: convert the model to the run's first"
+        return "Only the dtypes differ: convert the model to the run's dtypes before joining"
     if run.averaged and ours == theirs - run.averaged:
         return 'They are buffers, which the run exchanges: pass buffers="average"'
     if averaged and theirs == ours - averaged:

@@ -36,7 +36,7 @@ from gradientmail.testing.plans import Fault, NodePlan, Plan
 from gradientmail.testing.simulated import Connection
 from gradientmail.training.learner import Learner
 from gradientmail.watching import watch
-from gradientmail.watching.watch import Watch
+from gradientmail.watching.roster import Roster
 
 type Patch = Callable[[pytest.MonkeyPatch], None]
 
@@ -302,11 +302,11 @@ def sweeps_leases_without_a_note(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def never_sweeps_leases(monkeypatch: pytest.MonkeyPatch) -> None:
-    def nobody(self: Watch) -> list[str]:
+    def nobody(self: Roster) -> list[str]:
         del self
         return []
 
-    monkeypatch.setattr(Watch, "silent_beats", nobody)
+    monkeypatch.setattr(Roster, "silent_beats", nobody)
 
 
 def writes_the_record_first(monkeypatch: pytest.MonkeyPatch) -> None:

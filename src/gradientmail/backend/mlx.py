@@ -152,7 +152,7 @@ class MlxParameters(GrowingParameters):
         if not isinstance(value, mx.array):
             return super().add_number(total, value)
         if value.size != 1:
-            raise ValueError(f"a metric is one number, not an array of shape {value.shape}")
+            raise ValueError(f"it is an array of shape {value.shape}")
         number = value.reshape(()).astype(mx.float32)
         number = number if total is None else number + total
         mx.async_eval(number)

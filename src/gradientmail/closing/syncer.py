@@ -237,10 +237,8 @@ class Syncer:
 
     def _awaits_regular(self, collector: Collector) -> bool:
         """Whether a live learner from either of the last two rounds has not reported yet."""
-        history, missing = (
-            self._watch.progress.history,
-            self._watch.roster.live - collector.reported,
-        )
+        history = self._watch.progress.history
+        missing = self._watch.roster.live - collector.reported
         last = filter(None, map(history.get, (collector.number - 1, collector.number - 2)))
         return any(part.learner in missing for record in last for part in record.participants)
 

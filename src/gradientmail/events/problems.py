@@ -94,10 +94,10 @@ class UntrainedPartsDiffer(Event):
 
     def __str__(self) -> str:
         return (
-            f"the run does not exchange {_shown(self.parts)}, and the values here differ from those "
-            f"of {self.created_by}, which created the run. If these are constants that the model "
-            "computes with, the nodes train different models: load them from one file on every "
-            "node, or draw them with one seed. A difference is harmless in caches and stored "
+            f"the run does not exchange {_shown(self.parts)}, and the values here differ from "
+            f"those of {self.created_by}, which created the run. If these are constants that the "
+            "model computes with, the nodes train different models: load them from one file on "
+            "every node, or draw them with one seed. A difference is harmless in caches and stored "
             "results. It is also harmless in a teacher network, if you copy the model into it "
             "after joining. For buffers that training changes, a new run can have "
             'buffers="average" (PyTorch only)'

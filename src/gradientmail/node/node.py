@@ -476,9 +476,9 @@ class Node:
         self._handoff.fail(
             LearnerReplaced(
                 "another session, here or in another process, joined this run with the learner id "
-                f"{learner!r} and goes on with it; this one publishes nothing more. Stop this one, "
-                "or give every session a learner_id of its own (the sessions of one process share "
-                "the default)"
+                f"{learner!r}. The newer session keeps the id, and this session publishes nothing "
+                "more. Stop this session, or give every session a learner_id of its own (the "
+                "sessions of one process share the default)"
             )
         )
 

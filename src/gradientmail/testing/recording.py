@@ -40,19 +40,19 @@ from gradientmail.verification.structure import (
 WITNESSED: Mapping[str, str] = MappingProxyType(
     dict(INVARIANTS)
     | {
-        "order": "a record comes after all that it names; a claim follows the commit before it",
+        "order": "a record is written after its payloads, and a claim after the previous commit",
         "deletes": "nothing is deleted that a node may still need",
-        "deltas": "a delta is how far its learner's parameters were from their anchor when it was "
-        "due, rounded once; without mixing, no longer than its steps can have gone",
+        "deltas": "a delta is the anchor minus the parameters at the snapshot, rounded once; "
+        "without mixing, it is no larger than its steps allow",
         "buffers": "an averaged buffer moves by the weighted mean of its learners",
         "counts": "without mixing, no step of a learner counts in two commits of one fragment",
-        "anchors": "what a learner measures its delta from is a committed version, to the byte",
-        "told": "a node that says that it committed has committed",
-        "lives": "nobody is called lost while it lives and reaches the store",
+        "anchors": "a learner's anchor is a committed version, byte for byte",
+        "told": "a node reports a commit only if it made that commit",
+        "lives": "a live node that can reach the store is never reported lost",
         "nodes": "a node ends with an error only when another process has its id",
-        "progress": "a round commits within the stated time whenever one node and the store live",
-        "convergence": "after quiet every live node holds the newest version of all fragments",
-        "tidy": "after quiet nothing is left that no node needs",
+        "progress": "while a node and the store are up, a round commits within the stated time",
+        "convergence": "once faults and training stop, every live node holds the newest commits",
+        "tidy": "once faults and training stop, the store holds no unneeded objects",
     }
 )
 """The invariants that a simulated world checks, by name."""

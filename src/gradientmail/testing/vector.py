@@ -134,7 +134,7 @@ class VectorBackend(Backend):
             return Packed(buffer, dtype)
         if dtype in ("F8_E4M3", "F8_E8M0", "F4"):
             return buffer
-        raise ValueError(f"{dtype!r} is no format of a payload")
+        raise ValueError(f"{dtype!r} is not a payload format")
 
     @override
     def part(self, array: Array, start: int, stop: int) -> Array:
