@@ -152,7 +152,8 @@ def test_a_run_of_version_010(capsys: pytest.CaptureFixture[str]) -> None:
         assert commands.main(["status", str(path)]) == 1
         out = capsys.readouterr().out
         assert "parameters in" in out
-        assert "Nobody trains now" in out
+        assert "\nNobody trains now: all learners have left, as they do at a run's end." in out
+        assert "PROBLEM" not in out
         assert commands.main(["status", str(path), "--json"]) == 1
         assert json.loads(capsys.readouterr().out)["status"]["round"] >= 0
 

@@ -16,7 +16,7 @@ from gradientmail.commands.base import FAULTY, FINE, Subcommands, no_run, open_s
 from gradientmail.errors import MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.operations.diagnosis import problems, shown_seconds
+from gradientmail.operations.diagnosis import ALL_LEFT, problems, shown_seconds
 from gradientmail.operations.status import LearnerStatus, Status, read_status
 from gradientmail.verification.reading import reading_exchange
 
@@ -38,7 +38,8 @@ def add_to(subcommands: Subcommands) -> None:
         description=(
             "Read the newest records of a run and show its learners, its pace and loss, and what "
             "is wrong. It takes about forty requests, however long the run is. Exit status: 0 if "
-            "nothing is wrong, 1 if something is, or no run is there, 2 for a wrong command line."
+            "nothing is wrong, 2 for a wrong command line, and 1 if something is wrong, no run is "
+            "there, or all learners have left without a gradientmail stop."
         ),
     )
     url = parser.add_argument(
@@ -142,7 +143,8 @@ def as_text(url: str, status: Status | None, found: list[str], now: float) -> st
     verdict = "nothing is wrong"
     if any(one.state == "unknown" for one in status.learners):
         verdict = "older versions record no times: use --watch to see whether rounds still come"
-    return "\n".join(lines + ([f"PROBLEM  {text}." for text in found] or [verdict]))
+    shown = [f"{text}." if text == ALL_LEFT else f"PROBLEM  {text}." for text in found]
+    return "\n".join(lines + (shown or [verdict]))
 
 
 def _options(status: Status) -> str:

@@ -19,6 +19,11 @@ SLOWER = 4
 """A learner is a straggler if the fastest learner steps more than this many times as fast."""
 LATE_ROUNDS = 5
 """A run has stalled if no commit has come for this many times the usual interval."""
+ALL_LEFT = (
+    "Nobody trains now: all learners have left, as they do at a run's end. If the run is finished, "
+    "gradientmail export writes its model. If not, start its script again with the same address"
+)
+"""The message for a run without learners. The mailbox does not show whether their loops raised."""
 
 
 def problems(status: Status, now: float) -> list[str]:
@@ -42,10 +47,7 @@ def _of_learners(status: Status) -> Iterator[str]:
     if status.stop_reached and all(one.state == "left" for one in status.learners):
         return
     if not any(one.state != "left" for one in status.learners):
-        yield (
-            "Nobody trains now: all learners have left. If the run is finished, gradientmail "
-            "export writes its model. If not, start its script again with the same address"
-        )
+        yield ALL_LEFT
         return
     silent = [one for one in status.learners if one.state == "silent"]
     if silent:
