@@ -6,7 +6,7 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.commands.checks import Examination, create_once
-from gradientmail.commands.examining import Extent, _tried, examine
+from gradientmail.commands.examining import Extent, _tried, cleaned, examine
 from gradientmail.mailbox.base import Caution
 from gradientmail.testing.virtual_time import run_virtual
 
@@ -73,3 +73,25 @@ def test_cautions_are_shown_or_called_skipped(seconds, error, expected):
     extent = Extent(large_bytes=10, keys=2, seconds=seconds)
     report = run_virtual(lambda: examine(Examination([box] * 2), extent))
     assert expected in [(one.check, one.state) for one in report.findings]
+
+
+@pytest.mark.parametrize(("deleted", "left"), [(1100, 0), (100, 1000)])
+def test_the_cleanup_goes_on_for_as_long_as_objects_disappear(deleted, left):
+    served = iter(range(deleted))
+
+    class OneByOne(gm.MemoryMailbox):
+        async def delete(self, keys, /):
+            for key in keys:
+                await asyncio.sleep(0.13)
+                await asyncio.sleep(1e6 * (next(served, None) is None))
+                await super().delete([key])
+
+    async def main():
+        store = Examination([OneByOne()] * 2)
+        for number in range(1100):
+            await store.put(str(number), b"")
+        return await cleaned(store), await store.list()
+
+    findings, names = run_virtual(main, limit_seconds=200)
+    assert len(names) == left
+    assert [one.detail.split(" below")[0] for one in findings] == [f"{left} objects"] * bool(left)

@@ -10,6 +10,7 @@ import math
 import random
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -24,6 +25,8 @@ PAUSE_SECONDS = 0.5
 AT_ONCE = 16
 LAST_CALLS_SECONDS = 10.0
 """Seconds that the cleanup waits for running calls."""
+CLEAN_SECONDS = 30.0
+"""Seconds that the cleanup allows for each deletion and each listing, with their retries."""
 
 type State = Literal["ok", "warning", "fault", "skipped"]
 
@@ -119,28 +122,30 @@ class Examination:
         """Remove everything that was written; return the keys that remain.
 
         It first waits for running calls, whose objects would otherwise appear after the cleanup.
+        A slow store may need several deletions, so it goes on for as long as objects disappear.
         """
         if self.running:
             await asyncio.wait(self.running, timeout=LAST_CALLS_SECONDS)
-        await self._twice_more(self.boxes[0].delete, sorted(self.written))
-        left = list(await self._twice_more(self.boxes[0].list, self.folder))
-        if left:
-            await self._twice_more(self.boxes[0].delete, left)
-            left = list(await self._twice_more(self.boxes[0].list, self.folder))
+        left, before = sorted(self.written), math.inf
+        while 0 < len(left) < before:
+            with suppress(TimeoutError):
+                await self._twice_more(self.boxes[0].delete, left)
+            before, left = len(left), list(await self._twice_more(self.boxes[0].list, self.folder))
         return left
 
     @staticmethod
     async def _twice_more[A, T](call: Callable[[A], Awaitable[T]], argument: A) -> T:
-        """Make the call with up to two retries.
+        """Make the call with up to two retries; ``TimeoutError`` after ``CLEAN_SECONDS``.
 
         That is enough for a throttled store, and ends quickly if the store is down.
         """
-        for _ in range(2):
-            try:
-                return await call(argument)
-            except MailboxUnavailable:
-                await asyncio.sleep(PAUSE_SECONDS)
-        return await call(argument)
+        async with asyncio.timeout(CLEAN_SECONDS):
+            for _ in range(2):
+                try:
+                    return await call(argument)
+                except MailboxUnavailable:
+                    await asyncio.sleep(PAUSE_SECONDS)
+            return await call(argument)
 
     def _ended(self, call: asyncio.Future[Any]) -> None:
         self.running.discard(call)

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from gradientmail.arguments import scratch_of
 from gradientmail.commands.base import FAULTY, FINE, Subcommands, amount, customer_key, table
-from gradientmail.commands.checks import Examination, Finding
-from gradientmail.commands.examining import CLEAN_SECONDS, Extent, Report, cleaned, examine
+from gradientmail.commands.checks import CLEAN_SECONDS, Examination, Finding
+from gradientmail.commands.examining import Extent, Report, cleaned, examine
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted
 from gradientmail.exchange.nearby import other_runs

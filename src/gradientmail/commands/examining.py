@@ -20,7 +20,6 @@ SILENT_SECONDS = 10.0
 
 A check with less than twice that time needs only half of its time limit without a success.
 """
-CLEAN_SECONDS = 30.0
 
 type Check = Callable[[Examination], Awaitable[str]]
 """A check returns a description of what it saw, or raises ``Fault``.
@@ -166,10 +165,10 @@ async def cleaned(store: Examination) -> tuple[Finding, ...]:
     if not store.written:
         return ()
     try:
-        async with asyncio.timeout(CLEAN_SECONDS):
-            left = await store.clean()
+        left = await store.clean()
     except (GradientMailError, OSError, TimeoutError) as error:
-        detail = f"objects below {store.folder} may be left, which could not be removed ({error})"
+        why = str(error) or "no answer"
+        detail = f"objects below {store.folder} may be left, which could not be removed ({why})"
     else:
         if not left and not store.running:
             return ()

@@ -30,8 +30,8 @@ from gradientmail.mailbox.s3.parts import Body
 PAUSES_SECONDS = (0.2, 0.4)
 """Seconds, before jitter, between tries of a part, a range, a conflicting put or a deletion."""
 COMPLETION_PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0)
-"""Seconds between tries to complete an upload, or to get a later page of a listing. These get more
-tries, because a failure makes the whole upload or listing start over."""
+"""Seconds between tries to complete an upload, get a later page of a listing, or finish a deletion.
+These get more tries, because a failure makes the whole call start over."""
 BUSY_PAUSES_SECONDS = (1.0, 2.0, 4.0, 8.0, 8.0)
 """Seconds between extra tries to send a part or complete an upload. They apply after the usual
 tries, while the store answers that it is busy."""

@@ -8,6 +8,7 @@ payloads are transferred in parallel parts. A payload that is sent whole is not 
 request carries the sha256 from its key, and the store checks the bytes against it.
 """
 
+import asyncio
 import hashlib
 import os
 import re
@@ -41,7 +42,7 @@ from gradientmail.mailbox.s3.client import (
 )
 from gradientmail.mailbox.s3.parts import MAX_WHOLE_BYTES, WHOLE_BYTES, Body, named_hash
 from gradientmail.mailbox.s3.probe import broken_condition, tidy
-from gradientmail.mailbox.s3.requests import Damaged, Requests
+from gradientmail.mailbox.s3.requests import COMPLETION_PAUSES_SECONDS, Damaged, Requests
 from gradientmail.mailbox.s3.transfers import Changed, fetch, send, side_by_side
 from gradientmail.mailbox.s3.versions import version_cautions
 from gradientmail.mailbox.typos import warn_of_spelling, warn_of_typos
@@ -210,18 +211,39 @@ class S3Mailbox:
         return sorted(key for key in keys if key > after and is_key(key))
 
     async def delete(self, keys: Iterable[str], /) -> None:
-        """Validate all ``keys``, then delete them in batches of up to 1,000."""
-        names = list(dict.fromkeys(self._name(key) for key in keys))
+        """Validate all ``keys``, then delete them in batches of up to 1,000.
+
+        If the store fails after some keys are deleted, the rest is retried here. The caller's retry
+        would start from the first key, and might never reach the last one on a throttled store.
+        """
+        left, pauses = dict.fromkeys(self._name(key) for key in keys), iter(())
+        while before := len(left):
+            try:
+                await self._delete(left)
+            except MailboxUnavailable:
+                if len(left) < before:
+                    pauses = iter(COMPLETION_PAUSES_SECONDS)
+                if (pause := next(pauses, None)) is None:
+                    raise
+                await asyncio.sleep(pause)
+
+    async def _delete(self, left: dict[str, None]) -> None:
+        """Delete the objects named in ``left``, and remove each name once its object is gone."""
         here = self._here()
-        plain = [name for name in names if not NOT_IN_XML.search(name)]
-        single = [name for name in names if NOT_IN_XML.search(name)]
-        for batch in batched(plain, BATCH):
+        for batch in batched([name for name in left if not NOT_IN_XML.search(name)], BATCH):
             if len(batch) == 1 or not here.batches:
-                single.extend(batch)
-            elif not await here.lanes.run(here.requests.delete_batch, batch):
+                break
+            if not await here.lanes.run(here.requests.delete_batch, batch):
                 here.batches = False
-                single.extend(batch)
-        await side_by_side(partial(here.lanes.run, here.requests.delete_one), single, self._width)
+                break
+            for name in batch:
+                del left[name]
+
+        async def delete_one(name: str) -> None:
+            await here.lanes.run(here.requests.delete_one, name)
+            del left[name]
+
+        await side_by_side(delete_one, tuple(left), self._width)
 
     async def cautions(self) -> Sequence[Caution]:
         """A warning if the bucket keeps deleted objects as versions and no rule removes them."""
