@@ -2,7 +2,7 @@
 
 The command only reads, so it is safe on a live run. A live run can seem faulty for a moment, for
 example when an object is listed and then swept. Such a violation counts only if a second pass finds
-it too.
+it too. That pass reads only the objects that the violations depend on.
 """
 
 import argparse
@@ -21,8 +21,9 @@ from gradientmail.events.base import counted
 from gradientmail.exchange import layout
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.verification import Report, verify
+from gradientmail.verification import Report
 from gradientmail.verification.reading import all_keys
+from gradientmail.verification.verify import Verification
 
 BACKENDS = {"numpy": "NumpyBackend", "torch": "TorchBackend", "mlx": "MlxBackend"}
 """The class of each backend, in the order in which ``auto`` tries them."""
@@ -135,30 +136,29 @@ async def check(
     on_progress: Callable[[int, int], object] | None = None,
     on_payload: Callable[[int, int], object] | None = None,
 ) -> Report:
-    """Verify the mailbox. If there are violations, wait ``pause`` seconds and verify again.
+    """Verify the mailbox. If it breaks an invariant in ``PASSING``, wait ``pause`` seconds.
 
-    For the invariants in ``PASSING``, only the violations of the second pass count.
+    A second pass then lists the mailbox and reads the suspect objects again. For these invariants,
+    only its violations count.
     """
 
-    async def look() -> Report:
+    async def look(only: set[str] | None = None) -> tuple[Report, set[str]]:
         swept = not was_never_swept(await all_keys(mailbox))
-        return await verify(
-            mailbox,
-            backend=backend,
-            swept=swept,
-            since=since,
-            on_progress=on_progress,
-            on_payload=on_payload,
-        )
+        computes = backend if only is None else None
+        verification = Verification(mailbox, computes, on_payload, swept=swept, only=only)
+        return await verification.report(since, on_progress), verification.suspects
 
-    report = await look()
-    if report.holds:
-        return report
-    lasting = [one for one in report.violations if one.invariant not in PASSING]
-    await asyncio.sleep(PAUSE_SECONDS if pause is None else pause)
-    again = await look()
-    merged = dict.fromkeys((*lasting, *again.violations))
-    return replace(again, violations=tuple(merged))
+    for _ in range(2):
+        report, suspects = await look()
+        lasting = [one for one in report.violations if one.invariant not in PASSING]
+        if len(lasting) == len(report.violations):
+            break
+        await asyncio.sleep(PAUSE_SECONDS if pause is None else pause)
+        again, remaining = await look(suspects)
+        # If the manifest has just appeared, no commit is checked yet, so the check starts over.
+        if layout.MANIFEST not in suspects - remaining:
+            return replace(report, violations=tuple(dict.fromkeys((*lasting, *again.violations))))
+    return report
 
 
 def was_never_swept(keys: Sequence[str]) -> bool:

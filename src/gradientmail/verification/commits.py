@@ -1,7 +1,7 @@
 """Checks one commit at a time: its payloads, the deltas that it lists, and its arithmetic."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 
 from gradientmail.algorithm.merge import Fold
 from gradientmail.backend.base import Backend
@@ -30,16 +30,19 @@ class Commits:
         backend: Backend | None,
         tell: Tell,
         on_fetch: Callable[[int], object] = lambda _: None,
+        only: Container[str] | None = None,
     ) -> None:
         """Without a ``backend`` no arithmetic is checked. ``tell`` is called with each violation.
 
-        ``on_fetch`` is called before each download with the number of payloads read so far.
+        ``on_fetch`` is called before each download with the number of payloads read so far. If
+        ``only`` is set, payloads with other keys are not fetched, and cause no violation.
         """
         self._run = run
         self._exchange = exchange
         self._arithmetic = None if backend is None else Arithmetic(run, backend)
         self._tell = tell
         self._on_fetch = on_fetch
+        self._only = only
         self.counts = Counter[str]()
         """Counts of the checked objects. The keys are names of fields of ``Report``."""
 
@@ -56,6 +59,8 @@ class Commits:
 
         In that case a violation of ``invariant`` is reported, unless ``invariant`` is None.
         """
+        if self._only is not None and ref.key not in self._only:
+            return None
         self._on_fetch(self.counts["payloads"])
         try:
             payload, fault = await self._exchange.fetch(ref, payload_layout), "it does not exist"
@@ -121,7 +126,10 @@ class Commits:
         for one in record.participants:
             found = await self._contribution(record, fragment, one, complete=complete)
             if found is None:
-                return None, False
+                if self._only is None:
+                    return None, False
+                fold = None  # a later participant's delta may be the one to fetch
+                continue
             snapshot, delta = found
             final = final and snapshot.final
             if arithmetic and fold and not arithmetic.add(fold, fragment, snapshot, delta):

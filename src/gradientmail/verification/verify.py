@@ -3,7 +3,7 @@
 import itertools
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import AsyncGenerator, Buffer, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Buffer, Callable, Container, Mapping, Sequence
 from contextlib import aclosing
 
 from gradientmail.backend.base import Backend
@@ -54,26 +54,36 @@ async def verify(
     mailbox propagate, including ``MailboxUnavailable``.
     """
     mailbox = FrozenMailbox(source) if isinstance(source, Mapping) else source
-    verification = _Verification(mailbox, backend, on_payload or _ignore, swept=swept)
-    return await verification.report(since, on_progress or _ignore)
+    return await Verification(mailbox, backend, on_payload, swept=swept).report(since, on_progress)
 
 
 def _ignore(_read: int, _total: int) -> None:
     pass
 
 
-class _Verification:
+class Verification:
+    """One pass over a mailbox."""
+
     def __init__(
         self,
         mailbox: Mailbox,
         backend: Backend | None,
-        on_payload: Callable[[int, int], object],
+        on_payload: Callable[[int, int], object] | None,
         *,
         swept: bool,
+        only: Container[str] | None = None,
     ) -> None:
+        """The arguments are those of ``verify``.
+
+        ``only`` takes the ``suspects`` of an earlier pass. Other payloads and records of rounds
+        then count as sound without being read, because objects never change.
+        """
         self._exchange = reading_exchange(mailbox)
         self._backend = backend
-        self._on_payload = on_payload
+        self._on_payload = on_payload or _ignore
+        self._only = only
+        self.suspects: set[str] = set()
+        """The keys that a later pass must read to find this pass's violations again."""
         self._swept = swept
         self._violations: list[Violation] = []
         self._strays: list[str] = []
@@ -82,7 +92,8 @@ class _Verification:
         self._gaps: list[range] = []
         """Rounds without a record, since the last readable one."""
 
-    async def report(self, since: int, on_progress: Callable[[int, int], object]) -> Report:
+    async def report(self, since: int, on_progress: Callable[[int, int], object] | None) -> Report:
+        """Make the pass. Call it once."""
         keys = await all_keys(self._exchange.mailbox)
         self._strays += [key for key in keys if not is_known(key)]
         self._violations += lease_violations(keys)
@@ -98,7 +109,7 @@ class _Verification:
         async def read(some: Sequence[int]) -> AsyncGenerator[tuple[int, RoundRecord | None]]:
             async with aclosing(each(some, self._read_record)) as found:
                 async for one in found:
-                    on_progress(next(count), len(wanted))
+                    (on_progress or _ignore)(next(count), len(wanted))
                     yield one
 
         # The newest rounds come first: a live run would sweep them while older records are read.
@@ -110,6 +121,7 @@ class _Verification:
                 self._check_record(run, number, record)
         for number in wanted[split:]:
             self._check_record(run, number, newest.get(number))
+        self.suspects.update(one.key for one in self._violations)
         return Report(
             rounds=len(wanted),
             since=first,
@@ -125,17 +137,20 @@ class _Verification:
         """Check a record, and report rounds missing before it. Call it in the order of rounds."""
         self._gaps.append(range(self._next_number, number))
         self._next_number = number + 1
-        if record is None:  # only a readable record proves that earlier ones are missing
-            return
+        if record is None and self._reads(layout.round_key(number)):
+            return  # only a readable record proves that earlier ones are missing
         self._violations += [_missing(gap, number) for gap in self._gaps if gap]
         self._gaps.clear()
-        if run is not None:
+        if run is not None and record is not None:
             self._violations += record_violations(run, number, record)
+
+    def _reads(self, key: str) -> bool:
+        return self._only is None or key in self._only
 
     async def _read_record(self, number: int) -> RoundRecord | None:
         key = layout.round_key(number)
         try:
-            record = await self._exchange.round(number)
+            record = await self._exchange.round(number) if self._reads(key) else None
             return None if record is None else expect_key(record, key)
         except ProtocolError as error:
             self._violations.append(Violation("records", key, str(error)))
@@ -175,6 +190,7 @@ class _Verification:
             self._backend,
             doubtful.append,
             lambda read: self._on_payload(read, max(listed, read)),
+            self._only,
         )
         for fragment in run.fragments:
             old = await commits.initial(fragment)
@@ -182,7 +198,10 @@ class _Verification:
                 if run.schedule.fragment(number) == fragment.index:
                     if old is not None and old.version != run.schedule.version(number) - 1:
                         old = None
+                    before = len(doubtful)
                     old = await commits.check(record, old, complete=not self._swept)
+                    if len(doubtful) > before:
+                        self.suspects.add(record.key)
         await self._check_snapshots(run, commits, keys, last)
         # Nodes may have committed and swept while this was reading.
         while await self._exchange.readable_round(last + 1):
