@@ -5,6 +5,8 @@
 import asyncio
 import errno
 import os
+import subprocess
+import sys
 import threading
 import unicodedata
 from collections.abc import Buffer, Callable, Coroutine, Generator, Sequence
@@ -449,6 +451,22 @@ def test_a_folder_is_found_in_whatever_unicode_form_it_is_spelled(tmp_path: Path
     assert run(other.list("")) == ["a"]
     assert other.path == str(tmp_path / one)
     assert len(list(tmp_path.iterdir())) == 1
+
+
+@pytest.mark.parametrize("forms", [("NFD", "NFC"), ("NFC", "NFD")])
+def test_it_is_found_in_an_ascii_locale_too(forms: tuple[str, str], tmp_path: Path) -> None:
+    stored, typed = (tmp_path / unicodedata.normalize(form, "läufe/größe") for form in forms)
+    run(FilesystemMailbox(stored).put_if_absent("a", b"x"))
+    program = f"""
+import asyncio, sys, gradientmail as gm
+for address in sys.argv[1], {str(typed)!a}, {typed.as_uri()!a}:
+    print(*asyncio.run(gm.open_mailbox(address, create=False).list("")))
+"""
+    env = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    done = subprocess.run(
+        [sys.executable, "-c", program, typed], env=env, capture_output=True, text=True, check=False
+    )
+    assert done.stdout == "a\n" * 3, done.stderr
 
 
 @pytest.mark.parametrize(

@@ -42,9 +42,16 @@ def as_spelled_there(path: str) -> str:
     if not name.isascii():
         with suppress(OSError):
             for other in sorted(os.listdir(above)):
-                if normalize("NFC", other) == normalize("NFC", name):
+                if _composed(other) == _composed(name):
                     return os.path.join(above, other)
     return os.path.join(above, name)
+
+
+def _composed(name: str) -> str:
+    """A file's name in the form NFC. If its bytes are UTF-8, they are read so in every locale."""
+    with suppress(UnicodeDecodeError):
+        name = os.fsencode(name).decode()
+    return normalize("NFC", name)
 
 
 def list_keys(root: str, prefix: str, after: str) -> Sequence[str]:
