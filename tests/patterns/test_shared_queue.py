@@ -462,3 +462,20 @@ def test_a_unit_is_one_however_two_systems_spell_it(claimed_by: str) -> None:
         assert await claim_unit(box, clock, two, "a")
 
     run_virtual(main)
+
+
+def test_a_long_id_is_measured_in_its_composed_form(tmp_path: Path) -> None:
+    """Decomposed, these ids exceed a file name's 255 bytes and a key's 1,024 bytes."""
+    for box, count in ((gm.FilesystemMailbox(tmp_path), 100), (gm.MemoryMailbox(), 400)):
+        with sharing(box, units={"first": 6, "a\u0308" * count: 7}) as items:
+            assert list(items) == [6, 7]
+        assert holder(box, "\u00e4" * count) == "a"
+
+
+@pytest.mark.parametrize("unit", ["a\u0308" * 300, "a" * 300], ids=["decomposed", "ascii"])
+def test_an_id_that_is_too_long_for_a_folder_is_refused(unit: str, tmp_path: Path) -> None:
+    with (
+        sharing(gm.FilesystemMailbox(tmp_path), units={unit: 7}) as items,
+        pytest.raises(ValueError, match=r"shorter key, unit id or barrier name.*255 bytes"),
+    ):
+        next(items)

@@ -9,7 +9,7 @@ import queue
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -44,7 +44,7 @@ def shared_queue[V, T](
     Args:
         units: maps each unit's id to the argument for ``load``. Ids must be the same on all nodes;
             arguments, such as paths, may differ. An id can be claimed only once in a run, so give
-            each epoch its own ids.
+            each epoch its own ids. In a folder, an id may usually have 255 bytes of UTF-8.
         mailbox: where the run is. While it cannot be reached, claims are retried.
         learner_id: this node's id.
         load: turns a unit's argument into an item. It runs on the background thread, one call at a
@@ -79,8 +79,9 @@ async def claim_unit(mailbox: Mailbox, clock: Clock, unit: str, learner: str) ->
     this id.
     """
     key, as_it_is = layout.unit_key(unit), layout.UNITS + unit
-    if as_it_is != key and await mailbox.get(as_it_is) is not None:  # claimed by version 0.1.0
-        key = as_it_is
+    with suppress(ValueError):  # the store cannot hold that spelling, so nobody has claimed it
+        if as_it_is != key and await mailbox.get(as_it_is) is not None:  # claimed by version 0.1.0
+            key = as_it_is
     while True:
         await mailbox.put_if_absent(key, learner.encode())
         try:

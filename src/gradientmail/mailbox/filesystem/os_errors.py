@@ -78,8 +78,13 @@ def translate(error: OSError, doing: str, path: str) -> Exception:
     reason = os.strerror(code)
     if code in UNAVAILABLE:
         return MailboxUnavailable(f"{doing} {path}: {reason}")
+    if code == errno.ENAMETOOLONG:
+        return ValueError(
+            f"{doing} {path}: {reason}; use a shorter key, unit id or barrier name: most file "
+            "systems allow 255 bytes of UTF-8 in one name"
+        )
     if code in NAMING:
-        return ValueError(f"{doing} {path}: {reason}; use a shorter key or plain characters")
+        return ValueError(f"{doing} {path}: {reason}; use plain characters")
     if code in CONFLICT:
         return ValueError(
             f"{doing} {path}: an object cannot share its name with a folder or a link; use another "
