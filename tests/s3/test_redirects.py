@@ -23,7 +23,7 @@ def box(proxy):
     return S3Mailbox("tests", "p", endpoint_url=proxy.endpoint, region="us-east-1")
 
 
-@pytest.mark.parametrize("status", [301, 302, 307, 308])
+@pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
 def test_a_plain_redirect_is_refused_at_first_and_retried_in_a_run(proxy, box, status):
     redirect = Fault("answer", status, body="<html>Moved</html>", headers=(LOCATION,))
     for error in (MailboxRefused, MailboxUnavailable):

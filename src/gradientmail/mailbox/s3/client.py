@@ -144,6 +144,7 @@ def make_client(
     events.register_last("before-call.s3.PutObject", _expect_if_large)
     events.register_last("before-call.s3.UploadPart", _expect_nothing)
     events.register_first("needs-retry.s3.HeadBucket", _follow_only_regions)
+    events.register("before-send.s3", _headers_as_text)
     events.register("response-received.s3", AnswerCheck())
     if checksums == "when_required":
         events.register_last("before-call.s3.DeleteObjects", _sum_by_md5)
@@ -195,6 +196,16 @@ def _follow_only_regions(request_dict: Any, response: Any, **_: Any) -> None:
     """
     if response is not None and "x-amz-bucket-region" not in response[0].headers:
         request_dict["context"].setdefault("s3_redirect", {})["redirected"] = True
+
+
+def _headers_as_text(request: Any, **_: Any) -> None:
+    """Decode the header values that botocore has encoded. The same bytes are sent.
+
+    After a 303, urllib3 copies the request's headers. It fails on bytes, and the answer is lost.
+    """
+    for name, value in list(request.headers.items()):
+        if isinstance(value, bytes):
+            request.headers[name] = value.decode("latin-1")
 
 
 def _expect_if_large(params: Any, **_: Any) -> None:
