@@ -45,6 +45,34 @@ def test_a_page_is_refused_at_first_and_retried_in_a_run(proxy, box, page):
     assert asyncio.run(box.list("")) == ["b"]
 
 
+@pytest.mark.parametrize("status", [401, 403, 407])
+def test_a_denial_by_a_proxy_is_not_blamed_on_the_credentials(proxy, box, status):
+    page = Fault("answer", status, body="<!DOCTYPE html><title>Blocked</title>", headers=HTML)
+    calls = (box.get, "a"), (box.list, ""), (box.delete, ["a"]), (box.put_if_absent, "a", b"")
+    for error in (MailboxRefused, MailboxUnavailable):
+        proxy.decide = lambda _: page
+        for call, *arguments in calls:
+            with pytest.raises(error, match=f"web page with status {status}; a proxy") as caught:
+                asyncio.run(call(*arguments))
+            assert "credentials" not in str(caught.value)
+        proxy.decide = lambda _: None
+        asyncio.run(box.put_if_absent("b", b""))
+
+
+@pytest.mark.parametrize(
+    "denial",
+    [
+        Fault("answer", 403, "AccessDenied", headers=HTML),
+        Fault("answer", 403, body="<html>No</html>", headers=(*HTML, "x-amz-request-id: 1")),
+    ],
+    ids=["code", "request id"],
+)
+def test_a_denial_with_a_sign_of_s3_is_the_stores(proxy, box, denial):
+    proxy.decide = lambda _: denial
+    with pytest.raises(MailboxRefused, match="these credentials may not"):
+        asyncio.run(box.get("a"))
+
+
 def test_a_put_that_is_answered_with_text_is_not_stored(proxy, box):
     assert asyncio.run(box.put_if_absent("a", b""))
     proxy.decide = lambda _: Fault("answer", 200, body="OK")

@@ -38,7 +38,7 @@ class AnswerCheck:
         if isinstance(body, bytes):
             if lacks_mark or not _has_form_of(operation, headers, body):
                 raise WebPage
-        elif lacks_mark or _says_html(headers):  # an object's bytes may be anything
+        elif lacks_mark or says_html(headers):  # an object's bytes may be anything
             body.close()
             raise WebPage
         if is_marked and operation in _ABOUT_OBJECTS:
@@ -52,14 +52,14 @@ def _has_form_of(operation: str, headers: Mapping[str, str], body: bytes) -> boo
         return False
     if operation not in _ANSWERED_IN_XML and (not start or _has_request_id(headers)):
         return True
-    return start.startswith(b"<?xml" if _says_html(headers) else b"<")
+    return start.startswith(b"<?xml" if says_html(headers) else b"<")
 
 
 def _has_request_id(headers: Mapping[str, str]) -> bool:
     return "x-amz-request-id" in headers or "x-amzn-requestid" in headers
 
 
-def _says_html(headers: Mapping[str, str]) -> bool:
+def says_html(headers: Mapping[str, str]) -> bool:
     """Whether the content type is HTML, in an answer that has no request id of a store."""
     return headers.get("content-type", "").startswith("text/html") and not _has_request_id(headers)
 

@@ -11,6 +11,7 @@ from traceback import walk_tb
 from typing import Any
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
+from gradientmail.mailbox.s3.answers import says_html
 
 
 class Meaning(Enum):
@@ -28,6 +29,7 @@ class Meaning(Enum):
     REDIRECTED = "a web server or a gateway points to another address"
     BARE_404 = "a 404 that bears no sign of S3, so it may be a proxy's"
     WEB_PAGE = "a web server answered with a page of its own"
+    BLOCKED = "a proxy or a firewall denied the request with a page of its own"
     UNSUPPORTED = "the store does not know this request, or a header of it"
     REFUSED = "the store will not do it, however often it is asked"
 
@@ -247,6 +249,10 @@ WEB_PAGE_ADVICE = (
     "a web server answered, not S3. Check that the endpoint's host and port are those of the S3 "
     "API, not of a console or a sign-in page, and that the store behind any proxy is up"
 )
+BLOCKED_ADVICE = (
+    "a proxy or a firewall has probably blocked the request before it reached the store. Check the "
+    "endpoint and the variables HTTPS_PROXY and NO_PROXY, or have the proxy let these requests pass"
+)
 TLS_ADVICE = {
     "CERTIFICATE_VERIFY_FAILED": (
         "the server's certificate is not trusted here: check the endpoint, or name the authority's "
@@ -275,6 +281,8 @@ def meaning_of(error: BaseException) -> Meaning | None:
         return Meaning.REDIRECTED
     if status == 404 and code in ("", "404") and not _may_lack_code(error):
         return Meaning.BARE_404
+    if status in (401, 403, 407) and code in ("", str(status)) and says_html(_headers(error)):
+        return Meaning.BLOCKED
     if code or status:
         otherwise = Meaning.UNAVAILABLE if status >= 500 else Meaning.REFUSED
         return CODES.get(code) or STATUSES.get(status, otherwise)
@@ -338,6 +346,8 @@ def _said(error: BaseException) -> str:
     if type(error).__name__ == "WebPage":
         return "the answer is a web page"
     code, status = code_of(error)
+    if meaning_of(error) is Meaning.BLOCKED:
+        return f"the answer is a web page with status {status}"
     if not code and not status:
         return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
     answer: Any = getattr(error, "response", {})
@@ -359,6 +369,8 @@ def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
             return BARE_404_ADVICE
         case Meaning.WEB_PAGE:
             return WEB_PAGE_ADVICE
+        case Meaning.BLOCKED:
+            return BLOCKED_ADVICE
         case _:
             return ""
 
@@ -387,5 +399,9 @@ def _server_time(error: BaseException) -> str:
 
 def _header(error: BaseException, name: str) -> str:
     """A header of the store's answer; empty if it has none."""
+    return _headers(error).get(name, "")
+
+
+def _headers(error: BaseException) -> dict[str, str]:
     answer: Any = getattr(error, "response", {})
-    return answer.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get(name, "")
+    return answer.get("ResponseMetadata", {}).get("HTTPHeaders", {})
