@@ -35,7 +35,7 @@ from gradientmail.node.courier import Courier
 from gradientmail.testing.plans import Fault, NodePlan, Plan
 from gradientmail.testing.simulated import Connection
 from gradientmail.training.learner import Learner
-from gradientmail.watching import watch
+from gradientmail.watching import roster
 from gradientmail.watching.roster import Roster
 
 type Patch = Callable[[pytest.MonkeyPatch], None]
@@ -291,7 +291,7 @@ def sweeps_live_leases(monkeypatch: pytest.MonkeyPatch) -> None:
         del timeout
         return 0.0
 
-    monkeypatch.setattr(watch, "kept_seconds", at_once)
+    monkeypatch.setattr(roster, "kept_seconds", at_once)
 
 
 def sweeps_leases_without_a_note(monkeypatch: pytest.MonkeyPatch) -> None:
