@@ -14,7 +14,7 @@ PACKAGE = Path(__file__).parents[1] / "src" / "gradientmail"
 
 # Imports point to a smaller number; folders of one number never import each other.
 LAYERS = {
-    **dict.fromkeys(("earlier_paths", "errors", "schema", "runtime"), 0),
+    **dict.fromkeys(("earlier_paths", "earlier_pickles", "errors", "schema", "runtime"), 0),
     "events": 1,
     **dict.fromkeys(("mailbox", "backend"), 2),
     **dict.fromkeys(("exchange", "algorithm"), 3),

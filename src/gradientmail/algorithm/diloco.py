@@ -16,6 +16,8 @@ from dataclasses import dataclass, field, fields
 from numbers import Real
 from typing import Any, cast
 
+from gradientmail.earlier_pickles import set_fields
+
 LARGEST_COUNT = 2**53
 """An integer option may be at most this large, so that every JSON reader keeps it exact."""
 
@@ -138,6 +140,8 @@ class DiLoCo:
     flush_on_close: bool = False
     momentum_warmup: int | None = None
     sync_warmup: int | None = None
+
+    __setstate__ = set_fields
 
     def __post_init__(self) -> None:
         """Validate every option, and convert numbers such as NumPy's to Python's types."""
