@@ -284,6 +284,8 @@ class Session:
 
         """
         self._check_open("call load_state_dict on an open session")
+        if not self._is_here():
+            self._refuse(0)
         self._together("load_state_dict", lambda: self._host.restore(state))
 
     def _check_open(self, advice: str) -> None:

@@ -197,7 +197,7 @@ def test_compression_without_its_extra_is_told_at_once(monkeypatch: pytest.Monke
 
 
 FORKED = """
-    import os, sys, time
+    import os, signal, sys, time
     import numpy
     import gradientmail as gm
 
@@ -213,6 +213,11 @@ FORKED = """
     session.step(samples=1)
     child = os.fork()
     if child == 0:
+        signal.alarm(20)
+        try:
+            session.load_state_dict(session.state_dict())
+        except gm.SessionClosed as error:
+            print("child", error, flush=True)
         try:
             session.close()
         except RuntimeError as error:
@@ -237,8 +242,9 @@ def test_a_forked_child_leaves_its_parents_session_alone() -> None:
     done = subprocess.run(program, capture_output=True, text=True, timeout=110, check=False)
     assert done.returncode == 0, done.stderr
     lines = done.stdout.splitlines()
-    assert "cannot use or close its parent's session" in lines[0]
-    assert lines[1:] == ["status 7", "closed"]
+    assert "cannot use its parent's session" in lines[0]
+    assert "cannot use or close its parent's session" in lines[1]
+    assert lines[2:] == ["status 7", "closed"]
 
 
 class Unspeakable(gm.MemoryMailbox):
