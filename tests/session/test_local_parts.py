@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 from tests.session.models import QUICK
+from torch.nn.utils import prune
 
 import gradientmail as gm
 
@@ -225,3 +226,22 @@ def test_a_node_that_loads_its_state_is_not_warned_of_its_teacher(caplog):
                 session.step(samples=1)
             state = session.state_dict()
     assert "does not exchange" not in caplog.text
+
+
+def test_attributes_are_compared_unless_they_come_from_the_models_parameters():
+    def make(seed):
+        torch.manual_seed(seed)
+        model, parameter = torch.nn.Linear(2, 2), torch.nn.Parameter
+        model.W, model.W_out = torch.randn(2), parameter(torch.ones(2))
+        model.proj, model.proj_v = torch.randn(2), parameter(torch.ones(2))
+        model.scaled = parameter(torch.randn(2)) * 0.1  # not a parameter any more
+        model.converted = parameter(torch.randn(2)).double()
+        model.features = model(torch.randn(2)).relu()
+        model.row = model.weight.detach()[1]
+        model.register_buffer("column", model.weight.detach()[:, 1])
+        model.pruned = prune.identity(torch.nn.Linear(2, 2), "weight")
+        with torch.no_grad():
+            model.pruned(torch.ones(2))
+        return model
+
+    assert between_seeds(make) == ["W", "converted", "proj", "scaled"]

@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from typing import Any
@@ -32,15 +32,25 @@ _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 """Matches the names of buffers that training changes: averages, and spectral norm's vectors."""
 
 
+_SOURCE = re.compile(r"(\w+)_(orig|raw|bar|g)")
+"""Matches the name of a parameter from which a module computes an attribute. Group 1 is that
+attribute's name. Pruning, weight norm, spectral norm and weight drop name their parameters so."""
+MOST_OPERATIONS = 32
+"""The search for an attribute's origin follows autograd's graph for this many operations."""
+
+
 def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
     """Fingerprints of the parameters, buffers and tensor attributes that are not in ``known``.
 
-    Leaves out counters, statistics and sharded tensors. If reading a tensor raises any error, the
-    tensor is skipped too: a model may hold anything, and the fingerprints only serve a warning.
+    Leaves out counters, statistics, sharded tensors, and views of ``known`` tensors. If reading a
+    tensor raises any error, the tensor is skipped too: a model may hold anything, and the
+    fingerprints only serve a warning.
     """
     found: dict[str, str] = {}
-    for name, tensor in chain(_others(model, set(map(id, known))), _unregistered(model)):
-        if not is_sharded(tensor):
+    exchanged = list(known)
+    whole = {_memory(one) for one in exchanged if _fills_its_storage(one)}
+    for name, tensor in chain(_others(model, set(map(id, exchanged))), _unregistered(model)):
+        if not is_sharded(tensor) and _memory(tensor) not in whole:
             with suppress(Exception):
                 for key, x in _dense_parts(name, tensor).items():
                     found |= fingerprints(key, x.shape, _patterns(x, sampled(x.numel())), x.dtype)
@@ -96,6 +106,7 @@ def _compared(model: object) -> Iterator[tuple[str, Any]]:
 
 
 def _others(model: object, seen: set[int]) -> Iterator[tuple[str, Tensor]]:
+    registered = {id(place.tensor) for place in places(model, "parameter")}
     for prefix, module in _compared(model):
         frozen = {key: one for key, one in module._parameters.items() if one is not None}  # noqa: SLF001
         buffers = {
@@ -103,7 +114,8 @@ def _others(model: object, seen: set[int]) -> Iterator[tuple[str, Tensor]]:
             for key, one in module._buffers.items()  # noqa: SLF001
             if one is not None and not _changes(module, key, one)
         }
-        for key, tensor in (frozen | buffers | _attributes(module, frozen)).items():
+        attributes = _attributes(module, frozen) | _copies(module, registered)
+        for key, tensor in (frozen | buffers | attributes).items():
             if id(tensor) not in seen:
                 seen.add(id(tensor))
                 yield prefix + key, tensor
@@ -157,6 +169,14 @@ def _memory(tensor: Tensor) -> int:
     return id(tensor)
 
 
+def _fills_its_storage(tensor: Tensor) -> bool:
+    """Whether all other tensors in the same storage are views of this one."""
+    with suppress(Exception):
+        storage = tensor.untyped_storage()
+        return bool(storage.data_ptr()) and tensor.nbytes == storage.nbytes()
+    return False
+
+
 def _changes(module: Any, key: str, buffer: Tensor) -> bool:
     """Whether a buffer looks like a counter or a statistic, which differ after any training."""
     if not buffer.is_floating_point():
@@ -174,13 +194,38 @@ def _attributes(module: object, parameters: Iterable[str]) -> dict[str, Tensor]:
 
     For example, a pruned module computes ``weight`` from the parameter ``weight_orig``.
     """
-    derived = {name.rpartition("_")[0] for name in parameters}
+    derived = {found[1] for found in map(_SOURCE.fullmatch, parameters) if found}
     skipped = derived | {"_example_input_array"}  # Lightning's example input, often random
     return {
         key: one
         for key, one in vars(module).items()
         if isinstance(one, Tensor) and one.dim() and not one.requires_grad and key not in skipped
     }
+
+
+def _copies(module: object, registered: Container[int]) -> dict[str, Tensor]:
+    """The module's attributes that were computed from a parameter which the model does not have.
+
+    For example, ``nn.Parameter(x).to("cuda")`` returns a plain tensor, which is never registered.
+    ``registered`` holds the ``id`` of each parameter of the model.
+    """
+    tensors = {key: one for key, one in vars(module).items() if isinstance(one, Tensor)}
+    return {
+        key: one
+        for key, one in tensors.items()
+        if (leaves := _leaves(one))
+        and all(isinstance(x, torch.nn.Parameter) and id(x) not in registered for x in leaves)
+    }
+
+
+def _leaves(tensor: Tensor) -> list[Tensor]:
+    """The leaves of the tensor's autograd graph; none if the graph is larger than the limit."""
+    operations = [] if tensor.grad_fn is None else [tensor.grad_fn]
+    for operation in operations:
+        operations += [one for one, _ in operation.next_functions if one is not None]
+        if len(operations) > MOST_OPERATIONS:
+            return []
+    return [one.variable for one in operations if hasattr(one, "variable")]
 
 
 def _patterns(tensor: Tensor, indices: list[int]) -> list[int]:
