@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import gradientmail as gm
+from gradientmail.algorithm.outer import OuterStep
 from gradientmail.backend.numpy import NumpyBackend
 from gradientmail.verification import verify
 
@@ -131,3 +132,60 @@ def test_the_run_decides_on_such_a_buffer_under_a_wrapper_too(first, later):
     join(model(first), box).close()
     gm.align(wrapped, box, buffers="average")
     assert wrapped.module.least == min(first, later)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("final", [False, True])
+@pytest.mark.parametrize("dtypes", [{}, {"delta_dtype": "F4", "commit_dtype": "F4"}], ids=str)
+def test_a_16_bit_variance_that_falls_to_zero_is_zero(dtype, final, dtypes, tmp_path):
+    """The first mean lies between two 16-bit numbers, so the fp32 master differs from theta."""
+    algorithm = gm.DiLoCo(2, 1, overlap_steps=0, quorum_size=2, flush_on_close=final, **dtypes)
+    options = {"algorithm": algorithm, "buffers": "average", "poll_interval": 0.01}
+    models = [torch.nn.BatchNorm1d(32).to(dtype) for _ in range(2)]
+    sessions = [
+        gm.Session(model, tmp_path, learner_id=f"n{i}", **options) for i, model in enumerate(models)
+    ]
+
+    def train(i):
+        first = torch.linspace(0.6, 1.4, 32) + 0.0137 * i
+        with sessions[i] as session:
+            for variances in (first, first, 0 * first, 0 * first)[: 3 if final else 4]:
+                models[i].running_var.copy_(variances)
+                session.step(samples=1 + i)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(train, range(2)))
+    assert gm.align(models[0], tmp_path, buffers="average") == 1
+    assert models[0].running_var.abs().max() < 2e-7  # the weights 1/5 and 4/5 round in fp32
+    assert asyncio.run(verify(gm.FilesystemMailbox(tmp_path), backend=NumpyBackend())).holds
+
+
+def test_a_buffer_that_becomes_infinite_is_named_with_the_way_out(caplog):
+    model = torch.nn.Linear(2, 2)
+    model.register_buffer("mask", torch.zeros(2))
+    with join(model, gm.MemoryMailbox()) as session:
+        model.mask[1] = -torch.inf
+        session.step(samples=1)
+        session.step(samples=1)
+    assert "1 tensor (mask)" in caplog.text
+    assert "persistent=False" in caplog.text
+    assert "optimizer" not in caplog.text
+
+
+@pytest.mark.parametrize("is_mean", [False, True], ids=["from the master", "from theta"])
+def test_verify_accepts_the_mean_of_this_and_of_earlier_versions(is_mean, monkeypatch):
+    class Keeping(gm.MemoryMailbox):
+        async def delete(self, keys):
+            await super().delete([key for key in keys if key.startswith("leases/")])
+
+    box, model = Keeping(), torch.nn.BatchNorm1d(32).bfloat16()
+    with monkeypatch.context() as patch:
+        if not is_mean:
+            patch.setattr(OuterStep, "_starts_from_theta", lambda *_: False)
+        with join(model, box) as session:
+            for scale in (300, 0.7, 0.5):  # the second delta is rounded, the third is small
+                model.running_var.copy_(torch.linspace(1, 2, 32) * scale)
+                model.running_mean.add_(torch.linspace(-9, 9, 32) * scale)
+                session.step(samples=1)
+    report = asyncio.run(verify(box, backend=NumpyBackend(), swept=False))
+    assert (report.violations, report.recomputed) == ((), 3)

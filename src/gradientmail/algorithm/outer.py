@@ -22,6 +22,7 @@ from gradientmail.algorithm.precision import (
     fp32_array,
     largest,
     scale_name,
+    theta_is_master,
 )
 from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.schema import TensorSpec
@@ -99,6 +100,8 @@ class OuterStep:
     lr: float
     momentum: float
     commit_dtype: str | None
+    is_mean: bool = False
+    """Whether the result must be the learners' mean, as for buffers. This needs η = 1 and β = 0."""
 
     def __call__(
         self, backend: Backend, specs: Sequence[TensorSpec], change: Transition, take: Take
@@ -122,8 +125,15 @@ class OuterStep:
         """
         beyond = []
         for spec in specs:
-            step = self._final_step if change.final else self._nesterov_step
-            if not step(backend, spec.name, change):
+            if self._starts_from_theta(spec):
+                is_finite = self._mean_step(backend, spec.name, change)
+            elif change.final:
+                is_finite = self._final_step(
+                    backend, spec.name, change, change.old.master(spec.name)
+                )
+            else:
+                is_finite = self._nesterov_step(backend, spec.name, change)
+            if not is_finite:
                 backend.clamp(change.new.outer[f"momentum.{spec.name}"], LARGEST["F32"])
                 backend.clamp(change.new.master(spec.name), LARGEST["F32"])
                 beyond.append(spec.name)
@@ -188,10 +198,41 @@ class OuterStep:
             new_master=change.new.master(name),
         )
 
-    def _final_step(self, backend: Backend, name: str, change: Transition) -> bool:
+    def _starts_from_theta(self, spec: TensorSpec) -> bool:
+        """Whether the step must subtract the delta from the old Θ, and not from the old master.
+
+        Learners measure their deltas from Θ, so their mean is ``Θ − Δ``. The master differs from Θ
+        by a rounding error, which could make a small variance negative. Only a tensor with rounded
+        updates still starts from its master, so that later updates make up for their rounding.
+        """
+        if not self.is_mean or theta_is_master(spec, self.commit_dtype):
+            return False
+        return self.commit_dtype is None or format_of(spec, self.commit_dtype) == "F32"
+
+    def _mean_step(self, backend: Backend, name: str, change: Transition) -> bool:
+        """Write ``Θ − Δ`` as the new master. Return whether it is finite.
+
+        With β = 0, no later step depends on the momentum. It is set to how far the master moved,
+        as in a Nesterov step with β = 0, because ``verify`` compares the two.
+        """
+        theta, master = change.old.theta[name], change.new.master(name)
+        if change.final:
+            return self._final_step(backend, name, change, theta)
+        momentum = change.new.outer[f"momentum.{name}"]
+        backend.subtract(change.old.master(name), theta, momentum)
+        backend.combine(change.deltas[name], master)  # holds Δ until the last subtraction
+        backend.accumulate(momentum, master, keep=1.0, scale=1.0)
+        backend.subtract(theta, master, master)
+        return backend.is_finite(master) and backend.is_finite(momentum)
+
+    def _final_step(self, backend: Backend, name: str, change: Transition, start: Array) -> bool:
+        """Write ``start − Δ`` as the new master, and keep the momentum.
+
+        Return whether the master is finite.
+        """
         momentum, kept = change.new.outer[f"momentum.{name}"], change.old.momentum(name)
         backend.combine(change.deltas[name], momentum)
-        backend.subtract(change.old.master(name), momentum, change.new.master(name))
+        backend.subtract(start, momentum, change.new.master(name))
         backend.combine(() if kept is None else ((1.0, kept),), momentum)
         return backend.is_finite(change.new.master(name))
 
@@ -220,7 +261,7 @@ def outer_steps(
     Buffers are statistics and are not trained, so they are set to the learners' weighted mean
     (η = 1, β = 0). Momentum could push a running variance below zero.
     """
-    mean = OuterStep(1.0, 0.0, algorithm.commit_dtype)
+    mean = OuterStep(1.0, 0.0, algorithm.commit_dtype, is_mean=True)
     trained = OuterStep(
         algorithm.outer_lr, algorithm.momentum_after(commits), algorithm.commit_dtype
     )

@@ -28,6 +28,8 @@ class ParametersNotFinite(Event):
     """Whether the same tensors were restored before, with no commit in between."""
     local_buffers: tuple[str, ...] = ()
     """The model's buffers that are not exchanged, and so cannot be restored."""
+    averaged: tuple[str, ...] = ()
+    """The ``tensors`` that are averaged buffers."""
 
     def __str__(self) -> str:
         sick = tuple(name for name in self.tensors if name not in self.beyond)
@@ -35,6 +37,16 @@ class ParametersNotFinite(Event):
         if self.beyond:
             delta = f"the delta of {_shown(self.beyond)} was not finite"
             parts.append(f"{delta}, or beyond the range of delta_dtype")
+        restored = (
+            f"round {self.round}: {'; '.join(parts)}; no delta was published, and "
+            "the last committed values are back"
+        )
+        if sick and self.averaged == self.tensors:
+            return (
+                f"{restored}. These are averaged buffers, and their fragments cannot train while "
+                "they hold NaN or infinity. If the model sets such values on purpose, as in a "
+                "mask, register the buffers with persistent=False and start a new run"
+            )
         buffers = ""
         if self.local_buffers and sick:
             buffers = (
@@ -42,8 +54,7 @@ class ParametersNotFinite(Event):
                 "keep their NaN; for batch norm, call reset_running_stats()"
             )
         return (
-            f"round {self.round}: {'; '.join(parts)}; no delta was published, and "
-            "the last committed values are back; optimizer state may hold NaN too and need a reset"
+            f"{restored}; optimizer state may hold NaN too and need a reset"
             f"{buffers}{_LEADS_THERE if self.again else ''}"
         )
 

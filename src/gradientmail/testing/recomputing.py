@@ -91,6 +91,8 @@ def buffer_faults(
     states = before.arrays(backend), after.arrays(backend)
     for name in names:
         old, new = (list(state.master(name)) for state in states)
+        if name in run.exact or run.algorithm.commit_dtype in (None, "F32"):
+            old = list(states[0].theta[name])  # the deltas were measured from it
         for place, value in enumerate(old):
             moves = (weights[who] * list(one[name])[place] for who, one in found.items())
             goal = value - math.fsum(moves) / whole

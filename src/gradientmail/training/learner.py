@@ -418,6 +418,7 @@ class Learner:
                 beyond=beyond,
                 again=put_back == self._put_back,
                 local_buffers=self._parameters.local_buffers,
+                averaged=tuple(name for name in tensors if name in self._parameters.averaged),
             )
             self._put_back = put_back
             self._handoff.announce_in_step(event)

@@ -7,6 +7,7 @@ compared byte by byte.
 
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 
 from gradientmail.algorithm.diloco import Rda
@@ -78,18 +79,25 @@ class Arithmetic:
     def step_faults(
         self, fragment: Fragment, old: Held, new: Held, fold: Fold, *, final: bool
     ) -> Iterator[str]:
-        """Recompute the outer step from ``old`` and ``fold``, and describe how ``new`` differs."""
+        """Recompute the outer step from ``old`` and ``fold``, and describe how ``new`` differs.
+
+        A closer of an earlier version moves every buffer from its master. That result is accepted.
+        """
         before, after = old.arrays(self._backend), new.arrays(self._backend)
         update = {} if fragment.update is None else self._blank(fragment.update)[1]
         expected = FragmentState(self._blank(fragment.theta)[1], self._blank(fragment.outer)[1])
         change = Transition(before, fold.merged().deltas, expected, update, final)
-        for step, specs in self._steps(fragment, old.version):
-            step(self._backend, specs, change, memory)
-        for spec in fragment.specs:
+
+        def distance(step: OuterStep, spec: TensorSpec) -> str | None:
+            step(self._backend, [spec], change, memory)
+            return self._apart(spec, before, after, expected, MERGING)
+
+        steps = self._steps(fragment, old.version)
+        for step, spec in ((step, spec) for step, specs in steps for spec in specs):
             if spec.count == 1 and isinstance(self._run.algorithm.merge, Rda):
                 continue  # version 0.1.0 merged these differently; ``trace_faults`` checks them
-            apart = self._apart(spec, before, after, expected, MERGING)
-            if apart is not None:
+            apart = distance(step, spec)
+            if apart and (not step.is_mean or distance(replace(step, is_mean=False), spec)):
                 yield f"{spec.name}: {apart} from the outer step on the listed deltas"
 
     def _blank(self, layout: PayloadLayout) -> tuple[memoryview, dict[str, Array]]:
