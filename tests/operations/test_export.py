@@ -147,3 +147,47 @@ def test_mistakes_write_nothing(run, tmp_path, monkeypatch):
         assert main(["export", "run", *arguments.split()]) == 2
     assert sorted(path.name for path in tmp_path.iterdir()) == ["like", "run"]
     assert list(load_file("like/model.safetensors")) == ["other"]
+
+
+def shards(like, names, *, indexed):
+    """Save ``net`` in the first shard, and one more tensor in each of the others."""
+    like.mkdir()
+    held = [net().state_dict(), *({f"extra{n}": torch.ones(1)} for n in range(1, len(names)))]
+    for name, tensors in zip(names, held, strict=True):
+        save_file(tensors, like / name)
+    if indexed:
+        files = {key: name for name, tensors in zip(names, held, strict=True) for key in tensors}
+        (like / "model.safetensors.index.json").write_text(json.dumps({"weight_map": files}))
+
+
+@pytest.mark.parametrize(
+    ("form", "indexed"),
+    [("model-0000{}-of-00003", True), ("model-0000{}-of-00003", False), ("part{}", True)],
+)
+def test_a_missing_shard_writes_nothing(run, tmp_path, capsys, form, indexed):
+    like, names = tmp_path / "like", [f"{form.format(n)}.safetensors" for n in (1, 2, 3)]
+    shards(like, names, indexed=indexed)
+    assert main(["export", str(run), str(tmp_path / "whole"), "--like", str(like)]) == 0
+    (like / names[1]).unlink()
+    assert main(["export", str(run), str(tmp_path / "out"), "--like", str(like)]) == 1
+    assert "only 2 of the model's 3 safetensors files" in capsys.readouterr().err
+    assert not (tmp_path / "out").exists()
+
+
+def test_shards_that_the_index_does_not_name_are_ignored(run, tmp_path):
+    like, out = tmp_path / "like", tmp_path / "out"
+    shards(like, [f"model-0000{n}-of-00002.safetensors" for n in (1, 2)], indexed=True)
+    save_file({"extra1": torch.zeros(1)}, like / "model-00003-of-00003.safetensors")
+    assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+    assert load_file(out / "model.safetensors")["extra1"].tolist() == [1.0]
+
+
+def test_a_frozen_tensor_that_the_folder_lacks_gets_a_warning(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    model = torch.nn.Linear(2, 2)
+    model.bias.requires_grad_(False)
+    gm.Session(model, "run", callbacks=(), **QUICK).close()
+    Path("like").mkdir()
+    save_file({"weight": model.weight.detach()}, "like/model.safetensors")
+    assert main(["export", "run", "out", "--like", "like"]) == 0
+    assert "warning: like lacks the untrained bias" in capsys.readouterr().err

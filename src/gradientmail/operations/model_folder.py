@@ -4,6 +4,7 @@ If the run trains a tensor, the export must omit the folder's old copy, even und
 Otherwise ``from_pretrained`` might silently load the old values.
 """
 
+import json
 import math
 import re
 from collections import Counter
@@ -12,6 +13,7 @@ from dataclasses import dataclass, field
 from errno import ENOTDIR
 from pathlib import Path
 
+from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_names
 from gradientmail.exchange.records import Manifest
 from gradientmail.operations.safetensors_file import Located, tensors_in
@@ -71,17 +73,63 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
             "or not, with save_pretrained, and pass that folder as --like"
         )
     rest = {n: one for n, one in stored.items() if not any(_tied(one, old) for old in trained)}
-    stale = _stale(rest, new, {renamed[name] for name in frozen}, related=bool(trained))
+    kept = {renamed[name] for name in frozen}
+    stale = _stale(rest, new, kept, related=bool(trained))
     untrained = [one for name, one in rest.items() if name not in stale]
-    warning = f"{len(stale)} tensors of {folder} are left out, because the run's model "
-    warning += f"lacks them or names them differently: {shown_names(sorted(stale))}"
-    return ModelFolder(stem, renamed, untrained, _other_files(folder), warning if stale else "")
+    warning = _warning(folder, rest, kept, stale)
+    return ModelFolder(stem, renamed, untrained, _other_files(folder), warning)
+
+
+def _warning(folder: Path, rest: Collection[str], frozen: set[str], stale: set[str]) -> str:
+    """A warning about tensors that the export lacks; empty if there are none."""
+    if stale:
+        return (
+            f"{len(stale)} tensors of {folder} are left out, because the run's model lacks them or "
+            f"names them differently: {shown_names(sorted(stale))}"
+        )
+    # A stored tensor with an unknown name may be a missing one that transformers renames.
+    all_known = all(name in frozen or name.endswith(STATISTICS) for name in rest)
+    if all_known and (missing := _missing(frozen, rest)):
+        return f"{folder} lacks the untrained {shown_names(missing)}, so the export does too"
+    return ""
+
+
+def _missing(frozen: set[str], stored: Collection[str]) -> list[str]:
+    """The ``frozen`` weights and biases that are not among ``stored``."""
+    public = {name for name in frozen if "._" not in f".{name}"}  # MLX saves no private arrays
+    return sorted(name for name in public.difference(stored) if name.endswith(("weight", "bias")))
 
 
 def _weight_files(folder: Path, stem: str) -> list[Path]:
-    """The file or shards that ``from_pretrained`` reads; failing that, all safetensors files."""
-    patterns = (f"{stem}.safetensors", f"{stem}-*-of-*.safetensors", "*.safetensors")
-    return next(filter(None, (sorted(folder.glob(one)) for one in patterns)), [])
+    """The file or shards that ``from_pretrained`` reads; failing that, all safetensors files.
+
+    Raises ``ProtocolError`` if only some of the shards are there.
+    """
+    if (whole := folder / f"{stem}.safetensors").exists():
+        return [whole]
+    listed = _indexed(folder / f"{stem}.safetensors.index.json")
+    if paths := [path for path in listed if path.exists()]:
+        count = len(listed)
+    else:
+        patterns = (f"{stem}-*-of-*.safetensors", "*.safetensors")
+        paths = next(filter(None, (sorted(folder.glob(one)) for one in patterns)), list[Path]())
+        counts = (re.search(r"-\d+-of-(\d+)$", path.stem) for path in paths)
+        count = min((int(found[1]) for found in counts if found), default=0)
+    if len(paths) < count:
+        raise ProtocolError(
+            f"{folder} holds only {len(paths)} of the model's {count} safetensors files: download "
+            "or save it again"
+        )
+    return paths
+
+
+def _indexed(index: Path) -> list[Path]:
+    """The shards that an index names; none if it is missing or unreadable."""
+    try:
+        names = set(json.loads(index.read_bytes())["weight_map"].values())
+        return sorted(index.parent / name for name in names)
+    except (OSError, ValueError, TypeError, KeyError, AttributeError):
+        return []
 
 
 def _other_files(folder: Path) -> list[Path]:
@@ -139,8 +187,7 @@ def _stale(
     related |= (
         not rest or bool(frozen & rest.keys()) or sum(sizes.values()) == sum(s.count for s in new)
     )
-    public = {name for name in frozen if "._" not in f".{name}"}  # MLX saves no private arrays
-    missing = sorted(name for name in public - rest.keys() if name.endswith(("weight", "bias")))
+    missing = _missing(frozen, rest)
     if related and not missing:
         return set(sizes)
     if related and sizes and all(s.count not in sizes.values() and len(s.shape) < 3 for s in new):
