@@ -191,3 +191,15 @@ def test_a_frozen_tensor_that_the_folder_lacks_gets_a_warning(tmp_path, monkeypa
     save_file({"weight": model.weight.detach()}, "like/model.safetensors")
     assert main(["export", "run", "out", "--like", "like"]) == 0
     assert "warning: like lacks the untrained bias" in capsys.readouterr().err
+
+
+def test_all_chat_templates_are_copied_but_no_checkpoint(run, tmp_path):
+    like, out = tmp_path / "like", tmp_path / "out"
+    for name in ("additional_chat_templates", "checkpoint-5"):
+        (like / name).mkdir(parents=True)
+    (like / "checkpoint-5/config.json").write_text("{}")
+    for text in ("first", "second"):
+        (like / "additional_chat_templates/tool_use.jinja").write_text(text)
+        assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+        assert (out / "additional_chat_templates/tool_use.jinja").read_text() == text
+    assert not (out / "checkpoint-5").exists()

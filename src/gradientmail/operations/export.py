@@ -167,8 +167,9 @@ async def _write_tensors(
 
 def _write_rest(folder: Path, files: Mapping[str, list[Stored]], source: ModelFolder) -> None:
     """Copy configuration and tokenizer, and write the index if there are several shards."""
-    for path in source.files:
-        shutil.copyfile(path, folder / path.name)
+    for name, path in source.files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        shutil.copyfile(path, folder / name)
     if len(files) > 1:
         index = {
             "metadata": {
@@ -181,8 +182,10 @@ def _write_rest(folder: Path, files: Mapping[str, list[Stored]], source: ModelFo
 
 def _move(staging: Path, folder: Path, *, replacing: str | None) -> None:
     """Move the files into place, and delete old weight files that a loader might prefer."""
-    folder.mkdir(parents=True, exist_ok=True)
-    new = {path.replace(folder / path.name) for path in sorted(staging.iterdir())}
+    files = sorted(path.relative_to(staging) for path in staging.rglob("*") if path.is_file())
+    for name in files:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+    new = {(staging / name).replace(folder / name) for name in files}
     if replacing is not None:
         for ending in (".safetensors", "-*-of-*.safetensors", ".safetensors.index.json"):
             for old in set(folder.glob(replacing + ending)) - new:

@@ -40,8 +40,8 @@ class ModelFolder:
     renamed: Mapping[str, str] = field(default_factory=dict)
     """The exported name of each tensor of the run."""
     untrained: Sequence[Located] = ()
-    files: Sequence[Path] = ()
-    """Configuration, tokenizer and the like."""
+    files: Mapping[Path, Path] = field(default_factory=dict)
+    """Configuration, tokenizer and the like, by their paths relative to the folder."""
     warning: str = ""
 
 
@@ -132,12 +132,12 @@ def _indexed(index: Path) -> list[Path]:
         return []
 
 
-def _other_files(folder: Path) -> list[Path]:
-    return [
-        path
-        for path in sorted(folder.iterdir())
+def _other_files(folder: Path) -> dict[Path, Path]:
+    return {
+        path.relative_to(folder): path
+        for path in (*folder.iterdir(), *folder.glob("additional_chat_templates/*"))
         if path.is_file() and path.suffix not in WEIGHTS and not path.name.endswith(".index.json")
-    ]
+    }
 
 
 def _as_stored(names: Mapping[str, str], stored: Collection[str]) -> dict[str, str]:
