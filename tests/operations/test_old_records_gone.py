@@ -1,17 +1,18 @@
-"""The end of a run is found although its old records were deleted."""
+"""The end of a run is found although its old records were deleted, or its newest damaged."""
 
 import asyncio
 
 import pytest
 from tests.verification.long_runs import long_run
 
+from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.operations.report import read_report
 from gradientmail.operations.status import read_status
 from gradientmail.operations.stop import stop
 from gradientmail.run import read_run
-from gradientmail.verification.reading import reading_exchange
+from gradientmail.verification.reading import FrozenMailbox, reading_exchange
 
 
 @pytest.fixture(scope="module")
@@ -37,5 +38,24 @@ def test_status_stop_and_report_find_the_newest_round(objects, gone, claimed):
         with pytest.raises(ValueError, match=f"round {rounds[-1]} is committed already"):
             await stop(exchange, run, at_round=rounds[-1])
         assert f"{len(gone)} records missing" in await read_report(exchange, run, "", max)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("claimed", [None, -4, -1], ids=["no claim", "stale", "just committed"])
+def test_damaged_newest_records_are_reported(objects, claimed, count):
+    rounds = sorted(r for key in objects if (r := layout.parse_round_key(key)) is not None)
+    damaged = objects | {layout.round_key(number): b"{" for number in rounds[-count:]}
+    if claimed is not None:
+        damaged[layout.claim_key(rounds[claimed], 1)] = b"{}"
+
+    async def main():
+        exchange = reading_exchange(FrozenMailbox(damaged))
+        run = read_run(await exchange.manifest())
+        assert (await read_status(exchange, 0.0)).damaged == tuple(rounds[-count:])
+        with pytest.raises(ProtocolError, match=layout.round_key(rounds[-1])):
+            await stop(exchange, run)
+        assert "missing or damaged: run" in await read_report(exchange, run, "", max)
 
     asyncio.run(main())

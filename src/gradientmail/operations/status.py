@@ -162,7 +162,10 @@ async def newest_round(exchange: Exchange, fragments: int) -> int:
             return number - 1
         progress.next_round = number
     await progress.find_end()
-    return progress.next_round - 1
+    number = progress.next_round
+    while await is_taken(number):  # the search ends at the newest valid record
+        number += 1
+    return number - 1
 
 
 async def _read(exchange: Exchange, numbers: Sequence[int]) -> list[RoundRecord]:
