@@ -76,3 +76,11 @@ def test_commands_take_the_customer_key_from_the_environment(
     monkeypatch.setattr(checks, "RACES", 0)
     assert main(["doctor", url, "--keys", "1", "--samples", "1", "--large", "1"]) == 0
     assert "one is here already" in capsys.readouterr().out
+
+
+def test_a_bucket_that_blocks_customer_keys_is_not_blamed_on_the_key():
+    words = (
+        "User: trainer is not authorized to perform: s3:PutObject because this bucket has blocked "
+        "upload requests that specify Server Side Encryption with Customer provided keys (SSE-C)."
+    )
+    assert advice(403, "AccessDenied", words).startswith("the bucket blocks customer keys")

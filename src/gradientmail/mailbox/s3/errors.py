@@ -178,6 +178,9 @@ NO_CHECKSUMS = 'request_checksums="when_required" (in a URL: checksums=when_requ
 ADVICE_BY_WORDS = {
     "Object Lock": "the bucket has Object Lock, which wants a checksum with each write. If you "
     f"pass {NO_CHECKSUMS}, remove that; otherwise use a bucket without Object Lock",
+    "blocked upload requests that specify Server Side Encryption with Customer": "the bucket "
+    f"blocks customer keys (SSE-C): unset {KEY_VARIABLE} and pass no SSECustomerKey, or have the "
+    "bucket's owner allow SSE-C in its encryption settings",
     "over a secure connection": "the store takes a customer key only over TLS: use an endpoint "
     "with https://",
     "encryption parameters are not applicable": "the run is not encrypted with a customer key: "
