@@ -8,6 +8,8 @@ from gradientmail.mailbox.urls import open_mailbox, parse_s3_url, path_of
 
 CONSOLE = "https://123456789012-ab3d.eu-west-1.console.aws.amazon.com/s3/buckets/b"
 GOOGLE = "'s3://b/x?endpoint=https://storage.googleapis.com"
+R2 = "r2.cloudflarestorage.com"
+POINT = "arn:aws:s3:us-east-1:123456789012:accesspoint/ap"
 
 
 @pytest.mark.parametrize(
@@ -18,6 +20,16 @@ GOOGLE = "'s3://b/x?endpoint=https://storage.googleapis.com"
         ("s3://https://b.s3.eu-west-1.amazonaws.com/x", "'s3://b/x?region=eu-west-1'"),
         ("s3://arn:aws:s3:::b/x", "'s3://b/x'"),
         ("s3://a.r2.cloudflarestorage.com/b/x", "'s3://b/x?endpoint=https://a.r2."),
+        (f"https://b.0a1.{R2}/x/y", f"'s3://b/x/y?endpoint=https://0a1.{R2}&"),
+        (f"https://b.0a1.eu.{R2}/x", f"'s3://b/x?endpoint=https://0a1.eu.{R2}&"),
+        (f"https://0a1.eu.{R2}/b/x", f"'s3://b/x?endpoint=https://0a1.eu.{R2}&"),
+        ("dash.cloudflare.com/0a1/r2/eu/buckets/b?prefix=x%2F", f"/x?endpoint=https://0a1.eu.{R2}"),
+        ("dash.cloudflare.com/0a1/r2/default/buckets/b", f"?endpoint=https://0a1.{R2}"),
+        (f"0a1.{R2}", "looks like the address of a store"),
+        (f"0a1.eu.{R2}/", "looks like the address of a store"),
+        (f"{POINT}/object/x/*", f"'s3://{POINT}/x'"),
+        (f"{POINT}/objects/x", f"'s3://{POINT}/objects/x'"),
+        ("console.cloud.google.com/storage/browser/_details/b/x/manifest.json;tab=live", GOOGLE),
         ("s3://s3.us-west-004.backblazeb2.com/b/x", "?endpoint="),
         ("s3://127.0.0.1/b/x", "?endpoint="),
         ("b.s3.cn-north-1.amazonaws.com.cn/x", "'s3://b/x?region=cn-north-1'"),

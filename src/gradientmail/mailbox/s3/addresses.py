@@ -9,6 +9,8 @@ AWS = (
     r"\.amazonaws\.com(?:\.cn)?"
 )
 CONSOLE = r"(?:aws\.amazon\.com|amazonaws\.cn|amazonaws-us-gov\.com)"
+JURISDICTION = r"(?:eu|us|fedramp)"
+R2 = rf"(?P<host>(?!{JURISDICTION}\.)[\w-]+(?:\.{JURISDICTION})?\.r2\.cloudflarestorage\.com)"
 
 HUGGING_FACE = (
     "endpoint=https://s3.hf.co/{owner}&region=us-east-1&addressing=path&checksums=when_required"
@@ -16,16 +18,18 @@ HUGGING_FACE = (
 
 KNOWN = {
     rf"arn:[\w-]+:s3:::{BUCKET}{PREFIX}": "",
-    rf"(?P<bucket>arn:[\w-]+:s3:[\w-]+:\d+:accesspoint/[\w-]+){PREFIX}": "",
+    rf"(?P<bucket>arn:[\w-]+:s3:[\w-]+:\d+:accesspoint/[\w-]+)(?:/object(?=/|$))?{PREFIX}": "",
     rf"(?:[\w-]+\.)*console\.{CONSOLE}/s3/\w+/{BUCKET}{PREFIX}": "region={region}",
-    rf"(?:console\.cloud\.google\.com/storage/browser|storage\.cloud\.google\.com)/{BUCKET}"
-    r"/?(?P<prefix>[^;]*).*": (
+    rf"(?:console\.cloud\.google\.com/storage/browser(?:/_details)?|storage\.cloud\.google\.com)/"
+    rf"{BUCKET}/?(?P<prefix>[^;]*).*": (
         "endpoint=https://storage.googleapis.com&region=auto&checksums=when_required"
     ),
     rf"{BUCKET}\.{AWS}{PREFIX}": "region={region}",
     rf"{AWS}/{BUCKET}{PREFIX}": "region={region}",
-    rf"(?P<host>[\w.-]+\.r2\.cloudflarestorage\.com)/{BUCKET}{PREFIX}": (
-        "endpoint=https://{host}&region=auto"
+    rf"{R2}/{BUCKET}{PREFIX}": "endpoint=https://{host}&region=auto",
+    rf"{BUCKET}\.{R2}{PREFIX}": "endpoint=https://{host}&region=auto",
+    rf"dash\.cloudflare\.com/(?P<account>\w+)/r2/(?P<area>{JURISDICTION})/buckets/{BUCKET}.*": (
+        "endpoint=https://{account}.{area}.r2.cloudflarestorage.com&region=auto"
     ),
     rf"dash\.cloudflare\.com/(?P<account>\w+)/r2/(?:\w+/)?buckets/{BUCKET}.*": (
         "endpoint=https://{account}.r2.cloudflarestorage.com&region=auto"
@@ -41,6 +45,7 @@ OTHERS = re.compile(
     r"arn:[\w-]+:s3"
     r"|(localhost|\d+(\.\d+){3}|[\w.-]+\.[a-z]{2,}):\d+(/|$)"
     r"|[\w.-]+\.(amazonaws|googleapis|backblazeb2|wasabisys|digitaloceanspaces)\.com(/|$)"
+    r"|[\w.-]+\.r2\.cloudflarestorage\.com(/|$)"
     r"|[\w.-]+\.(tigris\.dev|storage\.dev|scw\.cloud|your-objectstorage\.com)(/|$)"
     r"|(s3\.hf\.co|s3api-[\w-]+\.runpod\.io|([\w.-]+\.)?storage\.[\w-]+\.nebius\.cloud)(/|$)"
 )
@@ -58,7 +63,8 @@ UNUSABLE = {
 def mailbox_url(address: str) -> str | None:
     """Convert a bucket's ``address`` to an ``s3://`` mailbox URL; None if it is not recognized.
 
-    If the address has no prefix, the URL gets ``runs/example``.
+    The address of a run's manifest stands for that run. If the address has no prefix, the URL
+    gets ``runs/example``.
     """
     address = re.sub(r"^hf://", "hf.co/", address).partition("#")[0]
     if address.startswith("arn:"):
@@ -69,6 +75,7 @@ def mailbox_url(address: str) -> str | None:
             said = {name: values[0] for name, values in parse_qs(query).items()}
             known = said | {name: unquote(text) for name, text in found.groupdict().items() if text}
             known.setdefault("region", "REGION")
-            prefix = known.get("prefix", "").strip("/") or "runs/example"
+            folder = f"/{known.get('prefix', '')}".removesuffix("/manifest.json")
+            prefix = folder.strip("/") or "runs/example"
             return f"s3://{known['bucket']}/{quote(prefix)}?{options.format_map(known)}".strip("?")
     return None
