@@ -88,3 +88,19 @@ def test_a_folder_named_like_a_remote_gets_a_warning(path, warns, tmp_path, monk
     monkeypatch.chdir(tmp_path)
     assert open_mailbox(path).path == str(tmp_path / path)
     assert ("on this machine alone" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("option", ["SSECustomerKey", "aws_secret_access_key", "X-Amz-Signature"])
+@pytest.mark.parametrize(
+    "form", ["s3://b?{}", "s3://b/x?{}#", "s3://b/x?{} ", "s3://?{}", "s3://h:9/b?region=a&{}"]
+)
+def test_an_error_hides_a_secret_in_the_query(form, option):
+    with pytest.raises(ValueError, match=option) as caught:
+        open_mailbox(form.format(f"{option}=c2Vj/cmV0="))
+    assert "c2Vj" not in str(caught.value)
+    assert "cmV0" not in str(caught.value)
+
+
+def test_a_customer_key_never_becomes_a_part_of_the_prefix():
+    with pytest.raises(ValueError, match="SSECustomerKey is a secret"):
+        parse_s3_url("s3://b/x&SSECustomerKey=c2Vj")

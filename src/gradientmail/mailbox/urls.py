@@ -48,6 +48,8 @@ NOT_LOCAL = re.compile(
     r"|(s3|gs|https?)//|\$\{?[A-Z_][A-Z\d_]*\}?(/|$)"
 )
 """Matches scp, NFS and rclone addresses, a URL without its colon, and an unexpanded variable."""
+HIDDEN_OPTION = r"[?&;][\w-]*(?:key|secret|token|signature|credential|password)[\w-]*="
+"""Matches the start of an option whose value may be a secret."""
 OTHER_SCHEMES = {
     "gs": "Google Cloud Storage is reached by its S3 interface: "
     "s3://bucket/prefix?endpoint=https://storage.googleapis.com",
@@ -235,6 +237,11 @@ def parse_file_url(url: str) -> str:
 
 def parse_s3_url(url: str) -> S3Location:
     """Split an ``s3://`` URL into its bucket, prefix and options."""
+    if re.search(r"[?&;]SSECustomerKey(?!\w)", url):  # also where it would be a part of the prefix
+        raise ValueError(
+            "SSECustomerKey is a secret and does not belong in a URL: pass it in S3Mailbox's "
+            f"parameters, or for a command put its base64 text into {KEY_VARIABLE}"
+        )
     parts = urlsplit(url)
     if "#" in url:
         raise ValueError(f"{_shown(url)}: # begins a fragment, which has no meaning; write %23")
@@ -282,11 +289,6 @@ def _s3_options(query: str, url: str) -> dict[str, Any]:
     for piece in query.split("&") if query else ():
         name, equals, value = piece.partition("=")
         name, value = _decoded(name, url), _decoded(value, url, slashes=True)
-        if name == "SSECustomerKey":
-            raise ValueError(
-                "SSECustomerKey is a secret and does not belong in a URL: pass it in S3Mailbox's "
-                f"parameters, or for a command put its base64 text into {KEY_VARIABLE}"
-            )
         if name not in S3_OPTIONS:
             raise ValueError(f"unknown option {name!r} in the URL{did_you_mean(name, S3_OPTIONS)}")
         if name in options:
@@ -325,4 +327,5 @@ def _decoded(text: str, url: str, *, slashes: bool = False) -> str:
 def _shown(url: str) -> str:
     """``url`` for an error message: shortened, and without credentials."""
     shown = re.sub(r"(?s)//([^/]*|[^/]*:.*)@", "//…@", url)
+    shown = re.sub(rf"(?i)({HIDDEN_OPTION})[^&]+", r"\1…", shown)
     return repr(shown if len(shown) <= 120 else f"{shown[:120]}…")
