@@ -186,6 +186,14 @@ def test_it_says_which_commits_it_could_compute_again() -> None:
     )
 
 
+def test_it_says_so_if_it_could_check_no_commit() -> None:
+    *_, computed, verdict = as_text("u", "numpy", Report(9, 40, 2, 0, 0, (), ())).splitlines()
+    assert computed.startswith("no commit's arithmetic could be checked: the run swept")
+    assert verdict == "every invariant that can be checked without arithmetic holds"
+    new = as_text("u", "numpy", Report(0, 3, 2, 0, 0, (), ()))
+    assert new.endswith("none yet\nevery invariant holds")
+
+
 def test_every_invariant_has_a_remedy() -> None:
     assert REMEDIES.keys() == INVARIANTS.keys()
 

@@ -211,9 +211,15 @@ def as_text(url: str, backend: str, report: Report, since: int = 0, wanted: str 
             ]
         lines += [*wrong, f"      what to do: {REMEDIES[invariant]}"]
     count = len(report.violations)
-    checked = " that can be checked without arithmetic" if backend == "none" else ""
+    lacks_arithmetic = backend == "none" or _checked_no_commit(report)
+    checked = " that can be checked without arithmetic" if lacks_arithmetic else ""
     lines.append(f"violations: {count}" if count else f"every invariant{checked} holds")
     return "\n".join(lines)
+
+
+def _checked_no_commit(report: Report) -> bool:
+    """Whether the run has commits, but none was compared with the version before it."""
+    return report.rounds > 0 and not report.recomputed and not report.consistent
 
 
 def _computed(backend: str, wanted: str, report: Report) -> str:
@@ -222,6 +228,14 @@ def _computed(backend: str, wanted: str, report: Report) -> str:
         return "no arithmetic was checked, because of --backend none"
     if backend == "none":
         return "no arithmetic was checked; that needs a --backend: pip install numpy ml-dtypes"
+    if _checked_no_commit(report):
+        why = (
+            "the run swept its payloads before they were read. Verify it over a faster link, or "
+            "after it has ended"
+            if report.holds
+            else "the payloads that it needs could not be read"
+        )
+        return f"no commit's arithmetic could be checked: {why}"
     again, traced = report.recomputed, report.consistent
     parts = [
         f"{count} {what}"
