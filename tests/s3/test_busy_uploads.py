@@ -12,11 +12,13 @@ from gradientmail.mailbox.s3.store import S3Mailbox
 
 KEY, DATA = f"{'0' * 64}.safetensors", bytes(2 * parts.MIB)
 SLOW_DOWN = Fault("answer", 503, "SlowDown")
+ERROR = '<Error xmlns="http://s3.amazonaws.com/doc/2006-03-01/"><Code>InternalError</Code></Error>'
 NEVER = (1e6,)
 STEPS = {
     "part": lambda request: "partNumber=2" in request.path,
     "completion": lambda request: request.method == "POST" and "uploadId" in request.path,
     "abort": lambda request: request.method == "DELETE",
+    "listing": lambda request: "list-type" in request.path,
 }
 
 
@@ -39,7 +41,7 @@ class Bucket:
             self.aborted.set()
         if request.method == "GET":
             return Fault("answer", 404, "NoSuchKey")
-        body = "<Result><UploadId>u</UploadId></Result>" * (request.method == "POST")
+        body = "<R><UploadId>u</UploadId><ETag>x</ETag></R>" * (request.method == "POST")
         return Fault("answer", 200, body=body, headers=('ETag: "x"',))
 
 
@@ -109,3 +111,20 @@ def test_the_pauses_of_a_cancelled_upload_hold_nothing_up(box, bucket, monkeypat
     timer.cancel()
     timer.join()
     assert timer.daemon
+
+
+@pytest.mark.parametrize("body", [ERROR, f'<?xml version="1.0"?>\n {ERROR}', "<Other/>"])
+def test_an_unconfirmed_completion_is_repeated(box, bucket, body):
+    bucket.faults["completion"] = [Fault("answer", 200, body=body)] * 2
+    assert asyncio.run(box.put_if_absent(KEY, DATA))
+    assert (bucket.faults["completion"], bucket.parts) == ([], 2)
+    bucket.faults["completion"] = [Fault("answer", 200, body=body)] * 99
+    with pytest.raises(MailboxUnavailable, match=r"InternalError|did not confirm"):
+        asyncio.run(box.put_if_absent(KEY, DATA))
+    assert bucket.aborted.wait(30)
+
+
+def test_an_error_with_status_200_is_no_empty_listing(box, bucket):
+    bucket.faults["listing"] = [Fault("answer", 200, body=ERROR)]
+    with pytest.raises(MailboxUnavailable, match="InternalError"):
+        asyncio.run(box.list("rounds/"))

@@ -8,6 +8,7 @@ from typing import Any
 
 _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,16})-([0-9]{1,16})/([0-9]{1,16})")
 _ANSWERED_IN_XML = ("ListObjectsV2", "CreateMultipartUpload", "CompleteMultipartUpload")
+_ERROR_WITH_NAMESPACE = re.compile(rb"[^<]*(?:<\?xml[^>]*>\s*)?<Error\s[^>]*>")
 _ABOUT_OBJECTS = ("GetObject", "PutObject")
 
 
@@ -43,6 +44,19 @@ class AnswerCheck:
             raise WebPage
         if is_marked and operation in _ABOUT_OBJECTS:
             self._marked.add(operation)
+
+
+def drop_error_namespace(response_dict: Any, **_: Any) -> None:
+    """Rewrite ``<Error xmlns="…">`` as ``<Error>``, the only form that botocore recognizes.
+
+    S3 may send an error with status 200. Unrecognized, it would count as a completed upload, a
+    finished deletion or an empty listing.
+    """
+    body = response_dict["body"]
+    if isinstance(body, bytes) and (found := _ERROR_WITH_NAMESPACE.match(body)):
+        response_dict["body"] = b"<Error>" + body[found.end() :]
+        if response_dict["status_code"] == 200:
+            response_dict["status_code"] = 500  # botocore has made its own check already
 
 
 def _has_form_of(operation: str, headers: Mapping[str, str], body: bytes) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from gradientmail.errors import MissingExtra
-from gradientmail.mailbox.s3.answers import AnswerCheck
+from gradientmail.mailbox.s3.answers import AnswerCheck, drop_error_namespace
 
 CONNECT_SECONDS = 15.0
 """Seconds allowed for connecting, and for sending each chunk over a new connection."""
@@ -136,7 +136,12 @@ def make_client(
             user_agent_extra="gradientmail",
         ),
     )
-    events = client.meta.events
+    _register_hooks(client.meta.events, checksums)
+    return client
+
+
+def _register_hooks(events: Any, checksums: Checksums) -> None:
+    """Change how a client signs and sends requests, and how it reads answers."""
     for operation in ("PutObject", "UploadPart"):
         events.register(f"choose-signer.s3.{operation}", _choose)
     # Waiting for "100 Continue" costs a round trip, or a second if the store never sends it. Small
@@ -145,10 +150,10 @@ def make_client(
     events.register_last("before-call.s3.UploadPart", _expect_nothing)
     events.register_first("needs-retry.s3.HeadBucket", _follow_only_regions)
     events.register("before-send.s3", _headers_as_text)
+    events.register("before-parse.s3", drop_error_namespace)
     events.register("response-received.s3", AnswerCheck())
     if checksums == "when_required":
         events.register_last("before-call.s3.DeleteObjects", _sum_by_md5)
-    return client
 
 
 @cache

@@ -256,7 +256,14 @@ class Requests:
 
         def attempt() -> Any:
             expected = (Meaning.EXISTS, Meaning.ENDED)
-            return self.call(f"putting {name!r}", "complete_multipart_upload", expected, **params)
+            answer = self.call(f"putting {name!r}", "complete_multipart_upload", expected, **params)
+            is_clear = isinstance(answer, Meaning) or "ETag" in answer
+            # With a condition, a read proves nothing: it could find another writer's object.
+            if is_clear or (not condition and self.exists(name)):
+                return answer
+            raise MailboxUnavailable(
+                f"putting {name!r} in {self.where}: the store did not confirm the upload"
+            )
 
         for pause in (*PAUSES_SECONDS, 0.0):
             answer = self._persist(attempt, COMPLETION_PAUSES_SECONDS, abandoned)
