@@ -5,6 +5,7 @@ import time
 from contextlib import suppress
 from datetime import timedelta
 from email.utils import parsedate_to_datetime
+from functools import partial
 from typing import Any
 
 from gradientmail.errors import GradientMailError, MailboxRefused
@@ -30,8 +31,10 @@ def broken_condition(requests: Requests, folder: str) -> str | None:
     It writes an object in ``folder`` twice, expects the second write to fail, and removes it.
     """
     name = f"{folder}create-once-{secrets.token_hex(8)}"
+    remove = partial(requests.delete_one, name)
     try:
         first = requests.put(name, b"1")
+        remove = partial(requests.follow_up, remove)  # the object exists, so it is worth retries
         time.sleep(APART_SECONDS)
         second = requests.put(name, b"2")
     except MailboxRefused as error:
@@ -41,7 +44,7 @@ def broken_condition(requests: Requests, folder: str) -> str | None:
         return f"{requests.where} does not take If-None-Match ({error}), so that {NEEDED}"
     finally:
         with suppress(GradientMailError):
-            requests.delete_one(name)
+            remove()
     if not first:
         return f"{requests.where} says that {name!r}, drawn at random, exists already; {NEEDED}"
     if second:
@@ -52,8 +55,8 @@ def broken_condition(requests: Requests, folder: str) -> str | None:
 def _can_write(requests: Requests, name: str) -> bool:
     """Whether the store takes an object without a condition."""
     with suppress(GradientMailError):
-        requests.put(name, b"1", condition=False)
-        requests.delete_one(name)
+        requests.follow_up(partial(requests.put, name, b"1", condition=False))
+        requests.follow_up(partial(requests.delete_one, name))
         return True
     return False
 

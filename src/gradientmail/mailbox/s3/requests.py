@@ -30,8 +30,8 @@ from gradientmail.mailbox.s3.parts import Body
 PAUSES_SECONDS = (0.2, 0.4)
 """Seconds, before jitter, between tries of a part, a range, a conflicting put or a deletion."""
 COMPLETION_PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0)
-"""Seconds between tries to complete an upload, get a later page of a listing, or finish a deletion.
-These get more tries, because a failure makes the whole call start over."""
+"""Seconds between tries of a call's later requests, such as an upload's completion or a listing's
+next page. These get more tries, because a failure makes the whole call start over."""
 BUSY_PAUSES_SECONDS = (1.0, 2.0, 4.0, 8.0, 8.0)
 """Seconds between extra tries to send a part or complete an upload. They apply after the usual
 tries, while the store answers that it is busy."""
@@ -91,7 +91,7 @@ class Requests:
         expected = (Meaning.EXISTS, Meaning.CONFLICT, Meaning.DAMAGED)
         for pause in (*PAUSES_SECONDS, 0.0):
             answer = self.call(f"putting {name!r}", "put_object", expected, **params)
-            if answer is Meaning.EXISTS and self.exists(name):
+            if answer is Meaning.EXISTS and self.follow_up(partial(self.exists, name)):
                 return False
             if answer is Meaning.DAMAGED:
                 raise Damaged(
@@ -212,8 +212,8 @@ class Requests:
     def begin(self, name: str) -> str:
         """Begin a multipart upload and return its id."""
         params = {"ChecksumAlgorithm": "CRC32"} if self._checksums else {}
-        answer = self.call(f"putting {name!r}", "create_multipart_upload", Key=name, **params)
-        return str(answer["UploadId"])
+        ask = partial(self.call, f"putting {name!r}", "create_multipart_upload", Key=name, **params)
+        return str(self.follow_up(ask)["UploadId"])
 
     def put_part(
         self, name: str, upload: str, number: int, view: memoryview, abandoned: threading.Event
@@ -376,7 +376,8 @@ class Requests:
                 if meaning is Meaning.BARE_404 and Meaning.MISSING in expected:
                     # Some stores answer a bare 404 for a missing object. A listing rules out a
                     # proxy's 404, because the proxy would fail the listing too.
-                    if params["Key"] not in self.list_names(params["Key"], ""):
+                    name = params["Key"]
+                    if name not in self.follow_up(partial(self.list_names, name, "")):
                         meaning = Meaning.MISSING
                     elif not last:
                         continue  # the object may have been created since the request
@@ -437,6 +438,21 @@ class Requests:
                 f"{KEY_VARIABLE} or SSECustomerKey"
             )
         raise told from (None if quotes_header(error) else error)
+
+    def follow_up[T](self, attempt: Callable[[], T]) -> T:
+        """Make a request that directly follows another one, and repeat it while it is throttled.
+
+        A store that spaces requests throttles the second of a pair every time. The caller's retry
+        would start with the first request, and so would never succeed.
+        """
+        for pause in COMPLETION_PAUSES_SECONDS:
+            try:
+                return attempt()
+            except MailboxUnavailable as error:
+                if code_of(error.__cause__ or error)[1] not in (429, 503):
+                    raise
+            self._sleep(pause)
+        return attempt()
 
     def _persist[T](
         self,

@@ -1,0 +1,74 @@
+"""A store that throttles every second request, as one does that spaces requests evenly."""
+
+import asyncio
+from itertools import cycle
+
+import pytest
+from tests.s3.fault_proxy import Fault, FaultProxy
+
+from gradientmail.mailbox.s3 import parts, probe, requests, store
+from gradientmail.mailbox.s3.store import S3Mailbox
+
+
+class Bucket:
+    """Answers one request, then throttles the next. A put with a condition is never throttled."""
+
+    def __init__(self):
+        self.names = set()
+        self.throttled = cycle([False, True])
+        self.missing = Fault("answer", 404, "NoSuchKey")
+        self.knows_conditions = True
+
+    def decide(self, request):
+        name, _, query = request.path.partition("?")
+        if request.header("if-none-match"):
+            self.throttled = cycle([True, False])
+            if not self.knows_conditions:
+                return Fault("answer", 501, "NotImplemented")
+            if name in self.names:
+                return Fault("answer", 412, "PreconditionFailed")
+        elif next(self.throttled):
+            return Fault("answer", 503, "SlowDown")
+        if request.method == "PUT":
+            self.names.add(name)
+        if request.method == "DELETE":
+            self.names.discard(name)
+        if request.method == "GET" and not query and name not in self.names:
+            return self.missing
+        body = "<R><UploadId>u</UploadId><ETag>x</ETag></R>"
+        return Fault("answer", 200, body=body, headers=('ETag: "x"',))
+
+
+@pytest.fixture
+def bucket():
+    return Bucket()
+
+
+@pytest.fixture
+def box(bucket, monkeypatch):
+    monkeypatch.setattr(store, "WHOLE_BYTES", parts.MIB)
+    for name in ("PAUSES_SECONDS", "COMPLETION_PAUSES_SECONDS"):
+        monkeypatch.setattr(requests, name, (0.001, 0.001))
+    with FaultProxy("http://127.0.0.1:9", bucket.decide, connects=False) as proxy:
+        yield S3Mailbox("tests", "p", endpoint_url=proxy.endpoint, region="us-east-1")
+
+
+def test_the_probe_passes_and_leaves_nothing(box, bucket):
+    assert probe.broken_condition(box._here().requests, "p/") is None
+    assert bucket.names == set()
+
+
+def test_the_probe_still_finds_that_conditions_are_unknown(box, bucket):
+    bucket.knows_conditions = False
+    assert "does not take If-None-Match" in probe.broken_condition(box._here().requests, "p/")
+    assert bucket.names == set()
+
+
+def test_an_upload_in_parts_begins(box):
+    box._here().proved = True
+    assert asyncio.run(box.put_if_absent(f"{'0' * 64}.safetensors", bytes(2 * parts.MIB)))
+
+
+def test_a_bare_404_is_confirmed(box, bucket):
+    bucket.missing = Fault("answer", 404, body="not found")
+    assert asyncio.run(box.get("a")) is None
