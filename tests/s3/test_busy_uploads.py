@@ -128,3 +128,13 @@ def test_an_error_with_status_200_is_no_empty_listing(box, bucket):
     bucket.faults["listing"] = [Fault("answer", 200, body=ERROR)]
     with pytest.raises(MailboxUnavailable, match="InternalError"):
         asyncio.run(box.list("rounds/"))
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "warnings"),
+    [(403, "AccessDenied", 1), (404, "NoSuchUpload", 0), (404, "NoSuchKey", 0)],
+)
+def test_a_denied_abort_is_logged_once(box, bucket, caplog, status, code, warnings):
+    bucket.faults["abort"] = [Fault("answer", status, code)] * 9
+    assert [box._here().requests.abort("p/a", upload) for upload in "uv"] == [True, True]
+    assert caplog.text.count("allow s3:AbortMultipartUpload") == warnings

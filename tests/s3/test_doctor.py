@@ -6,6 +6,7 @@ import socket
 import pytest
 from tests.s3 import servers
 from tests.s3.conftest import BUCKET
+from tests.s3.fault_proxy import Fault, FaultProxy
 
 import gradientmail as gm
 from gradientmail.commands import checks, main
@@ -70,3 +71,20 @@ def test_nobody_listens(capsys: pytest.CaptureFixture[str]) -> None:
     shown = capsys.readouterr().out
     assert "no usable answer" in shown
     assert address in shown
+
+
+@pytest.mark.parametrize(("denied", "verb"), [("uploadId=", "abort"), ("?uploads", "list")])
+def test_uploads_that_cannot_be_removed_get_a_warning(
+    moto, prefix, capsys, monkeypatch, denied, verb
+):
+    def decide(request):
+        return Fault("answer", 403, "AccessDenied") if denied in request.path else None
+
+    monkeypatch.setattr(checks, "RACES", 0)
+    with FaultProxy(moto, decide) as proxy:
+        url = f"s3://{BUCKET}/{prefix}?endpoint={proxy.endpoint}&region=us-east-1"
+        assert main(["doctor", url, "--json", "--keys=1", "--samples=1", "--large=1"]) == 0
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    (warning,) = (one for one in findings if one["state"] != "ok")
+    assert f"may not {verb} an unfinished upload" in warning["detail"]
+    assert "s3:AbortMultipartUpload and s3:ListBucketMultipartUploads" in warning["advice"]

@@ -8,7 +8,13 @@ from dataclasses import dataclass
 from gradientmail.commands import checks
 from gradientmail.commands.base import UNREACHED
 from gradientmail.commands.checks import Examination, Fault, Finding
-from gradientmail.commands.measuring import Latency, clock_skew, latencies, own_listing
+from gradientmail.commands.measuring import (
+    Latency,
+    clock_skew,
+    latencies,
+    own_listing,
+    unfinished_uploads,
+)
 from gradientmail.errors import GradientMailError
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Cautious, Mailbox
@@ -83,6 +89,7 @@ async def examine(store: Examination, extent: Extent) -> Report:
         "large object": lambda store: checks.large_object(store, extent.large_bytes),
         "clock": clock_skew,
         "own listing": own_listing,
+        "uploads": unfinished_uploads,
         "run": _run,
     }
     clock = asyncio.get_running_loop().time

@@ -1,4 +1,4 @@
-"""Measures a store's latency and clock skew, and the order of its raw listings."""
+"""Measures a store's latency and clock skew, and checks its raw listings and its uploads."""
 
 import asyncio
 import os
@@ -8,8 +8,10 @@ from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 
 from gradientmail.commands.checks import Examination, Fault
+from gradientmail.errors import GradientMailError
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
+from gradientmail.mailbox.s3.errors import PARTS_BILLED, UPLOADS_ADVICE, code_of
 from gradientmail.mailbox.s3.store import S3Mailbox
 
 SKEW_SECONDS = 60.0
@@ -107,6 +109,25 @@ async def own_listing(store: Examination) -> str:
     else:
         habits.append("StartAfter ignored" if cut == whole else "StartAfter cuts in folder order")
     return f"{', '.join(habits)}; the client sorts and filters"
+
+
+async def unfinished_uploads(store: Examination) -> str:
+    """Warn if these credentials may not list or abort unfinished uploads in a bucket."""
+    box = store.boxes[0]
+    if not isinstance(box, S3Mailbox):
+        return ""
+    folder = _name(box, store)
+    for verb, operation, parameters in (
+        ("abort", "abort_multipart_upload", {"Key": f"{folder}upload", "UploadId": "none"}),
+        ("list", "list_multipart_uploads", {"Prefix": folder}),
+    ):
+        try:
+            await box.ask_store("checking uploads", operation, **parameters)
+        except GradientMailError as error:  # a permitted abort fails too: there is no such upload
+            if code_of(error.__cause__ or error)[1] == 403:
+                detail = f"these credentials may not {verb} an unfinished upload, so {PARTS_BILLED}"
+                raise Fault(detail, UPLOADS_ADVICE, "warning") from error
+    return ""
 
 
 async def _listed(box: S3Mailbox, store: Examination, after: str) -> list[str]:

@@ -136,9 +136,10 @@ ADVICE = {
     "endpoint and the region",
     "AccessDenied": "these credentials may not do that. A run needs s3:GetObject, s3:PutObject, "
     "s3:DeleteObject and s3:ListBucket on its prefix; without s3:ListBucket, S3 also says this of "
-    "objects that do not exist. If the bucket wants more, such as encryption or that the requester "
-    "pays, pass parameters=… or add them to the URL (?RequestPayer=requester). Encryption with KMS "
-    "also needs kms:GenerateDataKey and kms:Decrypt",
+    "objects that do not exist. To remove unfinished uploads, it needs s3:AbortMultipartUpload and "
+    "s3:ListBucketMultipartUploads. If the bucket wants more, such as encryption or that the "
+    "requester pays, pass parameters=… or add them to the URL (?RequestPayer=requester). "
+    "Encryption with KMS also needs kms:GenerateDataKey and kms:Decrypt",
     "AccessControlListNotSupported": "the bucket has ACLs turned off: remove the parameter ACL",
     "InvalidAccessKeyId": "the store does not know this access key: check which credentials are "
     "in use, and that they are for this endpoint",
@@ -255,6 +256,11 @@ WEB_PAGE_ADVICE = (
 BLOCKED_ADVICE = (
     "a proxy or a firewall has probably blocked the request before it reached the store. Check the "
     "endpoint and the variables HTTPS_PROXY and NO_PROXY, or have the proxy let these requests pass"
+)
+PARTS_BILLED = "its parts are billed until a lifecycle rule removes them"
+UPLOADS_ADVICE = (
+    "allow s3:AbortMultipartUpload and s3:ListBucketMultipartUploads, or add a lifecycle rule with "
+    "AbortIncompleteMultipartUpload (docs/mailboxes.md has the command)"
 )
 TLS_ADVICE = {
     "CERTIFICATE_VERIFY_FAILED": (

@@ -12,12 +12,15 @@ from random import Random
 from typing import Any, NoReturn
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
+from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import Abandoned
 from gradientmail.mailbox.s3.answers import Content, content_of
 from gradientmail.mailbox.s3.client import KEY_BYTES, make_client, taken_by
 from gradientmail.mailbox.s3.errors import (
     CODES,
     KEY_VARIABLE,
+    PARTS_BILLED,
+    UPLOADS_ADVICE,
     Meaning,
     asks_for_patience,
     code_of,
@@ -66,6 +69,7 @@ class Requests:
         self._lock = threading.Lock()
         self._client: Any = None
         self._answered = False
+        self._abort_refused = False
         self._denied_at = -float("inf")
         self._random = Random()
         self.keeps_versions = False
@@ -281,12 +285,22 @@ class Requests:
         raise self._in_the_way(name)
 
     def abort(self, name: str, upload: str) -> bool:
-        """Abort a multipart upload, ignoring errors. Return False if a retry may help."""
+        """Abort a multipart upload. Return False if a retry may help.
+
+        It raises no error of the store. The first refusal is logged as a warning.
+        """
         params = {"Key": name, "UploadId": upload}
+        gone = (Meaning.ENDED, Meaning.MISSING)
         try:
-            self.call(f"giving up {name!r}", "abort_multipart_upload", (Meaning.ENDED,), **params)
-        except (MailboxUnavailable, MailboxRefused) as error:
-            return isinstance(error, MailboxRefused)
+            self.call(f"giving up {name!r}", "abort_multipart_upload", gone, **params)
+        except MailboxUnavailable:
+            return False
+        except MailboxRefused:
+            with self._lock:
+                is_first, self._abort_refused = not self._abort_refused, True
+            if is_first:
+                detail = f"{self.where} refused to abort an unfinished upload, so {PARTS_BILLED}"
+                log_events(MailboxCaution(subject="uploads", detail=detail, advice=UPLOADS_ADVICE))
         return True
 
     # Listing and deleting
