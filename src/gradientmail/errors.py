@@ -9,7 +9,7 @@
     │   └── PayloadCorrupt      an object's bytes are not what its record says
     ├── LearnerReplaced         a newer session joined with this learner's id
     ├── SessionClosed           a closed session was used, by step() or a with statement
-    └── MissingExtra            an optional dependency is not installed (also an ImportError)
+    └── MissingExtra            an optional dependency is missing or too old (also an ImportError)
 
 Bad arguments raise ``ValueError`` or ``TypeError``. A full disk and the like raise ``OSError``.
 """
@@ -58,17 +58,21 @@ class SessionClosed(GradientMailError, RuntimeError):
 
 
 class MissingExtra(GradientMailError, ImportError):
-    """An optional dependency is needed and not installed."""
+    """An optional dependency is needed, but is not installed or is too old."""
 
-    def __init__(self, extra: str, module: str) -> None:
-        """Name the extra to install and the module whose import failed.
+    def __init__(self, extra: str, module: str, too_old: str = "") -> None:
+        """Name the extra to install and its module. ``too_old`` is the installed version, if any.
 
         The message recommends the dependency itself and not ``gradientmail[extra]``, because a
         package index may hold a different project named ``gradientmail``.
         """
         package = {"ml_dtypes": "ml-dtypes", "mlx": "'mlx[cpu]'"}.get(module, module)
-        super().__init__(f"{module} is not installed; install it with: pip install {package}")
-        self.extra, self.name = extra, module
+        super().__init__(
+            f"{module} {too_old} is too old; upgrade it with: pip install -U {package}"
+            if too_old
+            else f"{module} is not installed; install it with: pip install {package}"
+        )
+        self.extra, self.name, self._too_old = extra, module, too_old
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self.extra, self.name), vars(self)
+        return type(self), (self.extra, self.name, self._too_old), vars(self)

@@ -92,11 +92,14 @@ def check_endpoint(value: str, name: str) -> str:
 
 
 def require_boto3() -> None:
-    """Raise ``MissingExtra`` unless boto3 can be imported."""
+    """Raise ``MissingExtra`` unless boto3 can be imported, and is new enough."""
     try:
-        import boto3  # noqa: F401
+        import boto3
+        from botocore.response import StreamingBody
     except ImportError:
         raise MissingExtra("s3", "boto3") from None
+    if not hasattr(StreamingBody, "readinto"):  # the newest feature that the mailbox uses
+        raise MissingExtra("s3", "boto3", too_old=boto3.__version__)
 
 
 def make_client(
