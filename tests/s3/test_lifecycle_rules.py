@@ -18,5 +18,5 @@ from gradientmail.mailbox.s3.versions import version_cautions
 )
 def test_a_rule(filters, expiration, warns):
     rule = {"Status": "Enabled", "Filter": filters, "NoncurrentVersionExpiration": expiration}
-    requests = SimpleNamespace(keeps_versions=True, call=lambda *_: {"Rules": [rule]})
+    requests = SimpleNamespace(keeps_versions=True, follow_up=lambda _: {"Rules": [rule]})
     assert bool(version_cautions(requests, "runs/a/")) == warns

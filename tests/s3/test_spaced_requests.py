@@ -6,8 +6,15 @@ from itertools import cycle
 import pytest
 from tests.s3.fault_proxy import Fault, FaultProxy
 
+from gradientmail.commands import checks, measuring
 from gradientmail.mailbox.s3 import parts, probe, requests, store
 from gradientmail.mailbox.s3.store import S3Mailbox
+from gradientmail.mailbox.s3.versions import version_cautions
+
+RULES = (
+    "<R><Rule><Status>Enabled</Status><NoncurrentVersionExpiration><NoncurrentDays>1"
+    "</NoncurrentDays></NoncurrentVersionExpiration></Rule></R>"
+)
 
 
 class Bucket:
@@ -35,6 +42,8 @@ class Bucket:
             self.names.discard(name)
         if request.method == "GET" and not query and name not in self.names:
             return self.missing
+        if query == "lifecycle":
+            return Fault("answer", 200, body=RULES)
         body = "<R><UploadId>u</UploadId><ETag>x</ETag></R>"
         return Fault("answer", 200, body=body, headers=('ETag: "x"',))
 
@@ -72,3 +81,17 @@ def test_an_upload_in_parts_begins(box):
 def test_a_bare_404_is_confirmed(box, bucket):
     bucket.missing = Fault("answer", 404, body="not found")
     assert asyncio.run(box.get("a")) is None
+
+
+def test_the_doctor_repeats_its_own_listings(box, monkeypatch):
+    monkeypatch.setattr(checks, "PAUSE_SECONDS", 0.001)
+    examination = checks.Examination([box])
+    for _ in range(2):
+        assert asyncio.run(measuring.clock_skew(examination)) == ""
+        assert asyncio.run(measuring._listed(box, examination, "")) == []
+    assert len(examination.failures) == 3
+
+
+def test_the_lifecycle_rule_is_still_found(box):
+    box._here().requests.keeps_versions = True
+    assert version_cautions(box._here().requests, "p/") == ()

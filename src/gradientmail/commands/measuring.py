@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
+from functools import partial
 
 from gradientmail.commands.checks import Examination, Fault
 from gradientmail.errors import GradientMailError
@@ -83,9 +84,8 @@ async def _their_time(store: Examination, box: Mailbox) -> float | None:
         path = f"{box.path}/{store.folder}clock"
         return (await asyncio.to_thread(os.stat, path)).st_mtime
     if isinstance(box, S3Mailbox):
-        answer = await box.ask_store(
-            "asking for the time", "list_objects_v2", Prefix=_name(box, store), MaxKeys=1
-        )
+        ask = partial(box.ask_store, "asking for the time", "list_objects_v2")
+        answer = await store.persist(partial(ask, Prefix=_name(box, store), MaxKeys=1))
         date = answer["ResponseMetadata"]["HTTPHeaders"].get("date")
         return None if date is None else parsedate_to_datetime(date).timestamp()
     return None
@@ -133,7 +133,8 @@ async def unfinished_uploads(store: Examination) -> str:
 async def _listed(box: S3Mailbox, store: Examination, after: str) -> list[str]:
     start = _name(box, store)
     more = {"StartAfter": start + after} if after else {}
-    answer = await box.ask_store("listing", "list_objects_v2", Prefix=start + "own/", **more)
+    ask = partial(box.ask_store, "listing", "list_objects_v2", Prefix=start + "own/", **more)
+    answer = await store.persist(ask)
     return [one["Key"].removeprefix(start) for one in answer.get("Contents", ())]
 
 

@@ -42,7 +42,7 @@ def version_cautions(requests: Requests, base: str) -> Sequence[Caution]:
 def _setting(requests: Requests, operation: str) -> dict[str, Any]:
     """A setting of the bucket; empty if there is none or it cannot be read."""
     with suppress(GradientMailError):
-        return requests.call("reading the bucket's settings", operation)
+        return requests.follow_up(lambda: requests.call("reading the bucket's settings", operation))
     return {}
 
 
