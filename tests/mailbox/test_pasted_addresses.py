@@ -104,3 +104,8 @@ def test_an_error_hides_a_secret_in_the_query(form, option):
 def test_a_customer_key_never_becomes_a_part_of_the_prefix():
     with pytest.raises(ValueError, match="SSECustomerKey is a secret"):
         parse_s3_url("s3://b/x&SSECustomerKey=c2Vj")
+
+
+def test_an_error_hides_the_query_of_an_endpoint():
+    with pytest.raises(ValueError, match=r"not 'https://host/\?…'$"):
+        parse_s3_url("s3://b/x?endpoint=https://host/?X-Amz-Signature=c2Vj")

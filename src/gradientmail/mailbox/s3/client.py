@@ -88,7 +88,8 @@ def check_endpoint(value: str, name: str) -> str:
         is_whole = bool(parts.hostname) and parts.port != 0 and not re.search(r"[?#\s]", value)
         if parts.scheme in ("http", "https") and is_whole:
             return value
-    raise ValueError(f"{name} must be like https://host or http://host:port, not {value!r}")
+    shown = re.sub(r"(?s)\?.+", "?…", value)  # a query may hold a token or a signature
+    raise ValueError(f"{name} must be like https://host or http://host:port, not {shown!r}")
 
 
 def require_boto3() -> None:
