@@ -332,6 +332,14 @@ def test_trainers_of_trl(kind, steps):
     assert {samples for samples, _ in steps} == {4 * per_row}
 
 
+def test_an_old_accelerate_whose_eval_needs_a_schedule_free_optimizer(monkeypatch):
+    wrapper = "accelerate.optimizer.AcceleratedOptimizer"
+    monkeypatch.setattr(f"{wrapper}.eval", lambda self: self.optimizer.eval())  # as in 0.33
+    trainer = trainer_with(GradientMailCallback(RUN, **LOCKSTEP))
+    trainer.train()
+    assert same(weights(trainer.model), commit(language_model()))
+
+
 def test_an_optimizer_with_weights_for_evaluation_leaves_the_commit_alone():
     class ScheduleFree(torch.optim.SGD):
         is_training = False

@@ -127,8 +127,12 @@ class GradientMailCallback(TrainerCallback):
         If the trainer evaluates and saves once per epoch, it does both without being asked.
         """
         # A schedule-free optimizer rewrites the weights in ``eval``. Call it before closing, so
-        # that the model ends with the last commit.
-        getattr(self._trainer.optimizer, "eval", lambda: None)()
+        # that the model ends with the last commit. Accelerate and DeepSpeed wrap the optimizer,
+        # and the wrapper of accelerate 0.33 raises in ``eval`` if the optimizer has none.
+        optimizer = getattr(self._trainer.optimizer, "optimizer", self._trainer.optimizer)
+        if not hasattr(optimizer, "eval"):
+            optimizer = getattr(optimizer, "optimizer", None)
+        getattr(optimizer, "eval", lambda: None)()
         self._member.close()
         control.should_training_stop = True
         if args.eval_strategy == "steps" and state.global_step >= (args.eval_delay or 0):
