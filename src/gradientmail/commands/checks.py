@@ -187,7 +187,7 @@ async def reachable(store: Examination) -> str:
 
 
 async def read_and_write(store: Examination) -> str:
-    """These credentials may do all that a node does."""
+    """The credentials allow put, get, list and delete."""
     for data in (b"{}", b""):
         name = f"write-{len(data)}"
         if not await store.put(name, data):
@@ -318,7 +318,7 @@ async def large_object(store: Examination, nbytes: int) -> str:
 
 
 def _same(found: Sequence[str], expected: Sequence[str], when: str) -> None:
-    """Raise ``Fault`` unless a listing is what it should be."""
+    """Raise ``Fault`` unless a listing has exactly the expected keys, in order."""
     missing, extra = set(expected) - set(found), set(found) - set(expected)
     if missing:
         lacks = f"lacks {len(missing)} of {len(expected)} keys"

@@ -96,7 +96,7 @@ class _Commits:
         self.warning = await self._exchange.damage_of(newest + 1)
 
     async def read(self, write: Callable[[str, memoryview], None]) -> None:
-        """Pass every tensor to ``write``. The oldest commit comes first, as it is swept first."""
+        """Pass every tensor to ``write``. The oldest commit is read first: it is swept first."""
         for number in range(self.round + 1 - len(self._run.fragments), self.round + 1):
             payload = await self._theta(number)
             for name in payload.slots:

@@ -1,4 +1,4 @@
-"""The state of a run from its newest records: who trains, how fast, how well."""
+"""Reads a run's state from its newest records: its learners, their speed and their loss."""
 
 import asyncio
 import statistics
@@ -85,7 +85,7 @@ class Status:
     stop: tuple[str, int] | None
     """The stop request, if any: its kind (``round`` or ``samples``) and its number."""
     damaged: tuple[int, ...]
-    """Those of the newest rounds whose records are missing or unreadable."""
+    """The recent rounds whose records are missing or unreadable."""
 
     @property
     def stop_reached(self) -> bool:

@@ -21,7 +21,7 @@ type Tell = Callable[[Violation], None]
 
 
 class Commits:
-    """Reads versions of fragments and checks each against the one before."""
+    """Reads the versions of fragments, and checks each against the previous version."""
 
     def __init__(
         self,

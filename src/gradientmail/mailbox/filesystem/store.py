@@ -115,7 +115,7 @@ class FilesystemMailbox:
         with translated("opening the mailbox", self.path):
             if not os.path.isdir(self.path):
                 make_root(self.path)
-                with suppress(OSError):  # the folder above may be one that cannot be read
+                with suppress(OSError):  # this user may be unable to read the parent
                     flush_folder(os.path.dirname(self.path))
             try:
                 self._open_staging()

@@ -133,7 +133,7 @@ class Requests:
         )
 
     def exists(self, name: str) -> bool:
-        """Whether there is such an object.
+        """Whether the object exists.
 
         It requests the first byte. A HEAD would not do: its answer has no body and so no error
         code, and expired credentials would show only as a 400.
@@ -367,7 +367,7 @@ class Requests:
                 )
         return again
 
-    # The request itself
+    # Single requests and their retries
 
     def call(
         self, doing: str, operation: str, expected: Sequence[Meaning] = (), /, **params: Any

@@ -50,7 +50,7 @@ from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.lanes import Lanes
 
 BATCH = 1000
-"""How many keys S3 deletes in one request."""
+"""S3 deletes at most this many keys in one request."""
 MOST_CONNECTIONS = 1000
 """The limit on ``max_concurrency``, since the connection pool allocates all its slots up front."""
 LOOKS = 3
