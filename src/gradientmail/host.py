@@ -205,9 +205,9 @@ class Host:
     ) -> None:
         """Delete the lease and stop the loop thread. Unless ``clean``, wait only briefly.
 
-        If ``step`` is waiting on another thread, it raises ``error``. ``unregister`` is called
-        before this method waits for the store. If a signal interrupts that call or the wait,
-        ``unregister`` is called again.
+        If the caller is not the training thread, ``step`` raises ``error``, even while it waits.
+        ``unregister`` is called before this method waits for the store. If a signal interrupts that
+        call or the wait, ``unregister`` is called again.
         """
         try:
             if joined:
@@ -227,7 +227,7 @@ class Host:
                     self._announce(Closed(learner=name, rounds_seen=seen, clean=clean))
             finally:
                 self.thread.stop(0.3)
-                self.node.let_go()  # the user still holds the session after the ``with`` block
+                self.node.let_go()  # free the payloads now: the session outlives its block
                 if joined and self.thread.was_made_here():  # else another thread may be in a step
                     self.learner.let_go()
                 else:

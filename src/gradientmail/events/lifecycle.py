@@ -371,7 +371,7 @@ class NeverClosed(Event):
 
 @event_class(INFO)
 class Closed(Event):
-    """The session has ended; its threads are gone and its lease is released."""
+    """The session has ended. Its lease is released, unless the store failed or did not answer."""
 
     learner: str
     rounds_seen: int

@@ -62,7 +62,7 @@ class Roster:
         return has_changed
 
     def observe_round(self, record: RoundRecord) -> None:
-        """Note that the learners in a committed round are at work, whatever their leases show."""
+        """Mark the learners in a committed round as active, whatever their leases show."""
         for part in record.participants:
             (self._left_over or {}).pop(part.learner, None)
             self._first_beats.pop(part.learner, None)
@@ -72,8 +72,9 @@ class Roster:
     def add_left_over(self, missing: Iterable[str]) -> bool:
         """Mark the leases of ``missing`` learners as left over if they seem abandoned.
 
-        A lease qualifies if it has not been renewed since this node joined. Nothing is marked
-        unless more than ``SEVERAL`` leases qualify. Returns whether any was marked.
+        A lease qualifies if, since this node joined, it has not been renewed and its learner has
+        been in no round. Nothing is marked unless more than ``SEVERAL`` leases qualify. Returns
+        whether any was marked.
         """
         first, book = self._first_beats, self.book
         silent = {who: first[who] for who in missing if first.get(who) == book.newest_beat(who)}
@@ -107,8 +108,8 @@ class Roster:
         """At the first listing, find leases that are probably those of dead processes.
 
         A lease counts as left over if it is not new, and its learner is in none of the last rounds.
-        A lease is new until its first renewal. Until then, its beat number is one above the number
-        in the sweep's note (see ``exchange/lease.py``).
+        It counts as new if its beat number is at most one above the number in the sweep's note. A
+        learner without earlier beats begins at that number (see ``exchange/lease.py``).
         """
         known = {part.learner for record in records for part in record.participants}
         known |= {who for record in records for who, _ in record.rejected} | {self._learner}

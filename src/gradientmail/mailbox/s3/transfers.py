@@ -195,9 +195,10 @@ async def side_by_side[T](
 ) -> None:
     """Call ``work`` for each item, up to ``width`` at a time.
 
-    A call that raises ``MailboxUnavailable`` while others run is repeated later. It narrows the
-    work to those others, and each success widens it by one. The work thus adapts to the number of
-    connections that the store allows. Any other failure cancels the rest, and is raised.
+    A call that raises ``MailboxUnavailable`` while others run is repeated later. The limit then
+    drops to the number of calls still running. Each success raises it by one, up to ``width``. The
+    work thus adapts to the number of connections that the store allows. Any other failure cancels
+    the rest, and is raised.
     """
     waiting, allowed = deque(items), width
     running: dict[asyncio.Future[None], T] = {}
@@ -207,7 +208,7 @@ async def side_by_side[T](
                 item = waiting.popleft()
                 running[asyncio.ensure_future(work(item))] = item
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-            # Failures come first, so that a call that has just succeeded still counts as running.
+            # Handle failures first: a failure is retried only while ``running`` holds another call.
             call = min(filter(asyncio.Future.done, running), key=lambda one: not one.exception())
             item = running.pop(call)
             if running and isinstance(call.exception(), MailboxUnavailable):
