@@ -24,7 +24,7 @@ REACH_SECONDS = 20.0
 SILENT_SECONDS = 10.0
 """A check's timeout counts as a fault if calls fail and none has succeeded for this many seconds.
 
-A check with less than twice that time needs only half of its time limit without a success.
+If half of the check's time limit is shorter than this, that half is enough.
 """
 
 type Check = Callable[[Examination], Awaitable[str]]

@@ -59,7 +59,7 @@ class Mailbox(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Caution:
-    """A property of a store that breaks no guarantee, but costs money or risks the run later."""
+    """A property of a store that costs money or puts the run at risk."""
 
     subject: str
     """The topic in a word or two, such as ``versions``."""

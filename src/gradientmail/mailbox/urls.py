@@ -5,7 +5,8 @@
     memory://name              one store per process and name
 
 Parsing is strict, because a mailbox opened in the wrong place starts a new, empty run. A likely
-typo is an error that says what to write instead. Errors never repeat a URL's credentials.
+typo is an error that says what to write instead, or a warning (``typos.py``). Errors never repeat a
+URL's credentials.
 """
 
 import os

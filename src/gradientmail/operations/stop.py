@@ -11,7 +11,7 @@ from gradientmail.run import Run
 NOTICE, NOTICE_SECONDS = 4, 3.0
 """Nodes are given at least this many rounds, and this many seconds, to find a stop request.
 
-They poll for one every other round.
+They poll for stop requests every second round.
 """
 
 

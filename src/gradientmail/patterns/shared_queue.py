@@ -23,7 +23,7 @@ from gradientmail.mailbox.blocking import STOP_SECONDS, Store
 from gradientmail.runtime.clock import Clock
 
 CLOSE_SECONDS = 5.0
-"""On exit, the queue waits this many seconds for a running ``load``, then abandons its thread."""
+"""A clean exit waits this many seconds for a running ``load``, then abandons its thread."""
 
 
 def shared_queue[V, T](

@@ -313,7 +313,7 @@ def _may_lack_code(error: BaseException) -> bool:
 
 
 def asks_for_patience(error: BaseException) -> bool:
-    """Whether the store answered with this transient error, and the upload can still succeed."""
+    """Whether this transient error is the store's answer, and the upload can still succeed."""
     code, status = code_of(error)
     is_lost = code == "InvalidPart" or meaning_of(error) in (Meaning.ENDED, Meaning.DAMAGED)
     return bool(status) and not is_lost
