@@ -245,3 +245,27 @@ def test_attributes_are_compared_unless_they_come_from_the_models_parameters():
         return model
 
     assert between_seeds(make) == ["W", "converted", "proj", "scaled"]
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+def test_tensors_that_cannot_be_examined_hide_no_others():
+    class Model(torch.nn.Linear):
+        def forward(self, x):
+            return self.copies
+
+    def make(seed):
+        torch.manual_seed(seed)
+        model = Model(2, 2)
+        model.first, model.second = model.weight.chunk(2)  # ``grad_fn`` raises after a write
+        with torch.no_grad():
+            model.weight.add_(1)
+        model.lazy = torch.nn.LazyBatchNorm1d(affine=False)
+        model.lazy.waves = torch.randn(2)
+        model.moved = torch.randn(2, requires_grad=True).double()
+        model.copies = [torch.nn.Parameter(torch.randn(2)).double(), model.bias * 2]
+        model.normed = torch.nn.utils.weight_norm(torch.nn.Linear(2, 2))
+        model.normed.load_state_dict(model.normed.state_dict(), assign=True)
+        model.drawn, model.drawn_mu = torch.randn(2), torch.nn.Parameter(torch.zeros(2))
+        return model
+
+    assert between_seeds(make) == ["copies[0]", "lazy.waves", "moved"]

@@ -32,9 +32,9 @@ _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 """Matches the names of buffers that training changes: averages, and spectral norm's vectors."""
 
 
-_SOURCE = re.compile(r"(\w+)_(orig|raw|bar|g)")
+_SOURCE = re.compile(r"(\w+)_(orig|raw|bar|g|mu|loc)")
 """Matches the name of a parameter from which a module computes an attribute. Group 1 is that
-attribute's name. Pruning, weight norm, spectral norm and weight drop name their parameters so."""
+attribute's name. Pruning, weight and spectral norm, weight drop and Bayesian layers use them."""
 MOST_OPERATIONS = 32
 """The search for an attribute's origin follows autograd's graph for this many operations."""
 
@@ -49,7 +49,9 @@ def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
     found: dict[str, str] = {}
     exchanged = list(known)
     whole = {_memory(one) for one in exchanged if _fills_its_storage(one)}
-    for name, tensor in chain(_others(model, set(map(id, exchanged))), _unregistered(model)):
+    registered = {id(place.tensor) for place in places(model, "parameter")}
+    others = _others(model, set(map(id, exchanged)), registered)
+    for name, tensor in chain(others, _unregistered(model, registered)):
         if not is_sharded(tensor) and _memory(tensor) not in whole:
             with suppress(Exception):
                 for key, x in _dense_parts(name, tensor).items():
@@ -105,33 +107,40 @@ def _compared(model: object) -> Iterator[tuple[str, Any]]:
             yield prefix, module
 
 
-def _others(model: object, seen: set[int]) -> Iterator[tuple[str, Tensor]]:
-    registered = {id(place.tensor) for place in places(model, "parameter")}
+def _others(
+    model: object, seen: set[int], registered: Container[int]
+) -> Iterator[tuple[str, Tensor]]:
+    """Yield the parameters, buffers and tensor attributes whose ``id`` is not in ``seen``."""
     for prefix, module in _compared(model):
-        frozen = {key: one for key, one in module._parameters.items() if one is not None}  # noqa: SLF001
-        buffers = {
-            key: one
-            for key, one in module._buffers.items()  # noqa: SLF001
-            if one is not None and not _changes(module, key, one)
-        }
-        attributes = _attributes(module, frozen) | _copies(module, registered)
-        for key, tensor in (frozen | buffers | attributes).items():
-            if id(tensor) not in seen:
-                seen.add(id(tensor))
-                yield prefix + key, tensor
+        parameters, buffers = module._parameters, module._buffers  # noqa: SLF001
+        for key, tensor in (*parameters.items(), *buffers.items(), *_attributes(module).items()):
+            if tensor is None or id(tensor) in seen:
+                continue
+            with suppress(Exception):
+                if key in buffers:
+                    is_compared = not _changes(module, key, tensor)
+                else:
+                    is_compared = key in parameters or _is_constant(module, key, tensor, registered)
+                if is_compared:
+                    seen.add(id(tensor))
+                    yield prefix + key, tensor
 
 
-def _unregistered(model: object) -> Iterator[tuple[str, Tensor]]:
+def _unregistered(model: object, registered: Container[int]) -> Iterator[tuple[str, Tensor]]:
     """Yield the tensors that ``_others`` skips: scalars, NumPy arrays, and those in containers."""
     found = list(_compared(model))
     read = named_by("forward", (module for _, module in found))
     seen = {
         _memory(one): one
         for _, module in found
-        for table in (module._parameters, module._buffers, _attributes(module, ()))  # noqa: SLF001
-        for one in table.values()
+        for one in (*module._parameters.values(), *module._buffers.values())  # noqa: SLF001
         if one is not None
     }
+    for _, module in found:
+        for one in _attributes(module).values():
+            with suppress(Exception):
+                if one.dim() and not (one.requires_grad and one.is_leaf):
+                    seen[_memory(one)] = one
     usual = vars(torch.nn.Module())
     for prefix, module in found:
         for key, value in vars(module).items():
@@ -142,7 +151,8 @@ def _unregistered(model: object) -> Iterator[tuple[str, Tensor]]:
             with suppress(Exception):
                 for name, one in islice(_held(prefix + key, value), MOST_HELD):
                     is_counter = not (one.dim() or one.is_floating_point())
-                    if one.is_leaf and not is_counter and _memory(one) not in seen:
+                    is_constant = one.is_leaf or _is_copy(one, registered)
+                    if is_constant and not is_counter and _memory(one) not in seen:
                         seen[_memory(one)] = one  # kept alive, so that its address is not reused
                         yield name, one
 
@@ -189,43 +199,38 @@ def _changes(module: Any, key: str, buffer: Tensor) -> bool:
     return is_observer or not buffer.dim() or bool(_STATISTIC.search(key))
 
 
-def _attributes(module: object, parameters: Iterable[str]) -> dict[str, Tensor]:
-    """The module's plain tensor attributes, except those that it computes from a parameter.
+def _attributes(module: object) -> dict[str, Tensor]:
+    """The module's plain tensor attributes."""
+    return {key: one for key, one in vars(module).items() if isinstance(one, Tensor)}
+
+
+def _is_constant(module: Any, key: str, tensor: Tensor, registered: Container[int]) -> bool:
+    """Whether an attribute has dimensions, and does not follow from the model's parameters.
 
     For example, a pruned module computes ``weight`` from the parameter ``weight_orig``.
     """
-    derived = {found[1] for found in map(_SOURCE.fullmatch, parameters) if found}
-    skipped = derived | {"_example_input_array"}  # Lightning's example input, often random
-    return {
-        key: one
-        for key, one in vars(module).items()
-        if isinstance(one, Tensor) and one.dim() and not one.requires_grad and key not in skipped
-    }
+    sources = filter(None, map(_SOURCE.fullmatch, module._parameters.keys()))  # noqa: SLF001
+    if key in {"_example_input_array", *(found[1] for found in sources)}:
+        return False  # the first is Lightning's example input, which is often random
+    return bool(tensor.dim()) and (not tensor.requires_grad or _is_copy(tensor, registered))
 
 
-def _copies(module: object, registered: Container[int]) -> dict[str, Tensor]:
-    """The module's attributes that were computed from a parameter which the model does not have.
+def _is_copy(tensor: Tensor, registered: Container[int]) -> bool:
+    """Whether autograd computed the tensor, but not from any parameter of the model.
 
-    For example, ``nn.Parameter(x).to("cuda")`` returns a plain tensor, which is never registered.
+    For example, ``nn.Parameter(x).to("cuda")`` returns such a tensor, which is never registered.
     ``registered`` holds the ``id`` of each parameter of the model.
     """
-    tensors = {key: one for key, one in vars(module).items() if isinstance(one, Tensor)}
-    return {
-        key: one
-        for key, one in tensors.items()
-        if (leaves := _leaves(one))
-        and all(isinstance(x, torch.nn.Parameter) and id(x) not in registered for x in leaves)
-    }
-
-
-def _leaves(tensor: Tensor) -> list[Tensor]:
-    """The leaves of the tensor's autograd graph; none if the graph is larger than the limit."""
-    operations = [] if tensor.grad_fn is None else [tensor.grad_fn]
+    try:
+        operations = [] if tensor.grad_fn is None else [tensor.grad_fn]
+    except RuntimeError:  # a view whose base has been written since
+        return False
     for operation in operations:
         operations += [one for one, _ in operation.next_functions if one is not None]
         if len(operations) > MOST_OPERATIONS:
-            return []
-    return [one.variable for one in operations if hasattr(one, "variable")]
+            return False
+    leaves = [one.variable for one in operations if hasattr(one, "variable")]
+    return bool(leaves) and all(id(leaf) not in registered for leaf in leaves)
 
 
 def _patterns(tensor: Tensor, indices: list[int]) -> list[int]:
