@@ -4,12 +4,14 @@ import pickle
 from pathlib import Path
 
 import gradientmail as gm
+from gradientmail.verification import Report
 
 RECORDED = Path(__file__).parents[1] / "golden" / "version-0.1.0" / "values.pickle"
 VALUES = [
     gm.DiLoCo(sync_every=4, fragments=2),
     gm.events.LearnerMissing(learner="a", rounds=(3, 4), missed=2, rejected=(), why="late"),
     gm.events.RoundSeen(round=1, fragment=1, version=1, learners=("a",), rejected=(), cosine=0.5),
+    Report(rounds=1, objects=2, payloads=3, recomputed=4, consistent=5, strays=(), violations=()),
 ]
 
 

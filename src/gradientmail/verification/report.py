@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 
+from gradientmail.earlier_pickles import set_fields
+
 INVARIANTS: Mapping[str, str] = MappingProxyType(
     {
         "manifest": "there is one manifest, it can be read, and its initial payloads are there",
@@ -57,6 +59,8 @@ class Report:
     violations: tuple[Violation, ...]
     since: int = 0
     """The first round whose record was read."""
+
+    __setstate__ = set_fields
 
     @property
     def holds(self) -> bool:
