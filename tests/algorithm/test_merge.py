@@ -519,3 +519,15 @@ def test_weight_is_tokens_squared_over_steps() -> None:
     assert contribution_weight(2**62, 3) == 2**124 / 3
     assert contribution_weight(0, 0) == 0.0
     assert contribution_weight(-5, 3) == contribution_weight(5, -3) == 0.0
+
+
+@counts
+def test_variances_that_all_fall_to_zero_do_not_fall_below_it(backend: Backend, count: int) -> None:
+    name, variances = "norm.running_var", torch.linspace(800, 1000, 512)
+    fold = Fold(Rda(), specs_of({name: variances}), backend, take, averaged={name})
+    for learner in range(count):
+        fold.add(placed(backend, {name: variances}), 3.0 + 4 * learner)
+    out = put(backend, torch.zeros(512))
+    backend.combine(fold.merged().deltas[name], out.array)
+    left = variances - torch.frombuffer(bytearray(out.bytes()), dtype=torch.float32)
+    assert 0 <= left.min() <= left.max() <= (0 if count == 1 else 3e-3)

@@ -156,7 +156,7 @@ def test_a_16_bit_variance_that_falls_to_zero_is_zero(dtype, final, dtypes, tmp_
     with ThreadPoolExecutor() as pool:
         list(pool.map(train, range(2)))
     assert gm.align(models[0], tmp_path, buffers="average") == 1
-    assert models[0].running_var.abs().max() < 2e-7  # the weights 1/5 and 4/5 round in fp32
+    assert 0 <= models[0].running_var.min() <= models[0].running_var.max() < 2e-6
     assert asyncio.run(verify(gm.FilesystemMailbox(tmp_path), backend=NumpyBackend())).holds
 
 

@@ -244,8 +244,8 @@ class Fold:
         norms = [kept.norms[name] for kept in self._kept]
         arrays = [kept.arrays[name] for kept in self._kept]
         radius = sum(share * norm for share, norm in zip(shares, norms, strict=True))
-        headroom = _headroom(radius, self.count)
         if self._direct[name]:
+            headroom = _mean_headroom(name, radius, self.count)
             return _terms([share * headroom for share in shares], norms, arrays)
         scales = [share / max(norm, EPSILON) for share, norm in zip(shares, norms, strict=True)]
         lengths = [scale * norm for scale, norm in zip(scales, norms, strict=True)]
@@ -258,7 +258,7 @@ class Fold:
             self._backend.combine(_terms(scales, norms, arrays), total)
             norm = math.sqrt(self._backend.sum_of_squares(total))
             return _directed(total, norm, radius, sum(lengths), count=2)
-        gain = radius * headroom / max(math.sqrt(square), EPSILON)
+        gain = radius * _headroom(radius, self.count) / max(math.sqrt(square), EPSILON)
         return _terms([scale * gain for scale in scales], norms, arrays)
 
 
@@ -323,7 +323,7 @@ class _Sums:
         total, back = self._totals[name], self._reference / self._weight
         radius, most = self._radii[name] * back, self._most[name] * back
         if self._direct[name]:
-            return ((back * _headroom(radius, count), total),)
+            return ((back * _mean_headroom(name, radius, count), total),)
         norm = math.sqrt(self._backend.sum_of_squares(total)) * back
         return _directed(total, norm, radius, most, count, back)
 
@@ -356,6 +356,16 @@ def _directed(
         return ()
     gain = radius * _headroom(radius, count) / max(norm, EPSILON)
     return ((gain * back, total),)
+
+
+def _mean_headroom(name: str, radius: float, count: int) -> float:
+    """``_headroom`` for a weighted mean. For a variance, the factor is always just below 1.
+
+    If all learners' variances fall to zero, each delta equals the old variance. A mean that is
+    rounded up would then leave a negative variance.
+    """
+    is_variance = count > 1 and name.endswith("running_var")
+    return _headroom(math.inf if is_variance else radius, count)
 
 
 def _headroom(radius: float, count: int) -> float:

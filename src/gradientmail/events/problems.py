@@ -44,8 +44,9 @@ class ParametersNotFinite(Event):
         if sick and self.averaged == self.tensors:
             return (
                 f"{restored}. These are averaged buffers, and their fragments cannot train while "
-                "they hold NaN or infinity. If the model sets such values on purpose, as in a "
-                "mask, register the buffers with persistent=False and start a new run"
+                "they hold NaN or infinity. If a single batch overflowed, nothing more is needed. "
+                "If the model sets such values on purpose, as in a mask, register the buffers with "
+                "persistent=False and start a new run"
             )
         buffers = ""
         if self.local_buffers and sick:
