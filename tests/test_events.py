@@ -193,6 +193,14 @@ SENTENCES: list[tuple[Event, str]] = [
         "another session joined as b; this one publishes nothing more",
     ),
     (
+        events.StoreOverdue(operation="get", seconds=60.0),
+        (
+            "the mailbox has not answered a get for 60 s, so this node's rounds may stand still. "
+            "It goes on when the answer comes. Check the network and, if the mailbox is a mounted "
+            "folder, the mount's server"
+        ),
+    ),
+    (
         events.StoreUnavailable(operation="get", error="timed out", retry_seconds=0.5),
         "mailbox get failed, retrying in 0.5 s: timed out",
     ),

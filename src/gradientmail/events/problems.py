@@ -385,6 +385,21 @@ class StoreUnavailable(Event):
         )
 
 
+@event_class(WARNING)
+class StoreOverdue(Event):
+    """A small mailbox call has neither succeeded nor failed for a minute or more."""
+
+    operation: str
+    seconds: float
+
+    def __str__(self) -> str:
+        return (
+            f"the mailbox has not answered a {self.operation} for {self.seconds:.0f} s, so this "
+            "node's rounds may stand still. It goes on when the answer comes. Check the network "
+            "and, if the mailbox is a mounted folder, the mount's server"
+        )
+
+
 @event_class(ERROR)
 class TaskFailed(Event):
     """A background task failed; a retry may succeed."""

@@ -25,10 +25,12 @@ from gradientmail.events import (
     MailboxCaution,
     RunCreated,
     ScratchFailed,
+    StoreOverdue,
     StoreUnavailable,
     TaskFailed,
 )
 from gradientmail.events.reporting import Failures, called
+from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease import Lease
 from gradientmail.exchange.records import Manifest, Ref, RoundRecord
@@ -36,6 +38,7 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.handoff import Handoff, Version
 from gradientmail.mailbox.base import Cautious, Mailbox
 from gradientmail.mailbox.download import Download
+from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.memory.budget import Budget, Where, plan_memory
 from gradientmail.memory.mapped_files import MappedFiles
@@ -104,9 +107,7 @@ class Node:
         self._clock = clock
         self._offload = offload
         self._announce = announce
-        self._retrying = retrying = RetryingMailbox(
-            mailbox, clock=clock, random=random, on_unavailable=self._on_unavailable
-        )
+        self._retrying = retrying = self._guarded(mailbox, random)
         self.exchange = Exchange(
             retrying, offload=hashing, take=take, compressed=settings.compressed
         )
@@ -130,6 +131,19 @@ class Node:
         self.watch: Watch | None = None
         self.courier: Courier | None = None
         self.syncer: Syncer | None = None
+
+    def _guarded(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
+        """Wrap the mailbox, so that failing calls are retried, and hanging ones are reported."""
+        clock, announce = self._clock, self._announce
+        watched = OverdueMailbox(
+            mailbox,
+            clock=clock,
+            slow_prefix=layout.BLOBS,
+            on_overdue=lambda call, wait: announce(StoreOverdue(operation=call, seconds=wait)),
+        )
+        return RetryingMailbox(
+            watched, clock=clock, random=random, on_unavailable=self._on_unavailable
+        )
 
     # Joining, in this order
 

@@ -1,0 +1,72 @@
+"""Notices calls that hang. A mount whose server is away raises no error, but never answers."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.wrapped import Call, Operation, WrappedMailbox
+from gradientmail.runtime.clock import Clock
+
+TICK_SECONDS = 15.0
+"""Waiting calls are checked at intervals of this many seconds."""
+FIRST_TICKS = 4
+"""A call is first reported after this many whole intervals, and again when its wait has doubled."""
+
+
+@dataclass(slots=True, eq=False)
+class _Waiting:
+    operation: Operation
+    ticks: int = -1
+    """Whole intervals since the call began. The first tick ends only a part of an interval."""
+
+
+class OverdueMailbox(WrappedMailbox):
+    """Reports the oldest unanswered call at growing intervals. Used on the loop's thread.
+
+    It counts the ticks of a timer instead of reading the clock. So a process that was suspended
+    does not blame the store for that time.
+    """
+
+    def __init__(
+        self,
+        mailbox: Mailbox,
+        *,
+        clock: Clock,
+        slow_prefix: str,
+        on_overdue: Callable[[Operation, float], None],
+    ) -> None:
+        """``on_overdue`` gets the call's operation, and the seconds for which it has waited.
+
+        Calls on keys that start with ``slow_prefix`` may take any time, and are never reported.
+        """
+        super().__init__(mailbox)
+        self._clock = clock
+        self._slow_prefix = slow_prefix
+        self._on_overdue = on_overdue
+        self._waiting: dict[_Waiting, None] = {}  # oldest first
+        self._is_ticking = False
+
+    async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
+        """Make the call, and track it until it ends."""
+        if call.key.startswith(self._slow_prefix):
+            return await act()
+        waiting = _Waiting(call.operation)
+        self._waiting[waiting] = None
+        if not self._is_ticking:
+            self._is_ticking = True
+            self._clock.call_later(TICK_SECONDS, self._tick)
+        try:
+            return await act()
+        finally:
+            del self._waiting[waiting]
+
+    def _tick(self) -> None:
+        self._is_ticking = bool(self._waiting)
+        if not self._is_ticking:
+            return
+        self._clock.call_later(TICK_SECONDS, self._tick)
+        for waiting in self._waiting:
+            waiting.ticks += 1
+        oldest = next(iter(self._waiting))
+        if oldest.ticks >= FIRST_TICKS and oldest.ticks.bit_count() == 1:
+            self._on_overdue(oldest.operation, oldest.ticks * TICK_SECONDS)
