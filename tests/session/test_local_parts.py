@@ -269,3 +269,19 @@ def test_tensors_that_cannot_be_examined_hide_no_others():
         return model
 
     assert between_seeds(make) == ["copies[0]", "lazy.waves", "moved"]
+
+
+def test_activations_of_replaced_parameters_and_observers_are_not_compared():
+    """FSDP replaces parameters after each forward pass, as ``assign=True`` does once."""
+    observer = type("Observer", (torch.nn.Module,), {"__module__": "torch.ao.quantization.x"})
+
+    def make(seed):
+        torch.manual_seed(seed)
+        model = torch.nn.Linear(2, 2, bias=False)
+        model.features, model.both = model(torch.randn(2)), model.weight * model.weight.sum()
+        model.load_state_dict(model.state_dict(), assign=True)
+        model.observer = observer()
+        model.observer.register_buffer("zero_point", torch.tensor([seed]))
+        return model
+
+    assert between_seeds(make) == []

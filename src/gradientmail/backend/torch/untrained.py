@@ -35,8 +35,8 @@ _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 _SOURCE = re.compile(r"(\w+)_(orig|raw|bar|g|mu|loc)")
 """Matches the name of a parameter from which a module computes an attribute. Group 1 is that
 attribute's name. Pruning, weight and spectral norm, weight drop and Bayesian layers use them."""
-MOST_OPERATIONS = 32
-"""The search for an attribute's origin follows autograd's graph for this many operations."""
+_COPYING = re.compile(r"(ToCopy|Clone|Mul|Div|Add|Sub|View|Unsqueeze)Backward")
+"""Matches the names of autograd's operations that move, scale or reshape a tensor."""
 
 
 def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
@@ -189,14 +189,15 @@ def _fills_its_storage(tensor: Tensor) -> bool:
 
 def _changes(module: Any, key: str, buffer: Tensor) -> bool:
     """Whether a buffer looks like a counter or a statistic, which differ after any training."""
+    if type(module).__module__.startswith("torch.ao.quantization"):  # an observer
+        return True
     if not buffer.is_floating_point():
         return not buffer.dim()
     if key in module._non_persistent_buffers_set:  # noqa: SLF001
         # If the module also holds ``original_<key>``, it recomputes this buffer (dynamic RoPE).
         others = {*module._buffers.keys(), *vars(module)} - {key}  # noqa: SLF001
         return any(name.replace("original_", "") == key for name in others)
-    is_observer = type(module).__module__.startswith("torch.ao.quantization")
-    return is_observer or not buffer.dim() or bool(_STATISTIC.search(key))
+    return not buffer.dim() or bool(_STATISTIC.search(key))
 
 
 def _attributes(module: object) -> dict[str, Tensor]:
@@ -216,21 +217,20 @@ def _is_constant(module: Any, key: str, tensor: Tensor, registered: Container[in
 
 
 def _is_copy(tensor: Tensor, registered: Container[int]) -> bool:
-    """Whether autograd computed the tensor, but not from any parameter of the model.
+    """Whether the tensor is a moved, scaled or reshaped copy of a parameter that the model lacks.
 
     For example, ``nn.Parameter(x).to("cuda")`` returns such a tensor, which is never registered.
     ``registered`` holds the ``id`` of each parameter of the model.
     """
     try:
-        operations = [] if tensor.grad_fn is None else [tensor.grad_fn]
+        operation = tensor.grad_fn
     except RuntimeError:  # a view whose base has been written since
         return False
-    for operation in operations:
-        operations += [one for one, _ in operation.next_functions if one is not None]
-        if len(operations) > MOST_OPERATIONS:
-            return False
-    leaves = [one.variable for one in operations if hasattr(one, "variable")]
-    return bool(leaves) and all(id(leaf) not in registered for leaf in leaves)
+    while operation is not None and _COPYING.match(operation.name()):
+        inputs = [one for one, _ in operation.next_functions if one is not None]
+        operation = inputs[0] if len(inputs) == 1 else None
+    leaf = getattr(operation, "variable", None)
+    return leaf is not None and id(leaf) not in registered
 
 
 def _patterns(tensor: Tensor, indices: list[int]) -> list[int]:
