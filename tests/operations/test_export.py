@@ -174,6 +174,29 @@ def test_a_missing_shard_writes_nothing(run, tmp_path, capsys, form, indexed):
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.parametrize("unrelated", [False, True])
+def test_an_index_without_any_shard_writes_nothing(run, tmp_path, capsys, unrelated):
+    like, names = tmp_path / "like", [f"model-0000{n}-of-00002.safetensors" for n in (1, 2)]
+    shards(like, names, indexed=True)
+    for name in names:
+        (like / name).unlink()
+    if unrelated:
+        save_file({"other": torch.ones(1)}, like / "other.safetensors")
+    assert main(["export", str(run), str(tmp_path / "out"), "--like", str(like)]) == 1
+    assert "only 0 of the model's 2 safetensors files" in capsys.readouterr().err
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize("form", ["model-0000{}-of-00002", "weights.{}"])
+def test_an_outdated_index_is_ignored(run, tmp_path, form):
+    like, out = tmp_path / "like", tmp_path / "out"
+    shards(like, ["1", "2"], indexed=True)
+    for name in "12":
+        (like / name).rename(like / f"{form.format(name)}.safetensors")
+    assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+    assert load_file(out / "model.safetensors")["extra1"].tolist() == [1.0]
+
+
 def test_shards_that_the_index_does_not_name_are_ignored(run, tmp_path):
     like, out = tmp_path / "like", tmp_path / "out"
     shards(like, [f"model-0000{n}-of-00002.safetensors" for n in (1, 2)], indexed=True)

@@ -103,11 +103,13 @@ def _missing(frozen: set[str], stored: Collection[str]) -> list[str]:
 def _weight_files(folder: Path, stem: str) -> list[Path]:
     """The file or shards that ``from_pretrained`` reads; failing that, all safetensors files.
 
-    Raises ``ProtocolError`` if only some of the shards are there.
+    Raises ``ProtocolError`` if a shard is missing. An outdated index is ignored if other files have
+    replaced all of its shards.
     """
     if (whole := folder / f"{stem}.safetensors").exists():
         return [whole]
-    listed = _indexed(folder / f"{stem}.safetensors.index.json")
+    index = _indexed(folder / f"{stem}.safetensors.index.json")
+    listed = sorted(set(index.values()))
     if paths := [path for path in listed if path.exists()]:
         count = len(listed)
     else:
@@ -115,6 +117,10 @@ def _weight_files(folder: Path, stem: str) -> list[Path]:
         paths = next(filter(None, (sorted(folder.glob(one)) for one in patterns)), list[Path]())
         counts = (re.search(r"-\d+-of-(\d+)$", path.stem) for path in paths)
         count = min((int(found[1]) for found in counts if found), default=0)
+        if index and not count:
+            held = {one.tensor.name for path in paths for one in tensors_in(path)}
+            if not held.issuperset(index):
+                paths, count = list[Path](), len(listed)
     if len(paths) < count:
         raise ProtocolError(
             f"{folder} holds only {len(paths)} of the model's {count} safetensors files: download "
@@ -123,13 +129,13 @@ def _weight_files(folder: Path, stem: str) -> list[Path]:
     return paths
 
 
-def _indexed(index: Path) -> list[Path]:
-    """The shards that an index names; none if it is missing or unreadable."""
+def _indexed(index: Path) -> dict[str, Path]:
+    """The shard of each tensor that an index names; empty if it is missing or unreadable."""
     try:
-        names = set(json.loads(index.read_bytes())["weight_map"].values())
-        return sorted(index.parent / name for name in names)
+        shards = json.loads(index.read_bytes())["weight_map"]
+        return {tensor: index.parent / name for tensor, name in shards.items()}
     except (OSError, ValueError, TypeError, KeyError, AttributeError):
-        return []
+        return {}
 
 
 def _other_files(folder: Path) -> dict[Path, Path]:
