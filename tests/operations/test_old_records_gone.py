@@ -9,7 +9,7 @@ from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.operations.report import read_report
-from gradientmail.operations.status import read_status
+from gradientmail.operations.status import newest_round, read_status
 from gradientmail.operations.stop import stop
 from gradientmail.run import read_run
 from gradientmail.verification.reading import FrozenMailbox, reading_exchange
@@ -59,3 +59,26 @@ def test_damaged_newest_records_are_reported(objects, claimed, count):
         assert "missing or damaged: run" in await read_report(exchange, run, "", max)
 
     asyncio.run(main())
+
+
+def test_many_damaged_newest_records_are_not_read_one_by_one(objects):
+    read = []
+
+    class Counted(FrozenMailbox):
+        async def get(self, key, /):
+            read.append(key)
+            return await super().get(key)
+
+    damaged = objects | {layout.round_key(number): b"" for number in range(50, 1050)}
+    assert asyncio.run(newest_round(reading_exchange(Counted(damaged)), 2)) == 1049
+    assert len(read) < 120
+
+
+@pytest.mark.parametrize(("gap", "is_stray"), [(1, False), (100, False), (101, True)])
+def test_a_damaged_record_after_a_gap_is_reported_unless_it_is_a_stray(objects, gap, is_stray):
+    last = max(r for key in objects if (r := layout.parse_round_key(key)) is not None)
+    number = last + gap + 1
+    box = FrozenMailbox(objects | {layout.round_key(number): b""})
+    status = asyncio.run(read_status(reading_exchange(box), 0.0))
+    expected = (last, ()) if is_stray else (number, (number - 1, number))
+    assert (status.round, status.damaged[-2:]) == expected

@@ -19,6 +19,8 @@ from gradientmail.watching.progress import Progress
 
 RECENT = 24
 """The number of newest rounds that are read."""
+LONGEST_GAP = 100
+"""An invalid record after more than this many missing ones is a stray object, not the run's end."""
 MOST_BEATS = 64
 """At most this many beats are read. Those of learners in the newest round are skipped first."""
 YOUNG = 500
@@ -162,10 +164,12 @@ async def newest_round(exchange: Exchange, fragments: int) -> int:
             return number - 1
         progress.next_round = number
     await progress.find_end()
-    number = progress.next_round
-    while await is_taken(number):  # the search ends at the newest valid record
-        number += 1
-    return number - 1
+    newest = progress.next_round - 1  # the newest valid record; damaged ones may follow it
+    for number in await exchange.rounds_from(newest + 1):
+        if number - newest - 1 > LONGEST_GAP:
+            break
+        newest = number
+    return newest
 
 
 async def _read(exchange: Exchange, numbers: Sequence[int]) -> list[RoundRecord]:
