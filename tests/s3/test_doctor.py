@@ -88,3 +88,25 @@ def test_uploads_that_cannot_be_removed_get_a_warning(
     (warning,) = (one for one in findings if one["state"] != "ok")
     assert f"may not {verb} an unfinished upload" in warning["detail"]
     assert "s3:AbortMultipartUpload and s3:ListBucketMultipartUploads" in warning["advice"]
+
+
+@pytest.mark.parametrize(
+    ("status", "count", "states"), [(503, 1, ["warning"]), (503, 99, ["skipped"]), (500, 99, [])]
+)
+def test_a_busy_store_does_not_hide_the_warning_about_uploads(
+    moto, prefix, capsys, monkeypatch, status, count, states
+):
+    failures = [Fault("answer", status, "SlowDown" if status == 503 else "InternalError")] * count
+
+    def decide(request):
+        if "uploadId=none" not in request.path:
+            return None
+        return failures.pop() if failures else Fault("answer", 403, "AccessDenied")
+
+    monkeypatch.setattr(checks, "RACES", 0)
+    monkeypatch.setattr(checks, "PAUSE_SECONDS", 0.0)
+    with FaultProxy(moto, decide) as proxy:
+        url = f"s3://{BUCKET}/{prefix}?endpoint={proxy.endpoint}&region=us-east-1"
+        assert main(["doctor", url, "--json", "--keys=1", "--samples=1", "--large=1"]) == 0
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    assert [one["state"] for one in findings if one["check"] == "uploads"] == states

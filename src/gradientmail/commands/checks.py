@@ -129,12 +129,12 @@ class Examination:
         left, before = sorted(self.written), math.inf
         while 0 < len(left) < before:
             with suppress(TimeoutError):
-                await self._twice_more(self.boxes[0].delete, left)
-            before, left = len(left), list(await self._twice_more(self.boxes[0].list, self.folder))
+                await self.twice_more(self.boxes[0].delete, left)
+            before, left = len(left), list(await self.twice_more(self.boxes[0].list, self.folder))
         return left
 
     @staticmethod
-    async def _twice_more[A, T](call: Callable[[A], Awaitable[T]], argument: A) -> T:
+    async def twice_more[A, T](call: Callable[[A], Awaitable[T]], argument: A) -> T:
         """Make the call with up to two retries; ``TimeoutError`` after ``CLEAN_SECONDS``.
 
         That is enough for a throttled store, and ends quickly if the store is down.

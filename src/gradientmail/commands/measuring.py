@@ -116,17 +116,24 @@ async def unfinished_uploads(store: Examination) -> str:
     box = store.boxes[0]
     if not isinstance(box, S3Mailbox):
         return ""
-    folder = _name(box, store)
+    folder, throttled = _name(box, store), ""
     for verb, operation, parameters in (
         ("abort", "abort_multipart_upload", {"Key": f"{folder}upload", "UploadId": "none"}),
         ("list", "list_multipart_uploads", {"Prefix": folder}),
     ):
         try:
-            await box.ask_store("checking uploads", operation, **parameters)
+            await store.twice_more(
+                partial(box.ask_store, "checking uploads", **parameters), operation
+            )
         except GradientMailError as error:  # a permitted abort fails too: there is no such upload
-            if code_of(error.__cause__ or error)[1] == 403:
+            status = code_of(error.__cause__ or error)[1]
+            if status == 403:
                 detail = f"these credentials may not {verb} an unfinished upload, so {PARTS_BILLED}"
                 raise Fault(detail, UPLOADS_ADVICE, "warning") from error
+            if status in (429, 503):
+                throttled = str(error)
+    if throttled:
+        raise Fault(f"the store was too busy: {throttled}", "run the doctor again", "skipped")
     return ""
 
 
