@@ -115,3 +115,26 @@ def test_a_dangling_link_as_scratch_is_named(tmp_path):
     for folder in tmp_path / "link", tmp_path / "link/below":
         assert "gone, which does not exist" in budget._prepare(folder)
         assert main(["doctor", "--scratch", str(folder)]) != 0
+
+
+def test_a_closed_folder_above_a_relative_path_is_named(tmp_path, monkeypatch, capsys):
+    home = tmp_path / "home"
+    (home / "project").mkdir(parents=True)
+    monkeypatch.chdir(home / "project")
+
+    def closed(real):
+        def call(path, *more, **options):
+            if str(path).startswith(f"{home}/"):
+                raise PermissionError(errno.EACCES, "Permission denied", str(path))
+            return real(path, *more, **options)
+
+        return call
+
+    for name in ("stat", "lstat", "mkdir"):
+        monkeypatch.setattr(os, name, closed(getattr(os, name)))
+    with pytest.raises(PermissionError) as caught:
+        FilesystemMailbox("runs/x")
+    assert f"cannot enter {home}," in str(caught.value)
+    for command in ("status", "doctor"):
+        assert main([command, "runs/x"]) == 1
+        assert f"cannot enter {home}," in capsys.readouterr().err

@@ -6,6 +6,7 @@ afterwards. It never changes the run's objects.
 
 import argparse
 import json
+import os
 import shutil
 import sys
 from contextlib import suppress
@@ -272,7 +273,7 @@ def _new_folders(url: str) -> list[Path]:
         return []
     path = Path(name).absolute()
     inside = [path / ".tmp", path, *path.parents]
-    return [folder for folder in inside if not folder.exists()]
+    return [folder for folder in inside if not os.path.lexists(folder)]
 
 
 def _print(report: Report, plan: bill.Plan, costs: dict[str, float], memory: MemoryPlanned) -> None:

@@ -7,6 +7,7 @@ into the folders that one user's node creates there.
 # This file avoids pathlib, which hides the individual system calls and their errno.
 # ruff: noqa: PTH101, PTH102, PTH104, PTH106, PTH112, PTH116, PTH118, PTH120
 
+import errno
 import os
 import stat
 from collections.abc import Iterator, Sequence
@@ -36,6 +37,22 @@ def make_root(root: str) -> None:
         if os.stat(above).st_mode & shared == shared:
             with suppress(OSError):  # some mounts have fixed modes
                 os.chmod(root, stat.S_IMODE(os.stat(root).st_mode) | os.stat(above).st_mode & 0o070)
+
+
+def refuse_closed_ancestor(root: str, visible: str) -> None:
+    """Raise ``PermissionError`` if this user cannot enter a folder above ``root``.
+
+    ``visible`` is the longest part of the path that this user can see.
+    """
+    try:
+        os.lstat(root)
+    except OSError as error:
+        if error.errno == errno.EACCES:
+            reason = (
+                f"this user cannot enter {visible}, and a mailbox is opened by its absolute path: "
+                "give this user execute permission on that folder, or use a folder outside it"
+            )
+            raise PermissionError(errno.EACCES, reason, root) from None
 
 
 def withheld(root: str, probe: str) -> int:

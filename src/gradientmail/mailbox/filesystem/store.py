@@ -44,6 +44,7 @@ from gradientmail.mailbox.filesystem.permissions import (
     make_folder,
     make_root,
     permission_cautions,
+    refuse_closed_ancestor,
     withheld,
 )
 from gradientmail.mailbox.filesystem.placing import TRIES, can_link, link_once, rename_once
@@ -98,13 +99,7 @@ class FilesystemMailbox:
         self._pool = HOST
         self._known_folders: set[str] = set()
         self._links: bool | None = None
-        found = self.path
-        while not os.path.lexists(found) and found != os.path.dirname(found):
-            found = os.path.dirname(found)
-        if os.path.lexists(found) and not os.path.isdir(found):
-            raise NotADirectoryError(
-                errno.ENOTDIR, "a mailbox needs a folder, and something else is there", found
-            )
+        _check_way(self.path)
         if not create:
             try:
                 Path(self.path).stat()  # ``isdir`` would hide a PermissionError
@@ -375,6 +370,18 @@ class FilesystemMailbox:
             f"the mailbox folder {self.path} was deleted or is not mounted: bring it back, and the "
             f"run goes on; to begin a new one there, start all its processes again"
         )
+
+
+def _check_way(root: str) -> None:
+    """Raise ``OSError`` if a file, or a folder that this user cannot enter, blocks ``root``."""
+    found = root
+    while not os.path.lexists(found) and found != os.path.dirname(found):
+        found = os.path.dirname(found)
+    if os.path.lexists(found) and not os.path.isdir(found):
+        raise NotADirectoryError(
+            errno.ENOTDIR, "a mailbox needs a folder, and something else is there", found
+        )
+    refuse_closed_ancestor(root, found)
 
 
 def _refuse_folder(path: str) -> None:
