@@ -138,3 +138,11 @@ def test_a_closed_folder_above_a_relative_path_is_named(tmp_path, monkeypatch, c
     for command in ("status", "doctor"):
         assert main([command, "runs/x"]) == 1
         assert f"cannot enter {home}," in capsys.readouterr().err
+
+
+def test_a_mount_that_forbids_deleting_fails_at_deletes_and_not_at_puts(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        refuse(patch, errno.EPERM, "unlink", "rmdir")
+        assert creates_once(tmp_path)
+        with pytest.raises(PermissionError, match=r"while deleting.*must allow deleting"):
+            asyncio.run(FilesystemMailbox(tmp_path).delete(["a/b"]))

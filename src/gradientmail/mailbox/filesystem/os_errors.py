@@ -93,6 +93,8 @@ def translate(error: OSError, doing: str, path: str) -> Exception:
     if code == errno.EACCES and str(error.filename).startswith(path):
         path = str(error.filename)  # a listing may have failed in a subfolder
     advice = f"; {ADVICE[code]}" if code in ADVICE else ""
+    if code == errno.EPERM and doing.startswith("deleting"):
+        advice += ". A run deletes its old objects, so the mount must allow deleting"
     return OSError(code, f"{reason} while {doing.removesuffix(' in')}{advice}", path)
 
 

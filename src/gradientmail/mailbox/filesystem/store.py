@@ -47,7 +47,7 @@ from gradientmail.mailbox.filesystem.permissions import (
     refuse_closed_ancestor,
     withheld,
 )
-from gradientmail.mailbox.filesystem.placing import TRIES, can_link, link_once, rename_once
+from gradientmail.mailbox.filesystem.placing import TRIES, can_link, discard, link_once, rename_once
 from gradientmail.mailbox.filesystem.staging import Staging, flush_folder
 from gradientmail.mailbox.filesystem.synchronized import synchronized_cautions
 from gradientmail.mailbox.typos import warn_of_path
@@ -163,7 +163,7 @@ class FilesystemMailbox:
                 try:
                     created = self._place(source, path, key)
                 finally:
-                    _remove(source)
+                    discard(os.unlink, source)  # a leftover does not undo the put
             except NotADirectoryError:
                 self._check_root()
                 raise
