@@ -9,6 +9,7 @@ from gradientmail.mailbox.urls import open_mailbox, parse_s3_url, path_of
 CONSOLE = "https://123456789012-ab3d.eu-west-1.console.aws.amazon.com/s3/buckets/b"
 GOOGLE = "'s3://b/x?endpoint=https://storage.googleapis.com"
 R2 = "r2.cloudflarestorage.com"
+PAGES = "https://us-east-1.console.aws.amazon.com/s3"
 POINT = "arn:aws:s3:us-east-1:123456789012:accesspoint/ap"
 
 
@@ -41,6 +42,11 @@ POINT = "arn:aws:s3:us-east-1:123456789012:accesspoint/ap"
         ("www.dropbox.com/scl/fo/a/b?rlkey=secret", "file-sharing"),
         ("https://1drv.ms/f/s!a", "file-sharing"),
         ("https://firm-my.sharepoint.com/:f:/g/a", "file-sharing"),
+        (f"{PAGES}/ap/123456789012/ap?region=us-east-1&prefix=x/", f"'s3://{POINT}/x'"),
+        ("console.amazonaws.cn/s3/ap/1/ap?region=cn-north-1", "'s3://arn:aws-cn:s3:cn-north-1:1:"),
+        ("console.aws.amazon.com/s3/olap/123456789012/ap", "looks like the address of a store"),
+        ("pub-0a1.r2.dev/run", "read-only"),
+        (f"s3://pub-{'0a' * 16}.r2.dev/run", "?endpoint="),
         ("gdrive:runs/x", "new folder on this machine"),
         ("a.blob.core.windows.net/b/x", "Azure"),
     ],
@@ -109,3 +115,25 @@ def test_a_customer_key_never_becomes_a_part_of_the_prefix():
 def test_an_error_hides_the_query_of_an_endpoint():
     with pytest.raises(ValueError, match=r"not 'https://host/\?…'$"):
         parse_s3_url("s3://b/x?endpoint=https://host/?X-Amz-Signature=c2Vj")
+
+
+@pytest.mark.parametrize("option", ["aws_secret_access_key", "X-Amz-Signature", "secret"])
+@pytest.mark.parametrize(
+    "form",
+    [
+        *("s3://b/x&{}", "s3://b/x;{}", "s3://b&{}", "s3://b/x?region=a?{}"),
+        *("s3://b/x?addressing=path;{}", "s3://b/x?RequestPayer=requester?{}"),
+        *("https://b.s3.amazonaws.com/x&{}", "https://b.s3.amazonaws.com/x?region=a?{}"),
+    ],
+)
+def test_a_misplaced_secret_is_refused_and_hidden(form, option):
+    address = form.format(f"{option}=c2Vj/cmV0")
+    with pytest.raises(ValueError, match=option) as caught:
+        path_of(address) or parse_s3_url(address)
+    assert "c2Vj" not in str(caught.value)
+    assert "cmV0" not in str(caught.value)
+
+
+def test_a_prefix_may_name_hyperparameters():
+    assert parse_s3_url("s3://b/lr=1&max_tokens=5;key=2").prefix == "lr=1&max_tokens=5;key=2"
+    assert parse_s3_url("s3://b/x%26secret=1").prefix == "x&secret=1"

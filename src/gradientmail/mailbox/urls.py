@@ -51,6 +51,16 @@ NOT_LOCAL = re.compile(
 """Matches scp, NFS and rclone addresses, a URL without its colon, and an unexpanded variable."""
 HIDDEN_OPTION = r"[?&;][\w-]*(?:key|secret|token|signature|credential|password)[\w-]*="
 """Matches the start of an option whose value may be a secret."""
+CREDENTIAL = re.compile(
+    r"[&;]((aws|x-amz)?[_-]?((secret|access|secret[_-]?access)[_-]?key([_-]?id)?"
+    r"|(session|security)[_-]?token|credential|signature|secret|password))=",
+    re.IGNORECASE,
+)
+"""Matches an option that surely holds a credential. A prefix may contain ``&max_tokens=``."""
+NO_CREDENTIALS = (
+    "credentials do not belong in the URL of a mailbox: boto3 finds them in its own files, in the "
+    "environment or by the machine's role"
+)
 OTHER_SCHEMES = {
     "gs": "Google Cloud Storage is reached by its S3 interface: "
     "s3://bucket/prefix?endpoint=https://storage.googleapis.com",
@@ -155,7 +165,8 @@ def _refuse_address(text: str) -> None:
                 f"this is a link to {why}. Use a bucket (s3://bucket/prefix) or a folder on a "
                 "network mount; docs/mailboxes.md lists stores"
             )
-    if meant := mailbox_url(text if ":accesspoint/" in text else text.removeprefix("s3://")):
+    address = text if ":accesspoint/" in text else text.removeprefix("s3://")
+    if meant := mailbox_url(_masked(address)):
         raise ValueError(
             f"this is the address of a bucket; the URL of a mailbox in it is {meant!r}"
         )
@@ -247,10 +258,9 @@ def parse_s3_url(url: str) -> S3Location:
     if "#" in url:
         raise ValueError(f"{_shown(url)}: # begins a fragment, which has no meaning; write %23")
     if "@" in parts.netloc:
-        raise ValueError(
-            "credentials do not belong in the URL of a mailbox: boto3 finds them in its own "
-            "files, in the environment or by the machine's role"
-        )
+        raise ValueError(NO_CREDENTIALS)
+    if found := CREDENTIAL.search(parts.netloc + parts.path):
+        raise ValueError(f"{found[1]}: {NO_CREDENTIALS}. If it is a name, write & as %26, ; as %3B")
     bucket, path = parts.netloc, parts.path
     if re.fullmatch(r"arn:[\w:-]+:accesspoint", bucket):
         name, _, path = path.removeprefix("/").partition("/")
@@ -263,7 +273,7 @@ def parse_s3_url(url: str) -> S3Location:
     if not bucket:
         raise ValueError(f"{_shown(url)} names no bucket; write s3://bucket/prefix")
     if not re.fullmatch(r"[A-Za-z0-9._-]{1,255}|arn:[A-Za-z0-9:/-]{1,255}", bucket):
-        raise ValueError(f"{_shown(url)}: {bucket!r} cannot be the name of a bucket")
+        raise ValueError(f"{_shown(url)}: {_shown(bucket)} cannot be the name of a bucket")
     prefix, options = _s3_prefix(path, url), _s3_options(parts.query, url)
     parameters = {name: options.pop(name) for name in URL_PARAMETERS if name in options}
     renamed = {"endpoint": "endpoint_url", "checksums": "request_checksums"}
@@ -301,6 +311,8 @@ def _s3_options(query: str, url: str) -> dict[str, Any]:
 
 
 def _checked_option(name: str, value: str) -> str:
+    if name != "endpoint" and _masked(value) != value:  # an endpoint's error hides its query
+        raise ValueError(f"{name} is {_shown(value)}; {NO_CREDENTIALS}")
     if name in CHOICES and value not in CHOICES[name]:
         raise ValueError(f"{name} must be {' or '.join(CHOICES[name])}, not {value!r}")
     if name == "endpoint":
@@ -327,6 +339,10 @@ def _decoded(text: str, url: str, *, slashes: bool = False) -> str:
 
 def _shown(url: str) -> str:
     """``url`` for an error message: shortened, and without credentials."""
-    shown = re.sub(r"(?s)//([^/]*|[^/]*:.*)@", "//…@", url)
-    shown = re.sub(rf"(?i)({HIDDEN_OPTION})[^&]+", r"\1…", shown)
+    shown = _masked(re.sub(r"(?s)//([^/]*|[^/]*:.*)@", "//…@", url))
     return repr(shown if len(shown) <= 120 else f"{shown[:120]}…")
+
+
+def _masked(text: str) -> str:
+    """``text`` without the values of options that may be secrets."""
+    return re.sub(rf"(?i)({HIDDEN_OPTION})[^&]+", r"\1…", text)

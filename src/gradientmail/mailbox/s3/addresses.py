@@ -9,6 +9,7 @@ AWS = (
     r"\.amazonaws\.com(?:\.cn)?"
 )
 CONSOLE = r"(?:aws\.amazon\.com|amazonaws\.cn|amazonaws-us-gov\.com)"
+S3_CONSOLE = rf"(?:[\w-]+\.)*console\.{CONSOLE}/s3"
 JURISDICTION = r"(?:eu|us|fedramp)"
 R2 = rf"(?P<host>(?!{JURISDICTION}\.)[\w-]+(?:\.{JURISDICTION})?\.r2\.cloudflarestorage\.com)"
 
@@ -19,7 +20,8 @@ HUGGING_FACE = (
 KNOWN = {
     rf"arn:[\w-]+:s3:::{BUCKET}{PREFIX}": "",
     rf"(?P<bucket>arn:[\w-]+:s3:[\w-]+:\d+:accesspoint/[\w-]+)(?:/object(?=/|$))?{PREFIX}": "",
-    rf"(?:[\w-]+\.)*console\.{CONSOLE}/s3/\w+/{BUCKET}{PREFIX}": "region={region}",
+    rf"{S3_CONSOLE}/ap/(?P<owner_id>\d+)/{BUCKET}{PREFIX}": "",
+    rf"{S3_CONSOLE}/(?!(?:ap|olap|mraps?)/)\w+/{BUCKET}{PREFIX}": "region={region}",
     rf"(?:console\.cloud\.google\.com/storage/browser(?:/_details)?|storage\.cloud\.google\.com)/"
     rf"{BUCKET}/?(?P<prefix>[^;]*).*": (
         "endpoint=https://storage.googleapis.com&region=auto&checksums=when_required"
@@ -42,7 +44,7 @@ KNOWN = {
 """Maps the pattern of an address, without its scheme, to the options that its mailbox URL needs."""
 
 OTHERS = re.compile(
-    r"arn:[\w-]+:s3"
+    rf"arn:[\w-]+:s3|{S3_CONSOLE}/|pub-[0-9a-f]{{32}}\.r2\.dev$"
     r"|(localhost|\d+(\.\d+){3}|[\w.-]+\.[a-z]{2,}):\d+(/|$)"
     r"|[\w.-]+\.(amazonaws|googleapis|backblazeb2|wasabisys|digitaloceanspaces)\.com(/|$)"
     r"|[\w.-]+\.r2\.cloudflarestorage\.com(/|$)"
@@ -56,6 +58,7 @@ UNUSABLE = {
         "a file-sharing service, which cannot create a file only once"
     ),
     r"core\.windows\.net": "Azure Storage, which has no S3 interface",
+    r"r2\.dev": "the public view of a Cloudflare R2 bucket, which is read-only",
 }
 """Patterns of domains that cannot hold a mailbox, with the reason."""
 
@@ -75,6 +78,11 @@ def mailbox_url(address: str) -> str | None:
             said = {name: values[0] for name, values in parse_qs(query).items()}
             known = said | {name: unquote(text) for name, text in found.groupdict().items() if text}
             known.setdefault("region", "REGION")
+            if "owner_id" in known:  # the console's page of an access point
+                region = known["region"]
+                area = "-cn" * region.startswith("cn-") + "-us-gov" * region.startswith("us-gov-")
+                point = f"{known['owner_id']}:accesspoint/{known['bucket']}"
+                known["bucket"] = f"arn:aws{area}:s3:{region}:{point}"
             folder = f"/{known.get('prefix', '')}".removesuffix("/manifest.json")
             prefix = folder.strip("/") or "runs/example"
             return f"s3://{known['bucket']}/{quote(prefix)}?{options.format_map(known)}".strip("?")
