@@ -5,11 +5,13 @@ import asyncio
 import errno
 import os
 import shutil
+import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Self, TextIO
+from typing import Any, Self, TextIO
 
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange.exchange import Exchange
@@ -19,6 +21,7 @@ from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_to_read
 from gradientmail.node.joining import find_manifest
 from gradientmail.run import Run, read_run
+from gradientmail.runtime.lanes import Lanes
 from gradientmail.verification.reading import AT_ONCE, reading_exchange
 
 type Subcommands = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001 - no other
@@ -37,6 +40,10 @@ UNREAD = 141
 UNREACHED = "check the address, that the store is up, and what its own log says"
 """Advice for a store that does not answer, or answers that it is unavailable."""
 
+
+NOTICE_SECONDS = 10.0
+"""A command prints ``WAITING`` if a step that should be quick has taken this many seconds."""
+WAITING = "gradientmail: still waiting for the store; Ctrl-C ends the command"
 
 PROGRESS_SECONDS = 0.5
 
@@ -67,6 +74,27 @@ class Progress:
             print("\r\x1b[K", end="", file=self._stream, flush=True)
 
 
+def complete[T](work: Coroutine[Any, Any, T], *, quick: bool = False) -> T:
+    """Like ``asyncio.run``, but a call that hangs in a mount does not keep the process alive.
+
+    If ``work`` should be ``quick`` and is not, a notice is printed.
+    """
+    with asyncio.Runner() as runner:
+        loop = runner.get_loop()
+        loop.set_default_executor(Lanes(16, "gradientmail-command"))
+        if quick:
+            loop.call_later(NOTICE_SECONDS, partial(print, WAITING, file=sys.stderr, flush=True))
+        return runner.run(work)
+
+
+def interruptibly[T](work: Callable[[], T], limit: float | None = None) -> T:
+    """Call ``work`` on a daemon thread; ``TimeoutError`` after ``limit`` seconds.
+
+    On the main thread, a system call that hangs in a mount would block Ctrl-C.
+    """
+    return complete(asyncio.wait_for(asyncio.to_thread(work), limit), quick=True)
+
+
 def customer_key() -> str:
     """The ``SSECustomerKey`` from the environment, or an empty string.
 
@@ -77,13 +105,13 @@ def customer_key() -> str:
 
 def open_store(url: str) -> Mailbox:
     """Open the existing store at ``url`` for reading."""
-    return open_to_read(url, at_once=AT_ONCE, customer_key=customer_key())
+    return interruptibly(partial(open_to_read, url, at_once=AT_ONCE, customer_key=customer_key()))
 
 
 def open_run(url: str) -> tuple[Exchange, Run]:
     """The run at ``url``; ``ProtocolError`` if there is none."""
     exchange = reading_exchange(open_store(url))
-    manifest = asyncio.run(find_manifest(exchange))
+    manifest = complete(find_manifest(exchange), quick=True)
     if manifest is None:
         raise ProtocolError(no_run(url))
     return exchange, read_run(manifest)
@@ -91,7 +119,8 @@ def open_run(url: str) -> tuple[Exchange, Run]:
 
 def no_run(url: str) -> str:
     """The message for a ``url`` without a run. It names any runs nearby."""
-    return "; ".join(filter(None, (f"there is no run in {url}", other_runs(url))))
+    near = interruptibly(partial(other_runs, url))
+    return "; ".join(filter(None, (f"there is no run in {url}", near)))
 
 
 def amount(text: str) -> int:

@@ -118,6 +118,15 @@ class Examination:
         keys = [self.folder + name for name in names]
         await self.persist(lambda: self.boxes[box].delete(keys))
 
+    async def answers(self, limit: float) -> bool:
+        """Whether a running call or a new read ends within ``limit`` seconds, even in an error."""
+        read = asyncio.ensure_future(self.boxes[0].get(self.folder + "nothing"))
+        read.add_done_callback(self._ended)
+        calls = {read, *self.running}
+        ended, _ = await asyncio.wait(calls, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
+        read.cancel()
+        return bool(ended)
+
     async def clean(self) -> list[str]:
         """Remove everything that was written; return the keys that remain.
 

@@ -15,9 +15,24 @@ from functools import partial
 from pathlib import Path
 
 from gradientmail.arguments import scratch_of
-from gradientmail.commands.base import FAULTY, FINE, Subcommands, amount, customer_key, table
+from gradientmail.commands.base import (
+    FAULTY,
+    FINE,
+    Subcommands,
+    amount,
+    customer_key,
+    interruptibly,
+    table,
+)
 from gradientmail.commands.checks import CLEAN_SECONDS, Examination, Finding
-from gradientmail.commands.examining import Extent, Report, cleaned, examine
+from gradientmail.commands.examining import (
+    REACH_SECONDS,
+    Extent,
+    Report,
+    cleaned_unless_silent,
+    examine,
+    no_answer,
+)
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted
 from gradientmail.exchange.nearby import other_runs
@@ -28,6 +43,13 @@ from gradientmail.memory.mapped_files import MappedFiles
 from gradientmail.operations import bill
 from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.schema import PARAMETER_DTYPES
+
+OPEN_SECONDS = 10.0
+"""Opening a store may take this many seconds, or the time limit of the checks if that is longer."""
+FOLDER_SECONDS = 5.0
+"""Seconds that the doctor waits for each fact about a folder's surroundings."""
+BRIEF_SECONDS = 2.0
+"""Seconds that the doctor waits for an answer after Ctrl-C, and for empty folders to be removed."""
 
 
 def add_to(subcommands: Subcommands) -> None:
@@ -192,9 +214,14 @@ def _existing(folder: Path) -> Path:
 
 def _lack_of_room(url: str, plan: bill.Plan) -> Finding | None:
     """A warning if the mailbox is a folder whose disk cannot hold the planned run."""
-    with suppress(ValueError, OSError):
-        name, kept = path_of(url), bill.requests_of(plan).stored_bytes
-        if name is not None and (free := shutil.disk_usage(_existing(Path(name))).free) < kept:
+
+    def free_bytes() -> int | None:
+        name = path_of(url)
+        return None if name is None else shutil.disk_usage(_existing(Path(name))).free
+
+    with suppress(ValueError, OSError):  # TimeoutError is an OSError
+        free, kept = interruptibly(free_bytes, FOLDER_SECONDS), bill.requests_of(plan).stored_bytes
+        if free is not None and free < kept:
             detail = f"the run will keep {kept / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free"
             return Finding("room", "warning", detail, "give a new run a larger disk, or a bucket")
     return None
@@ -236,31 +263,64 @@ def examined(url: str, extent: Extent, *, quiet: bool = True) -> Report:
     Unless ``quiet`` is set, a notice is printed first, because a store that does not answer can use
     up the whole time limit.
     """
-    new = _new_folders(url)
-    thread = LoopThread("gradientmail-doctor")
+    new: list[Path] = []
+
+    def opened() -> Examination:
+        new.extend(_new_folders(url))
+        return Examination((open_with_key(url, customer_key()), open_with_key(url, customer_key())))
+
+    limit = max(extent.seconds, OPEN_SECONDS)
     try:
-        boxes = (open_with_key(url, customer_key()), open_with_key(url, customer_key()))
-        store = Examination(boxes)
+        try:
+            store = interruptibly(opened, limit)
+        except TimeoutError:
+            report = Report((no_answer("reachable", limit),))
+        else:
+            report = _checked(store, extent, quiet=quiet)
+        return _with_surroundings(report, url)
+    finally:
+        with suppress(TimeoutError):
+            interruptibly(partial(_remove_if_empty, new), BRIEF_SECONDS)
+
+
+def _checked(store: Examination, extent: Extent, *, quiet: bool) -> Report:
+    """Run the checks, and then the cleanup."""
+    thread, interrupted = LoopThread("gradientmail-doctor"), False
+    try:
         if not quiet:
             said = f"examining the store, for {extent.seconds:g} s at most"
             print(said, file=sys.stderr, flush=True)
-        try:
-            report = thread.call(examine(store, extent), extent.seconds + CLEAN_SECONDS)
-        except KeyboardInterrupt:
-            if store.written and not quiet:
-                print(f"removing {store.folder}; Ctrl-C again leaves it there", file=sys.stderr)
-            raise
-        finally:
-            left = thread.call(cleaned(store))
-        if near := other_runs(url):
-            advice = "pass that address if you mean that run"
-            left = (*left, Finding("other runs", "warning", near, advice))
-        return replace(report, findings=(*report.findings, *left))
+        report = thread.call(examine(store, extent), extent.seconds + CLEAN_SECONDS)
+    except KeyboardInterrupt:
+        interrupted = True
+        if store.written and not quiet:
+            print(f"removing {store.folder}; Ctrl-C again leaves it there", file=sys.stderr)
+        raise
     finally:
-        thread.stop(1.0)
-        for folder in new:
-            with suppress(OSError):  # something was put there meanwhile
-                folder.rmdir()
+        patience = BRIEF_SECONDS if interrupted else REACH_SECONDS
+        try:
+            left = thread.call(cleaned_unless_silent(store, patience))
+        finally:
+            thread.stop(1.0)
+        if left and interrupted and not quiet:
+            print(left[-1].detail, file=sys.stderr)
+    return replace(report, findings=(*report.findings, *left))
+
+
+def _with_surroundings(report: Report, url: str) -> Report:
+    """``report`` with warnings about a folder's surroundings, if the folder answers in time."""
+    findings = list(report.findings)
+    with suppress(TimeoutError):
+        if near := interruptibly(partial(other_runs, url), FOLDER_SECONDS):
+            advice = "pass that address if you mean that run"
+            findings.append(Finding("other runs", "warning", near, advice))
+    return replace(report, findings=tuple(findings))
+
+
+def _remove_if_empty(folders: list[Path]) -> None:
+    for folder in folders:
+        with suppress(OSError):  # something was put there meanwhile
+            folder.rmdir()
 
 
 def _new_folders(url: str) -> list[Path]:

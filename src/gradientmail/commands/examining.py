@@ -131,10 +131,15 @@ async def _tried(store: Examination, name: str, check: Check, limit: float) -> F
         if store.failing and silent >= min(limit / 2, SILENT_SECONDS):  # else it is just busy
             return Finding(name, "fault", f"no usable answer: {store.failures[-1]}", UNREACHED)
         if name == "reachable":
-            return Finding(name, "fault", f"no answer within {limit:.0f} s", UNREACHED)
+            return no_answer(name, limit)
         return Finding(name, "skipped", "not done in time", "allow more with --seconds")
     except (GradientMailError, OSError, ValueError) as error:
         return Finding(name, "fault", str(error) or repr(error))
+
+
+def no_answer(check: str, limit: float) -> Finding:
+    """The fault of a store that was silent for ``limit`` seconds."""
+    return Finding(check, "fault", f"no answer within {limit:.0f} s", UNREACHED)
 
 
 async def _cautions(box: Mailbox, limit: float) -> list[Finding]:
@@ -184,3 +189,14 @@ async def cleaned(store: Examination) -> tuple[Finding, ...]:
         if not left:
             detail = f"a call was still under way, and may leave an upload below {store.folder}"
     return (Finding("tidy", "warning", detail, "remove that folder by hand"),)
+
+
+async def cleaned_unless_silent(store: Examination, limit: float) -> tuple[Finding, ...]:
+    """Like ``cleaned``, but return a fault at once if the store is silent for ``limit`` seconds."""
+    if not store.written or await store.answers(limit):
+        return await cleaned(store)
+    detail = f"objects below {store.folder} may be left"
+    return (
+        no_answer("still reachable", limit),
+        Finding("tidy", "warning", detail, "remove that folder by hand"),
+    )

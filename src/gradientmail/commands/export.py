@@ -1,13 +1,13 @@
 """``gradientmail export URL OUT``: the model of a run as safetensors files."""
 
 import argparse
-import asyncio
 import sys
 
 from gradientmail.commands.base import (
     FINE,
     Subcommands,
     check_writable,
+    complete,
     local_path,
     open_run,
     whole_number,
@@ -44,7 +44,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Write the files, print a summary, and return the exit status."""
     exchange, opened = open_run(arguments.url)
     check_writable(arguments.out if arguments.out.is_dir() else arguments.out.parent)
-    found = asyncio.run(
+    found = complete(
         export(exchange, opened, arguments.out, number=arguments.round, like=arguments.like)
     )
     others = f", {found.taken_over} of them from {arguments.like}" if found.taken_over else ""

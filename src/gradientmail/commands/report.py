@@ -1,7 +1,6 @@
 """``gradientmail report URL -o run.html``: the history of a run, drawn in one file."""
 
 import argparse
-import asyncio
 import sys
 from pathlib import Path
 from uuid import uuid4
@@ -11,6 +10,7 @@ from gradientmail.commands.base import (
     Progress,
     Subcommands,
     check_writable,
+    complete,
     local_path,
     open_run,
 )
@@ -41,7 +41,7 @@ def run(arguments: argparse.Namespace) -> int:
     if not is_stream:
         check_writable(target.parent)
     with Progress(sys.stderr) as progress:
-        page = asyncio.run(read_report(exchange, opened, arguments.url, progress.show))
+        page = complete(read_report(exchange, opened, arguments.url, progress.show))
     if is_stream:  # a pipe or a device, which must not be replaced
         with arguments.output.open("a", encoding="utf-8") as stream:
             stream.write(page)

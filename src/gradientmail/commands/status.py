@@ -1,7 +1,6 @@
 """``gradientmail status URL``: who trains in a run, how fast, how well, and what is wrong."""
 
 import argparse
-import asyncio
 import json
 import sys
 import time
@@ -12,7 +11,15 @@ from datetime import datetime
 from importlib.util import find_spec
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.commands.base import FAULTY, FINE, Subcommands, no_run, open_store, table
+from gradientmail.commands.base import (
+    FAULTY,
+    FINE,
+    Subcommands,
+    complete,
+    no_run,
+    open_store,
+    table,
+)
 from gradientmail.errors import MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted
 from gradientmail.exchange.exchange import Exchange
@@ -99,7 +106,7 @@ def _read(exchange: Exchange, arguments: argparse.Namespace) -> tuple[str, bool]
     """The text to print, and whether all is well."""
     url, now = arguments.url, time.time()
     try:
-        status = asyncio.run(read_status(exchange, now))
+        status = complete(read_status(exchange, now), quick=True)
     except ProtocolError as error:
         if not arguments.json:
             raise

@@ -1,9 +1,8 @@
 """``gradientmail stop URL``: all learners end their training at the same round."""
 
 import argparse
-import asyncio
 
-from gradientmail.commands.base import FINE, Subcommands, amount, open_run, whole_number
+from gradientmail.commands.base import FINE, Subcommands, amount, complete, open_run, whole_number
 from gradientmail.operations.stop import cancel, stop
 
 
@@ -33,12 +32,9 @@ def run(arguments: argparse.Namespace) -> int:
     """Write or remove the stop request, and return the exit status."""
     exchange, opened = open_run(arguments.url)
     if arguments.cancel:
-        found = asyncio.run(cancel(exchange))
+        found = complete(cancel(exchange), quick=True)
         print("the run goes on" if found else "nobody has asked the run to stop")
         return FINE
-    print(
-        asyncio.run(
-            stop(exchange, opened, at_round=arguments.at_round, at_samples=arguments.at_tokens)
-        )
-    )
+    request = stop(exchange, opened, at_round=arguments.at_round, at_samples=arguments.at_tokens)
+    print(complete(request, quick=True))
     return FINE

@@ -15,7 +15,15 @@ from functools import partial
 
 from gradientmail import backend as backends
 from gradientmail.backend.base import Backend
-from gradientmail.commands.base import FAULTY, FINE, Progress, Subcommands, open_store, whole_number
+from gradientmail.commands.base import (
+    FAULTY,
+    FINE,
+    Progress,
+    Subcommands,
+    complete,
+    open_store,
+    whole_number,
+)
 from gradientmail.errors import MissingExtra
 from gradientmail.events.base import counted
 from gradientmail.exchange import layout
@@ -96,7 +104,7 @@ def run(arguments: argparse.Namespace) -> int:
     name, backend = choose(arguments.backend)
     with Progress(sys.stderr) as progress:
         payloads = partial(progress.show, what="payloads")
-        report = asyncio.run(
+        report = complete(
             check(
                 mailbox,
                 backend,

@@ -1,0 +1,105 @@
+"""A mount that stops answering: the doctor says so, and Ctrl-C ends every command."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from gradientmail import FilesystemMailbox
+from gradientmail.commands import base, checks, doctor, main
+
+RUN = Path(__file__).parents[1] / "golden/f32-default"
+HANGING = """
+import signal, sys, threading
+from gradientmail import FilesystemMailbox
+from gradientmail.commands import main
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+hung = threading.Event()
+
+def hang(*_, **__):
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # as in a system call on such a mount
+    if not hung.is_set():
+        hung.set()
+        print("hangs", flush=True)
+    threading.Event().wait()
+
+get = FilesystemMailbox._get
+FilesystemMailbox._get = lambda *arguments: hang() if hung.is_set() else get(*arguments)
+setattr(FilesystemMailbox, sys.argv[1], hang)
+sys.exit(main(sys.argv[2:]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("call", "command"),
+    [
+        *(("__init__", command) for command in ("status", "doctor")),
+        *(("_list", command) for command in ("status --watch 1", "stop", "report", "doctor")),
+        ("_list", "verify --backend numpy"),
+        ("_get", "export out"),
+    ],
+)
+def test_the_first_ctrl_c_ends_a_command(tmp_path, call, command):
+    name, *options = command.split()
+    url = tmp_path / "new" if name == "doctor" else RUN
+    line = [sys.executable, "-c", HANGING, call, name, str(url), *options]
+    source = {"PYTHONPATH": str(Path(base.__file__).parents[2])}
+    with subprocess.Popen(
+        line, cwd=tmp_path, env=os.environ | source, stdout=subprocess.PIPE, text=True
+    ) as process:
+        try:
+            assert process.stdout.readline() == "hangs\n"
+            process.send_signal(signal.SIGINT)
+            assert process.wait(20) == 130
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def hang_from(monkeypatch):
+    """Makes every call of a folder hang, from the first call whose arguments contain a text."""
+    hung, released = threading.Event(), threading.Event()
+
+    def hanging(real, text):
+        def call(box, *arguments):
+            if text in f"{real.__name__} {arguments[:1]}" or hung.is_set():
+                hung.set()
+                released.wait(20)
+                raise OSError("the test is over")
+            return real(box, *arguments)
+
+        return call
+
+    def start(text):
+        for name in ("_open_staging", "_put", "_get", "_list", "_delete"):
+            real = getattr(FilesystemMailbox, name)
+            monkeypatch.setattr(FilesystemMailbox, name, hanging(real, text))
+
+    monkeypatch.setattr(checks, "RACES", 0)
+    for name in ("OPEN_SECONDS", "REACH_SECONDS"):
+        monkeypatch.setattr(doctor, name, 0.1, raising=False)
+    yield start
+    released.set()
+
+
+@pytest.mark.parametrize(
+    ("text", "check"), [("_open_staging", "reachable"), ("many/", "still reachable")]
+)
+def test_the_doctor_reports_no_answer(tmp_path, hang_from, capsys, text, check):
+    hang_from(text)
+    assert main(["doctor", str(tmp_path), "--json", "--seconds", "2"]) == 1
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    (fault,) = (one for one in findings if one["state"] == "fault")
+    assert (fault["check"], fault["detail"][:9]) == (check, "no answer")
+
+
+def test_status_says_that_it_waits(monkeypatch, capsys):
+    monkeypatch.setattr(base, "NOTICE_SECONDS", 0.0)
+    main(["status", str(RUN)])
+    assert "still waiting for the store" in capsys.readouterr().err
