@@ -146,3 +146,19 @@ def test_a_mount_that_forbids_deleting_fails_at_deletes_and_not_at_puts(tmp_path
         assert creates_once(tmp_path)
         with pytest.raises(PermissionError, match=r"while deleting.*must allow deleting"):
             asyncio.run(FilesystemMailbox(tmp_path).delete(["a/b"]))
+
+
+@pytest.mark.parametrize("folder", ["run", "MyDrive/run"])
+def test_a_mounted_drive_may_lose_the_run_of_one_machine(tmp_path, monkeypatch, folder):
+    mount(monkeypatch, tmp_path, "fuse.rclone remote:")
+    (caution,) = asyncio.run(FilesystemMailbox(tmp_path / folder).cautions())
+    assert "the run may be lost, even with one machine" in caution.detail
+    assert "alone" not in caution.advice
+
+
+@pytest.mark.parametrize("seconds", ["1e-9", "100"])
+def test_the_doctor_warns_of_a_mount_once_even_out_of_time(tmp_path, monkeypatch, capsys, seconds):
+    mount(monkeypatch, tmp_path, "fuse.rclone remote:")
+    monkeypatch.setattr(checks, "RACES", 0)
+    main(["doctor", str(tmp_path), "--seconds", seconds, "--keys=1", "--large=1", "--samples=1"])
+    assert capsys.readouterr().out.count("rclone mounts this folder") == 1

@@ -36,6 +36,7 @@ from gradientmail.commands.examining import (
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted
 from gradientmail.exchange.nearby import other_runs
+from gradientmail.mailbox.filesystem.synchronized import synchronized_cautions
 from gradientmail.mailbox.urls import open_with_key, path_of
 from gradientmail.memory.budget import Budget, broken_link, default_folder, estimate
 from gradientmail.memory.machine import IN_MEMORY, available_memory, file_system
@@ -311,10 +312,21 @@ def _with_surroundings(report: Report, url: str) -> Report:
     """``report`` with warnings about a folder's surroundings, if the folder answers in time."""
     findings = list(report.findings)
     with suppress(TimeoutError):
+        if all(one.check != "synchronized" for one in findings):  # the checks may have ended early
+            findings += interruptibly(partial(_synchronized, url), FOLDER_SECONDS)
         if near := interruptibly(partial(other_runs, url), FOLDER_SECONDS):
             advice = "pass that address if you mean that run"
             findings.append(Finding("other runs", "warning", near, advice))
     return replace(report, findings=tuple(findings))
+
+
+def _synchronized(url: str) -> list[Finding]:
+    """A warning if ``url`` is a synchronized folder, or lies in a mounted bucket or drive."""
+    with suppress(OSError):
+        if (name := path_of(url)) is not None:
+            cautions = synchronized_cautions(str(_existing(Path(name).absolute())))
+            return [Finding(one.subject, "warning", one.detail, one.advice) for one in cautions]
+    return []
 
 
 def _remove_if_empty(folders: list[Path]) -> None:

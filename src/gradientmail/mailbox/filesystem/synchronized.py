@@ -1,4 +1,4 @@
-"""Detects synchronized folders and cloud mounts, where create-once fails between machines."""
+"""Detects synchronized folders and cloud mounts, where create-once fails."""
 
 import re
 from collections.abc import Sequence
@@ -61,21 +61,21 @@ def synchronized_by(folder: str) -> str | None:
 
 def synchronized_cautions(folder: str) -> Sequence[Caution]:
     """A warning if a program copies ``folder`` between machines, or mounts it from a cloud."""
-    if program := synchronized_by(folder):
-        cause = f"{program} copies this folder between machines: nodes on several of them"
-        advice = "use a bucket, or a folder on a network mount"
-    elif program := cloud_mount(folder):
-        cause = (
-            f"{program} mounts this folder from a bucket or a cloud drive: nodes on two machines"
+    if program := cloud_mount(folder):  # first, since a mounted drive may look synchronized too
+        detail = (
+            f"{program} mounts this folder from a bucket or a cloud drive: the run may be lost, "
+            "even with one machine, because files may never be uploaded or may be created twice"
         )
-        advice = "open a bucket directly (s3://bucket/prefix), or use a folder on NFS or SMB"
+        advice = (
+            "open a bucket directly (s3://bucket/prefix), or use a folder on a local disk, NFS or "
+            "SMB"
+        )
+    elif program := synchronized_by(folder):
+        detail = (
+            f"{program} copies this folder between machines: nodes on several of them can create "
+            "one object at the same time, rounds are committed twice, and work is lost"
+        )
+        advice = "use a bucket, a folder on a network mount, or one that is not synchronized"
     else:
         return ()
-    return (
-        Caution(
-            "synchronized",
-            f"{cause} can create one object at the same time, rounds are committed twice, and "
-            "work is lost",
-            f"{advice}; one machine alone may use this folder",
-        ),
-    )
+    return (Caution("synchronized", detail, advice),)
