@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import gradientmail as gm
-from gradientmail.commands.checks import Examination, create_once
+from gradientmail.commands.checks import Examination, create_once, many_keys
 from gradientmail.commands.examining import Extent, _tried, cleaned, examine
 from gradientmail.mailbox.base import Caution
 from gradientmail.testing.virtual_time import run_virtual
@@ -95,3 +95,15 @@ def test_the_cleanup_goes_on_for_as_long_as_objects_disappear(deleted, left):
     findings, names = run_virtual(main, limit_seconds=200)
     assert len(names) == left
     assert [one.detail.split(" below")[0] for one in findings] == [f"{left} objects"] * bool(left)
+
+
+def test_many_keys_do_not_mean_as_many_tasks_to_cancel():
+    tasks = []
+
+    class Counting(gm.MemoryMailbox):
+        async def put_if_absent(self, key, data, /):
+            tasks.append(len(asyncio.all_tasks()))
+            return await super().put_if_absent(key, data)
+
+    run_virtual(lambda: many_keys(Examination([Counting()] * 2), 300))
+    assert max(tasks) < 40

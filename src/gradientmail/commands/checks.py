@@ -292,13 +292,13 @@ async def ordered(store: Examination) -> str:
 async def many_keys(store: Examination, count: int) -> str:
     """A listing of several pages is complete, and one call can delete all of its keys."""
     names = [f"many/{number:05d}" for number in range(count)]
-    turn = asyncio.Semaphore(AT_ONCE)
+    unwritten = iter(names)
 
-    async def put(name: str) -> None:
-        async with turn:
+    async def write() -> None:
+        for name in unwritten:
             await store.put(name, b"")
 
-    await asyncio.gather(*map(put, names))
+    await asyncio.gather(*(write() for _ in range(AT_ONCE)))
     _same(await store.list("many/"), names, f"of {count} keys")
     _same(await store.list("many/", after=names[count // 2]), names[count // 2 + 1 :], "of half")
     await store.delete([*names, "many/that was never there"])
