@@ -195,9 +195,8 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.StoreOverdue(operation="get", seconds=60.0),
         (
-            "the mailbox has not answered a get for 60 s, so this node's rounds may stand still. "
-            "It goes on when the answer comes. Check the network and, if the mailbox is a mounted "
-            "folder, the mount's server"
+            "the mailbox has not answered a get for 60 s. The exchange goes on when the answer "
+            "comes. Check the network and, if the mailbox is a mounted folder, the mount's server"
         ),
     ),
     (

@@ -8,6 +8,7 @@ from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.events import MailboxCaution, log_events
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.layout import BLOBS
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
@@ -68,7 +69,7 @@ def _load(
             "this model is in an open session, which keeps it aligned by itself; align a copy of "
             "it (copy.deepcopy), or close the session first"
         )
-    store = Store(mailbox, "gradientmail-align")
+    store = Store(mailbox, "gradientmail-align", slow_prefixes=(BLOBS,))
     try:
         exchange = Exchange(store.mailbox, offload=store.hash, take=backend.pool().take)
         found = in_the_runs_names(

@@ -2,9 +2,11 @@
 
 import asyncio
 
+import numpy as np
 import pytest
 from tests.node.worlds import World
 
+import gradientmail as gm
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.testing.virtual_time import run_virtual
@@ -40,3 +42,16 @@ def test_a_hanging_call_is_reported_at_growing_intervals(monkeypatch):
 @pytest.mark.parametrize(("prefix", "seconds"), [("blobs/", 300), ("snapshots/", 55)])
 def test_a_long_transfer_or_a_short_hang_is_not_reported(prefix, seconds, monkeypatch):
     assert overdue_after_a_hang(prefix, seconds, monkeypatch) == []
+
+
+def test_align_reports_a_hanging_call_too(monkeypatch, caplog):
+    class Hanging(MemoryMailbox):
+        async def get(self, key):
+            for _ in range(200):
+                if "has not answered" not in caplog.text:
+                    await asyncio.sleep(0.01)
+            return await super().get(key)
+
+    monkeypatch.setattr("gradientmail.mailbox.overdue.TICK_SECONDS", 0.001)
+    assert gm.align({"w": np.zeros(2, "f")}, Hanging()) == -1
+    assert "the mailbox has not answered a get" in caplog.text

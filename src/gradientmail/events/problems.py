@@ -394,9 +394,9 @@ class StoreOverdue(Event):
 
     def __str__(self) -> str:
         return (
-            f"the mailbox has not answered a {self.operation} for {self.seconds:.0f} s, so this "
-            "node's rounds may stand still. It goes on when the answer comes. Check the network "
-            "and, if the mailbox is a mounted folder, the mount's server"
+            f"the mailbox has not answered a {self.operation} for {self.seconds:.0f} s. The "
+            "exchange goes on when the answer comes. Check the network and, if the mailbox is a "
+            "mounted folder, the mount's server"
         )
 
 

@@ -32,23 +32,23 @@ class OverdueMailbox(WrappedMailbox):
         mailbox: Mailbox,
         *,
         clock: Clock,
-        slow_prefix: str,
+        slow_prefixes: tuple[str, ...],
         on_overdue: Callable[[Operation, float], None],
     ) -> None:
         """``on_overdue`` gets the call's operation, and the seconds for which it has waited.
 
-        Calls on keys that start with ``slow_prefix`` may take any time, and are never reported.
+        Calls on keys that start with one of ``slow_prefixes`` may take any time.
         """
         super().__init__(mailbox)
         self._clock = clock
-        self._slow_prefix = slow_prefix
+        self._slow_prefixes = slow_prefixes
         self._on_overdue = on_overdue
         self._waiting: dict[_Waiting, None] = {}  # oldest first
         self._is_ticking = False
 
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         """Make the call, and track it until it ends."""
-        if call.key.startswith(self._slow_prefix):
+        if call.key.startswith(self._slow_prefixes):
             return await act()
         waiting = _Waiting(call.operation)
         self._waiting[waiting] = None

@@ -138,7 +138,7 @@ class Node:
         watched = OverdueMailbox(
             mailbox,
             clock=clock,
-            slow_prefix=layout.BLOBS,
+            slow_prefixes=(layout.BLOBS,),
             on_overdue=lambda call, wait: announce(StoreOverdue(operation=call, seconds=wait)),
         )
         return RetryingMailbox(
