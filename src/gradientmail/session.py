@@ -35,7 +35,6 @@ from gradientmail.node.node import Settings
 from gradientmail.ranks.membership import connect, suggest_group
 from gradientmail.runtime import open_sessions
 from gradientmail.training.learner import Outlook
-from gradientmail.training.untrained import UntrainedCheck
 
 if TYPE_CHECKING:
     from gradientmail.ranks.rank import Call
@@ -91,7 +90,6 @@ class Session:
 
     _has_host = False
     """Whether this process runs the node. In a group only the first rank does."""
-    _untrained: UntrainedCheck | None = None
     _closed = False
     _closing_thread: int | None = None
     _closed_because = "this session is closed; make a new Session to keep training"
@@ -180,8 +178,8 @@ class Session:
         atexit.register(self._abandon)
         open_sessions.opened(self)
         if self._has_host:
-            self._untrained = self._host.untrained
             self._host.warn_about_model(buffers)
+        self._checks_untrained = self._has_host and self._host.untrained.is_pending
 
     # Training
 
@@ -211,8 +209,9 @@ class Session:
         if loss is not None or metrics is not None:
             self._note(numbers_of(loss, metrics))
         self._step(samples)
-        if self._untrained is not None and self._untrained.is_pending:
-            self._untrained.step(self._own, resumed=self._host.learner.resumed_at > 0)
+        if self._checks_untrained:
+            self._host.untrained.step(self._own, resumed=self._host.learner.resumed_at > 0)
+            self._checks_untrained = self._host.untrained.is_pending
 
     @property
     def learner_id(self) -> str:
