@@ -162,3 +162,21 @@ def test_the_doctor_warns_of_a_mount_once_even_out_of_time(tmp_path, monkeypatch
     monkeypatch.setattr(checks, "RACES", 0)
     main(["doctor", str(tmp_path), "--seconds", seconds, "--keys=1", "--large=1", "--samples=1"])
     assert capsys.readouterr().out.count("rclone mounts this folder") == 1
+
+
+def test_another_users_fuse_mount_is_named_and_not_the_folder_above_it(tmp_path, monkeypatch):
+    mount = tmp_path / "mount"
+
+    def closed(real):
+        def call(path, *more, **options):
+            if str(path).startswith(str(mount)):
+                raise PermissionError(errno.EACCES, "Permission denied", str(path))
+            return real(path, *more, **options)
+
+        return call
+
+    for name in ("stat", "lstat", "mkdir"):
+        monkeypatch.setattr(os, name, closed(getattr(os, name)))
+    with pytest.raises(PermissionError, match="allow_other") as caught:
+        FilesystemMailbox(mount / "runs/x")
+    assert f"cannot access {mount}." in str(caught.value)

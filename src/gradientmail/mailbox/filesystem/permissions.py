@@ -47,12 +47,19 @@ def refuse_closed_ancestor(root: str, visible: str) -> None:
     try:
         os.lstat(root)
     except OSError as error:
-        if error.errno == errno.EACCES:
+        if error.errno != errno.EACCES:
+            return
+        reason = (
+            f"this user cannot enter {visible}, and a mailbox is opened by its absolute path: "
+            "give this user execute permission on that folder, or use a folder outside it"
+        )
+        if os.path.isdir(os.path.join(visible, ".")):  # it is open, so the obstacle lies inside
+            name = os.path.relpath(root, visible).partition(os.sep)[0]
             reason = (
-                f"this user cannot enter {visible}, and a mailbox is opened by its absolute path: "
-                "give this user execute permission on that folder, or use a folder outside it"
+                f"this user cannot access {os.path.join(visible, name)}. If another user has "
+                "mounted it with FUSE, such as with sshfs, mount it with -o allow_other"
             )
-            raise PermissionError(errno.EACCES, reason, root) from None
+        raise PermissionError(errno.EACCES, reason, root) from None
 
 
 def withheld(root: str, probe: str) -> int:
