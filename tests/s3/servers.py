@@ -138,17 +138,24 @@ def await_answer(endpoint: str, process: "subprocess.Popen[bytes]", log: Path) -
 def moto() -> Generator[str]:
     """Run moto's server in a thread; its endpoint."""
     from moto import backends
+    from moto.s3.models import S3Backend
     from moto.s3.responses import S3Response
     from moto.server import ThreadedMotoServer
 
     # moto checks for an object and then creates it, so two threads could both win a race.
-    lock, put_object = threading.Lock(), S3Response.put_object
+    # It also answers 500 if a key appears or disappears while it lists the bucket.
+    lock = threading.RLock()
 
-    def put_in_turn(self):
-        with lock:
-            return put_object(self)
+    def in_turn(method):
+        def locked(*arguments, **options):
+            with lock:
+                return method(*arguments, **options)
 
-    S3Response.put_object = put_in_turn
+        return locked
+
+    S3Response.put_object = in_turn(S3Response.put_object)
+    for name in ("put_object", "delete_object", "list_objects"):
+        setattr(S3Backend, name, in_turn(getattr(S3Backend, name)))
 
     # moto would list its own folders for every request.
     services = tuple(backends.list_of_moto_modules())
