@@ -1,17 +1,20 @@
 """A mount that stops answering: the doctor says so, and Ctrl-C ends every command."""
 
+import asyncio
 import json
 import os
 import signal
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import pytest
 
 from gradientmail import FilesystemMailbox
 from gradientmail.commands import base, checks, doctor, main
+from gradientmail.commands.base import complete
 
 RUN = Path(__file__).parents[1] / "golden/f32-default"
 HANGING = """
@@ -103,3 +106,23 @@ def test_status_says_that_it_waits(monkeypatch, capsys):
     monkeypatch.setattr(base, "NOTICE_SECONDS", 0.0)
     main(["status", str(RUN)])
     assert "still waiting for the store" in capsys.readouterr().err
+
+
+def test_ctrl_c_is_noticed_although_it_does_not_interrupt_the_loops_wait():
+    """That happens if another thread gets the signal, or if it comes just before the wait."""
+    ended, gave_up = threading.Event(), threading.Event()
+
+    def hang():
+        time.sleep(0.1)  # until the loop waits
+        signal.pthread_kill(threading.get_ident(), signal.SIGINT)
+        if not ended.wait(20):
+            gave_up.set()
+
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            complete(asyncio.to_thread(hang))
+        assert not gave_up.is_set()
+    finally:
+        signal.signal(signal.SIGINT, before)
+        ended.set()

@@ -44,6 +44,9 @@ UNREACHED = "check the address, that the store is up, and what its own log says"
 NOTICE_SECONDS = 10.0
 """A command prints ``WAITING`` if a step that should be quick has taken this many seconds."""
 WAITING = "gradientmail: still waiting for the store; Ctrl-C ends the command"
+WAKE_SECONDS = 0.2
+"""An idle command wakes at intervals of this many seconds. Python handles Ctrl-C only while it
+runs, and a signal that comes just before the loop starts to wait does not end that wait."""
 
 PROGRESS_SECONDS = 0.5
 
@@ -82,6 +85,11 @@ def complete[T](work: Coroutine[Any, Any, T], *, quick: bool = False) -> T:
     with asyncio.Runner() as runner:
         loop = runner.get_loop()
         loop.set_default_executor(Lanes(16, "gradientmail-command"))
+
+        def wake() -> None:
+            loop.call_later(WAKE_SECONDS, wake)
+
+        wake()
         if quick:
             loop.call_later(NOTICE_SECONDS, partial(print, WAITING, file=sys.stderr, flush=True))
         return runner.run(work)
