@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from gradientmail.events.reporting import is_due
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, Operation, WrappedMailbox
 from gradientmail.runtime.clock import Clock
@@ -68,5 +69,5 @@ class OverdueMailbox(WrappedMailbox):
         for waiting in self._waiting:
             waiting.ticks += 1
         oldest = next(iter(self._waiting))
-        if oldest.ticks >= FIRST_TICKS and oldest.ticks.bit_count() == 1:
+        if is_due(oldest.ticks, FIRST_TICKS):
             self._on_overdue(oldest.operation, oldest.ticks * TICK_SECONDS)
