@@ -366,7 +366,7 @@ SENTENCES: list[tuple[Event, str]] = [
         events.NothingShared(learner="a", steps=1, every=13, fragments=4, of=4),
         (
             "no round includes the 1 step of a: that training is dropped, and the model is reset "
-            "to the run's parameters. A round exchanges one fragment, is due every 13 steps and "
+            "to the run's parameters. A round exchanges one fragment, is due within 13 steps and "
             "takes some tenths of a second; train longer, or pass flush_on_close=True to DiLoCo. "
             "If its snapshots came too late for the rounds, raise quorum_size"
         ),
@@ -376,7 +376,7 @@ SENTENCES: list[tuple[Event, str]] = [
         (
             "for 2 of 4 fragments, no round includes the 30 steps of a: that training is dropped, "
             "and the model is reset to the run's parameters. A round exchanges one fragment, is "
-            "due every 13 steps and takes some tenths of a second; train longer, or pass "
+            "due within 13 steps and takes some tenths of a second; train longer, or pass "
             "flush_on_close=True to DiLoCo. "
             "If its snapshots came too late for the rounds, raise quorum_size"
         ),
@@ -436,7 +436,7 @@ def test_a_long_list_of_tensors_is_cut() -> None:
     beyond = events.ParametersNotFinite(tensors=names[:2], round=1, beyond=names[:1])
     assert str(beyond).startswith(
         "round 1: not finite: 1 tensor (t1); the delta of 1 tensor (t0) was not finite, or beyond "
-        "the range of delta_dtype; no delta was published"
+        "the range of delta_dtype; the snapshot counts no steps"
     )
     only = events.ParametersNotFinite(tensors=("w",), round=1, beyond=("w",))
     assert str(only).startswith("round 1: the delta of 1 tensor (w) was not finite, or beyond")

@@ -10,10 +10,12 @@ from pathlib import Path
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.errors import SchemaMismatch
+from gradientmail.events import Callback, StoreOverdue, log_events
 from gradientmail.exchange.compression import require_zstandard
 from gradientmail.exchange.layout import check_learner_id, default_learner_id
 from gradientmail.exchange.records import MOST_METRICS, is_metric
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.overdue import reported_if_overdue
 from gradientmail.mailbox.typos import warn_of_typos
 from gradientmail.mailbox.urls import open_mailbox
 from gradientmail.memory.budget import Where
@@ -133,10 +135,16 @@ def options_for(schema: Schema) -> DiLoCo:
     return DiLoCo(sync_every=100, fragments=min(8, len(schema)), sync_warmup=10)
 
 
-def store_at(mailbox: Mailbox | str | Path, *, create: bool = True) -> Mailbox:
-    """Return ``mailbox`` if it is a store, or open it if it is an address; else ``TypeError``."""
+def store_at(
+    mailbox: Mailbox | str | Path, *, create: bool = True, announce: Callback = log_events
+) -> Mailbox:
+    """Return ``mailbox`` if it is a store, or open it if it is an address; else ``TypeError``.
+
+    If opening hangs, as on a mount whose server is away, ``announce`` gets ``StoreOverdue``.
+    """
     if isinstance(mailbox, str | Path):
-        return open_mailbox(mailbox, create=create)
+        with reported_if_overdue(lambda s: announce(StoreOverdue(operation="open", seconds=s))):
+            return open_mailbox(mailbox, create=create)
     if isinstance(mailbox, type):
         raise TypeError(f"mailbox must be a store, not the class {mailbox.__name__}: call it")
     if not isinstance(mailbox, Mailbox):

@@ -34,6 +34,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.node import Settings
 from gradientmail.ranks.membership import connect, suggest_group
 from gradientmail.runtime import open_sessions
+from gradientmail.runtime.loop_thread import is_background_thread
 from gradientmail.training.learner import Outlook
 
 if TYPE_CHECKING:
@@ -124,7 +125,7 @@ class Session:
             learner_id = self._rank.link.members.learner_id
 
         def join() -> tuple[str, DiLoCo]:
-            store = store_at(mailbox)
+            store = store_at(mailbox, announce=self._announce)
             self.opened_at = mailbox, store
             check_arguments(algorithm, compression, backend)
             times = poll_interval, lease_every, lease_timeout
@@ -428,4 +429,7 @@ class Session:
             is_intended = is_success or kind is GeneratorExit
             if is_intended and self._has_host and not self._closed:
                 self._host.warn_of_skipped_flush()
-            self._drop(error)
+            if is_background_thread():  # the garbage collector closes a generator on any thread
+                threading.Thread(target=self._drop, args=(error,), daemon=True).start()
+            else:
+                self._drop(error)

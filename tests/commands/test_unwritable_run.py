@@ -26,9 +26,11 @@ def run(tmp_path):
 def close(monkeypatch):
     """Makes a folder that counts as unwritable, even for root."""
     closed, access = set(), os.access
-    monkeypatch.setattr(
-        os, "access", lambda path, *a, **k: Path(path) not in closed and access(path, *a, **k)
-    )
+
+    def allowed(path, mode, **options):
+        return not (Path(path) in closed and mode & os.W_OK) and access(path, mode, **options)
+
+    monkeypatch.setattr(os, "access", allowed)
 
     def add(folder):
         folder.mkdir(parents=True, exist_ok=True)
@@ -80,3 +82,20 @@ def test_a_joining_session_says_so(tmp_path, close, caplog):
                 break
             time.sleep(0.01)
     assert "this user cannot write" in caplog.text
+
+
+@pytest.mark.parametrize("folder", [layout.UNITS, layout.BARRIERS])
+def test_the_folders_of_queues_and_barriers_get_a_warning(run, close, folder):
+    close(run / folder)
+    (caution,) = cautions(run)
+    assert "so its queues or barriers cannot" in caution.detail
+    assert not caution.blocks_run
+
+
+@pytest.mark.parametrize("pattern", ["blobs/init", "blobs/init/000", "blobs/*/*/*.safetensors"])
+def test_parameters_that_this_user_cannot_read_are_a_fault(run, monkeypatch, pattern):
+    closed, access = max(run.glob(pattern)), os.access
+    monkeypatch.setattr(os, "access", lambda p, *a, **k: Path(p) != closed and access(p, *a, **k))
+    (caution,) = cautions(run)
+    assert caution.detail.startswith(f"this user cannot read {closed}, so")
+    assert caution.blocks_run

@@ -258,6 +258,25 @@ def test_uploads_slower_than_rounds_are_told_where_they_are_the_cause() -> None:
     run_virtual(main, limit_seconds=1000)
 
 
+class Unreadable(WrappedMailbox):
+    async def around(self, call, act):
+        if call.operation == "get" and call.key.startswith("blobs/rounds/"):
+            raise PermissionError(call.key)
+        return await act()
+
+
+def test_a_node_that_cannot_read_commits_gets_no_advice_on_its_pace() -> None:
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
+        reads, blind = world.node("a"), world.node("b", wrap=Unreadable)
+        await asyncio.gather(life(reads, 100), life(blind, 100))
+        assert happened(blind, LearnerMissing)[0].why.startswith("it cannot read the commits")
+        for node in (reads, blind):
+            await node.kill()
+
+    run_virtual(main, limit_seconds=1000)
+
+
 def sick(model: object, local_step: int) -> None:
     assert isinstance(model, torch.nn.Module)
     with torch.no_grad():

@@ -1,6 +1,8 @@
 """A store that hangs raises no error, so the node has to notice its silence."""
 
 import asyncio
+import os
+import time
 
 import numpy as np
 import pytest
@@ -55,3 +57,19 @@ def test_align_reports_a_hanging_call_too(monkeypatch, caplog):
     monkeypatch.setattr("gradientmail.mailbox.overdue.TICK_SECONDS", 0.001)
     assert gm.align({"w": np.zeros(2, "f")}, Hanging()) == -1
     assert "the mailbox has not answered a get" in caplog.text
+
+
+@pytest.mark.parametrize("use", [lambda *both: gm.Session(*both).close(), gm.align])
+def test_a_mount_that_hangs_when_it_is_opened_is_reported(use, tmp_path, monkeypatch, caplog):
+    said, lexists = "the mailbox has not answered the call that opens it", os.path.lexists
+    waits = iter(range(500))
+
+    def hanging(path):
+        while said not in caplog.text and next(waits, None) is not None:
+            time.sleep(0.01)
+        return lexists(path)
+
+    monkeypatch.setattr("gradientmail.mailbox.overdue.TICK_SECONDS", 0.001)
+    monkeypatch.setattr(os.path, "lexists", hanging)
+    use({"w": np.zeros(2, "f")}, tmp_path)
+    assert said in caplog.text

@@ -269,3 +269,17 @@ def test_advice_names_the_cause(status, code, advice):
 
 def test_a_busy_key_service_is_retried():
     assert meaning_of(answer(400, "KMS.ThrottlingException")) is Meaning.UNAVAILABLE
+
+
+@pytest.mark.parametrize(
+    ("alert", "kind"),
+    [
+        ("TLSV13_ALERT_CERTIFICATE_REQUIRED", MailboxRefused),
+        ("SSLV3_ALERT_HANDSHAKE_FAILURE", MailboxUnavailable),
+    ],
+)
+def test_a_handshake_that_lacks_a_client_certificate_is_explained(alert, kind) -> None:
+    error = botocore.exceptions.SSLError(endpoint_url="https://x", error=OSError(f"[SSL: {alert}]"))
+    shown = translate(error, "getting 'a'", answered=False)
+    assert type(shown) is kind
+    assert "wants a client certificate" in str(shown)

@@ -153,8 +153,12 @@ def test_a_barrier_at_the_address_of_a_session_outlasts_a_proxys_page(proxy, pre
         "Client sent an HTTP request to an HTTPS server.\n",
         "<html>\n<head><title>400 The plain HTTP request was sent to HTTPS port</title></head><hr>",
         "<html><title>400 The plain HTTP request was sent to HTTPS port</title></html>",
+        (
+            "<html><title>400 Bad Request</title><p>Your browser sent a request.<br />\n"
+            "Reason: You're speaking plain HTTP to an SSL-enabled server port.<br />\n</p></html>"
+        ),
     ],
-    ids=["go", "nginx", "well-formed"],
+    ids=["go", "nginx", "well-formed", "apache"],
 )
 def test_a_server_that_expects_tls_is_understood(proxy, box, body):
     proxy.decide = lambda _: Fault("answer", 400, body=body, headers=HTML * ("<" in body))
@@ -184,3 +188,10 @@ def test_stop_works_on_a_store_without_conditions(proxy, prefix):
     )
     gm.Session({"w": np.zeros(2, np.float32)}, box).close()
     assert main(["stop", f"s3://{BUCKET}/{prefix}?endpoint={proxy.endpoint}&region=us-east-1"]) == 0
+
+
+def test_a_proxy_that_wants_a_client_certificate_is_understood(proxy, box):
+    body = "<html><title>400 No required SSL certificate was sent</title><hr>"
+    proxy.decide = lambda _: Fault("answer", 400, body=body, headers=HTML)
+    with pytest.raises(MailboxRefused, match=r"answered 400 \(400 No.*wants a client certificate"):
+        asyncio.run(box.get("a"))

@@ -869,3 +869,32 @@ def test_an_exit_with_an_array_as_its_message_ends_the_session() -> None:
         sys.exit(torch.ones(2))
     with pytest.raises(gm.SessionClosed):
         session.step(samples=1)
+
+
+def test_a_generator_that_is_collected_on_the_background_thread_ends_its_session() -> None:
+    box, held, before = gm.MemoryMailbox(), [], set(threading.enumerate())
+
+    def release(event):
+        if isinstance(event, events.SnapshotPublished):
+            until(lambda: not held or not held[0].gi_running)
+            held.clear()
+
+    def steps():
+        with gm.Session(
+            net(), box, algorithm=gm.DiLoCo(1), callbacks=[release], **QUICK
+        ) as session:
+            yield session.step(samples=1)
+
+    held.append(steps())
+    next(held[0])
+    until(lambda: not held and set(threading.enumerate()) <= before)
+    assert not list(layout.beats_among(asyncio.run(box.list(layout.LEASES))))
+
+
+def test_a_session_that_begins_while_the_program_ends_says_what_to_do(monkeypatch) -> None:
+    def refuse(_):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    with pytest.raises(RuntimeError, match="have the main thread join the threads that train"):
+        gm.Session(net(), "memory://ending")

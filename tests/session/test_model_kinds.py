@@ -24,6 +24,7 @@ from tests.session.models import (
 from torch import nn
 from torch.distributed import destroy_process_group, init_process_group
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import prune
 
 import gradientmail as gm
 from gradientmail import events
@@ -302,6 +303,23 @@ def test_another_set_of_parameters_during_a_run_is_an_error_that_says_so(
         assert "before the session" in str(caught.value)
     with pytest.raises(ValueError, match=said), joined:  # leaves at once
         joined.step(samples=1)
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        (lambda model: prune.l1_unstructured(model.up, "weight", 0.5), "renamed.* as pruning"),
+        (lambda model: model.up.to("meta"), "offload weights only after the session"),
+        (remove, "removed from the model"),
+    ],
+)
+def test_only_a_replaced_parameter_gets_the_advice_to_copy_in_place(change, said) -> None:
+    model = Adapted(0)
+    joined = session(gm.MemoryMailbox(), model)
+    change(model)
+    with pytest.raises(ValueError, match=said) as caught, joined:
+        count(joined)
+    assert "assign=True" not in str(caught.value)
 
 
 def test_what_is_frozen_only_within_a_step_and_frozen_additions_are_no_error() -> None:

@@ -38,7 +38,7 @@ class ParametersNotFinite(Event):
             delta = f"the delta of {_shown(self.beyond)} was not finite"
             parts.append(f"{delta}, or beyond the range of delta_dtype")
         restored = (
-            f"round {self.round}: {'; '.join(parts)}; no delta was published, and "
+            f"round {self.round}: {'; '.join(parts)}; the snapshot counts no steps, and "
             "the last committed values are back"
         )
         if sick and self.averaged == self.tensors:
@@ -345,8 +345,9 @@ class NothingShared(Event):
         if self.flushes:
             return late
         return (
-            f"A round exchanges one fragment, is due every {counted(self.every, 'step')} and takes "
-            f"some tenths of a second; train longer, or pass flush_on_close=True to DiLoCo. {late}"
+            f"A round exchanges one fragment, is due within {counted(self.every, 'step')} and "
+            "takes some tenths of a second; train longer, or pass flush_on_close=True to DiLoCo. "
+            f"{late}"
         )
 
 
@@ -433,8 +434,9 @@ class StoreOverdue(Event):
     seconds: float
 
     def __str__(self) -> str:
+        call = "the call that opens it" if self.operation == "open" else f"a {self.operation}"
         return (
-            f"the mailbox has not answered a {self.operation} for {self.seconds:.0f} s. The "
+            f"the mailbox has not answered {call} for {self.seconds:.0f} s. The "
             "exchange goes on when the answer comes. Check the network and, if the mailbox is a "
             "mounted folder, the mount's server"
         )

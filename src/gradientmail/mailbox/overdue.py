@@ -1,6 +1,8 @@
 """Notices calls that hang. A mount whose server is away raises no error, but never answers."""
 
-from collections.abc import Awaitable, Callable
+import threading
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from gradientmail.events.reporting import is_due
@@ -12,6 +14,29 @@ TICK_SECONDS = 15.0
 """Waiting calls are checked at intervals of this many seconds."""
 FIRST_TICKS = 4
 """A call is first reported after this many whole intervals, and again when its wait has doubled."""
+
+
+@contextmanager
+def reported_if_overdue(on_overdue: Callable[[float], object]) -> Generator[None]:
+    """While the body blocks, call ``on_overdue`` with its wait in seconds, on another thread."""
+    ended = threading.Event()
+
+    def tick() -> None:
+        ticks = 0
+        while not ended.wait(TICK_SECONDS):
+            ticks += 1
+            if is_due(ticks, FIRST_TICKS):
+                on_overdue(ticks * TICK_SECONDS)
+
+    thread = threading.Thread(target=tick, name="gradientmail-opening", daemon=True)
+    with suppress(RuntimeError):  # the interpreter exits, and starts no more threads
+        thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        if thread.ident is not None:
+            thread.join(1.0)
 
 
 @dataclass(slots=True, eq=False)

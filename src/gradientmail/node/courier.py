@@ -186,6 +186,7 @@ class Courier:
             upload_seconds=self._upload_seconds,
             late=self.in_time < self._last_published < self._node.watch.next_round,
             idle=self._handoff.news and now - self._told_at > self._node.watch.round_seconds,
+            cannot_fetch=self.cannot_fetch,
         )
 
     # Publishing

@@ -32,6 +32,11 @@ WAKE_SECONDS = 0.2
 it runs, and a signal that comes just before a wait begins does not end that wait."""
 
 
+def is_background_thread() -> bool:
+    """Whether the caller is on one of this library's threads, which must not wait for a loop."""
+    return threading.current_thread().name.startswith("gradientmail-")
+
+
 class LoopThread:
     """A running event loop on a daemon thread."""
 
@@ -49,7 +54,17 @@ class LoopThread:
         self._process = os.getpid()
         self._made_on = threading.get_ident()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError as error:
+            self.loop.close()
+            if "interpreter shutdown" in str(error):
+                raise RuntimeError(
+                    "the program is ending, so Python starts no more background threads. "
+                    "Do this work before the exit: keep it out of atexit, and have the main thread "
+                    "join the threads that train"
+                ) from None
+            raise
 
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)

@@ -284,7 +284,8 @@ class TrainedSet:
         for place, table, key, parameter, trained in self._places:
             now = table.get(key)
             if now is not parameter:
-                raise ValueError(_replaced("parameter", place.name, now))
+                is_renamed = any(one is parameter for one in table.values())
+                raise ValueError(_replaced("parameter", place.name, now, is_renamed=is_renamed))
             if now.requires_grad is not trained and self._is_training:
                 raise ValueError(_switched(place.name, now.requires_grad))
         sizes = [list(map(len, tables)) for tables in self._tables]
@@ -373,10 +374,19 @@ def _switched(name: str, trained: bool) -> str:
     return f"the parameter {name!r} was {how} since the session began. {_BEFORE}"
 
 
-def _replaced(kind: Kind, name: str, now: Any) -> str:
+def _replaced(kind: Kind, name: str, now: Any, *, is_renamed: bool = False) -> str:
     how = "removed from the model" if now is None else "replaced by another tensor"
+    advice = "Copy values in place instead (model.load_state_dict without assign=True). "
+    if is_renamed:
+        return (
+            f"the {kind} {name!r} was renamed since the session began, as pruning and spectral "
+            f"norm do. {_BEFORE}"
+        )
+    if now is None:
+        advice = ""
+    elif now.is_meta:
+        advice = "It is on the meta device now: offload weights only after the session. "
     return (
         f"the {kind} {name!r} was {how} since the session began, and the exchange would go on "
-        "with the old one. Copy values in place instead (model.load_state_dict without "
-        "assign=True). " + _BEFORE
+        f"with the old one. {advice}{_BEFORE}"
     )

@@ -5,7 +5,7 @@ into the folders that one user's node creates there.
 """
 
 # This file avoids pathlib, which hides the individual system calls and their errno.
-# ruff: noqa: PTH101, PTH102, PTH104, PTH106, PTH112, PTH116, PTH118, PTH120
+# ruff: noqa: PTH101, PTH102, PTH104, PTH106, PTH112, PTH113, PTH116, PTH118, PTH120
 
 import errno
 import os
@@ -21,6 +21,10 @@ WRITTEN = ("rounds", "blobs")
 may hold millions of files."""
 WRITTEN_BELOW = ("snapshots", "claims", "leases", "blobs/rounds", "blobs/snapshots")
 """Nodes write into these folders of a run, and into every folder below them."""
+PATTERNS = ("units", "barriers")
+"""Queues and barriers write into these folders. A session does not need them."""
+READ_BELOW = ("blobs/init", "blobs/rounds")
+"""A joining node reads the files below these folders."""
 
 
 def make_root(root: str) -> None:
@@ -103,17 +107,33 @@ def make_folder(folder: str, own: str, more: int) -> None:
 
 
 def permission_cautions(root: str) -> Sequence[Caution]:
-    """A caution if this user cannot write into a folder of the run in ``root``. Writes nothing."""
-    closed = sorted(filter(_is_closed, _written_folders(root)), key=len)
-    if not closed:
-        return ()
-    more = f" and {len(closed) - 1} more of the run's folders" if closed[1:] else ""
-    detail = f"this user cannot write into {closed[0]}{more}, so its nodes cannot do their work"
+    """A caution if this user lacks access to a part of the run in ``root``. Writes nothing."""
     advice = (
         "give the whole run to this user (chown -R USER RUN), or share it with a group "
         f"({SHARE_RUN})"
     )
-    return (Caution("permissions", detail, advice, blocks_run=True),)
+    patterns = (os.path.join(root, name) for name in PATTERNS)
+    for paths, mode, verb, blocks_run in (
+        (_written_folders(root), os.R_OK | os.W_OK | os.X_OK, "write into", True),
+        (_read_paths(root), os.R_OK, "read", True),
+        (patterns, os.R_OK | os.W_OK | os.X_OK, "write into", False),
+    ):
+        if closed := sorted((one for one in paths if _is_closed(one, mode)), key=len):
+            kind = "files" if verb == "read" else "folders"
+            more = f" and {len(closed) - 1} more of the run's {kind}" if closed[1:] else ""
+            who = "nodes" if blocks_run else "queues or barriers"
+            detail = f"this user cannot {verb} {closed[0]}{more}, so its {who} cannot do their work"
+            return (Caution("permissions", detail, advice, blocks_run=blocks_run),)
+    return ()
+
+
+def _read_paths(root: str) -> Iterator[str]:
+    for name in READ_BELOW:
+        yield os.path.join(root, name)
+        for above, folders, files in os.walk(os.path.join(root, name)):
+            folders[:] = filter(str.isdigit, folders)
+            payloads = (one for one in files if ".safetensors" in one and one[0] != ".")
+            yield from (os.path.join(above, one) for one in (*folders, *payloads))
 
 
 def _written_folders(root: str) -> Iterator[str]:
@@ -124,14 +144,14 @@ def _written_folders(root: str) -> Iterator[str]:
             yield from (os.path.join(above, one) for one in folders)
 
 
-def _is_closed(folder: str) -> bool:
-    """Whether ``folder`` exists and this user lacks full access to it.
+def _is_closed(path: str, mode: int) -> bool:
+    """Whether ``path`` exists and this user lacks the access ``mode`` to it.
 
     It checks twice, since a live run deletes and recreates its folders.
     """
     effective = os.access in os.supports_effective_ids
     return all(
-        not os.access(folder, os.R_OK | os.W_OK | os.X_OK, effective_ids=effective)
-        and os.path.isdir(folder)
+        not os.access(path, mode, effective_ids=effective)
+        and (os.path.isdir(path) or (mode == os.R_OK and os.path.isfile(path)))
         for _ in range(2)
     )

@@ -60,7 +60,7 @@ def drop_error_namespace(response_dict: Any, **_: Any) -> None:
 
 
 def keep_words(response_dict: Any, parsed_response: Any, **_: Any) -> None:
-    """If an error's body is not S3's XML, use its title, JSON or first line as the message.
+    """If an error's body is not S3's XML, use its reason, title, JSON or first line as message.
 
     botocore would keep only the name of the status.
     """
@@ -72,6 +72,7 @@ def keep_words(response_dict: Any, parsed_response: Any, **_: Any) -> None:
         if text.startswith("{"):  # JSON, often on several lines
             text = " ".join(text.split())
         found = re.search(r"(?i)<title>([^<]+)" if "<" in text else r"(.+)", text)
+        found = re.search(r"(?m)^Reason: ([^<\n]+)", text) or found  # Apache's title omits it
         if found and (words := found[1].strip()).isprintable():
             error["Message"] = words
 

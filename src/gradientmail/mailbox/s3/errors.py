@@ -184,6 +184,11 @@ KEY_VARIABLE = "GRADIENTMAIL_SSE_CUSTOMER_KEY"
 """The environment variable from which the commands take an ``SSECustomerKey``."""
 NO_CHECKSUMS = 'request_checksums="when_required" (in a URL: checksums=when_required)'
 
+CLIENT_CERTIFICATE_ADVICE = (
+    "the server wants a client certificate, and S3Mailbox sends none: use an endpoint that needs "
+    "none, or a local proxy that adds it (such as stunnel)"
+)
+
 ADVICE_BY_WORDS = {
     "Object Lock": "the bucket has Object Lock, which wants a checksum with each write. If you "
     f"pass {NO_CHECKSUMS}, remove that; otherwise use a bucket without Object Lock",
@@ -214,9 +219,10 @@ ADVICE_BY_WORDS = {
         "addressing=virtual)",
     ),
     **dict.fromkeys(
-        ("HTTP request to an HTTPS server", "HTTP request was sent to HTTPS port"),
+        ("HTTP request to an HTTPS server", "sent to HTTPS port", "plain HTTP to an SSL-enabled"),
         "the server expects TLS: change the endpoint from http:// to https://",
     ),
+    "No required SSL certificate": CLIENT_CERTIFICATE_ADVICE,
     "explicit deny": "more permissions cannot override that denial: ask the policy's owner. If it "
     "demands encryption or an ACL, pass them as parameters (ServerSideEncryption=aws:kms)",
     "no VPC endpoint policy": "the policy of the VPC endpoint must allow this bucket",
@@ -296,6 +302,7 @@ TLS_ADVICE = {
     "WRONG_VERSION_NUMBER": (
         "the server answers without TLS: change the endpoint from https:// to http://"
     ),
+    "ALERT_CERTIFICATE_REQUIRED": CLIENT_CERTIFICATE_ADVICE,
 }
 """Advice on permanent TLS errors, by OpenSSL's names for them."""
 
@@ -380,6 +387,8 @@ def translate(error: Exception, doing: str, *, answered: bool) -> Exception:
         return (MailboxUnavailable if answered else MailboxRefused)(f"{said}; {advice}")
     if not answered and " at http://" in doing and type(error).__name__ in CLOSED:
         said += "; if the server expects TLS, change the endpoint from http:// to https://"
+    if not answered and "ALERT_HANDSHAKE_FAILURE" in said:  # TLS 1.2 gives no reason
+        said += f"; check the endpoint's host name. Or {CLIENT_CERTIFICATE_ADVICE}"
     if meaning in (Meaning.UNAVAILABLE, Meaning.CONFLICT, Meaning.DAMAGED, Meaning.ENDED):
         return MailboxUnavailable(said)
     return MailboxRefused(f"{said}; {_advice(error, meaning)}")
@@ -401,8 +410,9 @@ def _said(error: BaseException) -> str:
     words = " ".join(str(fields.get(name) or "") for name in ("Message", "Details")).strip()
     if len(words) > 2 * QUOTED_CHARACTERS:  # AWS puts the reason for a denial last
         words = f"{words[:QUOTED_CHARACTERS]}…{words[-QUOTED_CHARACTERS:]}"
+    named = "" if is_blocked or code in ("", str(status)) else f" {code}"
     who = "the answer is plain text with status" if is_blocked else "the store answered"
-    return f"{who} {status}" + ("" if is_blocked else f" {code}") + (f" ({words})" if words else "")
+    return f"{who} {status}{named}" + (f" ({words})" if words else "")
 
 
 def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:

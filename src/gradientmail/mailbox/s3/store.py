@@ -269,7 +269,7 @@ class S3Mailbox:
     # This process's threads and connections
 
     def _begin(self) -> "_Process":
-        lanes = Lanes(self._width, f"s3-{self.bucket}")
+        lanes = Lanes(self._width, f"gradientmail-s3-{self.bucket}")
         return _Process(os.getpid(), lanes, Requests(self.bucket, **self._options))
 
     def _here(self) -> "_Process":
