@@ -145,6 +145,38 @@ def test_link_that_landed_unheard_is_a_win(
     assert content(run(mailbox.get("key"))) == b"data"
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_sshfs_reports_a_lost_race_as_not_permitted(tmp_path, monkeypatch, is_deleted) -> None:
+    mailbox, real, lost = FilesystemMailbox(tmp_path), os.link, []
+
+    def link(source, target):
+        if lost:
+            return real(source, target)
+        lost.append(target)
+        if not is_deleted:
+            Path(target).write_bytes(b"theirs")
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    monkeypatch.setattr(placing.os, "link", link)
+    assert run(mailbox.put_if_absent("key", b"mine")) is is_deleted
+    assert content(run(mailbox.get("key"))) == (b"mine" if is_deleted else b"theirs")
+
+
+def test_older_sshfs_reports_an_existing_folder_as_not_permitted(tmp_path, monkeypatch) -> None:
+    real = os.mkdir
+
+    def mkdir(path):
+        if Path(path).is_dir():
+            raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+        real(path)
+
+    FilesystemMailbox(tmp_path)
+    monkeypatch.setattr(os, "mkdir", mkdir)
+    mailbox = FilesystemMailbox(tmp_path)
+    assert run(mailbox.put_if_absent("a/b/key", b"1"))
+    assert run(mailbox.put_if_absent("a/c/key", b"2"))
+
+
 def test_rename_that_landed_unheard_is_a_win(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -195,3 +195,12 @@ def test_a_proxy_that_wants_a_client_certificate_is_understood(proxy, box):
     proxy.decide = lambda _: Fault("answer", 400, body=body, headers=HTML)
     with pytest.raises(MailboxRefused, match=r"answered 400 \(400 No.*wants a client certificate"):
         asyncio.run(box.get("a"))
+
+
+def test_a_404_about_something_else_does_not_hide_an_object(proxy, box):
+    asyncio.run(box.put_if_absent("a", b"1"))
+    lost = Fault("answer", 404, "kms:KeyNotFound")
+    proxy.decide = lambda request: lost if request.path.endswith(("/a", "/b")) else None
+    with pytest.raises(MailboxRefused, match=r"404 kms:KeyNotFound.*encryption key cannot be used"):
+        asyncio.run(box.get("a"))
+    assert asyncio.run(box.get("b")) is None

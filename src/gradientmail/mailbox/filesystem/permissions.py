@@ -37,10 +37,20 @@ def make_root(root: str) -> None:
     if not os.path.isdir(above):
         make_root(above)
     with suppress(FileExistsError):
-        os.mkdir(root)
+        _make(root)
         if os.stat(above).st_mode & shared == shared:
             with suppress(OSError):  # some mounts have fixed modes
                 os.chmod(root, stat.S_IMODE(os.stat(root).st_mode) | os.stat(above).st_mode & 0o070)
+
+
+def _make(folder: str) -> None:
+    """Like ``os.mkdir``, but raise ``FileExistsError`` where older sshfs reports ``EPERM``."""
+    try:
+        os.mkdir(folder)
+    except PermissionError:
+        if os.path.isdir(folder):
+            raise FileExistsError(folder) from None
+        raise
 
 
 def refuse_closed_ancestor(root: str, visible: str) -> None:
@@ -90,7 +100,7 @@ def make_folder(folder: str, own: str, more: int) -> None:
     so that others never see the wrong permissions.
     """
     if not more:
-        os.mkdir(folder)
+        _make(folder)
         return
     os.mkdir(own)
     try:

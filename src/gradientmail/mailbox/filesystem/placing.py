@@ -23,6 +23,8 @@ type MakeFolder = Callable[[str], None]
 TRIES = 1000
 """A step that other writers can undo is tried at most this many times. Each retry means that
 another writer has made progress."""
+REFUSALS = 3
+"""``EPERM`` counts as a real refusal once a step has met it this many times."""
 
 
 def can_link(source: str) -> bool:
@@ -66,7 +68,11 @@ def link_once(source: str, target: str, make_folder: MakeFolder) -> bool:
 
     An error may hide a success. An NFS client that gets no answer repeats its request, and the
     server then finds the link that the first request made. The link count of ``source`` shows this.
+
+    SFTP has no error for an existing name, so sshfs reports ``EPERM``. If the name does not exist
+    after that, its object may have been deleted since, and the link is tried again.
     """
+    refusals = 0
     for _ in range(TRIES):
         try:
             os.link(source, target)
@@ -79,7 +85,11 @@ def link_once(source: str, target: str, make_folder: MakeFolder) -> bool:
                 return True
             if error.errno == errno.EEXIST:
                 return False
-            raise
+            if error.errno == errno.EPERM and os.path.lexists(target):
+                return False
+            refusals += 1
+            if error.errno != errno.EPERM or refusals == REFUSALS:
+                raise
         else:
             return True
     raise MailboxUnavailable(f"the folder of {target} is removed as fast as it is made")

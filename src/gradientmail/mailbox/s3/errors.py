@@ -35,7 +35,7 @@ class Meaning(Enum):
 
 
 NAMES = {
-    Meaning.MISSING: "NoSuchKey NoSuchVersion",
+    Meaning.MISSING: "NoSuchKey NoSuchVersion NoSuchObject NotFound ObjectNotFound not_found",
     Meaning.EXISTS: "PreconditionFailed",
     Meaning.CONFLICT: "ConditionalRequestConflict OperationAborted",
     Meaning.EMPTY: "InvalidRange",
@@ -161,7 +161,7 @@ ADVICE = {
         "the quota is used up: free space or raise it",
     ),
     **_all(
-        "KMS.DisabledException KMS.NotFoundException KMS.KMSInvalidStateException",
+        "KMS.DisabledException KMS.NotFoundException KMS.KMSInvalidStateException kms:KeyNotFound",
         "the encryption key cannot be used: enable it in KMS, or pass another SSEKMSKeyId",
     ),
     **_all(
@@ -342,6 +342,13 @@ def meaning_of(error: BaseException) -> Meaning | None:
     if quotes_header(error) or ("BotoCoreError" not in names and _is_from_credentials(error)):
         return Meaning.EXPIRED
     return next((CLASSES[name] for name in names if name in CLASSES), None)
+
+
+def is_unclear_404(error: BaseException) -> bool:
+    """Whether a 404 may concern something other than the object, such as its encryption key."""
+    code, status = code_of(error)
+    is_unknown = status == 404 and code not in ("", "404") and code not in CODES
+    return is_unknown or meaning_of(error) is Meaning.BARE_404
 
 
 def _may_lack_code(error: BaseException) -> bool:

@@ -24,6 +24,7 @@ from gradientmail.mailbox.s3.errors import (
     Meaning,
     asks_for_patience,
     code_of,
+    is_unclear_404,
     meaning_of,
     quotes_header,
     translate,
@@ -394,14 +395,14 @@ class Requests:
                 )
             except Exception as error:
                 meaning = meaning_of(error)
-                if meaning is Meaning.BARE_404 and Meaning.MISSING in expected:
-                    # Some stores answer a bare 404 for a missing object. A listing rules out a
-                    # proxy's 404, because the proxy would fail the listing too.
+                if Meaning.MISSING in expected and is_unclear_404(error):
+                    # Stores differ in their 404 for a missing object, so a listing decides. It
+                    # also rules out a proxy's 404, because the proxy would fail the listing too.
                     name = params["Key"]
-                    if name not in self.follow_up(partial(self.list_names, name, "")):
-                        meaning = Meaning.MISSING
-                    elif not last:
+                    is_listed = name in self.follow_up(partial(self.list_names, name, ""))
+                    if is_listed and not last:
                         continue  # the object may have been created since the request
+                    meaning = Meaning.REFUSED if is_listed else Meaning.MISSING
                 if meaning in expected:
                     self._answered = True
                     return meaning
