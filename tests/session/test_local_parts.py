@@ -444,3 +444,14 @@ def test_flushing_is_not_advised_to_a_session_that_flushes(caplog):
         model["a"][0], model["b"][0] = np.nan, 1
     assert "no round includes" in caplog.text
     assert "flush_on_close=True" not in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.script`")
+def test_a_scalar_that_starts_at_one_and_a_scripted_batch_norm_are_named_at_the_end():
+    model = torch.nn.Linear(2, 2)
+    model.scale = torch.nn.Parameter(torch.tensor(1.0), requires_grad=False)
+    assert statistics(model, lambda: model.scale.mul_(2)) == [("scale",)]
+    model = torch.nn.Linear(2, 2)
+    model.norm = torch.jit.script(torch.nn.BatchNorm1d(2).requires_grad_(False))
+    found = statistics(model, lambda: model.norm(torch.randn(4, 2)))
+    assert found == [("norm.running_mean", "norm.running_var")]

@@ -166,6 +166,11 @@ def _scripted_tables(where: str, module: Any) -> Any:
     )
 
 
+def is_scripted(module: Any) -> bool:
+    """Whether ``modules`` has yielded this as the stand-in for a scripted module."""
+    return isinstance(module, SimpleNamespace)
+
+
 def _inner(module: Any, wrappers: Wrappers) -> str | None:
     """The attribute that holds the wrapped module, or None if ``module`` is not a wrapper."""
     return next((attribute for kind, attribute in wrappers if isinstance(module, kind)), None)

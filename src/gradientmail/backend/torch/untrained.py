@@ -19,7 +19,7 @@ from gradientmail.backend.fingerprints import (
     sampled,
 )
 from gradientmail.backend.torch.chunks import Tensor, torch
-from gradientmail.backend.torch.names import Place, modules, places
+from gradientmail.backend.torch.names import Place, is_scripted, modules, places
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of
 
 type Sample = tuple[tuple[int, ...], dict[int, int], str]
@@ -75,7 +75,7 @@ def watch_saved(model: object, exchanged: Iterable[Place]) -> Callable[[], dict[
             for prefix, module in holders
             for key, tensor in module._buffers.items()  # noqa: SLF001
             if tensor is not None and prefix + key not in averaged
-            if key not in module._non_persistent_buffers_set  # noqa: SLF001
+            if is_scripted(module) or key not in module._non_persistent_buffers_set  # noqa: SLF001
             if prefix + key in first or not _TABLE.search(key)
         }
 
