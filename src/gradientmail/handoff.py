@@ -93,6 +93,8 @@ class Arrival:
     staged: Mapping[str, Array]
     origin: Origin | None = None
     """None if ``carry`` does not apply to this commit."""
+    merged: int = 0
+    """The learner's steps in earlier commits of the fragment, which this one has superseded."""
 
 
 @dataclass(slots=True)

@@ -3,7 +3,8 @@
 import hashlib
 import json
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 
 BITS = {"F32": 32, "F16": 16, "BF16": 16, "F8_E4M3": 8, "F8_E8M0": 8, "F4": 4}
@@ -40,6 +41,16 @@ class TensorSpec:
 
 type Schema = tuple[TensorSpec, ...]
 """The exchanged parameters of a run, sorted by name."""
+
+
+def is_spectral(buffer: str, names: Container[str]) -> bool:
+    """Whether a buffer is named as a vector of PyTorch's spectral norm, in either of its forms.
+
+    ``names`` holds the model's exchanged tensors, among which the normed weight must be.
+    """
+    if found := re.fullmatch(r"(.*parametrizations\.\w+\.)\d+\._[uv]", buffer):
+        return found[1] + "original" in names
+    return buffer.endswith(("_u", "_v")) and buffer[:-1] + "orig" in names
 
 
 def schema_digest(schema: Sequence[TensorSpec]) -> str:

@@ -405,7 +405,7 @@ def test_other_dtypes_are_errors_that_name_the_parameter(dtype: mx.Dtype) -> Non
 
 
 class Tied(nn.Module):
-    """An embedding that is the output layer, too, in one of the two wrong ways."""
+    """An embedding that is the output layer, too, through one module or one array."""
 
     def __init__(self, *, module: bool) -> None:
         super().__init__()
@@ -414,10 +414,9 @@ class Tied(nn.Module):
         self.head.weight = self.embed.weight
 
 
-@pytest.mark.parametrize("module", [False, True], ids=["one array", "one module"])
-def test_tied_arrays_are_refused_in_words_that_say_what_to_do(module: bool) -> None:
+def test_tied_arrays_are_refused_in_words_that_say_what_to_do() -> None:
     with pytest.raises(ValueError, match=r"'embed.weight' and 'head.weight' .*as_linear") as caught:
-        BACKEND.bind(Tied(module=module))
+        BACKEND.bind(Tied(module=False))
     assert "underscore" in str(caught.value)
 
 
@@ -466,3 +465,15 @@ def test_parameters_that_another_thread_has_not_evaluated_are_an_error_that_says
         with pytest.raises(RuntimeError) as caught:
             work()
         assert "mx.eval(model.parameters())" in "".join(caught.value.__notes__)
+
+
+def test_a_module_with_two_places_is_exchanged_once() -> None:
+    model, shared = nn.Module(), nn.Linear(2, 2, bias=False)
+    model.encoder, model.decoder = nn.Sequential(shared), nn.Sequential(shared)
+    parameters = MlxBackend().bind(model)
+    name = "encoder.layers.0.weight"
+    assert [spec.name for spec in parameters.schema] == [name]
+    assert parameters.trainable_names() == {name}
+    assert not parameters.fingerprints()
+    parameters.apply(parameters.stage({name: np.ones((2, 2), np.float32)}))
+    assert model.decoder(mx.ones(2)).tolist() == [2, 2]

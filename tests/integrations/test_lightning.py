@@ -195,6 +195,16 @@ def test_the_checkpoint_of_on_exception_checkpoint_has_the_state():
     assert torch.load(saver.ckpt_path)["callbacks"]["GradientMailCallback"]["local_step"] == 2
 
 
+def test_a_model_that_has_changed_still_gets_its_checkpoint_on_the_exception():
+    saver = OnExceptionCheckpoint("out")
+    grow = LambdaCallback(
+        on_train_batch_start=lambda _, module, *__: module.add_module("new", torch.nn.Linear(1, 1))
+    )
+    with pytest.raises(ValueError, match="was added since the session began"):
+        fitted(GradientMailCallback(RUN, **LOCKSTEP), grow, saver)
+    assert "new.weight" in torch.load(saver.ckpt_path)["state_dict"]
+
+
 def test_metrics_reach_tensorboard_and_wandb(wandb):
     with wandb.init() as run:
         loggers = [TensorBoardLogger("logs"), WandbLogger(experiment=run)]

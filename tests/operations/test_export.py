@@ -226,3 +226,23 @@ def test_all_chat_templates_are_copied_but_no_checkpoint(run, tmp_path):
         assert main(["export", str(run), str(out), "--like", str(like)]) == 0
         assert (out / "additional_chat_templates/tool_use.jinja").read_text() == text
     assert not (out / "checkpoint-5").exists()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
+@pytest.mark.parametrize(
+    "norm", [torch.nn.utils.spectral_norm, torch.nn.utils.parametrizations.spectral_norm]
+)
+def test_averaged_vectors_of_spectral_norm_have_length_one(tmp_path, norm, dtype) -> None:
+    model, fresh = (norm(torch.nn.Linear(3, 4)).to(dtype) for _ in range(2))
+    options = {"algorithm": gm.DiLoCo(1, overlap_steps=0), "buffers": "average", **QUICK}
+    wanted = {name: buffer.clone() for name, buffer in model.named_buffers()}
+    with gm.Session(model, tmp_path / "run", **options) as session:
+        for buffer in model.buffers():
+            buffer.mul_(0.5)  # as short as a mean of vectors that point apart
+        session.step(samples=1)
+    assert main(["export", str(tmp_path / "run"), str(tmp_path / "m.safetensors")]) == 0
+    for buffer in fresh.buffers():
+        buffer.zero_()  # as after to_empty
+    gm.align(fresh, tmp_path / "run", buffers="average")
+    for found in (load_file(tmp_path / "m.safetensors"), dict(fresh.named_buffers())):
+        torch.testing.assert_close({name: found[name] for name in wanted}, wanted)

@@ -898,3 +898,19 @@ def test_a_session_that_begins_while_the_program_ends_says_what_to_do(monkeypatc
     monkeypatch.setattr(threading.Thread, "start", refuse)
     with pytest.raises(RuntimeError, match="have the main thread join the threads that train"):
         gm.Session(net(), "memory://ending")
+
+
+@pytest.mark.parametrize(("shared", "missed", "told"), [(2, 1, [(1, 3)]), (12, 1, []), (2, 0, [])])
+def test_steps_that_rounds_dropped_during_a_pause_are_told(shared, missed, told) -> None:
+    box, heard = gm.MemoryMailbox(), Events()
+    algorithm = gm.DiLoCo(2, fragments=1, overlap_steps=0, flush_on_close=True)
+    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as pausing:
+        for _ in range(shared + missed):
+            pausing.step(samples=1)
+        with gm.Session(net(), box, learner_id="other", **QUICK) as other:
+            other.step(samples=1)
+            before = other.rounds_seen
+            while other.rounds_seen < before + 2:
+                other.step(samples=1)
+    assert [(event.steps, event.of) for event in heard.of(events.StepsDropped)] == told
+    assert all("rounds closed without it" in str(one) for one in heard.of(events.StepsDropped))

@@ -7,6 +7,7 @@ from tests.session.models import QUICK
 from torch.nn.utils import prune
 
 import gradientmail as gm
+from gradientmail.backend.torch import untrained
 
 EVERY_STEP = gm.DiLoCo(1, overlap_steps=0)
 
@@ -455,3 +456,13 @@ def test_a_scalar_that_starts_at_one_and_a_scripted_batch_norm_are_named_at_the_
     model.norm = torch.jit.script(torch.nn.BatchNorm1d(2).requires_grad_(False))
     found = statistics(model, lambda: model.norm(torch.randn(4, 2)))
     assert found == [("norm.running_mean", "norm.running_var")]
+
+
+def test_sharded_modules_that_peft_has_replaced_are_not_sampled(monkeypatch):
+    model = torch.nn.Module()
+    model.base = torch.nn.Linear(2, 2, bias=False)
+    model.original_module = torch.nn.Linear(2, 2, bias=False)
+    model.modules_to_save = torch.nn.ModuleDict({"default": torch.nn.Linear(2, 2)})
+    monkeypatch.setattr(untrained, "is_sharded", lambda _: True)
+    found = untrained.sharded_samples(model, {"base.weight", "original_module.weight"})
+    assert list(found) == ["base.weight"]

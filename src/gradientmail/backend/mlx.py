@@ -72,7 +72,7 @@ class MlxParameters(GrowingParameters):
         self._paths: dict[str, Path] = {}
         self._specs: dict[str, TensorSpec] = {}
         names: dict[int, str] = {}
-        for path, array in _arrays(model.trainable_parameters(), ()):
+        for path, array in self._once(model.trainable_parameters()):
             name = _name(path)
             if name in self._paths:
                 raise ValueError(f"two parameters are both called {name!r}; rename one")
@@ -85,16 +85,24 @@ class MlxParameters(GrowingParameters):
             )
         self.schema: Schema = tuple(self._specs[name] for name in sorted(self._specs))
         self.local_buffers = tuple(sorted(_statistics(model)))
-        self._frozen = {_name(path) for path, _ in _arrays(model.parameters(), ())} - {*self._paths}
+        self._frozen = {_name(path) for path, _ in self._once(model.parameters())} - {*self._paths}
+
+    def _once(self, tree: Any) -> Iterator[tuple[Path, Any]]:
+        """The arrays of ``tree``. Those of a module with several places have only their first."""
+        seen: set[tuple[int, Any]] = set()
+        for path, array in _arrays(tree, ()):
+            if (place := (id(self._at(path[:-1])), path[-1])) not in seen:
+                seen.add(place)
+                yield path, array
 
     def trainable_names(self) -> set[str]:
         """The names of the arrays that are not frozen, except the statistics of batch norm."""
-        names = {_name(path) for path, _ in _arrays(self._model.trainable_parameters(), ())}
+        names = {_name(path) for path, _ in self._once(self._model.trainable_parameters())}
         return names.difference(self.local_buffers)
 
     def fingerprints(self) -> Mapping[str, str]:
         """Fingerprints of frozen and private arrays, except statistics, caches and counters."""
-        named = {_name(path): x for path, x in _arrays(self._model.parameters(), ())}
+        named = {_name(path): x for path, x in self._once(self._model.parameters())}
         read = named_by("__call__", self._model.modules())
         named |= _unregistered(self._model, (), set(map(id, named.values())), read)
         known = self._paths.keys() | set(self.local_buffers)

@@ -353,20 +353,29 @@ class NothingShared(Event):
 
 @event_class(WARNING)
 class StepsDropped(Event):
-    """A session ends, and the steps after its last snapshot are lost.
+    """A session ends, and some of its steps are in no round.
 
-    Either these are most of its steps, or an intended exit has skipped ``flush_on_close``.
+    Either most steps came after its last snapshot, an intended exit has skipped ``flush_on_close``,
+    or rounds have closed without it.
     """
 
     learner: str
     steps: int
-    """The steps after the last snapshot. If ``exited``, the most that any fragment loses."""
+    """The steps after the last snapshot; if ``exited`` or ``missed``, the most of any fragment."""
     of: int
     """How often ``step`` was called."""
     exited: bool = False
     """Whether ``sys.exit(0)`` or a generator's ``close`` has skipped the flush."""
+    missed: bool = False
+    """Whether the steps were dropped by commits that lack this learner."""
 
     def __str__(self) -> str:
+        if self.missed:
+            return (
+                f"up to {self.steps} of {self.learner}'s {self.of} steps are dropped: rounds "
+                "closed without it, because it paused or was slow. Evaluate and save after the "
+                "session, or raise quorum_size, so that rounds wait for it"
+            )
         dropped = f"the last {self.steps} of {self.learner}'s {self.of} steps are dropped"
         if self.exited:
             return (

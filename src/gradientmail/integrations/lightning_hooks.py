@@ -1,6 +1,7 @@
 """The hooks that the callbacks for ``lightning`` and ``pytorch_lightning`` share."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -142,7 +143,8 @@ class LightningHooks:
         wanted = any(map(_saves_on_exception, trainer.checkpoint_callbacks))
         try:
             if wanted and trainer.world_size == 1:  # other ranks may never come here
-                self._state = self.state_dict()
+                with suppress(ValueError):  # the model has changed; its checkpoint is still wanted
+                    self._state = self.state_dict()
         finally:
             self._member.abandon()
 

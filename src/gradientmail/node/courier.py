@@ -178,6 +178,8 @@ class Courier:
 
     def _explain(self) -> str:
         """Explain why none of the recent commits includes this learner."""
+        if self.cannot_fetch:
+            return "it cannot read the commits; the error of the failed fetch says why"
         now = self._node.clock.now()
         return explain_silence(
             round_seconds=self._node.watch.round_seconds,
@@ -186,7 +188,6 @@ class Courier:
             upload_seconds=self._upload_seconds,
             late=self.in_time < self._last_published < self._node.watch.next_round,
             idle=self._handoff.news and now - self._told_at > self._node.watch.round_seconds,
-            cannot_fetch=self.cannot_fetch,
         )
 
     # Publishing
@@ -448,7 +449,7 @@ class Courier:
         version, staged = Version(record.version, payload, arrays), self._parameters.stage(arrays)
         # A skipped commit may have merged this learner's steps, so carrying could count them twice.
         origin = None if record.fragment in self._left_out else self._origins.stage(record)
-        return version, Arrival(record, version, staged, origin)
+        return version, Arrival(record, version, staged, origin, self._origins.merged_steps(record))
 
     def _was_last_try(self, number: int) -> bool:
         """Count a failed read of a commit; return whether to skip the commit."""

@@ -73,3 +73,12 @@ class Origins:
             staged = self._parameters.stage(sent.blank.arrays)
             return Origin(anchor, staged, mine.steps, mine.tokens)
         return Origin(anchor, self._parameters.stage(anchor.arrays), steps=0, tokens=0)
+
+    def merged_steps(self, record: RoundRecord) -> int:
+        """The learner's steps in the known commits between its anchor and ``record``."""
+        p, history = record.fragment, self._node.watch.progress.history
+        fragments = len(self._node.run.fragments)
+        skipped = range(self._anchors[p].number * fragments + p, record.round, fragments)
+        commits = filter(None, map(history.get, skipped))
+        learner = self._node.learner
+        return sum(one.steps for c in commits for one in c.participants if one.learner == learner)

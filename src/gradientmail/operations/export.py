@@ -1,7 +1,9 @@
 """Writes a run's model into files that other programs can load. It needs no framework."""
 
 import json
+import math
 import shutil
+import struct
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -16,6 +18,7 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.operations.model_folder import WEIGHTS, ModelFolder, read_folder
 from gradientmail.operations.safetensors_file import Stored, Writer
 from gradientmail.run import Run
+from gradientmail.schema import TensorSpec, is_spectral
 from gradientmail.watching.progress import Progress
 
 SHARD_BYTES = 5_000_000_000
@@ -99,10 +102,15 @@ class _Commits:
 
     async def read(self, write: Callable[[str, memoryview], None]) -> None:
         """Pass every tensor to ``write``. The oldest commit is read first: it is swept first."""
+        names = {spec.name for spec in self._run.schema}
+        vectors = {spec.name for spec in self._run.schema if spec.shape == (spec.count,) != (1,)}
+        units = {name for name in vectors & self._run.averaged if is_spectral(name, names)}
         for number in range(self.round + 1 - len(self._run.fragments), self.round + 1):
             payload = await self._theta(number)
-            for name in payload.slots:
-                write(name, payload.data(name))
+            for spec in self._run.fragments[number % len(self._run.fragments)].specs:
+                data = payload.data(spec.name)
+                write(spec.name, _normalized(data, spec) if spec.name in units else data)
+                del data
             del payload  # before the next one is fetched
 
     async def _theta(self, number: int) -> Payload:
@@ -126,6 +134,21 @@ class _Commits:
                 )
             ref, self.warning = newer.theta, "the run went on: some fragments are of later rounds"
         return payload
+
+
+def _normalized(data: memoryview, spec: TensorSpec) -> memoryview:
+    """A mean of unit vectors, scaled to length 1 as ``align`` does. BF16 is the top half of F32."""
+    count, code = spec.count, "e" if spec.dtype == "F16" else "f"
+    if spec.dtype == "BF16":
+        widened = (bits << 16 for bits in struct.unpack(f"<{count}H", data))
+        data = memoryview(struct.pack(f"<{count}I", *widened))
+    values = struct.unpack(f"<{count}{code}", data)
+    length = max(math.hypot(*values), 1e-12)
+    scaled = struct.pack(f"<{count}{code}", *(value / length for value in values))
+    if spec.dtype == "BF16":
+        rounded = ((bits + 0x8000) >> 16 for bits in struct.unpack(f"<{count}I", scaled))
+        scaled = struct.pack(f"<{count}H", *rounded)
+    return memoryview(scaled)
 
 
 def _shards(stem: str, tensors: Sequence[Stored]) -> dict[str, list[Stored]]:

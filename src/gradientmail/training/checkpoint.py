@@ -19,6 +19,9 @@ from gradientmail.training.learner import Counts, Learner
 
 COUNTS_BELOW = 2**62
 
+MISSED_SHARE = 0.1
+"""A session with ``flush_on_close`` warns if missed rounds drop over this share of its steps."""
+
 FORMAT = 1
 """The format version of a saved state. Later releases must still read older formats."""
 
@@ -97,7 +100,8 @@ class Checkpoint:
         """Return a warning if this session's training is lost in part or in full; else None.
 
         ``NothingShared`` means that some fragment contributed to no round. ``StepsDropped`` means
-        that most of the session's steps came after its last snapshot.
+        that most of the session's steps came after its last snapshot, or that many were in rounds
+        that closed without it.
 
         ``unseen`` is the result of ``has_moved_unseen`` before the last commits were applied.
         ``reached`` is whether any snapshot of this node was in time for its round.
@@ -109,6 +113,9 @@ class Checkpoint:
             last = counts.since_published
             if steps / 2 < last <= steps:
                 return StepsDropped(learner=self.name, steps=last, of=steps)
+            missed = min(max(self.learner.missed), steps)
+            if self.run.algorithm.flush_on_close and missed > MISSED_SHARE * steps:
+                return StepsDropped(learner=self.name, steps=missed, of=steps, missed=True)
             return None
         every = -(-self.run.algorithm.sync_every // fragments)
         return NothingShared(

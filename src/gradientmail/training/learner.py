@@ -83,11 +83,8 @@ class Learner:
         self._parameters, self._handoff = parameters, handoff
         self.versions = versions
         """The anchors: for each fragment, the commit last written into the model."""
-        self._learner = learner
-        self._algorithm = algorithm
-        self._schedule = schedule
-        self._make_blank = make_blank
-        self._carry = carry
+        self._learner, self._algorithm, self._schedule = learner, algorithm, schedule
+        self._make_blank, self._carry = make_blank, carry
         self._poll_interval = poll_interval
         self._now = now
         self.rounds_seen = rounds_seen
@@ -98,6 +95,8 @@ class Learner:
         self._base_steps = [0] * fragments
         self._base_tokens = [0] * fragments
         self._overwritten_at = [0] * fragments
+        self.missed = [0] * fragments
+        """By fragment, this session's steps that were dropped by commits without this learner."""
         self._last_published = self._furthest = -1
         """The last published round, and the highest one ever. A repair lowers only the former."""
         self._published_at = 0
@@ -373,6 +372,8 @@ class Learner:
         steps, tokens = math.floor(kept * left_steps), math.floor(kept * left_tokens)
         if kept and not mixing:  # round so that the tokens per step stay the same
             tokens = left_tokens * steps // max(left_steps, 1)
+        if mine is None:
+            self.missed[fragment] += max(left_steps - steps - (arrival.merged - taken[0]), 0)
         self._base_steps[fragment] = self.local_step - steps
         self._base_tokens[fragment] = self._tokens - tokens
         self._overwritten_at[fragment] = self.local_step

@@ -187,15 +187,12 @@ def explain_silence(
     upload_seconds: float,
     late: bool,
     idle: bool,
-    cannot_fetch: bool = False,
 ) -> str:
     """Explain why this node misses rounds, and what to change.
 
     ``late`` means that its last snapshot arrived after the round had closed. ``idle`` means that it
-    made no step during a whole round. ``cannot_fetch`` means that it fails to read commits.
+    made no step during a whole round.
     """
-    if cannot_fetch:
-        return "it cannot read the commits; the error of the failed fetch says why"
     pace = f"a round takes {round_seconds:.2g} s"
     sooner = ", lower poll_interval" if poll_interval * FEW_POLLS > round_seconds else ""
     if late and upload_seconds >= max(step_seconds, poll_interval / 2):  # the upload dominates

@@ -13,7 +13,7 @@ from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.torch.cuda_copies import DeviceCopies
 from gradientmail.backend.torch.names import Kind, Place, tensor_spec
 from gradientmail.backend.torch.shards import Piece, is_sharded, local, piece_of
-from gradientmail.schema import Schema
+from gradientmail.schema import Schema, is_spectral
 
 TWO_PASSES_FROM = 2**16
 """``carry_over`` updates a CPU tensor separately if it has at least this many elements. That takes
@@ -70,7 +70,7 @@ class TorchParameters(Parameters):
         self._traced_names, self._masks = dict(traced_names or {}), list(masks)
         self.identity = frozenset(map(id, self._parameters.values()))
         self._describe()
-        self._directions = {n for n in self._buffers if _is_direction(n, self._tensor(n))}
+        self._directions = {n for n in self._buffers if self._is_direction(n)}
         self._copies: dict[Any, DeviceCopies] = {}
         self._lock = threading.Lock()
 
@@ -81,6 +81,17 @@ class TorchParameters(Parameters):
         self.schema: Schema = tuple(
             tensor_spec(name, self._whole(name), kinds.get(name, "parameter")) for name in names
         )
+
+    def _is_direction(self, name: str) -> bool:
+        """Whether the buffer looks like one of spectral norm's unit vectors.
+
+        The mean of unit vectors is shorter than 1, so ``apply`` normalizes such a buffer again.
+        After ``to_empty``, only the name shows what a buffer is.
+        """
+        buffer = self._tensor(name)
+        if not name.endswith(("_u", "_v")) or buffer.dim() != 1 or len(buffer) < 2:
+            return False
+        return is_spectral(name, self._parameters) or abs(float(buffer.float().norm()) - 1) < 0.01
 
     def pieces(self) -> dict[str, Piece]:
         """This process's piece of each tensor. Raises ``ValueError`` as ``piece_of`` does."""
@@ -283,15 +294,6 @@ def _uninterrupted(*operations: Callable[[], object]) -> None:
     then could save the model in that state, or raise and leave it there.
     """
     list(map(operator.call, operations))
-
-
-def _is_direction(name: str, buffer: Any) -> bool:
-    """Whether the buffer looks like one of spectral norm's unit vectors.
-
-    The mean of unit vectors is shorter than 1, so ``apply`` normalizes such a buffer again.
-    """
-    is_named = name.endswith(("_u", "_v")) and buffer.dim() == 1 and len(buffer) > 1
-    return is_named and abs(float(buffer.float().norm()) - 1) < 0.01
 
 
 def stored_once(x: Any, source: Any) -> tuple[Any, Any]:

@@ -92,8 +92,9 @@ def _dense_parts(name: str, tensor: Tensor) -> dict[str, Tensor]:
 def sharded_samples(model: object, frozen: Container[str]) -> dict[str, Sample]:
     """For each sharded parameter in ``frozen``, its sampled elements in this process's shard."""
     found: dict[str, Sample] = {}
+    compared = {prefix + key for prefix, one in _compared(model) for key in one._parameters}  # noqa: SLF001
     for place in places(model, "parameter"):
-        if is_sharded(place.tensor) and place.name in frozen:
+        if is_sharded(place.tensor) and place.name in frozen and place.name in compared:
             with suppress(Exception):
                 found[place.name] = _sample(place.name, place.tensor)
     return found
