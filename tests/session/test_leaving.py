@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from tests.patterns.waiting import until
@@ -914,3 +915,40 @@ def test_steps_that_rounds_dropped_during_a_pause_are_told(shared, missed, told)
                 other.step(samples=1)
     assert [(event.steps, event.of) for event in heard.of(events.StepsDropped)] == told
     assert all("rounds closed without it" in str(one) for one in heard.of(events.StepsDropped))
+
+
+def paused_for(rounds, steps):
+    """A session that makes ``steps`` steps, and closes after others have made ``rounds`` rounds."""
+    box, heard = gm.MemoryMailbox(), Events()
+    algorithm = gm.DiLoCo(8, fragments=2, flush_on_close=True, sync_warmup=0)
+    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as pausing:
+        for _ in range(steps):
+            pausing.step(samples=1)
+        with pytest.raises(KeyError), gm.Session(net(), box, learner_id="b", **QUICK) as other:  # noqa: PT012
+            while other.rounds_seen < rounds - 1:
+                other.step(samples=1)
+                time.sleep(0.02)
+            raise KeyError  # so that it does not flush
+        posted = pausing._host.handoff.arrivals
+        until(lambda: any(one.record.round >= rounds - 1 for one in tuple(posted)))
+    return heard
+
+
+def test_the_flush_after_a_pause_covers_every_fragment() -> None:
+    heard = paused_for(rounds=4, steps=3)
+    finals = [one.fragment for one in heard.of(events.SnapshotPublished) if one.steps == 3]
+    assert sorted(finals) == [0, 1]
+
+
+def test_a_flush_that_ends_at_a_fragment_without_steps_is_told() -> None:
+    model, heard = {name: np.zeros(2, np.float32) for name in "ab"}, Events()
+    algorithm = gm.DiLoCo(8, fragments=2, overlap_steps=0, flush_on_close=True, sync_warmup=0)
+    box = gm.MemoryMailbox()
+    with gm.Session(model, box, algorithm=algorithm, callbacks=[heard], **QUICK) as s:
+        for _ in range(11):
+            s.step(samples=1)
+        model["a"][0] = np.nan
+        s._host.handoff.repairs.append((2, 11, ()))
+    (told,) = heard.of(events.StepsDropped)
+    assert (told.steps, told.of) == (3, 11)
+    assert "parameters were not finite" in str(told)

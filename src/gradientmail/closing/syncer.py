@@ -80,16 +80,24 @@ class Syncer:
 
     async def run(self) -> None:
         """Close rounds until ``stop``."""
-        clock, watch = self._node.clock, self._watch
+        watch = self._watch
         try:
             while not self._stopping.is_set():
                 if not await self._failures.attempt("close round", self._attend, watch.next_round):
                     self._collectors.clear()
-                    await wait_or_sleep(clock, watch.poll_interval, self._stopping)
+                    await self._pause()
             await self._swept()
         finally:
             if self._sweeping is not None:  # only when cancelled
                 self._sweeping.cancel()
+
+    async def _pause(self) -> None:
+        """Wait after a failure, since another attempt downloads and merges the round again."""
+        watch = self._watch
+        number, seconds = watch.next_round, self._failures.pause("close round", watch.poll_interval)
+        if watch.progress.blocked is not None:  # the attempt has moved nothing
+            seconds = watch.poll_interval
+        await watch.wait_past(number, seconds, self._stopping)
 
     async def _attend(self) -> None:
         """Close the next round, or wait until another node has committed it."""

@@ -367,15 +367,19 @@ class StepsDropped(Event):
     exited: bool = False
     """Whether ``sys.exit(0)`` or a generator's ``close`` has skipped the flush."""
     missed: bool = False
-    """Whether the steps were dropped by commits that lack this learner."""
+    """Whether the steps are lost although the session has flushed."""
+    repaired: bool = False
+    """Whether the probable cause is a repair of parameters that were not finite."""
 
     def __str__(self) -> str:
         if self.missed:
-            return (
-                f"up to {self.steps} of {self.learner}'s {self.of} steps are dropped: rounds "
-                "closed without it, because it paused or was slow. Evaluate and save after the "
-                "session, or raise quorum_size, so that rounds wait for it"
+            why = (
+                "parameters were not finite, which ends a flush for all later fragments"
+                if self.repaired
+                else "rounds closed without it, because it paused or was slow. Evaluate and save "
+                "after the session, or raise quorum_size, so that rounds wait for it"
             )
+            return f"up to {self.steps} of {self.learner}'s {self.of} steps are dropped: {why}"
         dropped = f"the last {self.steps} of {self.learner}'s {self.of} steps are dropped"
         if self.exited:
             return (

@@ -16,6 +16,10 @@ logger = logging.getLogger("gradientmail")
 
 QUIET_SECONDS = 300.0
 """A repeated warning is suppressed for at most this many seconds after it was last logged."""
+QUICK_TRIES = 3
+"""A task that moves payloads is retried this many times before its pauses grow."""
+LONGEST_SECONDS = 30.0
+"""The pause between a task's attempts grows up to this many seconds."""
 _DETAILS = re.compile(r"\([^()]*\)|(?<!\S)\S*\d\S*")
 """The parts of a sentence that vary between repetitions: parentheses, and words with digits."""
 _QUOTED = re.compile(r"'[^']*'")
@@ -174,6 +178,14 @@ class Failures:
         self._streaks[task] = count, message
         if is_due(count) or _QUOTED.sub("", message) != _QUOTED.sub("", previous):
             self._announce(TaskFailed(task=task, error=message, round=number, times=count))
+
+    def pause(self, task: str, first: float) -> float:
+        """Seconds to wait before retrying a failed task whose attempts move whole payloads.
+
+        The first ``QUICK_TRIES`` pauses are ``first``. Later ones double to ``LONGEST_SECONDS``.
+        """
+        doublings = max(self._streaks.get(task, (0, ""))[0] - QUICK_TRIES, 0)
+        return max(min(first * 2 ** min(doublings, 30), LONGEST_SECONDS), first)
 
     def is_failing(self, task: str) -> bool:
         """Whether the task's last attempt failed."""

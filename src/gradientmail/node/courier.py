@@ -236,7 +236,8 @@ class Courier:
                 await self._upload(outgoing, sealed, delta)
             except Exception as error:
                 self._failures.failed("publish", error, outgoing.round)
-                await self._node.clock.sleep(self._node.watch.poll_interval)
+                pause = self._failures.pause("publish", self._node.watch.poll_interval)
+                await self._node.watch.wait_past(outgoing.round, pause)
             else:
                 self._failures.worked("publish")
                 return
@@ -357,10 +358,18 @@ class Courier:
     async def _fetch_all(self) -> None:
         while True:
             changed = self._node.watch.changed.next
-            if await self._failures.attempt("fetch", self._fetch_new):
-                await changed.wait()
+            try:
+                await self._fetch_new()
+            except Exception as error:
+                self._failures.failed("fetch", error)
+                is_counted = isinstance(error, PayloadCorrupt)  # ``TRIES`` limits those downloads
             else:
-                await self._node.clock.sleep(self._node.watch.poll_interval)
+                self._failures.worked("fetch")
+                await changed.wait()
+                continue
+            watch = self._node.watch
+            pause = 0.0 if is_counted else self._failures.pause("fetch", watch.poll_interval)
+            await watch.wait_past(watch.next_round, pause)
 
     @property
     def cannot_fetch(self) -> bool:

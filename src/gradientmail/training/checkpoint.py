@@ -7,6 +7,7 @@ set. ``carry`` does not apply on loading: it needs the last snapshot, and the st
 """
 
 import hashlib
+import operator
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -113,10 +114,7 @@ class Checkpoint:
             last = counts.since_published
             if steps / 2 < last <= steps:
                 return StepsDropped(learner=self.name, steps=last, of=steps)
-            missed = min(max(self.learner.missed), steps)
-            if self.run.algorithm.flush_on_close and missed > MISSED_SHARE * steps:
-                return StepsDropped(learner=self.name, steps=missed, of=steps, missed=True)
-            return None
+            return self._unflushed(counts, steps) if self.run.algorithm.flush_on_close else None
         every = -(-self.run.algorithm.sync_every // fragments)
         return NothingShared(
             learner=self.name,
@@ -127,6 +125,17 @@ class Checkpoint:
             flushes=self.run.algorithm.flush_on_close,
             repaired=self.learner.was_repaired,
         )
+
+    def _unflushed(self, counts: Counts, steps: int) -> StepsDropped | None:
+        """Return a warning if many of the session's ``steps`` are in no round despite the flush.
+
+        Rounds close in order, so the flush ends at the first fragment that has no steps.
+        """
+        lost = min(max(map(operator.add, self.learner.missed, counts.steps)), steps)
+        if lost <= MISSED_SHARE * steps:
+            return None
+        repaired = self.learner.was_repaired and not any(self.learner.missed)
+        return StepsDropped(learner=self.name, steps=lost, of=steps, missed=True, repaired=repaired)
 
     def _has_moved(self, fragment: Fragment) -> bool:
         """Whether parameters differ from the commit that they were aligned with."""

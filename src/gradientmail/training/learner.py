@@ -502,8 +502,9 @@ class Learner:
         landed, seen = monotonic(), self.rounds_seen
         flush, last = self._algorithm.flush_on_close, self._furthest
         remaining, finals = len(self.versions) if flush else 0, set[int]()
-        if flush and self._carry:
-            self._carry = 1.0  # the final snapshots must include every step
+        if flush:
+            self._carry = 1.0 if self._carry else 0.0  # the final snapshots must include every step
+            self.take_news()  # or final snapshots would be spent on rounds that have closed
         told = False
         while True:
             again = {number for number in finals if number > self._last_published}

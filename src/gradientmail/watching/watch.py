@@ -20,7 +20,7 @@ from gradientmail.events.reporting import Failures
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Estimates, RoundRecord
-from gradientmail.runtime.clock import Clock, Signal, wait_or_sleep
+from gradientmail.runtime.clock import Clock, Flag, Signal, wait_or_sleep
 from gradientmail.watching.pace import mean_loss
 from gradientmail.watching.participation import ALONE, Attendance
 from gradientmail.watching.progress import Progress
@@ -138,6 +138,13 @@ class Watch:
     def others_in(self, number: int) -> int:
         """How many other learners' snapshots were found in the round."""
         return len(self.snapshots.get(number, {}).keys() - {self._learner})
+
+    async def wait_past(self, number: int, seconds: float, *flags: Flag) -> None:
+        """Wait a poll, or up to ``seconds`` while round ``number`` is open. A flag ends it."""
+        ends = self._clock.now() + seconds - self.poll_interval / 2
+        while not await wait_or_sleep(self._clock, self.poll_interval, *flags):
+            if self.next_round > number or self._clock.now() >= ends:
+                return
 
     # News from the courier and the syncer
 
