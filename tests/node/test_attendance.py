@@ -258,6 +258,26 @@ def test_uploads_slower_than_rounds_are_told_where_they_are_the_cause() -> None:
     run_virtual(main, limit_seconds=1000)
 
 
+class Distant(WrappedMailbox):
+    async def around(self, call, act):
+        await asyncio.sleep(0.2)
+        return await act()
+
+
+def test_a_short_training_that_waits_for_its_rounds_includes_a_distant_node_in_each() -> None:
+    async def main() -> None:
+        world = World(DiLoCo(12, fragments=2, overlap_steps=0, flush_on_close=True))
+        near = world.node("near", step_seconds=0.1, poll=1.0)
+        far = world.node("far", step_seconds=0.1, poll=1.0, wrap=Distant)
+        await asyncio.gather(near.join(), far.join())
+        await asyncio.gather(near.train(60), far.train(60))
+        assert [len(one["participants"]) for one in records(world.archive)][:8] == [2] * 8
+        for node in (near, far):
+            await node.kill()
+
+    run_virtual(main, limit_seconds=1000)
+
+
 class Unreadable(WrappedMailbox):
     async def around(self, call, act):
         if call.operation == "get" and call.key.startswith("blobs/rounds/"):

@@ -466,3 +466,10 @@ def test_sharded_modules_that_peft_has_replaced_are_not_sampled(monkeypatch):
     monkeypatch.setattr(untrained, "is_sharded", lambda _: True)
     found = untrained.sharded_samples(model, {"base.weight", "original_module.weight"})
     assert list(found) == ["base.weight"]
+
+
+def test_the_statistics_of_a_module_that_is_made_at_the_first_batch_are_named_at_the_end():
+    model = torch.nn.Linear(2, 2)
+    norm = torch.nn.BatchNorm1d(2, affine=False)
+    (found,) = statistics(model, lambda: model.add_module("norm", norm))
+    assert found == ("norm.num_batches_tracked", "norm.running_mean", "norm.running_var")

@@ -228,7 +228,9 @@ class Syncer:
             sync=outlived(estimates.sync, self._syncs),
         )
         least = least_grace_seconds(estimates, gap=gap, poll_interval=poll_interval)
-        if is_final and self._awaits_regular(collector):
+        # These options say that every step counts for more than time does.
+        is_thorough = algorithm.flush_on_close and algorithm.overlap_steps == 0
+        if (is_final or is_thorough) and self._awaits_regular(collector):
             # Use the shortest step time, because longer ones may include a pause for an evaluation.
             steps = filter(None, (estimates.step, *collector.step_times()))
             return max(longest(min(steps, default=None)), least)

@@ -66,13 +66,12 @@ def watch_saved(model: object, exchanged: Iterable[Place]) -> Callable[[], dict[
     averaged = {place.name for place in exchanged}
     frozen = [place for place in places(model, "parameter") if not place.tensor.requires_grad]
     first = {place.name for place in places(model, "buffer")}
-    holders = list(_compared(model))
 
     def saved() -> dict[str, bool]:
         found = {one.name: one.tensor.requires_grad for one in frozen if one.tensor is not None}
         return found | {
             prefix + key: False
-            for prefix, module in holders
+            for prefix, module in _compared(model)
             for key, tensor in module._buffers.items()  # noqa: SLF001
             if tensor is not None and prefix + key not in averaged
             if is_scripted(module) or key not in module._non_persistent_buffers_set  # noqa: SLF001
