@@ -369,10 +369,12 @@ class Session:
     def _abandon(self) -> None:
         """Leave the run at interpreter exit if the session is open, except in a forked child."""
         if self._is_here():
-            if self._has_host:
-                self._host.limit_callbacks()
-                self._announce(NeverClosed(learner=self.learner_id))
-            self._drop(None)
+            try:
+                if self._has_host:
+                    self._host.limit_callbacks()
+                    self._announce(NeverClosed(learner=self.learner_id))
+            finally:  # a signal may end the wait for a callback
+                self._drop(None)
             # Cancelled calls still hold views of buffers. Free them while their classes exist.
             gc.collect()
 

@@ -368,10 +368,10 @@ def test_the_name_of_a_folder_that_another_process_removed_is_flushed_again(
     learner, closer = FilesystemMailbox(tmp_path), FilesystemMailbox(tmp_path)
     for number in range(3):
         flushed.clear()
-        run(fill(learner, [f"snapshots/{number}/a"]))
-        assert sorted(flushed) == [".", "snapshots", f"snapshots/{number}"]
-        run(closer.delete([f"snapshots/{number}/a"]))
-        assert not (tmp_path / "snapshots").exists()
+        run(fill(learner, [f"some/{number}/a"]))
+        assert sorted(flushed) == [".", "some", f"some/{number}"]
+        run(closer.delete([f"some/{number}/a"]))
+        assert not (tmp_path / "some").exists()
 
 
 @pytest.fixture

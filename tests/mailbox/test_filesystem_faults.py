@@ -331,3 +331,12 @@ def test_what_dead_writers_left_is_removed(tmp_path: Path) -> None:
     FilesystemMailbox(tmp_path)
     assert sorted(os.listdir(folder)) == sorted([*kept, f"{kept[0]}.d", "turn-2"])
     assert os.listdir(folder / "turn-2") == [kept[0]]
+
+
+def test_folders_that_every_round_uses_outlast_their_last_object(tmp_path) -> None:
+    mailbox, keys = FilesystemMailbox(tmp_path), ["snapshots/1/a", "blobs/snapshots/1/a/b", "x/y"]
+    for key in keys:
+        run(mailbox.put_if_absent(key, b""))
+    run(mailbox.delete(keys))
+    left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*")}
+    assert left == {".tmp", "snapshots", "blobs", "blobs/snapshots"}

@@ -133,7 +133,7 @@ def test_memory_is_one_store_a_name() -> None:
         ("memory:x", "needs two slashes"),
         ("s4://b/x", "s4: is not a kind of mailbox"),
         ("server:/export/runs", "server: is not a kind of mailbox"),
-        ("gs://b/x", "storage.googleapis.com"),
+        ("gs://b/x", "storage.googleapis.com&region=auto&checksums=when_required"),
         ("https://h/b/x", "endpoint=https://"),
         ("b/x?endpoint=http://h", "neither a URL nor a path"),
         ("://x", "neither a URL nor a path"),

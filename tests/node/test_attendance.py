@@ -258,6 +258,25 @@ def test_uploads_slower_than_rounds_are_told_where_they_are_the_cause() -> None:
     run_virtual(main, limit_seconds=1000)
 
 
+def test_a_node_whose_machine_has_slept_does_not_blame_its_polls() -> None:
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
+        awake, sleeps = world.node("a"), world.node("b")
+        await asyncio.gather(awake.join(), sleeps.join())
+        await asyncio.gather(awake.train(20), sleeps.train(20))
+        sleeps.clock.pause()
+        await awake.train(40)
+        sleeps.clock.resume()
+        await asyncio.sleep(2)
+        assert happened(sleeps, LearnerMissing)[0].why.startswith("its process stood still for ")
+        await asyncio.gather(awake.train(20), sleeps.train(20))
+        assert "stood still" not in sleeps.node.courier._explain()
+        for node in (awake, sleeps):
+            await node.kill()
+
+    run_virtual(main, limit_seconds=1000)
+
+
 class Distant(WrappedMailbox):
     async def around(self, call, act):
         await asyncio.sleep(0.2)

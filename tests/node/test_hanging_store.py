@@ -73,3 +73,19 @@ def test_a_mount_that_hangs_when_it_is_opened_is_reported(use, tmp_path, monkeyp
     monkeypatch.setattr(os.path, "lexists", hanging)
     use({"w": np.zeros(2, "f")}, tmp_path)
     assert said in caplog.text
+
+
+def test_an_outage_of_a_sessions_mailbox_casts_no_doubt_on_its_address(caplog):
+    failures = []
+
+    class Flaky(MemoryMailbox):
+        async def get(self, key):
+            if key == "manifest.json" and failures:
+                raise failures.pop()
+            return await super().get(key)
+
+    box = Flaky()
+    with gm.Session({"w": np.zeros(2, "f")}, box):
+        failures.append(gm.MailboxUnavailable("away"))
+        gm.align({"w": np.zeros(2, "f")}, box)
+    assert "mailbox get failed, retrying" in caplog.text

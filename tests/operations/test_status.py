@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ import gradientmail as gm
 from gradientmail import commands
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.operations.diagnosis import problems, rise, shown_seconds
-from gradientmail.operations.status import Status, read_status
+from gradientmail.operations.status import Status, _steps_per_second, read_status
 from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode
@@ -251,3 +252,25 @@ def test_the_loss_outlives_final_snapshots_without_one(tmp_path, capsys):
     commands.main(["status", str(tmp_path), "--json"])
     status = json.loads(capsys.readouterr().out)["status"]
     assert (status["loss"], status["learners"][0]["metrics"]) == (2.5, {"loss": 2.5})
+
+
+def test_rounds_that_close_in_a_burst_do_not_inflate_a_speed():
+    times_and_steps = [
+        (30.0, 10),
+        (30.1, 20),
+        (31.0, 620),
+        *((32.0 + n, 640 + 20 * n) for n in range(9)),
+    ]
+    found = [
+        (SimpleNamespace(closed_at=time), SimpleNamespace(local_step=step))
+        for time, step in times_and_steps
+    ]
+    assert _steps_per_second(found) == 20
+
+
+def test_leases_that_were_not_read_are_not_blamed_on_older_versions(tmp_path, capsys):
+    with gm.Session({"w": np.zeros(2, np.float32)}, tmp_path, learner_id="a"):
+        for number in range(70):
+            shutil.copytree(tmp_path / "leases/a", tmp_path / f"leases/a{number}")
+        commands.main(["status", str(tmp_path)])
+    assert "only 64 leases were read" in capsys.readouterr().out

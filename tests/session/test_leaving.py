@@ -952,3 +952,16 @@ def test_a_flush_that_ends_at_a_fragment_without_steps_is_told() -> None:
     (told,) = heard.of(events.StepsDropped)
     assert (told.steps, told.of) == (3, 11)
     assert "parameters were not finite" in str(told)
+
+
+def test_a_signal_during_the_last_warning_at_exit_leaves_no_lease(monkeypatch) -> None:
+    box = gm.MemoryMailbox()
+    session = gm.Session(net(), box, **QUICK)
+
+    def interrupted(_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(session, "_announce", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        session._abandon()
+    assert not list(layout.beats_among(asyncio.run(box.list(layout.LEASES))))

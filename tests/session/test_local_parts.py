@@ -473,3 +473,15 @@ def test_the_statistics_of_a_module_that_is_made_at_the_first_batch_are_named_at
     norm = torch.nn.BatchNorm1d(2, affine=False)
     (found,) = statistics(model, lambda: model.add_module("norm", norm))
     assert found == ("norm.num_batches_tracked", "norm.running_mean", "norm.running_var")
+
+
+@pytest.mark.parametrize(("added", "named"), [(1, [("count",)]), (0, [])])
+def test_the_integer_count_of_an_averaged_sum_is_named_if_it_changes(added, named):
+    model, heard = torch.nn.BatchNorm1d(2), []
+    model.register_buffer("count", torch.tensor(0))
+    options = {"algorithm": EVERY_STEP, "buffers": "average", "callbacks": [heard.append], **QUICK}
+    with gm.Session(model, gm.MemoryMailbox(), **options) as session:
+        model(torch.randn(4, 2))
+        model.count += added
+        session.step(samples=1)
+    assert [one.tensors for one in heard if type(one).__name__ == "StatisticsStayLocal"] == named

@@ -24,7 +24,7 @@ from gradientmail.errors import MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.operations.diagnosis import ALL_LEFT, problems, shown_seconds
-from gradientmail.operations.status import LearnerStatus, Status, read_status
+from gradientmail.operations.status import MOST_BEATS, LearnerStatus, Status, read_status
 from gradientmail.verification.reading import reading_exchange
 
 CLEAR = "\x1b[H\x1b[J"
@@ -149,7 +149,10 @@ def as_text(url: str, status: Status | None, found: list[str], now: float) -> st
         lines += [_table(status), ""]
     verdict = "nothing is wrong"
     if any(one.state == "unknown" for one in status.learners):
-        verdict = "older versions record no times: use --watch to see whether rounds still come"
+        why = "older versions record no times"
+        if status.created_at is not None and len(status.learners) > MOST_BEATS:
+            why = f"only {MOST_BEATS} leases were read"
+        verdict = f"{why}: use --watch to see whether rounds still come"
     shown = [f"{text}." if text == ALL_LEFT else f"PROBLEM  {text}." for text in found]
     return "\n".join(lines + (shown or [verdict]))
 

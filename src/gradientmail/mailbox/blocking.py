@@ -8,6 +8,7 @@ from gradientmail.events.reporting import EventLog
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.runtime import open_sessions
 from gradientmail.runtime.clock import MonotonicClock
 from gradientmail.runtime.loop_thread import LoopThread
 
@@ -30,6 +31,7 @@ class Store:
         self.mailbox = RetryingMailbox(
             watched, clock=self.clock, random=Random(), on_unavailable=self._on_unavailable
         )
+        self.mailbox.answered = open_sessions.is_in_use(mailbox)
         self.last_failure: MailboxUnavailable | None = None
         """The error that caused the most recent retry."""
         self._log = EventLog()

@@ -63,7 +63,8 @@ NO_CREDENTIALS = (
 )
 OTHER_SCHEMES = {
     "gs": "Google Cloud Storage is reached by its S3 interface: "
-    "s3://bucket/prefix?endpoint=https://storage.googleapis.com",
+    "s3://bucket/prefix?endpoint=https://storage.googleapis.com&region=auto"
+    "&checksums=when_required",
     "hf": "Hugging Face's buckets are reached by their S3 interface: "
     "s3://bucket/prefix?endpoint=https://… (docs/mailboxes.md says which)",
     "s3a": "write s3://",

@@ -26,7 +26,7 @@ from gradientmail.node.snapshot_buffers import Blanks
 from gradientmail.node.versions import Versions
 from gradientmail.run import payload_arrays
 from gradientmail.runtime.clock import Signal, wait_any, wait_or_sleep
-from gradientmail.watching.pace import mean_loss, samples_per_second
+from gradientmail.watching.pace import mean_loss, samples_per_second, without_bursts
 from gradientmail.watching.participation import Movement, explain_silence
 from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, Turn
 
@@ -139,7 +139,7 @@ class Courier:
                 round=records[-1].round,
                 learners=len(self._node.watch.roster.present),
                 loss=mean_loss(records[-len(self._node.run.fragments) :], SAMPLED),
-                samples_per_second=fmean(rates) if rates else None,
+                samples_per_second=without_bursts(fmean(rates), rates) if rates else None,
                 exchange_share=min(self._handoff.exchange_share, 1.0),
             )
         )
@@ -180,6 +180,8 @@ class Courier:
         """Explain why none of the recent commits includes this learner."""
         if self.cannot_fetch:
             return "it cannot read the commits; the error of the failed fetch says why"
+        if seconds := self._node.watch.stood_still():
+            return f"its process stood still for {seconds:.0f} s, as when a machine sleeps"
         now = self._node.clock.now()
         return explain_silence(
             round_seconds=self._node.watch.round_seconds,

@@ -58,6 +58,12 @@ def mailbox_at(address: object) -> object | None:
     return next((store for given, store in pairs if given == address), None)
 
 
+def is_in_use(store: object) -> bool:
+    """Whether an open session has this store. Such a store has answered before."""
+    with _lock:
+        return any(one.opened_at and one.opened_at[1] is store for one in _sessions.values())
+
+
 def give_way_to(session: OpenSession) -> None:
     """Close the sessions that train the same model as ``session``. Call this before it joins."""
     for other in sessions_with(session.identity):

@@ -1,6 +1,7 @@
 """A run's loss and speed, computed from its records for reports."""
 
 from collections.abc import Sequence
+from statistics import median
 
 from gradientmail.exchange.records import Participant, RoundRecord
 
@@ -18,6 +19,14 @@ def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | N
     known = [(loss, tokens) for loss, tokens in parts if loss is not None]
     total = sum(tokens for _, tokens in known)
     return sum(loss * tokens for loss, tokens in known) / total if total else None
+
+
+def without_bursts(mean: float, rates: Sequence[float]) -> float:
+    """Cap the ``mean`` of ``rates`` at their median.
+
+    After a takeover, the rounds that have waited close in a burst, which inflates a mean.
+    """
+    return min(mean, median(rates))
 
 
 def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> list[float | None]:

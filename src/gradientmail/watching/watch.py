@@ -33,6 +33,9 @@ UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 ASKED_BY_KEY = 12
 """At most this many snapshots are requested by key at once. For more, a listing is cheaper."""
 
+STILL_SECONDS = 5.0
+"""If a pause between polls ends this many seconds late, the process counts as suspended."""
+
 SHARE = 3
 """At each poll the closer requests ``1 / SHARE`` of the missing snapshots, in rotation. If it finds
 one, it requests the rest, because snapshots tend to arrive together."""
@@ -47,6 +50,8 @@ class Watch:
     """The most steps between two rounds; set by the node."""
     own_step_seconds = 0.0
     """This learner's seconds per step, known before the first record; set by the courier."""
+    _woke = (0.0, 0.0)
+    """When this process last woke from a suspension, and the seconds that it lasted."""
     _faster: str | None = None
     """The learner with the most steps in the last round, if it had more than this one."""
 
@@ -223,7 +228,16 @@ class Watch:
                 failures.failed("poll", error, self.next_round)
             else:
                 failures.worked("poll")
-            await wait_or_sleep(self._clock, self._pause(), poke)
+            # The wall clock is used, because the monotonic one stops while a machine sleeps.
+            pause, began = self._pause(), self._clock.wall() or 0.0
+            await wait_or_sleep(self._clock, pause, poke)
+            if (over := (self._clock.wall() or 0.0) - began - pause) > STILL_SECONDS:
+                self._woke = self._clock.now(), over
+
+    def stood_still(self) -> float:
+        """The seconds for which this process was suspended, if that ended just now; else 0."""
+        at, seconds = self._woke
+        return seconds if self._clock.now() - at < STILL_SECONDS + self.poll_interval else 0.0
 
     def _pause(self) -> float:
         now = self._clock.now()

@@ -61,9 +61,19 @@ def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
     return found
 
 
-def watch_saved(model: object, exchanged: Iterable[Place]) -> Callable[[], dict[str, bool]]:
-    """Return the ``Parameters.saved_locally`` of a model with these ``exchanged`` buffers."""
-    averaged = {place.name for place in exchanged}
+def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[str, bool]]:
+    """Return the ``Parameters.saved_locally`` of a model with these ``exchanged`` buffers.
+
+    An integer scalar beside an exchanged buffer may be the count that belongs to a sum. It has no
+    fingerprint, so it is left out until it changes, and then counts as a new buffer.
+    """
+    averaged, tables = {one.name for one in exchanged}, {id(one.table) for one in exchanged}
+    counts = {
+        one.name: one.tensor.item()
+        for one in places(model, "buffer")
+        if id(one.table) in tables and one.key != "num_batches_tracked"
+        if not (one.tensor.dim() or one.tensor.is_floating_point() or one.tensor.is_meta)
+    }
     frozen = [place for place in places(model, "parameter") if not place.tensor.requires_grad]
     first = {place.name for place in places(model, "buffer")}
 
@@ -76,6 +86,7 @@ def watch_saved(model: object, exchanged: Iterable[Place]) -> Callable[[], dict[
             if tensor is not None and prefix + key not in averaged
             if is_scripted(module) or key not in module._non_persistent_buffers_set  # noqa: SLF001
             if prefix + key in first or not _TABLE.search(key)
+            if prefix + key not in counts or tensor.tolist() != counts[prefix + key]
         }
 
     return saved

@@ -92,7 +92,10 @@ def link_once(source: str, target: str, make_folder: MakeFolder) -> bool:
                 raise
         else:
             return True
-    raise MailboxUnavailable(f"the folder of {target} is removed as fast as it is made")
+    raise MailboxUnavailable(
+        f"the folder of {target} is removed as fast as it is made, or the mount's cache is "
+        "outdated (for sshfs, mount with -o dir_cache=no)"
+    )
 
 
 def _linked(source: str) -> bool:

@@ -41,6 +41,7 @@ from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.filesystem.listing import as_spelled_there, list_keys, path_of_key
 from gradientmail.mailbox.filesystem.os_errors import NEVER_THERE, NOTHING_THERE, translated
 from gradientmail.mailbox.filesystem.permissions import (
+    WRITTEN_BELOW,
     make_folder,
     make_root,
     permission_cautions,
@@ -326,8 +327,12 @@ class FilesystemMailbox:
                     self._known_folders.add(folder)
 
     def _prune(self, folder: str) -> None:
-        """Remove ``folder`` and its parents if they are empty. A put recreates them if needed."""
-        while folder != self.path:
+        """Remove ``folder`` and its parents if they are empty. A put recreates them if needed.
+
+        Folders that every round uses stay. A mount may cache that such a folder exists, as sshfs
+        does for 20 s, and could not recreate it meanwhile.
+        """
+        while folder != self.path and os.path.relpath(folder, self.path) not in WRITTEN_BELOW:
             try:
                 os.rmdir(folder)
             except OSError:
