@@ -13,6 +13,7 @@ import pytest
 from mlx import nn, optimizers
 from mlx.utils import tree_flatten
 
+import gradientmail as gm
 from gradientmail.backend.mlx import MlxBackend, MlxParameters
 from gradientmail.schema import BITS, TensorSpec
 
@@ -477,3 +478,19 @@ def test_a_module_with_two_places_is_exchanged_once() -> None:
     assert not parameters.fingerprints()
     parameters.apply(parameters.stage({name: np.ones((2, 2), np.float32)}))
     assert model.decoder(mx.ones(2)).tolist() == [2, 2]
+
+
+def test_statistics_that_a_parent_has_unfrozen_stay_local_unless_the_run_has_them() -> None:
+    model, box = nn.Sequential(nn.BatchNorm(2)), gm.MemoryMailbox()
+    model.freeze()
+    model.unfreeze()
+    assert [spec.name for spec in BACKEND.bind(model).schema] == [
+        "layers.0.bias",
+        "layers.0.weight",
+    ]
+    keys = ("weight", "bias", "running_mean", "running_var")
+    gm.Session({f"layers.0.{key}": np.full(2, 3, np.float32) for key in keys}, box).close()
+    heard = []
+    gm.Session(model, box, callbacks=[heard.append]).close()
+    assert model.layers[0].running_var.tolist() == [3, 3]
+    assert [event for event in heard if event.level > 20] == []

@@ -59,7 +59,7 @@ class TestWithoutHardLinks(MailboxContract):
             assert await mailbox.put_if_absent("a", b"") is False
 
         run(main())
-        assert os.listdir(tmp_path / ".tmp") == []
+        assert os.listdir(tmp_path / ".tmp") == ["no-links"]
 
 
 def test_key_is_the_path_and_deleting_leaves_no_folders(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import shutil
 import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -340,3 +341,48 @@ def test_folders_that_every_round_uses_outlast_their_last_object(tmp_path) -> No
     run(mailbox.delete(keys))
     left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*")}
     assert left == {".tmp", "snapshots", "blobs", "blobs/snapshots"}
+
+
+@pytest.mark.parametrize(("free", "said"), [(3, "file system is full"), (5, "Input/output error")])
+def test_a_full_disk_behind_sshfs_is_named(tmp_path, monkeypatch, free, said) -> None:
+    mailbox = FilesystemMailbox(tmp_path)
+    monkeypatch.setattr(os, "write", refuse(errno.EIO))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=100, free=free))
+    with pytest.raises((OSError, MailboxUnavailable), match=said):
+        run(mailbox.put_if_absent("key", b"data"))
+
+
+def test_a_writer_without_hard_links_is_safe_against_one_that_has_them(tmp_path, monkeypatch):
+    linking, real, won = FilesystemMailbox(tmp_path), os.rename, []
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "link", refuse(errno.ENOTSUP))
+        renaming = FilesystemMailbox(tmp_path)
+    os.utime(tmp_path / ".tmp" / next(iter(os.listdir(tmp_path / ".tmp")), ""), (0, 0))
+    FilesystemMailbox(tmp_path)  # removes what is old
+
+    def rename(source, target):
+        if target.endswith("/key") and not won:  # after the check that there is no such object
+            won.append(None)
+            won[0] = run(linking.put_if_absent("key", b"linked"))
+        real(source, target)
+
+    monkeypatch.setattr(os, "rename", rename)
+    assert [run(renaming.put_if_absent("key", b"renamed")), *won] == [True, False]
+    assert content(run(linking.get("key"))) == b"renamed"
+
+
+def test_sshfs_reports_a_taken_turn_as_not_permitted(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "link", refuse(errno.ENOSYS))
+    mailbox, real = FilesystemMailbox(tmp_path), os.rename
+    turn = Path(mailbox._staging.turn_path("key"))
+    turn.mkdir()
+    (turn / "other").write_bytes(b"theirs")
+
+    def rename(source, target):
+        if target == str(turn) and turn.exists():
+            raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+        real(source, target)
+
+    monkeypatch.setattr(os, "rename", rename)
+    assert run(mailbox.put_if_absent("key", b"mine")) is False
+    assert content(run(mailbox.get("key"))) == b"theirs"

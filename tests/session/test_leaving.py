@@ -459,6 +459,7 @@ def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPat
     """
     ticks = itertools.count(0.0, 40.0)
     monkeypatch.setattr(learner, "monotonic", lambda: next(ticks))
+    monkeypatch.setattr(learner, "LONGEST_WAIT", 40.0)
     box, model, seen = gm.MemoryMailbox(), net(), Events()
     algorithm = gm.DiLoCo(sync_every=2, fragments=1, in_flight=1, quorum_size=2)
     idle = gm.Session(net(1), algorithm=algorithm, mailbox=box, learner_id="idle", **QUICK)
@@ -965,3 +966,19 @@ def test_a_signal_during_the_last_warning_at_exit_leaves_no_lease(monkeypatch) -
     with pytest.raises(KeyboardInterrupt):
         session._abandon()
     assert not list(layout.beats_among(asyncio.run(box.list(layout.LEASES))))
+
+
+def test_close_does_not_count_the_time_for_which_its_process_was_suspended(monkeypatch) -> None:
+    ticks, heard = iter([0.0]), Events()
+    monkeypatch.setattr(learner, "monotonic", lambda: next(ticks, 1000.0))
+
+    class Slow(WrappedMailbox):
+        async def around(self, call, act):
+            if call.operation == "put_if_absent" and call.key.startswith(layout.ROUNDS):
+                await asyncio.sleep(1.0)  # longer than one wait of close
+            return await act()
+
+    options = {"algorithm": gm.DiLoCo(100, 1, flush_on_close=True), "callbacks": [heard], **QUICK}
+    with gm.Session(net(), Slow(gm.MemoryMailbox()), **options) as session:
+        session.step(samples=1)
+    assert (heard.of(events.GaveUp), session.rounds_seen) == ([], 0)

@@ -472,7 +472,7 @@ def test_the_statistics_of_a_module_that_is_made_at_the_first_batch_are_named_at
     model = torch.nn.Linear(2, 2)
     norm = torch.nn.BatchNorm1d(2, affine=False)
     (found,) = statistics(model, lambda: model.add_module("norm", norm))
-    assert found == ("norm.num_batches_tracked", "norm.running_mean", "norm.running_var")
+    assert found == ("norm.running_mean", "norm.running_var")
 
 
 @pytest.mark.parametrize(("added", "named"), [(1, [("count",)]), (0, [])])
@@ -485,3 +485,27 @@ def test_the_integer_count_of_an_averaged_sum_is_named_if_it_changes(added, name
         model.count += added
         session.step(samples=1)
     assert [one.tensors for one in heard if type(one).__name__ == "StatisticsStayLocal"] == named
+
+
+def test_a_wrapped_module_and_late_constants_are_no_statistics():
+    model = torch.nn.Sequential(torch.nn.BatchNorm1d(2))
+
+    def change():
+        model[0] = torch.nn.Sequential(model[0])
+        model.criterion = torch.nn.CrossEntropyLoss(weight=torch.ones(2))
+        model.judge = torch.nn.BatchNorm1d(2).requires_grad_(False)
+
+    assert statistics(model, change, steps=1) == []
+
+
+def test_a_shared_buffer_that_a_move_has_untied_is_named_as_the_cause():
+    def make():
+        model, table = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in "ab")), torch.ones(2)
+        for layer in model:
+            layer.register_buffer("table", table)
+        return model
+
+    box = gm.MemoryMailbox()
+    gm.Session(make().double().float(), box, buffers="average").close()
+    with pytest.raises(gm.SchemaMismatch, match="register a clone in each layer"):
+        gm.align(make(), box, buffers="average")

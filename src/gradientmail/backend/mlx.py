@@ -72,8 +72,14 @@ class MlxParameters(GrowingParameters):
         self._paths: dict[str, Path] = {}
         self._specs: dict[str, TensorSpec] = {}
         names: dict[int, str] = {}
+        self.local_buffers = tuple(sorted(_statistics(model)))
+        self._unfrozen: dict[str, Path] = {}
+        """Batch norm's statistics that count as trainable, as after ``unfreeze`` of a parent."""
         for path, array in self._once(model.trainable_parameters()):
             name = _name(path)
+            if name in self.local_buffers:
+                self._unfrozen[name] = path
+                continue
             if name in self._paths:
                 raise ValueError(f"two parameters are both called {name!r}; rename one")
             _refuse_tie(names.setdefault(id(array), name), name)
@@ -84,8 +90,17 @@ class MlxParameters(GrowingParameters):
                 "the model has no trainable parameter: it has no arrays, or all are frozen"
             )
         self.schema: Schema = tuple(self._specs[name] for name in sorted(self._specs))
-        self.local_buffers = tuple(sorted(_statistics(model)))
         self._frozen = {_name(path) for path, _ in self._once(model.parameters())} - {*self._paths}
+
+    def bind_as_before(self) -> bool:
+        """Exchange unfrozen statistics, as version 0.1.0 does; return whether there are any."""
+        unfrozen, self._unfrozen = self._unfrozen, dict[str, Path]()
+        self._paths |= unfrozen
+        self._specs |= {name: _spec(name, self._at(path)) for name, path in unfrozen.items()}
+        self.schema = tuple(self._specs[name] for name in sorted(self._specs))
+        self.local_buffers = tuple(name for name in self.local_buffers if name not in unfrozen)
+        self._frozen -= unfrozen.keys()
+        return bool(unfrozen)
 
     def _once(self, tree: Any) -> Iterator[tuple[Path, Any]]:
         """The arrays of ``tree``. Those of a module with several places have only their first."""

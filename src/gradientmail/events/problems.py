@@ -93,6 +93,8 @@ class MailboxCaution(Event):
     advice: str
 
     def __str__(self) -> str:
+        if self.subject == "damage":  # the advice begins with what is damaged
+            return f"{self.detail}: {self.advice}"
         return f"{self.detail}. To avoid it, {self.advice}"
 
 

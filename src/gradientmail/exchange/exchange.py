@@ -252,9 +252,15 @@ class Exchange:
             return None
 
     async def damage_of(self, number: int) -> str:
-        """Why a round's record cannot be read, with advice; empty if it is sound or absent."""
+        """Why a round's record cannot be read, with advice; empty if it is sound or not due yet."""
         try:
-            await self.round(number)
+            # List first: a live run may commit round 0 at any moment.
+            later = layout.later_commits(await self.keys(layout.BLOBS_ROUNDS)) if not number else []
+            if await self.round(number) is None and later:
+                return (
+                    f"{layout.ROUNDS} is missing or empty, although the mailbox holds the "
+                    f"parameters of round {max(later)}. {REPAIR}"
+                )
         except ProtocolError as error:
             return str(error)
         return ""

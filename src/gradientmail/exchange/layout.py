@@ -304,3 +304,9 @@ def parse_arrival_key(key: str) -> tuple[str, str] | None:
         return (name, learner) if arrival_key(name, learner) == key else None
     except ValueError:
         return None
+
+
+def later_commits(keys: Iterable[str]) -> list[int]:
+    """The rounds, except 0, of the commit payloads in ``keys``. Each proves an earlier commit."""
+    blobs = filter(None, map(parse_blob_key, keys))
+    return [blob.index for blob in blobs if blob.kind == "round" and blob.index]

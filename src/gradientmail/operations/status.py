@@ -139,8 +139,16 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         first_cosine=await _first_cosine(exchange, learners) if is_young else None,
         grace_share=sum(one.grace_seconds for one in records[1:]) / span if span else 0.0,
         stop=next(filter(None, map(layout.parse_stop_key, leases)), None),
-        damaged=tuple(sorted(set(recent) - {one.round for one in records})),
+        damaged=await _damaged(exchange, recent, records),
     )
+
+
+async def _damaged(
+    exchange: Exchange, recent: range, records: Sequence[RoundRecord]
+) -> tuple[int, ...]:
+    if not recent and await exchange.damage_of(0):
+        return (0,)
+    return tuple(sorted(set(recent) - {one.round for one in records}))
 
 
 async def newest_round(exchange: Exchange, fragments: int) -> int:

@@ -27,6 +27,9 @@ delay from a snapshot to its commit. Both are counted in steps. The reason is th
 part of the steps that it makes during that delay."""
 LATE_DECAY = 0.3
 """Weight of the newest commit in the moving average of the steps from a snapshot to its commit."""
+LONGEST_WAIT = 5.0
+"""One short wait of ``close`` counts as this many seconds at most. If it took longer, the process
+was suspended, and has had no chance to see a commit."""
 WARN_SHARE = 0.2
 """``close`` warns once it has waited this share of its timeout for a commit. It does not warn
 sooner because healthy rounds may take many seconds."""
@@ -499,7 +502,7 @@ class Learner:
         """
         self._handoff.is_copying = False  # a signal handler may have interrupted a step
         self._send()
-        landed, seen = monotonic(), self.rounds_seen
+        waited, seen = 0.0, self.rounds_seen
         flush, last = self._algorithm.flush_on_close, self._furthest
         remaining, finals = len(self.versions) if flush else 0, set[int]()
         if flush:
@@ -518,11 +521,13 @@ class Learner:
                     finals.add(self._last_published)
             if not self.in_flight():
                 return ()
+            began = monotonic()
             self._handoff.wait(0.5)
             self.take_news()
+            waited += min(monotonic() - began, LONGEST_WAIT)
             if self.rounds_seen != seen:
-                landed, seen = monotonic(), self.rounds_seen
-            waited, missing = monotonic() - landed, self.in_flight()
+                waited, seen = 0.0, self.rounds_seen
+            missing = self.in_flight()
             if waited > patience():
                 return missing
             if waited > WARN_SHARE * patience() and missing and not told:

@@ -209,6 +209,9 @@ class Verification:
         # Nodes may have committed and swept while this was reading.
         while await self._exchange.readable_round(last + 1):
             last += 1
+        if last < 0 and (later := layout.later_commits(keys)) and layout.round_key(0) not in keys:
+            text = f"no record is there, though the parameters of round {max(later)} are"
+            self._violations.append(Violation("records", layout.ROUNDS, text))
         if self._swept:
             doubtful = [one for one in doubtful if not stale(one.key, last, len(run.fragments))]
             doubtful += leftover_violations(keys, last, len(run.fragments))

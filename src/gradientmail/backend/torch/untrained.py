@@ -30,8 +30,8 @@ The sampled elements are a dict from flat index to bit pattern.
 
 _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 """Matches the names of buffers that training changes: averages, and spectral norm's vectors."""
-
-
+_MOMENT = re.compile(r"running|moving|(^|_)(ema|var|count)(_|$)")
+"""Matches the names of a normalizer's statistics. ``mean`` and ``std`` are often constants."""
 _TABLE = re.compile(r"cache|mask|freq|rope|rotary|(^|_)(pos|position(al|s)?|pe|sin|cos)(_|$)")
 """Matches the names of buffers that a forward pass fills with constants."""
 _SOURCE = re.compile(r"(\w+)_(orig|raw|bar|g|mu|loc)")
@@ -76,12 +76,14 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
     }
     frozen = [place for place in places(model, "parameter") if not place.tensor.requires_grad]
     first = {place.name for place in places(model, "buffer")}
+    holders = list(_compared(model))  # a module keeps its name here if it is wrapped later
 
     def saved() -> dict[str, bool]:
         found = {one.name: one.tensor.requires_grad for one in frozen if one.tensor is not None}
+        found |= dict.fromkeys(_late_statistics(model, {id(one) for _, one in holders}), False)
         return found | {
             prefix + key: False
-            for prefix, module in _compared(model)
+            for prefix, module in holders
             for key, tensor in module._buffers.items()  # noqa: SLF001
             if tensor is not None and prefix + key not in averaged
             if is_scripted(module) or key not in module._non_persistent_buffers_set  # noqa: SLF001
@@ -90,6 +92,18 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
         }
 
     return saved
+
+
+def _late_statistics(model: object, known: Container[int]) -> Iterator[str]:
+    """The probable statistics of modules whose ``id`` is not ``known``.
+
+    A new module with parameters is skipped. It is frozen, like a network that judges the outputs.
+    """
+    for prefix, module in _compared(model):
+        if id(module) not in known and not is_scripted(module) and not list(module.parameters()):
+            saved = module._buffers.keys() - module._non_persistent_buffers_set  # noqa: SLF001
+            filled = (key for key in saved if module._buffers[key] is not None)  # noqa: SLF001
+            yield from (prefix + key for key in filled if _MOMENT.search(key))
 
 
 def _dense_parts(name: str, tensor: Tensor) -> dict[str, Tensor]:

@@ -2,7 +2,8 @@
 
 ``link_once`` uses a hard link, which Unix file systems and NFS support. ``rename_once`` is for the
 others (FAT, exFAT, some SMB and FUSE mounts). It needs only ``mkdir`` and ``rename``, and has no
-lock that a killed process could keep holding.
+lock that a killed process could keep holding. The two are not safe against each other, so one
+writer without hard links makes all writers of a mailbox rename (``staging.NO_LINKS``).
 """
 
 # This file avoids pathlib, which hides the individual system calls and their errno.
@@ -34,7 +35,7 @@ def can_link(source: str) -> bool:
         os.link(source, source + ".l")
     except OSError as error:
         # rclone refuses links with EIO. Outside cloud mounts, EIO means an outage. That must not
-        # switch this writer to renames, because all writers have to use the same method.
+        # switch the mailbox to renames for good.
         if error.errno in NO_HARD_LINKS or (error.errno == errno.EIO and cloud_mount(source)):
             _require_renames(source + ".d")
             return False
@@ -143,7 +144,7 @@ def _take_turn(own: str, turn: str) -> bool:
     try:
         os.rename(own, turn)
     except OSError as error:
-        if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+        if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.EPERM):  # the last is sshfs's
             raise
         discard(os.rmdir, turn)  # some systems refuse to rename onto an empty folder, too
         return False

@@ -30,6 +30,9 @@ CHUNK_BYTES = 8 * 2**20
 TURN = "turn-"
 """The name prefix of the folders that ``placing.rename_once`` uses as ``turn``."""
 
+NO_LINKS = "no-links"
+"""The name of an empty folder that marks a mailbox to which some writer cannot make hard links."""
+
 
 class Staging:
     """The folder of writes in progress below ``root``."""
@@ -37,6 +40,7 @@ class Staging:
     def __init__(self, root: str) -> None:
         """Compute the folder's path without creating it."""
         self.folder = os.path.join(root, RESERVED)
+        self.no_links = os.path.join(self.folder, NO_LINKS)
         self._host = _host()
         self.withheld = 0
         """The root's permission bits that the umask withholds from new files and folders."""
@@ -76,7 +80,7 @@ class Staging:
         """Remove files whose writer on this host has died, and old files of any host."""
         with suppress(OSError), os.scandir(self.folder) as entries:
             for entry in entries:
-                dead = self._is_dead(entry)
+                dead = entry.name != NO_LINKS and self._is_dead(entry)
                 if entry.is_dir(follow_symlinks=False) and (dead or entry.name.startswith(TURN)):
                     self._clean_folder(entry.path)
                 elif dead:

@@ -20,6 +20,7 @@ import errno
 import os
 import re
 import secrets
+import shutil
 import stat
 import threading
 from collections.abc import Buffer, Iterable, Sequence
@@ -180,12 +181,16 @@ class FilesystemMailbox:
                 return self._staging.write(view, abandoned)
             except (FileNotFoundError, NotADirectoryError):
                 self._check_root()
+            except OSError as error:  # SFTP has no error for a full disk, so sshfs reports EIO
+                if error.errno == errno.EIO and _lacks_room(self.path, view.nbytes):
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path) from error
+                raise
         raise MailboxUnavailable(f"{self._staging.folder} is removed as fast as it is made")
 
     def _place(self, source: str, path: str, key: str) -> bool:
         """Publish ``source`` as ``path``; False if an object had that name at that moment."""
         try:
-            if self._links:
+            if self._links and not os.path.lexists(self._staging.no_links):
                 created = link_once(source, path, self._make_folder)
             else:
                 turn = self._staging.turn_path(key)
@@ -356,7 +361,11 @@ class FilesystemMailbox:
         self._staging.withheld = withheld(self.path, probe)
         with suppress(FileExistsError):
             make_folder(self._staging.folder, probe, self._staging.withheld)
-        self._links = can_link(self._staging.new_path())
+        links = can_link(self._staging.new_path())
+        if not links:  # a rename could replace another writer's link, so all must take turns
+            with suppress(FileExistsError):
+                make_folder(self._staging.no_links, probe, 0)
+        self._links = links
         self._staging.clean()
 
     def _check_root(self) -> None:
@@ -387,6 +396,14 @@ def _check_way(root: str) -> None:
             errno.ENOTDIR, "a mailbox needs a folder, and something else is there", found
         )
     refuse_closed_ancestor(root, found)
+
+
+def _lacks_room(folder: str, nbytes: int) -> bool:
+    """Whether the file system reports too little free space for an object of ``nbytes`` bytes."""
+    with suppress(OSError):
+        usage = shutil.disk_usage(folder)
+        return usage.total > 0 and usage.free <= nbytes
+    return False
 
 
 def _refuse_folder(path: str) -> None:
