@@ -11,6 +11,7 @@ from tests.node.history import record, records
 from tests.node.worlds import World, drift, happened, train_until
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.events import (
     DeltasParallel,
     LearnerMissing,
@@ -272,6 +273,26 @@ def test_a_node_whose_machine_has_slept_does_not_blame_its_polls() -> None:
         await asyncio.gather(awake.train(20), sleeps.train(20))
         assert "stood still" not in sleeps.node.courier._explain()
         for node in (awake, sleeps):
+            await node.kill()
+
+    run_virtual(main, limit_seconds=1000)
+
+
+@pytest.mark.parametrize("kind", [MailboxRefused, MailboxUnavailable])
+def test_a_node_that_was_cut_off_does_not_blame_the_runs_options(kind) -> None:
+    class CutOff(WrappedMailbox):
+        async def around(self, call, act):
+            if 20 < asyncio.get_running_loop().time() < 60:
+                raise kind("no")
+            return await act()
+
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
+        near, cut = world.node("a"), world.node("b", wrap=CutOff)
+        await asyncio.gather(life(near, 120), life(cut, 120))
+        (why,) = {event.why for event in happened(cut, LearnerMissing) if event.learner == "b"}
+        assert why.startswith("its calls to the mailbox have failed or hung")
+        for node in (near, cut):
             await node.kill()
 
     run_virtual(main, limit_seconds=1000)

@@ -259,7 +259,7 @@ def test_rounds_that_close_in_a_burst_do_not_inflate_a_speed():
         (30.0, 10),
         (30.1, 20),
         (31.0, 620),
-        *((32.0 + n, 640 + 20 * n) for n in range(9)),
+        *((32.0 + n, 640 + 20 * n) for n in range(15)),
     ]
     found = [
         (SimpleNamespace(closed_at=time), SimpleNamespace(local_step=step))
@@ -274,3 +274,12 @@ def test_leases_that_were_not_read_are_not_blamed_on_older_versions(tmp_path, ca
             shutil.copytree(tmp_path / "leases/a", tmp_path / f"leases/a{number}")
         commands.main(["status", str(tmp_path)])
     assert "only 64 leases were read" in capsys.readouterr().out
+
+
+def test_rounds_of_alternating_length_do_not_bias_a_speed():
+    times = [2 * (n // 2) + 0.5 * (n % 2) for n in range(2, 26)]
+    found = [
+        (SimpleNamespace(closed_at=time), SimpleNamespace(local_step=20 * n))
+        for n, time in enumerate(times, 1)
+    ][1:-1]
+    assert _steps_per_second(found) == pytest.approx(20, rel=0.05)

@@ -982,3 +982,19 @@ def test_close_does_not_count_the_time_for_which_its_process_was_suspended(monke
     with gm.Session(net(), Slow(gm.MemoryMailbox()), **options) as session:
         session.step(samples=1)
     assert (heard.of(events.GaveUp), session.rounds_seen) == ([], 0)
+
+
+def test_steps_that_were_dropped_while_a_round_waited_are_told() -> None:
+    box, heard = gm.MemoryMailbox(), Events()
+    algorithm = gm.DiLoCo(2, fragments=1, quorum_size=2, flush_on_close=True)
+    idle = gm.Session(net(), box, algorithm=algorithm, learner_id="idle", **QUICK)
+    with gm.Session(net(), box, callbacks=[heard], carry=0, **QUICK) as session:
+        for _ in range(10):
+            session.step(samples=1)
+        idle.close()
+        until(lambda: session._host.handoff.arrivals)
+        for _ in range(2):
+            session.step(samples=1)
+    (told,) = heard.of(events.StepsDropped)
+    assert (told.steps, told.of) == (9, 12)
+    assert "overlap_steps=0" in str(told)

@@ -378,8 +378,8 @@ class StepsDropped(Event):
             why = (
                 "parameters were not finite, which ends a flush for all later fragments"
                 if self.repaired
-                else "rounds closed without it, because it paused or was slow. Evaluate and save "
-                "after the session, or raise quorum_size, so that rounds wait for it"
+                else "rounds closed without it, or it trained on while they waited. To lose none, "
+                "give DiLoCo overlap_steps=0, and the number of nodes as quorum_size"
             )
             return f"up to {self.steps} of {self.learner}'s {self.of} steps are dropped: {why}"
         dropped = f"the last {self.steps} of {self.learner}'s {self.of} steps are dropped"

@@ -5,7 +5,6 @@ import math
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from statistics import fmean
 from time import perf_counter
 from typing import Any
 
@@ -139,7 +138,7 @@ class Courier:
                 round=records[-1].round,
                 learners=len(self._node.watch.roster.present),
                 loss=mean_loss(records[-len(self._node.run.fragments) :], SAMPLED),
-                samples_per_second=without_bursts(fmean(rates), rates) if rates else None,
+                samples_per_second=without_bursts(rates) if rates else None,
                 exchange_share=min(self._handoff.exchange_share, 1.0),
             )
         )
@@ -182,6 +181,8 @@ class Courier:
             return "it cannot read the commits; the error of the failed fetch says why"
         if seconds := self._node.watch.stood_still():
             return f"its process stood still for {seconds:.0f} s, as when a machine sleeps"
+        if self._node.watch.was_cut_off() or self._failures.is_failing("publish"):
+            return "its calls to the mailbox have failed or hung; earlier lines of its log say why"
         now = self._node.clock.now()
         return explain_silence(
             round_seconds=self._node.watch.round_seconds,

@@ -14,7 +14,7 @@ from gradientmail.exchange.records import SMALL_LIMIT, Beat, Participant, RoundR
 from gradientmail.mailbox.base import get_at_most
 from gradientmail.node.joining import find_manifest
 from gradientmail.run import read_run
-from gradientmail.watching.pace import LOSS, mean_loss, without_bursts
+from gradientmail.watching.pace import LOSS, mean_loss
 from gradientmail.watching.progress import Progress
 
 RECENT = 24
@@ -286,10 +286,11 @@ def _steps_per_second(found: Sequence[tuple[RoundRecord, Participant]]) -> float
     """A learner's step rate between its contributions, leaving out restarts."""
     timed = [(record.closed_at, part.local_step) for record, part in found if record.closed_at]
     spans = [(t1 - t0, s1 - s0) for (t0, s0), (t1, s1) in pairwise(timed) if s1 > s0 and t1 > t0]
-    if not spans:
-        return None
-    mean = sum(steps for _, steps in spans) / sum(time for time, _ in spans)
-    return without_bursts(mean, [steps / time for time, steps in spans])
+    # After a takeover, the first rounds close in a burst. So the rate is measured from several
+    # starting points to the end.
+    tails = [spans[start:] for start in range((len(spans) + 1) // 2)]
+    rates = [sum(steps for _, steps in one) / sum(time for time, _ in one) for one in tails]
+    return statistics.median(rates) if rates else None
 
 
 def _state(

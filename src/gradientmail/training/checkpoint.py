@@ -22,6 +22,9 @@ COUNTS_BELOW = 2**62
 
 MISSED_SHARE = 0.1
 """A session with ``flush_on_close`` warns if missed rounds drop over this share of its steps."""
+DROPPED_SHARE = 0.25
+"""It also warns if it loses over this share in all, counting steps made while commits were under
+way. A healthy run loses some of those."""
 
 FORMAT = 1
 """The format version of a saved state. Later releases must still read older formats."""
@@ -131,8 +134,9 @@ class Checkpoint:
 
         Rounds close in order, so the flush ends at the first fragment that has no steps.
         """
-        lost = min(max(map(operator.add, self.learner.missed, counts.steps)), steps)
-        if lost <= MISSED_SHARE * steps:
+        missed = list(map(operator.add, self.learner.missed, counts.steps))
+        lost = min(max(map(operator.add, missed, self.learner.overrun)), steps)
+        if max(missed) <= MISSED_SHARE * steps and lost <= DROPPED_SHARE * steps:
             return None
         repaired = self.learner.was_repaired and not any(self.learner.missed)
         return StepsDropped(learner=self.name, steps=lost, of=steps, missed=True, repaired=repaired)

@@ -98,8 +98,8 @@ class Learner:
         self._base_steps = [0] * fragments
         self._base_tokens = [0] * fragments
         self._overwritten_at = [0] * fragments
-        self.missed = [0] * fragments
-        """By fragment, this session's steps that were dropped by commits without this learner."""
+        self.missed, self.overrun = [0] * fragments, [0] * fragments
+        """By fragment, this session's steps that commits without and with this learner dropped."""
         self._last_published = self._furthest = -1
         """The last published round, and the highest one ever. A repair lowers only the former."""
         self._published_at = 0
@@ -377,6 +377,8 @@ class Learner:
             tokens = left_tokens * steps // max(left_steps, 1)
         if mine is None:
             self.missed[fragment] += max(left_steps - steps - (arrival.merged - taken[0]), 0)
+        elif not mixing:
+            self.overrun[fragment] += left_steps - steps
         self._base_steps[fragment] = self.local_step - steps
         self._base_tokens[fragment] = self._tokens - tokens
         self._overwritten_at[fragment] = self.local_step

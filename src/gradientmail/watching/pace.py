@@ -1,12 +1,15 @@
 """A run's loss and speed, computed from its records for reports."""
 
 from collections.abc import Sequence
-from statistics import median
+from statistics import fmean, median
 
 from gradientmail.exchange.records import Participant, RoundRecord
 
 LOSS = "loss"
 EVERYONE = 2**31
+BURST = 4
+"""After a takeover, the rounds that have waited close in a burst. A rate counts as part of such a
+burst if it is over this multiple of the median rate."""
 
 
 def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | None:
@@ -21,12 +24,10 @@ def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | N
     return sum(loss * tokens for loss, tokens in known) / total if total else None
 
 
-def without_bursts(mean: float, rates: Sequence[float]) -> float:
-    """Cap the ``mean`` of ``rates`` at their median.
-
-    After a takeover, the rounds that have waited close in a burst, which inflates a mean.
-    """
-    return min(mean, median(rates))
+def without_bursts(rates: Sequence[float]) -> float:
+    """The mean of ``rates``, without those over ``BURST`` times their median."""
+    most = BURST * median(rates)
+    return fmean(rate for rate in rates if rate <= most)
 
 
 def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> list[float | None]:

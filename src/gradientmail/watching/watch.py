@@ -35,6 +35,8 @@ ASKED_BY_KEY = 12
 
 STILL_SECONDS = 5.0
 """If a pause between polls ends this many seconds late, the process counts as suspended."""
+HUNG_SECONDS = 10.0
+"""A poll that takes over this many seconds has probably waited for an outage to end."""
 
 SHARE = 3
 """At each poll the closer requests ``1 / SHARE`` of the missing snapshots, in rotation. If it finds
@@ -52,6 +54,9 @@ class Watch:
     """This learner's seconds per step, known before the first record; set by the courier."""
     _woke = (0.0, 0.0)
     """When this process last woke from a suspension, and the seconds that it lasted."""
+    _poll_began = 0.0
+    _cut_off_at = -float("inf")
+    """The end of the last poll that hung or failed."""
     _faster: str | None = None
     """The learner with the most steps in the last round, if it had more than this one."""
 
@@ -221,11 +226,14 @@ class Watch:
         self._attendance = Attendance(self.always_parallel)  # forgets the rounds before joining
         failures = Failures(self._announce)
         while True:
-            poke = self._poke.next
+            poke, self._poll_began = self._poke.next, self._clock.now()
             try:
                 await self._poll()
+                if self._clock.now() - self._poll_began > HUNG_SECONDS:
+                    self._cut_off_at = self._clock.now()
             except Exception as error:
                 failures.failed("poll", error, self.next_round)
+                self._cut_off_at = self._clock.now()
             else:
                 failures.worked("poll")
             # The wall clock is used, because the monotonic one stops while a machine sleeps.
@@ -233,6 +241,12 @@ class Watch:
             await wait_or_sleep(self._clock, pause, poke)
             if (over := (self._clock.wall() or 0.0) - began - pause) > STILL_SECONDS:
                 self._woke = self._clock.now(), over
+
+    def was_cut_off(self) -> bool:
+        """Whether the current poll has hung, or a recent one has hung or failed."""
+        now = self._clock.now()
+        is_recent = now - self._cut_off_at < self.overdue_seconds()
+        return is_recent or now - self._poll_began > HUNG_SECONDS
 
     def stood_still(self) -> float:
         """The seconds for which this process was suspended, if that ended just now; else 0."""
