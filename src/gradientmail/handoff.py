@@ -113,6 +113,8 @@ class Handoff:
     with ``step_seconds``."""
     publishing: int = -1
     """The round of the snapshot that the learner is copying, or of the last one that it copied."""
+    is_flushing: bool = False
+    """Whether the learner is leaving with ``flush_on_close``, and so wants to keep every step."""
     is_copying: bool = False
     """Whether ``step`` is reading or writing a fragment of the model."""
     waits_for: int | None = None

@@ -998,3 +998,32 @@ def test_steps_that_were_dropped_while_a_round_waited_are_told() -> None:
     (told,) = heard.of(events.StepsDropped)
     assert (told.steps, told.of) == (9, 12)
     assert "overlap_steps=0" in str(told)
+
+
+def closed_in_flight(**options):
+    """Close after 60 steps, during which no round could be committed."""
+    model, heard = {name: np.zeros(2, np.float32) for name in "ab"}, Events()
+
+    class Held(WrappedMailbox):
+        async def around(self, call, act):
+            while call.key.startswith("blobs/rounds/0") and not session._closing_thread:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            return await act()
+
+    algorithm = gm.DiLoCo(20, 2, outer_lr=1.0, outer_momentum=0.0, flush_on_close=True, **options)
+    box = Held(gm.MemoryMailbox())
+    with gm.Session(model, box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
+        for _ in range(60):
+            for array in model.values():
+                array += 1
+            session.step(samples=1)
+    return [float(array[0]) for array in model.values()], heard.of(events.StepsDropped)
+
+
+def test_a_flush_in_the_warmup_keeps_the_steps_made_during_a_flight() -> None:
+    assert closed_in_flight(sync_warmup=10) == ([60, 60], [])
+
+
+def test_a_run_that_flushes_is_not_advised_to() -> None:
+    _, (told,) = closed_in_flight(mixing=0.5)
+    assert "flush_on_close" not in str(told)

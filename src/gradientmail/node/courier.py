@@ -460,7 +460,9 @@ class Courier:
         arrays = payload_arrays(self._node.backend, payload)
         version, staged = Version(record.version, payload, arrays), self._parameters.stage(arrays)
         # A skipped commit may have merged this learner's steps, so carrying could count them twice.
-        origin = None if record.fragment in self._left_out else self._origins.stage(record)
+        origin = None
+        if record.fragment not in self._left_out:
+            origin = self._origins.stage(record, is_flushing=self._handoff.is_flushing)
         return version, Arrival(record, version, staged, origin, self._origins.merged_steps(record))
 
     def _was_last_try(self, number: int) -> bool:

@@ -41,7 +41,7 @@ class Origins:
         self._sent.clear()
         self._anchors = ()
 
-    def stage(self, record: RoundRecord) -> Origin | None:
+    def stage(self, record: RoundRecord, *, is_flushing: bool = False) -> Origin | None:
         """Find the origin for a commit and stage it for the model. Runs on a worker thread.
 
         Returns None if the unmerged steps are to be dropped. That happens in three cases:
@@ -50,10 +50,11 @@ class Origins:
         * A commit since the anchor may have merged a snapshot that this node no longer has. Carried
           steps could then count twice.
         * The warmup has shortened the round. The model then trains better without these steps
-          (docs/quality.md).
+          (docs/quality.md). A flush keeps them, since no training follows.
         """
         steps = max((one.steps for one in record.participants), default=0)
-        if not self._carry or self._node.run.schedule.is_short(record.round, steps):
+        is_short = not is_flushing and self._node.run.schedule.is_short(record.round, steps)
+        if not self._carry or is_short:
             return None
         p, history = record.fragment, self._node.watch.progress.history
         anchor, sent = self._anchors[p], self._sent.get(p)

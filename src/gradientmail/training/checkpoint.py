@@ -114,10 +114,12 @@ class Checkpoint:
         steps = counts.local_step - self.learner.resumed_at
         left = sum(one >= steps for one in counts.steps) if reached else fragments
         if not (steps and left) and not unseen:
+            if self.run.algorithm.flush_on_close:
+                return self._unflushed(counts, steps)
             last = counts.since_published
             if steps / 2 < last <= steps:
                 return StepsDropped(learner=self.name, steps=last, of=steps)
-            return self._unflushed(counts, steps) if self.run.algorithm.flush_on_close else None
+            return None
         every = -(-self.run.algorithm.sync_every // fragments)
         return NothingShared(
             learner=self.name,
@@ -136,7 +138,7 @@ class Checkpoint:
         """
         missed = list(map(operator.add, self.learner.missed, counts.steps))
         lost = min(max(map(operator.add, missed, self.learner.overrun)), steps)
-        if max(missed) <= MISSED_SHARE * steps and lost <= DROPPED_SHARE * steps:
+        if not lost or (max(missed) <= MISSED_SHARE * steps and lost <= DROPPED_SHARE * steps):
             return None
         repaired = self.learner.was_repaired and not any(self.learner.missed)
         return StepsDropped(learner=self.name, steps=lost, of=steps, missed=True, repaired=repaired)

@@ -377,7 +377,7 @@ class Learner:
             tokens = left_tokens * steps // max(left_steps, 1)
         if mine is None:
             self.missed[fragment] += max(left_steps - steps - (arrival.merged - taken[0]), 0)
-        elif not mixing:
+        else:
             self.overrun[fragment] += left_steps - steps
         self._base_steps[fragment] = self.local_step - steps
         self._base_tokens[fragment] = self._tokens - tokens
@@ -509,6 +509,7 @@ class Learner:
         remaining, finals = len(self.versions) if flush else 0, set[int]()
         if flush:
             self._carry = 1.0 if self._carry else 0.0  # the final snapshots must include every step
+            self._handoff.is_flushing = True
             self.take_news()  # or final snapshots would be spent on rounds that have closed
         told = False
         while True:
