@@ -1006,7 +1006,9 @@ def closed_in_flight(**options):
 
     class Held(WrappedMailbox):
         async def around(self, call, act):
-            while call.key.startswith("blobs/rounds/0") and not session._closing_thread:  # noqa: ASYNC110
+            while call.key.startswith("blobs/rounds/0"):
+                if session._host.handoff.is_flushing:
+                    break
                 await asyncio.sleep(0.01)
             return await act()
 
@@ -1014,8 +1016,8 @@ def closed_in_flight(**options):
     box = Held(gm.MemoryMailbox())
     with gm.Session(model, box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
         for _ in range(60):
-            for array in model.values():
-                array += 1
+            for name in model:
+                model[name] += 1
             session.step(samples=1)
     return [float(array[0]) for array in model.values()], heard.of(events.StepsDropped)
 
