@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import gradientmail as gm
-from gradientmail.commands import checks, main
+from gradientmail.commands import checks, doctor, main
 from gradientmail.exchange import layout
 
 QUICK = ["--keys", "1", "--samples", "1", "--large", "1", "--json"]
@@ -99,3 +99,16 @@ def test_parameters_that_this_user_cannot_read_are_a_fault(run, monkeypatch, pat
     (caution,) = cautions(run)
     assert caution.detail.startswith(f"this user cannot read {closed}, so")
     assert caution.blocks_run
+
+
+def test_the_doctor_leaves_the_mark_of_a_node_that_joined_meanwhile(run, monkeypatch):
+    examine = doctor._checked
+
+    def joined(*arguments, **options):
+        (run / ".tmp/no-links").mkdir()
+        return examine(*arguments, **options)
+
+    monkeypatch.setattr(checks, "RACES", 1)
+    monkeypatch.setattr(doctor, "_checked", joined)
+    assert main(["doctor", str(run), *QUICK]) == 0
+    assert (run / ".tmp/no-links").is_dir()

@@ -44,6 +44,13 @@ class TestFilesystemMailbox(MailboxContract):
         return lambda: FilesystemMailbox(tmp_path)
 
 
+class TestBesideAWriterWithoutHardLinks(MailboxContract):
+    @pytest.fixture
+    def open_mailbox(self, tmp_path):
+        (tmp_path / ".tmp/no-links").mkdir(parents=True)
+        return lambda: FilesystemMailbox(tmp_path)
+
+
 class TestWithoutHardLinks(MailboxContract):
     """As on FAT, where ``link`` is not permitted."""
 

@@ -343,16 +343,17 @@ def test_folders_that_every_round_uses_outlast_their_last_object(tmp_path) -> No
     assert left == {".tmp", "snapshots", "blobs", "blobs/snapshots"}
 
 
-@pytest.mark.parametrize(("free", "said"), [(3, "file system is full"), (5, "Input/output error")])
+@pytest.mark.parametrize(("free", "said"), [(3, "file system is full"), (10**6, "Input/output")])
 def test_a_full_disk_behind_sshfs_is_named(tmp_path, monkeypatch, free, said) -> None:
     mailbox = FilesystemMailbox(tmp_path)
     monkeypatch.setattr(os, "write", refuse(errno.EIO))
-    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=100, free=free))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=10**9, free=free))
     with pytest.raises((OSError, MailboxUnavailable), match=said):
         run(mailbox.put_if_absent("key", b"data"))
 
 
 def test_a_writer_without_hard_links_is_safe_against_one_that_has_them(tmp_path, monkeypatch):
+    monkeypatch.setattr(placing, "TURN_POLLS", 2)
     linking, real, won = FilesystemMailbox(tmp_path), os.rename, []
     with monkeypatch.context() as patch:
         patch.setattr(os, "link", refuse(errno.ENOTSUP))
@@ -386,3 +387,46 @@ def test_sshfs_reports_a_taken_turn_as_not_permitted(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "rename", rename)
     assert run(mailbox.put_if_absent("key", b"mine")) is False
     assert content(run(mailbox.get("key"))) == b"theirs"
+
+
+def test_a_full_disk_behind_sshfs_is_named_at_opening(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(os, "mkdir", refuse(errno.EEXIST))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=10**9, free=0))
+    for folder in (tmp_path, tmp_path / "new"):
+        with pytest.raises(OSError, match="file system is full"):
+            FilesystemMailbox(folder)
+
+
+@pytest.mark.parametrize("is_turn_taken", [False, True])
+def test_a_writer_with_links_takes_turns_safely_under_a_cached_absence(
+    tmp_path, monkeypatch, is_turn_taken
+) -> None:
+    mailbox, lexists = FilesystemMailbox(tmp_path), os.path.lexists
+    (tmp_path / ".tmp/no-links").mkdir()
+    (tmp_path / "key").write_bytes(b"first")
+    if is_turn_taken:
+        turn = Path(mailbox._staging.turn_path("key"))
+        turn.mkdir()
+        (turn / "loser").write_bytes(b"second")
+    monkeypatch.setattr(placing, "TURN_POLLS", 2)
+    monkeypatch.setattr(mailbox, "_exists", lambda _: False)
+    monkeypatch.setattr(
+        os.path, "lexists", lambda path: not path.endswith("/key") and lexists(path)
+    )
+    assert run(mailbox.put_if_absent("key", b"third")) is False
+    assert (tmp_path / "key").read_bytes() == b"first"
+
+
+def test_a_turn_is_as_open_as_the_root(tmp_path, monkeypatch) -> None:
+    tmp_path.chmod(0o777)
+    monkeypatch.setattr(os, "link", refuse(errno.ENOSYS))
+    mailbox, real, modes = FilesystemMailbox(tmp_path), os.rename, []
+
+    def rename(source, target):
+        if target.endswith("/key"):
+            modes.append(Path(source).parent.stat().st_mode & 0o777)
+        real(source, target)
+
+    monkeypatch.setattr(os, "rename", rename)
+    assert run(mailbox.put_if_absent("key", b""))
+    assert modes == [0o777]

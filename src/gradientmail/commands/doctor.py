@@ -333,7 +333,8 @@ def _synchronized(url: str) -> list[Finding]:
 def _remove_if_empty(folders: list[Path]) -> None:
     for folder in folders:
         with suppress(OSError):  # something was put there meanwhile
-            folder.rmdir()
+            if folder.name != NO_LINKS or len([*folder.parents[1].iterdir()]) == 1:  # else in use
+                folder.rmdir()
 
 
 def _new_folders(url: str) -> list[Path]:

@@ -7,8 +7,9 @@
 
 import errno
 import os
+import shutil
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from gradientmail.errors import MailboxUnavailable
 
@@ -43,6 +44,11 @@ NO_HARD_LINKS = _codes("EPERM EACCES EOPNOTSUPP ENOTSUP ENOSYS EMLINK EINVAL ENO
 
 NO_FOLDER_FLUSH = _codes("EINVAL EOPNOTSUPP ENOTSUP ENOSYS EBADF ENOTTY")
 """Errors of ``fsync`` on a folder, from file systems that cannot flush one."""
+
+MAYBE_FULL = _codes("EIO EPERM EEXIST ENOENT")
+"""SFTP has no error for a full disk, so sshfs reports one of these instead."""
+SPARE_BYTES = 2**14
+"""A put needs up to this much space for its folders."""
 
 SHARE_RUN = "chgrp -R GROUP RUN; chmod -R g+rwX RUN; find RUN -type d -exec chmod g+s {} +"
 """The shell commands that give a group access to an existing run."""
@@ -105,3 +111,19 @@ def translated(doing: str, path: str) -> Generator[None]:
         yield
     except OSError as error:
         raise translate(error, doing, path) from error
+
+
+@contextmanager
+def unless_full(folder: str, nbytes: int) -> Generator[None]:
+    """Replace a vague error with ``ENOSPC`` if ``folder`` has no room for ``nbytes`` bytes."""
+    try:
+        yield
+    except (OSError, MailboxUnavailable) as error:
+        is_full = False
+        if isinstance(error, MailboxUnavailable) or error.errno in MAYBE_FULL:
+            with suppress(OSError):
+                usage = shutil.disk_usage(folder)
+                is_full = usage.total > 0 and usage.free < nbytes + SPARE_BYTES
+        if is_full:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), folder) from error
+        raise

@@ -2,15 +2,17 @@
 
 ``link_once`` uses a hard link, which Unix file systems and NFS support. ``rename_once`` is for the
 others (FAT, exFAT, some SMB and FUSE mounts). It needs only ``mkdir`` and ``rename``, and has no
-lock that a killed process could keep holding. The two are not safe against each other, so one
-writer without hard links makes all writers of a mailbox rename (``staging.NO_LINKS``).
+lock that a killed process could keep holding. A rename could replace a link that another
+writer makes. So one writer without hard links makes all writers of a mailbox take turns
+(``staging.NO_LINKS``).
 """
 
 # This file avoids pathlib, which hides the individual system calls and their errno.
-# ruff: noqa: PTH102, PTH104, PTH108, PTH116, PTH118, PTH119, PTH120, PTH208
+# ruff: noqa: PTH101, PTH102, PTH104, PTH108, PTH116, PTH118, PTH119, PTH120, PTH208
 
 import errno
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -24,6 +26,8 @@ type MakeFolder = Callable[[str], None]
 TRIES = 1000
 """A step that other writers can undo is tried at most this many times. Each retry means that
 another writer has made progress."""
+TURN_POLLS, TURN_POLL_SECONDS = 200, 0.01
+"""A writer with hard links waits this often, and this long each time, for another's turn to end."""
 REFUSALS = 3
 """``EPERM`` counts as a real refusal once a step has met it this many times."""
 
@@ -35,7 +39,7 @@ def can_link(source: str) -> bool:
         os.link(source, source + ".l")
     except OSError as error:
         # rclone refuses links with EIO. Outside cloud mounts, EIO means an outage. That must not
-        # switch the mailbox to renames for good.
+        # switch the mailbox to turns for good.
         if error.errno in NO_HARD_LINKS or (error.errno == errno.EIO and cloud_mount(source)):
             _require_renames(source + ".d")
             return False
@@ -106,7 +110,15 @@ def _linked(source: str) -> bool:
         return False
 
 
-def rename_once(source: str, target: str, turn: str, make_folder: MakeFolder) -> bool:
+def rename_once(
+    source: str,
+    target: str,
+    turn: str,
+    make_folder: MakeFolder,
+    *,
+    links: bool = False,
+    more: int = 0,
+) -> bool:
     """Move ``source`` to ``target``; False when something has that name already.
 
     ``turn`` is a folder beside ``source`` that is reserved for this target. A writer moves its
@@ -121,22 +133,38 @@ def rename_once(source: str, target: str, turn: str, make_folder: MakeFolder) ->
       target moves the waiting file there. If several try, only one finds the file.
     * Only a file's own writer withdraws it. So if that writer finds the file gone, another writer
       has published it.
+
+    With ``links``, this writer takes turns too, but names files by hard links. A mount may cache
+    that ``target`` is missing, as NFS does, and only a link is checked by the server. ``more``
+    holds the permission bits that other users need to finish this writer's turn.
     """
-    name = os.path.basename(source)
-    own = source + ".d"
+    name, own = os.path.basename(source), source + ".d"
     os.mkdir(own)
     try:
+        _widen(own, more)
         os.rename(source, os.path.join(own, name))
-        for _ in range(TRIES):
+        for tries in range(TRIES):
             if os.path.lexists(target):
                 return False
             if _take_turn(own, turn):
-                return _settle(os.path.join(turn, name), target, make_folder)
-            _finish(turn, target, make_folder)
+                settle = _settle_by_link if links else _settle
+                return settle(os.path.join(turn, name), target, make_folder)
+            if not links:
+                _finish(turn, target, make_folder)
+            elif tries < TURN_POLLS:
+                time.sleep(TURN_POLL_SECONDS)
+            elif _finish_by_link(turn, target, make_folder):
+                return False
     finally:
         discard(os.unlink, os.path.join(own, name), source)
         discard(os.rmdir, own, turn)
     raise MailboxUnavailable(f"other writers blocked every attempt to create {target}; try again")
+
+
+def _widen(folder: str, more: int) -> None:
+    if more:
+        with suppress(OSError):  # some mounts have fixed modes
+            os.chmod(folder, os.stat(folder).st_mode & 0o7777 | more)
 
 
 def _take_turn(own: str, turn: str) -> bool:
@@ -169,6 +197,31 @@ def _settle(waiting: str, target: str, make_folder: MakeFolder) -> bool:
         else:
             return True
     raise MailboxUnavailable(f"the folder of {target} is removed as fast as it is made")
+
+
+def _settle_by_link(waiting: str, target: str, make_folder: MakeFolder) -> bool:
+    """Like ``_settle``, with a hard link."""
+    try:
+        created = link_once(waiting, target, make_folder)
+    except OSError:
+        if _take_back(waiting):
+            raise
+        return True
+    return not _take_back(waiting) or created
+
+
+def _finish_by_link(turn: str, target: str, make_folder: MakeFolder) -> bool:
+    """Like ``_finish``, with a hard link; return whether ``target`` exists.
+
+    This takes two steps, between which a live owner would take its file back and believe that it
+    has lost. So it is used only on a turn that has lasted long.
+    """
+    with suppress(FileNotFoundError):
+        for name in os.listdir(turn):
+            if link_once(os.path.join(turn, name), target, make_folder):
+                discard(os.unlink, os.path.join(turn, name))
+            return True
+    return False
 
 
 def _take_back(waiting: str) -> bool:

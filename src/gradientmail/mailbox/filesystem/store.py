@@ -20,7 +20,6 @@ import errno
 import os
 import re
 import secrets
-import shutil
 import stat
 import threading
 from collections.abc import Buffer, Iterable, Sequence
@@ -40,7 +39,12 @@ from gradientmail.mailbox.base import (
 )
 from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.filesystem.listing import as_spelled_there, list_keys, path_of_key
-from gradientmail.mailbox.filesystem.os_errors import NEVER_THERE, NOTHING_THERE, translated
+from gradientmail.mailbox.filesystem.os_errors import (
+    NEVER_THERE,
+    NOTHING_THERE,
+    translated,
+    unless_full,
+)
 from gradientmail.mailbox.filesystem.permissions import (
     WRITTEN_BELOW,
     make_folder,
@@ -101,7 +105,7 @@ class FilesystemMailbox:
         self._pool = HOST
         self._known_folders: set[str] = set()
         self._links: bool | None = None
-        _check_way(self.path)
+        existing = _check_way(self.path)
         if not create:
             try:
                 Path(self.path).stat()  # ``isdir`` would hide a PermissionError
@@ -109,7 +113,7 @@ class FilesystemMailbox:
                 missing = "there is no such folder"
                 raise FileNotFoundError(errno.ENOENT, missing, self.path) from None
             return
-        with translated("opening the mailbox", self.path):
+        with translated("opening the mailbox", self.path), unless_full(existing, 0):
             if not os.path.isdir(self.path):
                 make_root(self.path)
                 with suppress(OSError):  # this user may be unable to read the parent
@@ -156,7 +160,7 @@ class FilesystemMailbox:
 
     def _put(self, key: str, data: Buffer, abandoned: threading.Event) -> bool:
         path = self._path(key)
-        with translated("putting", path), flat(data) as view:
+        with translated("putting", path), flat(data) as view, unless_full(self.path, view.nbytes):
             self._check_folders(path)
             try:
                 if self._exists(path):
@@ -181,10 +185,6 @@ class FilesystemMailbox:
                 return self._staging.write(view, abandoned)
             except (FileNotFoundError, NotADirectoryError):
                 self._check_root()
-            except OSError as error:  # SFTP has no error for a full disk, so sshfs reports EIO
-                if error.errno == errno.EIO and _lacks_room(self.path, view.nbytes):
-                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path) from error
-                raise
         raise MailboxUnavailable(f"{self._staging.folder} is removed as fast as it is made")
 
     def _place(self, source: str, path: str, key: str) -> bool:
@@ -194,7 +194,8 @@ class FilesystemMailbox:
                 created = link_once(source, path, self._make_folder)
             else:
                 turn = self._staging.turn_path(key)
-                created = rename_once(source, path, turn, self._make_folder)
+                links, more = bool(self._links), self._staging.withheld
+                created = rename_once(source, path, turn, self._make_folder, links=links, more=more)
         except FileNotFoundError as error:
             raise MailboxUnavailable(f"{source} was removed while it was written") from error
         if not created:
@@ -386,8 +387,11 @@ class FilesystemMailbox:
         )
 
 
-def _check_way(root: str) -> None:
-    """Raise ``OSError`` if a file, or a folder that this user cannot enter, blocks ``root``."""
+def _check_way(root: str) -> str:
+    """Return ``root`` or its nearest existing ancestor.
+
+    Raises ``OSError`` if a file, or a folder that this user cannot enter, blocks ``root``.
+    """
     found = root
     while not os.path.lexists(found) and found != os.path.dirname(found):
         found = os.path.dirname(found)
@@ -396,14 +400,7 @@ def _check_way(root: str) -> None:
             errno.ENOTDIR, "a mailbox needs a folder, and something else is there", found
         )
     refuse_closed_ancestor(root, found)
-
-
-def _lacks_room(folder: str, nbytes: int) -> bool:
-    """Whether the file system reports too little free space for an object of ``nbytes`` bytes."""
-    with suppress(OSError):
-        usage = shutil.disk_usage(folder)
-        return usage.total > 0 and usage.free <= nbytes
-    return False
+    return found
 
 
 def _refuse_folder(path: str) -> None:
