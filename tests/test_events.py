@@ -411,7 +411,7 @@ SENTENCES: list[tuple[Event, str]] = [
     (Closed(learner="a", rounds_seen=9, clean=True), "a left the run at round 9"),
     (
         Closed(learner="a", rounds_seen=-1, clean=True),
-        "a left the run, before any round was committed: the run still has its first parameters",
+        "a left the run, before any commit had reached its model",
     ),
     (
         Closed(learner="a", rounds_seen=9, clean=False),

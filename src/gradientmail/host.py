@@ -180,6 +180,9 @@ class Host:
         courier, failed, patience = self.node.courier, None, self.node.patience()
         if missed:
             self._report_timeout(GaveUp(rounds=missed, waited_seconds=patience))
+            flushes = self.checkpoint.run.algorithm.flush_on_close
+            if flushes and (dropped := self.checkpoint.unflushed(gave_up=True)):
+                self._announce(dropped)
         if courier is not None and (not missed or courier.cannot_fetch):
             try:
                 failed = self.thread.call(courier.bring_newest(), patience)

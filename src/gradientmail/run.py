@@ -119,7 +119,10 @@ def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:
     if {(one.name, one.shape) for one in schema} == {(one.name, one.shape) for one in run.schema}:
         return "Only the dtypes differ: convert the model to the run's dtypes before joining"
     if run.averaged and ours == theirs - run.averaged:
-        return 'They are buffers, which the run exchanges: pass buffers="average"'
+        return (
+            'They are buffers, which the run exchanges: pass buffers="average". Only PyTorch can '
+            "join such a run; in another framework, load the file that gradientmail export writes"
+        )
     if averaged and theirs == ours - averaged:
         return 'They are buffers, which the run leaves local: leave buffers="average" out'
     if averaged and run.averaged and ours - averaged == theirs - run.averaged and ours != theirs:

@@ -360,6 +360,7 @@ class Session:
 
     def _unregister(self) -> None:
         open_sessions.closed(self)
+        self._model = None  # the session outlives its block, and must not keep the model alive
         atexit.unregister(self._abandon)
 
     def _is_here(self) -> bool:

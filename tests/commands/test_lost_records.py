@@ -8,19 +8,33 @@ import pytest
 import gradientmail as gm
 from gradientmail.commands import main
 
-SAID = "rounds/ is missing or empty, although the mailbox holds the parameters of round 2"
+SAID = "on are missing, although the mailbox holds the parameters of round 4"
 
 
 @pytest.fixture
-def run(tmp_path):
+def whole(tmp_path):
     model, options = {"w": np.zeros(2, np.float32)}, gm.DiLoCo(1, overlap_steps=0)
     with gm.Session(model, tmp_path / "run", algorithm=options, poll_interval=0.01) as session:
-        while session.rounds_seen < 2:
+        while session.rounds_seen < 4:
             model["w"] += 1
             session.step(samples=1)
-    for name in ("rounds", "claims"):
-        shutil.rmtree(tmp_path / "run" / name)
     return tmp_path / "run"
+
+
+@pytest.fixture
+def run(whole):
+    for name in ("rounds", "claims"):
+        shutil.rmtree(whole / name)
+    return whole
+
+
+def test_a_copy_with_only_the_first_records_is_not_blamed_on_swept_payloads(whole, capsys):
+    for record in sorted((whole / "rounds").iterdir())[1:]:
+        record.unlink()
+    with pytest.raises(gm.PayloadCorrupt, match=SAID):
+        gm.align({"w": np.zeros(2, np.float32)}, whole)
+    assert main(["verify", str(whole), "--backend", "none"]) == 1
+    assert "0000000001.json: missing with all later ones" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("use", [lambda *both: gm.Session(*both).close(), gm.align])
@@ -32,7 +46,7 @@ def test_loading_warns(run, use, caplog):
 def test_the_commands_report_it(run, capsys, monkeypatch):
     monkeypatch.setattr("gradientmail.commands.verify.PAUSE_SECONDS", 0)
     assert main(["verify", str(run), "--backend", "none"]) == 1
-    assert "no record is there, though the parameters of round 2 are" in capsys.readouterr().out
+    assert "later ones, though the parameters of round 4 are" in capsys.readouterr().out
     main(["status", str(run)])
     assert "Records are missing or damaged (round 0)" in capsys.readouterr().out
     main(["export", str(run), str(run.parent / "model.safetensors")])

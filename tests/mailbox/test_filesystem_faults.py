@@ -430,3 +430,15 @@ def test_a_turn_is_as_open_as_the_root(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(os, "rename", rename)
     assert run(mailbox.put_if_absent("key", b""))
     assert modes == [0o777]
+
+
+@pytest.mark.parametrize("links", [False, True])
+def test_a_companion_file_of_macos_in_a_turn_is_not_published(tmp_path, monkeypatch, links):
+    monkeypatch.setattr(placing, "TURN_POLLS", 2)
+    mailbox = FilesystemMailbox(tmp_path)
+    mailbox._links, turn = links, Path(mailbox._staging.turn_path("key"))
+    for folder in (turn, tmp_path / ".tmp/no-links"):
+        folder.mkdir()
+    (turn / "._mac-1-0").write_bytes(b"Mac OS X")
+    assert run(mailbox.put_if_absent("key", b"mine")) is True
+    assert (tmp_path / "key").read_bytes() == b"mine"

@@ -278,11 +278,12 @@ def test_a_node_whose_machine_has_slept_does_not_blame_its_polls() -> None:
     run_virtual(main, limit_seconds=1000)
 
 
+@pytest.mark.parametrize("prefix", ["", "blobs/snapshots/"])
 @pytest.mark.parametrize("kind", [MailboxRefused, MailboxUnavailable])
-def test_a_node_that_was_cut_off_does_not_blame_the_runs_options(kind) -> None:
+def test_a_node_that_was_cut_off_does_not_blame_the_runs_options(kind, prefix) -> None:
     class CutOff(WrappedMailbox):
         async def around(self, call, act):
-            if 20 < asyncio.get_running_loop().time() < 60:
+            if 20 < asyncio.get_running_loop().time() < 60 and call.key.startswith(prefix):
                 raise kind("no")
             return await act()
 
@@ -495,3 +496,25 @@ def test_a_dip_of_the_cosine_does_not_restart_the_warnings():
         attendance.observe(seen, {"a", "b"})
         told += [number] if attendance.parallel(seen) else []
     assert told == [2, 5, 11, 23, 47]
+
+
+def test_the_patience_of_close_covers_a_first_round_on_a_slow_link() -> None:
+    class Slow(WrappedMailbox):
+        async def around(self, call, act):
+            if call.operation == "put_if_absent" and call.key.startswith(prefixes):
+                async with link:
+                    await asyncio.sleep(90)
+            return await act()
+
+    async def main() -> None:
+        node = World(DiLoCo(sync_every=4, fragments=2)).node("a", wrap=Slow)
+        await node.join()
+        await node.train(4)
+        began = asyncio.get_running_loop().time()
+        while node.node.watch.next_round == 0:
+            await asyncio.sleep(1)
+            assert asyncio.get_running_loop().time() - began < node.node.patience()
+        await node.kill()
+
+    link, prefixes = asyncio.Lock(), ("blobs/snapshots/", "blobs/rounds/")
+    run_virtual(main, limit_seconds=2000)

@@ -23,6 +23,7 @@ from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode
 from gradientmail.verification.reading import FrozenMailbox, reading_exchange
+from gradientmail.watching.pace import mean_speed
 
 LINK = Connection(0.05)
 EPOCH = 1_800_000_000.0
@@ -283,3 +284,14 @@ def test_rounds_of_alternating_length_do_not_bias_a_speed():
         for n, time in enumerate(times, 1)
     ][1:-1]
     assert _steps_per_second(found) == pytest.approx(20, rel=0.05)
+
+
+def test_the_speed_in_the_log_is_a_mean_over_time():
+    records = [
+        SimpleNamespace(
+            closed_at=2 * (n // 2) + 0.5 * (n % 2),
+            participants=[SimpleNamespace(learner="a", local_step=20 * n, steps=1, tokens=1)],
+        )
+        for n in range(2, 9)
+    ]
+    assert mean_speed(records) == pytest.approx(20)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import itertools
 import signal
 import subprocess
@@ -9,6 +10,7 @@ import sys
 import textwrap
 import threading
 import time
+import weakref
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -1026,6 +1028,46 @@ def test_a_flush_in_the_warmup_keeps_the_steps_made_during_a_flight() -> None:
     assert closed_in_flight(sync_warmup=10) == ([60, 60], [])
 
 
-def test_a_run_that_flushes_is_not_advised_to() -> None:
+def test_a_run_that_flushes_gets_all_three_options_as_advice() -> None:
     _, (told,) = closed_in_flight(mixing=0.5)
-    assert "flush_on_close" not in str(told)
+    assert "DiLoCo(flush_on_close=True, overlap_steps=0, quorum_size=NODES)" in str(told)
+
+
+@pytest.mark.parametrize("buffers", ["local", "average"])
+def test_a_closed_session_does_not_keep_the_model_alive(buffers) -> None:
+    model = torch.nn.Sequential(
+        torch.nn.Linear(2, 2).requires_grad_(False), torch.nn.BatchNorm1d(2)
+    )
+    held = [weakref.ref(one) for one in (model, *model.parameters(), *model.buffers())]
+    options = {"algorithm": gm.DiLoCo(1, overlap_steps=0), "buffers": buffers, **QUICK}
+    with gm.Session(model, gm.MemoryMailbox(), **options) as session:
+        session.step(samples=1)
+    del model
+    gc.collect()
+    assert [one() for one in held] == [None] * 8
+    assert session.rounds_seen == 0
+
+
+def test_a_flush_that_gives_up_counts_its_lost_steps(monkeypatch) -> None:
+    box, heard = gm.MemoryMailbox(), Events()
+    algorithm = gm.DiLoCo(100, fragments=4, quorum_size=2, flush_on_close=True)
+    with gm.Session(net(), box, algorithm=algorithm, learner_id="idle", **QUICK):
+        session = gm.Session(net(), box, callbacks=[heard], **QUICK)
+        session.step(samples=1)
+        monkeypatch.setattr(session._host.node, "patience", lambda: 0.01)
+        session.close()
+    (told,) = heard.of(events.StepsDropped)
+    assert (told.steps, told.of) == (1, 1)
+    assert "raise lease_timeout" in str(told)
+
+
+def test_a_run_that_ends_after_one_period_without_a_flush_is_told_its_loss() -> None:
+    heard, algorithm = Events(), gm.DiLoCo(8, fragments=4, overlap_steps=0)
+    with gm.Session(
+        net(), gm.MemoryMailbox(), algorithm=algorithm, callbacks=[heard], **QUICK
+    ) as s:
+        for _ in range(9):
+            s.step(samples=1)
+    (told,) = heard.of(events.StepsDropped)
+    assert (told.steps, told.of) == (7, 9)
+    assert "flush_on_close=True" in str(told)

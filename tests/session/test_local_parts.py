@@ -192,7 +192,7 @@ def test_buffers_that_cannot_be_averaged_are_named_with_the_way_out(caplog):
     join(torch.tensor([0, -torch.inf]))
     assert not caplog.text
     join(torch.tensor(torch.inf))
-    assert "(least); infinite values have no mean" in caplog.text
+    assert "(least); a run averages only the buffers that its creator" in caplog.text
 
 
 def test_the_state_of_a_frozen_model_can_be_saved():
@@ -493,7 +493,8 @@ def test_a_wrapped_module_and_late_constants_are_no_statistics():
     def change():
         model[0] = torch.nn.Sequential(model[0])
         model.criterion = torch.nn.CrossEntropyLoss(weight=torch.ones(2))
-        model.judge = torch.nn.BatchNorm1d(2).requires_grad_(False)
+        layers = torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2, affine=False)
+        model.judge = torch.nn.Sequential(*layers).requires_grad_(False)
 
     assert statistics(model, change, steps=1) == []
 

@@ -55,6 +55,9 @@ class Parameters(ABC):
     def resume_training(self) -> None:  # noqa: B027 - as above
         """Undo ``end_training`` in this process. Training thread."""
 
+    def let_go(self) -> None:  # noqa: B027 - optional
+        """Drop all references to the model, so that the user can free it. No exchange follows."""
+
     def merged_adapters(self) -> tuple[str, ...]:
         """The modules whose exchanged adapters are merged into frozen weights. Training thread."""
         return ()

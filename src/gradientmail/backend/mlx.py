@@ -102,6 +102,10 @@ class MlxParameters(GrowingParameters):
         self._frozen -= unfrozen.keys()
         return bool(unfrozen)
 
+    def let_go(self) -> None:
+        """Drop the model."""
+        self._model = nn.Module()
+
     def _once(self, tree: Any) -> Iterator[tuple[Path, Any]]:
         """The arrays of ``tree``. Those of a module with several places have only their first."""
         seen: set[tuple[int, Any]] = set()

@@ -59,13 +59,14 @@ class BuffersStayLocal(Event):
 
     buffers: tuple[str, ...]
     infinite: bool = False
-    """True if ``buffers="average"`` was given, but all values of these buffers are infinite."""
+    """True if ``buffers="average"`` was given, but they are infinite or not in the run."""
 
     def __str__(self) -> str:
         are, them = ("buffer is", "it") if len(self.buffers) == 1 else ("buffers are", "them")
         advice = (
-            "infinite values have no mean, so a run averages only the buffers that were finite in "
-            f"the model that created it. If training changes {them}, begin with finite values"
+            "a run averages only the buffers that its creator's model had, and that were finite "
+            f"there. If training changes {them}, begin with finite values, and in every model give "
+            "each layer its own buffer"
             if self.infinite
             else f"if training changes {them}, as with batch norm, give every node "
             'buffers="average" (PyTorch only)'
@@ -383,5 +384,4 @@ class Closed(Event):
         how = "left the run" if self.clean else "left the run without waiting"
         if self.rounds_seen >= 0:
             return f"{self.learner} {how} at round {self.rounds_seen}"
-        untrained = "the run still has its first parameters"
-        return f"{self.learner} {how}, before any round was committed: {untrained}"
+        return f"{self.learner} {how}, before any commit had reached its model"

@@ -353,34 +353,35 @@ class NothingShared(Event):
         )
 
 
+_WHY_DROPPED = {
+    "rounds": "rounds closed without it, or it trained on while commits were under way. To lose "
+    "none, create the run with DiLoCo(flush_on_close=True, overlap_steps=0, quorum_size=NODES)",
+    "late": "rounds closed without it, probably because it joined during one. To start together, "
+    "wait at a Barrier before the first step",
+    "repair": "parameters were not finite, which ends a flush for all later fragments",
+    "timeout": "close has given up waiting for a round. If another node pauses for that long, let "
+    "it evaluate after its session, or raise lease_timeout",
+    "unflushed": "each fragment loses the steps since its last round. For a short run, give DiLoCo "
+    "flush_on_close=True",
+}
+
+
 @event_class(WARNING)
 class StepsDropped(Event):
-    """A session ends, and some of its steps are in no round.
-
-    Either most steps came after its last snapshot, an intended exit has skipped ``flush_on_close``,
-    or rounds have closed without it.
-    """
+    """A session ends, and many of its steps are in no round, or an exit has skipped its flush."""
 
     learner: str
     steps: int
-    """The steps after the last snapshot; if ``exited`` or ``missed``, the most of any fragment."""
+    """The steps after the last snapshot; with ``exited`` or ``cause``, the most of any fragment."""
     of: int
     """How often ``step`` was called."""
     exited: bool = False
     """Whether ``sys.exit(0)`` or a generator's ``close`` has skipped the flush."""
-    missed: bool = False
-    """Whether the steps are lost although the session has flushed."""
-    repaired: bool = False
-    """Whether the probable cause is a repair of parameters that were not finite."""
+    cause: str = ""
+    """Any other cause: ``rounds``, ``late``, ``repair``, ``timeout`` or ``unflushed``."""
 
     def __str__(self) -> str:
-        if self.missed:
-            why = (
-                "parameters were not finite, which ends a flush for all later fragments"
-                if self.repaired
-                else "rounds closed without it, or it trained on while they waited. To lose none, "
-                "give DiLoCo overlap_steps=0, and the number of nodes as quorum_size"
-            )
+        if why := _WHY_DROPPED.get(self.cause):
             return f"up to {self.steps} of {self.learner}'s {self.of} steps are dropped: {why}"
         dropped = f"the last {self.steps} of {self.learner}'s {self.of} steps are dropped"
         if self.exited:

@@ -254,12 +254,13 @@ class Exchange:
     async def damage_of(self, number: int) -> str:
         """Why a round's record cannot be read, with advice; empty if it is sound or not due yet."""
         try:
-            # List first: a live run may commit round 0 at any moment.
-            later = layout.later_commits(await self.keys(layout.BLOBS_ROUNDS)) if not number else []
-            if await self.round(number) is None and later:
+            # List first: a live run may commit the round at any moment.
+            newest = layout.newest_commit(await self.keys(layout.BLOBS_ROUNDS))
+            if await self.round(number) is None and newest > number:
                 return (
-                    f"{layout.ROUNDS} is missing or empty, although the mailbox holds the "
-                    f"parameters of round {max(later)}. {REPAIR}"
+                    f"the records from {layout.round_key(number)} on are missing, although the "
+                    f"mailbox holds the parameters of round {newest}. If it is a copy, finish the "
+                    "copy. After going back on purpose (docs/damaged-mailbox.md), do nothing"
                 )
         except ProtocolError as error:
             return str(error)

@@ -306,7 +306,7 @@ def parse_arrival_key(key: str) -> tuple[str, str] | None:
         return None
 
 
-def later_commits(keys: Iterable[str]) -> list[int]:
-    """The rounds, except 0, of the commit payloads in ``keys``. Each proves an earlier commit."""
+def newest_commit(keys: Iterable[str]) -> int:
+    """The last round with a commit's payload among ``keys``, or −1. All earlier ones closed."""
     blobs = filter(None, map(parse_blob_key, keys))
-    return [blob.index for blob in blobs if blob.kind == "round" and blob.index]
+    return max((blob.index for blob in blobs if blob.kind == "round"), default=-1)

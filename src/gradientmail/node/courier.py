@@ -19,13 +19,13 @@ from gradientmail.exchange.records import Metrics, RoundRecord, SnapshotRecord, 
 from gradientmail.exchange.sealing import Payload, Sealed, Sealing
 from gradientmail.handoff import Arrival, Handoff, Outgoing, Version
 from gradientmail.node.deltas import Delta, make_delta
-from gradientmail.node.joining import rounds_held
+from gradientmail.node.joining import SLOWEST_UPLOAD, rounds_held
 from gradientmail.node.origins import Origins
 from gradientmail.node.snapshot_buffers import Blanks
 from gradientmail.node.versions import Versions
 from gradientmail.run import payload_arrays
 from gradientmail.runtime.clock import Signal, wait_any, wait_or_sleep
-from gradientmail.watching.pace import mean_loss, samples_per_second, without_bursts
+from gradientmail.watching.pace import mean_loss, mean_speed
 from gradientmail.watching.participation import Movement, explain_silence
 from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, Turn
 
@@ -35,6 +35,11 @@ FIRST_SUMMARY_SECONDS, SUMMARY_SECONDS = 5.0, 60.0
 """The first and the longest interval between progress reports, in seconds."""
 SAMPLED = 32
 """A progress report is computed from this many learners at most."""
+UPLOADS = 6
+"""Before a commit, a node may upload about this many times the bytes of a delta: two deltas, the
+parameters, and the outer state."""
+SLOW_SECONDS = 100.0
+"""An upload of any size may take this many seconds without an outage."""
 REPLACEMENTS = 4
 """A node tries this many times to replace an unusable snapshot of its own in the mailbox. There is
 a limit because a store may ignore deletes."""
@@ -72,6 +77,8 @@ class Courier:
         self._last_published = self._paged_in = -1
         self._upload_seconds = 0.0
         """The duration of the last upload; infinite while the first is under way."""
+        self.upload_patience = 0.0
+        """Seconds that a round may need for this node's uploads alone. Safe on any thread."""
         self._turn = Turn(node.watch.poll_interval)
         self._snapshot = (-1, 0.0)
         """The round and start time of the last snapshot taken from the outbox."""
@@ -132,13 +139,12 @@ class Courier:
         self._summary_at = now
         self._summary_pause = min(2 * self._summary_pause, SUMMARY_SECONDS)
         records = [history[number] for number in sorted(history)]
-        rates = [rate for rate in samples_per_second(records, SAMPLED) if rate is not None]
         self._node.announce(
             TrainingProgress(
                 round=records[-1].round,
                 learners=len(self._node.watch.roster.present),
                 loss=mean_loss(records[-len(self._node.run.fragments) :], SAMPLED),
-                samples_per_second=without_bursts(rates) if rates else None,
+                samples_per_second=mean_speed(records, SAMPLED),
                 exchange_share=min(self._handoff.exchange_share, 1.0),
             )
         )
@@ -271,8 +277,12 @@ class Courier:
         if healthy:
             self._origins.keep(outgoing)
         began, self._upload_seconds = self._node.clock.now(), self._upload_seconds or math.inf
+        slowest = sealed.ref.size / SLOWEST_UPLOAD
+        self.upload_patience = self.upload_patience or slowest
         payload = await self._node.exchange.store(sealed)
         self._upload_seconds = self._node.clock.now() - began
+        # An outage lengthens an upload too, so its duration is capped.
+        self.upload_patience = UPLOADS * min(self._upload_seconds, max(slowest, SLOW_SECONDS))
         payload.squares = delta.squares
         if self._node.watch.next_round > outgoing.round:  # closed meanwhile: no closer will read it
             await self._node.exchange.delete((payload.ref.key,))

@@ -368,7 +368,8 @@ class Node:
 
     def patience(self) -> float:
         """Seconds that a leaving learner waits for the next commit. Safe on any thread."""
-        return self.settings.lease_timeout + self._handoff.takeover_seconds
+        uploads = 0.0 if self.courier is None else self.courier.upload_patience
+        return self.settings.lease_timeout + max(self._handoff.takeover_seconds, uploads)
 
     async def leave(self, *, patience: float, finish: bool) -> None:
         """Stop all tasks and delete the lease, within ``patience`` seconds.
@@ -501,6 +502,8 @@ class Node:
 
     def _on_unavailable(self, operation: str, error: MailboxUnavailable, delay: float) -> None:
         answered = self._retrying.answered
+        if self.watch is not None:
+            self.watch.note_outage(delay)
         event = StoreUnavailable(
             operation=operation, error=str(error), retry_seconds=delay, answered=answered
         )

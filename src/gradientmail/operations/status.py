@@ -283,7 +283,7 @@ def _learner(
 
 
 def _steps_per_second(found: Sequence[tuple[RoundRecord, Participant]]) -> float | None:
-    """A learner's step rate between its contributions, leaving out restarts."""
+    """A learner's step rate between its contributions. It includes pauses, but no restart at 0."""
     timed = [(record.closed_at, part.local_step) for record, part in found if record.closed_at]
     spans = [(t1 - t0, s1 - s0) for (t0, s0), (t1, s1) in pairwise(timed) if s1 > s0 and t1 > t0]
     # After a takeover, the first rounds close in a burst. So the rate is measured from several

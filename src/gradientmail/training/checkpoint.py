@@ -25,6 +25,8 @@ MISSED_SHARE = 0.1
 DROPPED_SHARE = 0.25
 """It also warns if it loses over this share in all, counting steps made while commits were under
 way. A healthy run loses some of those."""
+UNFLUSHED_SHARE = 1 / 3
+"""A session without a flush warns if its fragments lose over this share of its steps on average."""
 
 FORMAT = 1
 """The format version of a saved state. Later releases must still read older formats."""
@@ -115,10 +117,13 @@ class Checkpoint:
         left = sum(one >= steps for one in counts.steps) if reached else fragments
         if not (steps and left) and not unseen:
             if self.run.algorithm.flush_on_close:
-                return self._unflushed(counts, steps)
+                return self.unflushed()
             last = counts.since_published
             if steps / 2 < last <= steps:
                 return StepsDropped(learner=self.name, steps=last, of=steps)
+            if sum(counts.steps) > UNFLUSHED_SHARE * steps * fragments > 0:
+                most = max(counts.steps)
+                return StepsDropped(learner=self.name, steps=most, of=steps, cause="unflushed")
             return None
         every = -(-self.run.algorithm.sync_every // fragments)
         return NothingShared(
@@ -131,17 +136,24 @@ class Checkpoint:
             repaired=self.learner.was_repaired,
         )
 
-    def _unflushed(self, counts: Counts, steps: int) -> StepsDropped | None:
-        """Return a warning if many of the session's ``steps`` are in no round despite the flush.
+    def unflushed(self, *, gave_up: bool = False) -> StepsDropped | None:
+        """Return a warning if many of the session's steps are in no round despite its flush.
 
         Rounds close in order, so the flush ends at the first fragment that has no steps.
         """
+        counts, algorithm = self.learner.counts(), self.run.algorithm
+        steps = counts.local_step - self.learner.resumed_at
         missed = list(map(operator.add, self.learner.missed, counts.steps))
         lost = min(max(map(operator.add, missed, self.learner.overrun)), steps)
         if not lost or (max(missed) <= MISSED_SHARE * steps and lost <= DROPPED_SHARE * steps):
             return None
-        repaired = self.learner.was_repaired and not any(self.learner.missed)
-        return StepsDropped(learner=self.name, steps=lost, of=steps, missed=True, repaired=repaired)
+        is_whole = algorithm.quorum_size >= max(self.learner.outlook().live, 2)
+        cause = "late" if algorithm.overlap_steps == 0 and is_whole else "rounds"
+        if gave_up:
+            cause = "timeout"
+        elif self.learner.was_repaired and not any(self.learner.missed):
+            cause = "repair"
+        return StepsDropped(learner=self.name, steps=lost, of=steps, cause=cause)
 
     def _has_moved(self, fragment: Fragment) -> bool:
         """Whether parameters differ from the commit that they were aligned with."""

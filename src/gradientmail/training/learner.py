@@ -544,7 +544,7 @@ class Learner:
         return due_at(standing, self._schedule, self._algorithm.in_flight, closing=True)
 
     def let_go(self) -> None:
-        """Release all buffers; only ``rounds_seen`` and the counts stay usable.
+        """Release all buffers and the model; only ``rounds_seen`` and the counts stay usable.
 
         A signal handler or a callback may close the session inside a step. That step still needs
         the buffers, and releases them at its end.
@@ -553,6 +553,7 @@ class Learner:
         if not self._is_acting:
             self.versions = list[Version]()
             self._sending, self._settled = None, ()
+            self._parameters.let_go()
 
     def settle(self) -> None:
         """Set the model to the newest committed version that this node holds of each fragment."""

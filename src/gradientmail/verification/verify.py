@@ -209,9 +209,11 @@ class Verification:
         # Nodes may have committed and swept while this was reading.
         while await self._exchange.readable_round(last + 1):
             last += 1
-        if last < 0 and (later := layout.later_commits(keys)) and layout.round_key(0) not in keys:
-            text = f"no record is there, though the parameters of round {max(later)} are"
-            self._violations.append(Violation("records", layout.ROUNDS, text))
+        # Going back after damage leaves the payloads of up to P rounds without a record.
+        newest, spare = layout.newest_commit(keys), len(run.fragments) if last >= 0 else 0
+        if newest > last + 1 + spare and (key := layout.round_key(last + 1)) not in keys:
+            text = f"missing with all later ones, though the parameters of round {newest} are there"
+            self._violations.append(Violation("records", key, text))
         if self._swept:
             doubtful = [one for one in doubtful if not stale(one.key, last, len(run.fragments))]
             doubtful += leftover_violations(keys, last, len(run.fragments))

@@ -1,6 +1,7 @@
 """A run's loss and speed, computed from its records for reports."""
 
 from collections.abc import Sequence
+from itertools import pairwise
 from statistics import fmean, median
 
 from gradientmail.exchange.records import Participant, RoundRecord
@@ -24,10 +25,16 @@ def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | N
     return sum(loss * tokens for loss, tokens in known) / total if total else None
 
 
-def without_bursts(rates: Sequence[float]) -> float:
-    """The mean of ``rates``, without those over ``BURST`` times their median."""
-    most = BURST * median(rates)
-    return fmean(rate for rate in rates if rate <= most)
+def mean_speed(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | None:
+    """The mean of ``samples_per_second`` over time, without bursts; None if it is unknown."""
+    times = [record.closed_at or 0.0 for record in records]
+    found = zip(samples_per_second(records, most)[1:], pairwise(times), strict=True)
+    timed = [(rate, end - start) for rate, (start, end) in found if rate and end > start > 0]
+    if not timed:
+        return None
+    highest = BURST * median(rate for rate, _ in timed)
+    rates, seconds = zip(*(one for one in timed if one[0] <= highest), strict=True)
+    return fmean(rates, seconds)
 
 
 def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> list[float | None]:

@@ -35,6 +35,8 @@ ASKED_BY_KEY = 12
 
 STILL_SECONDS = 5.0
 """If a pause between polls ends this many seconds late, the process counts as suspended."""
+BRIEF_SECONDS = 1.0
+"""A call's first two retries come within this many seconds each."""
 HUNG_SECONDS = 10.0
 """A poll that takes over this many seconds has probably waited for an outage to end."""
 
@@ -56,7 +58,7 @@ class Watch:
     """When this process last woke from a suspension, and the seconds that it lasted."""
     _poll_began = 0.0
     _cut_off_at = -float("inf")
-    """The end of the last poll that hung or failed."""
+    """The end of the last poll that hung or failed, or of the last pause in an outage."""
     _faster: str | None = None
     """The learner with the most steps in the last round, if it had more than this one."""
 
@@ -242,8 +244,13 @@ class Watch:
             if (over := (self._clock.wall() or 0.0) - began - pause) > STILL_SECONDS:
                 self._woke = self._clock.now(), over
 
+    def note_outage(self, retry_seconds: float) -> None:
+        """Note that a call has failed, and is retried after this pause. A brief one is ignored."""
+        if retry_seconds > BRIEF_SECONDS:
+            self._cut_off_at = max(self._cut_off_at, self._clock.now() + retry_seconds)
+
     def was_cut_off(self) -> bool:
-        """Whether the current poll has hung, or a recent one has hung or failed."""
+        """Whether the current poll has hung, or a recent poll or other call has failed."""
         now = self._clock.now()
         is_recent = now - self._cut_off_at < self.overdue_seconds()
         return is_recent or now - self._poll_began > HUNG_SECONDS

@@ -44,6 +44,10 @@ class NumpyParameters(GrowingParameters):
         self.schema: Schema = tuple(self._specs[name] for name in sorted(found))
         self._untrained = {str(name) for name in model} - found.keys()
 
+    def let_go(self) -> None:
+        """Drop the model."""
+        self._model = dict[str, Any]()
+
     def trainable_names(self) -> Iterator[str]:
         """The names of the floating-point arrays."""
         for name, x in self._model.items():

@@ -93,6 +93,13 @@ class TorchParameters(Parameters):
             return False
         return is_spectral(name, self._parameters) or abs(float(buffer.float().norm()) - 1) < 0.01
 
+    def let_go(self) -> None:
+        """Drop the tensors, and the functions that hold the model."""
+        self._parameters, self._buffers = dict[str, Array](), dict[str, Place]()
+        self._masks.clear()
+        self.check = self.end_training = self.resume_training = lambda: None
+        self._others, self.saved_locally, self.merged_adapters = dict, dict, tuple
+
     def pieces(self) -> dict[str, Piece]:
         """This process's piece of each tensor. Raises ``ValueError`` as ``piece_of`` does."""
         return {spec.name: piece_of(spec.name, self._whole(spec.name)) for spec in self.schema}

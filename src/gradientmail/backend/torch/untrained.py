@@ -97,10 +97,16 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
 def _late_statistics(model: object, known: Container[int]) -> Iterator[str]:
     """The probable statistics of modules whose ``id`` is not ``known``.
 
-    A new module with parameters is skipped. It is frozen, like a network that judges the outputs.
+    A new module with parameters is skipped, with all its parts. It is frozen, like a network that
+    judges the outputs.
     """
+    frozen: tuple[str, ...] = ()
     for prefix, module in _compared(model):
-        if id(module) not in known and not is_scripted(module) and not list(module.parameters()):
+        if id(module) in known or is_scripted(module) or prefix.startswith(frozen):
+            continue
+        if list(module.parameters()):
+            frozen += (prefix,)
+        else:
             saved = module._buffers.keys() - module._non_persistent_buffers_set  # noqa: SLF001
             filled = (key for key in saved if module._buffers[key] is not None)  # noqa: SLF001
             yield from (prefix + key for key in filled if _MOMENT.search(key))

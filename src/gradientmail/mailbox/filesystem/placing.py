@@ -217,11 +217,26 @@ def _finish_by_link(turn: str, target: str, make_folder: MakeFolder) -> bool:
     has lost. So it is used only on a turn that has lasted long.
     """
     with suppress(FileNotFoundError):
-        for name in os.listdir(turn):
+        for name in _waiting_in(turn):
             if link_once(os.path.join(turn, name), target, make_folder):
                 discard(os.unlink, os.path.join(turn, name))
             return True
     return False
+
+
+def _waiting_in(turn: str) -> list[str]:
+    """The writers' files in ``turn``. Hidden files, such as macOS's companions, are no objects.
+
+    If only those are there, they are removed, as they would block the turn.
+    """
+    try:
+        names = os.listdir(turn)
+    except FileNotFoundError:
+        return []
+    waiting = [name for name in names if not name.startswith(".")]
+    if not waiting:
+        discard(os.unlink, *(os.path.join(turn, name) for name in names))
+    return waiting
 
 
 def _take_back(waiting: str) -> bool:
@@ -235,11 +250,7 @@ def _take_back(waiting: str) -> bool:
 
 def _finish(turn: str, target: str, make_folder: MakeFolder) -> None:
     """Publish the file of the writer that has the turn, unless its target exists."""
-    try:
-        names = os.listdir(turn)
-    except FileNotFoundError:
-        return
-    for name in names:
+    for name in _waiting_in(turn):
         if os.path.lexists(target):
             return
         try:
