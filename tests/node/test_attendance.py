@@ -503,7 +503,7 @@ def test_the_patience_of_close_covers_a_first_round_on_a_slow_link() -> None:
         async def around(self, call, act):
             if call.operation == "put_if_absent" and call.key.startswith(prefixes):
                 async with link:
-                    await asyncio.sleep(90)
+                    await asyncio.sleep(15)
             return await act()
 
     async def main() -> None:

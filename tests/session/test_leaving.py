@@ -1065,9 +1065,9 @@ def test_a_run_that_ends_after_one_period_without_a_flush_is_told_its_loss() -> 
     heard, algorithm = Events(), gm.DiLoCo(8, fragments=4, overlap_steps=0)
     with gm.Session(
         net(), gm.MemoryMailbox(), algorithm=algorithm, callbacks=[heard], **QUICK
-    ) as s:
+    ) as session:
         for _ in range(9):
-            s.step(samples=1)
+            session.step(samples=1)
     (told,) = heard.of(events.StepsDropped)
     assert (told.steps, told.of) == (7, 9)
     assert "flush_on_close=True" in str(told)

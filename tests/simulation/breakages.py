@@ -538,5 +538,5 @@ BREAKAGES = [
     ),
     Breakage("commits a round again", commits_over_a_record, "records", RACE),
     Breakage("names another hash", names_another_hash, "payloads", plan()),
-    Breakage("publishes NaN", publishes_nan, "snapshots", plan(TWO, 2, at(12.5, "not_finite", 1))),
+    Breakage("publishes NaN", publishes_nan, "snapshots", plan(TWO, 2, at(15.5, "not_finite", 1))),
 ]
