@@ -188,7 +188,7 @@ class Courier:
         if seconds := self._node.watch.stood_still():
             return f"its process stood still for {seconds:.0f} s, as when a machine sleeps"
         if self._node.watch.was_cut_off() or self._failures.is_failing("publish"):
-            return "its calls to the mailbox have failed or hung; earlier lines of its log say why"
+            return "its calls to the mailbox have failed or hung"
         now = self._node.clock.now()
         return explain_silence(
             round_seconds=self._node.watch.round_seconds,
