@@ -164,10 +164,17 @@ class Host:
         if isinstance(self.parameters, GrowingParameters):
             self.parameters.announce = self.handoff.announce
 
+    def save(self) -> dict[str, Any]:
+        """The state for ``Session.state_dict``."""
+        with self.learner.held():
+            self.learner.saved_at = self.learner.local_step
+            return self.checkpoint.save()
+
     def restore(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state, taking into account the commits made since it was saved."""
-        records = self.thread.call(self.node.history())
-        self.handoff.announce(self.checkpoint.restore(state, records))
+        with self.learner.held():
+            records = self.thread.call(self.node.history())
+            self.handoff.announce(self.checkpoint.restore(state, records))
 
     # Leaving
 

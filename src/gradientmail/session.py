@@ -265,7 +265,7 @@ class Session:
         state: dict[str, Any] = {}
         try:
             self._own.end_training()  # the model may be frozen, for an evaluation or for good
-            self._together("state_dict", lambda: state.update(self._host.checkpoint.save()))
+            self._together("state_dict", lambda: state.update(self._host.save()))
         finally:
             self._own.resume_training()
         return state
@@ -302,8 +302,8 @@ class Session:
         """Leave the run: wait for this learner's rounds in flight, then load the newest commit.
 
         Steps since a fragment's last snapshot are dropped, unless ``flush_on_close`` is set. The
-        wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout. Closing
-        twice is not an error.
+        wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout, or later on
+        a slow link. Closing twice is not an error.
 
         Raises:
             PayloadCorrupt: a commit is unreadable. The model holds the newest readable commits.

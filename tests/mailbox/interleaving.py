@@ -124,6 +124,8 @@ class SteppedOs:
             self._step(f"{name} {arguments}")
             if name == "rename" and arguments[1] == self._protected:
                 replaces = os.path.lexists(arguments[0]) and os.path.lexists(self._protected)
+                # Renaming a file onto a hard link to itself changes nothing.
+                replaces = replaces and not os.path.samefile(*arguments)  # noqa: PTH121
                 assert not replaces, "an object would be replaced"
             return real(*arguments, **options)
 

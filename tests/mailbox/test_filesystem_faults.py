@@ -372,7 +372,8 @@ def test_a_writer_without_hard_links_is_safe_against_one_that_has_them(tmp_path,
     assert content(run(linking.get("key"))) == b"renamed"
 
 
-def test_sshfs_reports_a_taken_turn_as_not_permitted(tmp_path, monkeypatch):
+@pytest.mark.parametrize("code", [errno.EPERM, errno.EXDEV], ids=["sshfs", "mergerfs"])
+def test_a_mount_may_report_a_taken_turn_with_another_error(tmp_path, monkeypatch, code):
     monkeypatch.setattr(os, "link", refuse(errno.ENOSYS))
     mailbox, real = FilesystemMailbox(tmp_path), os.rename
     turn = Path(mailbox._staging.turn_path("key"))
@@ -381,7 +382,7 @@ def test_sshfs_reports_a_taken_turn_as_not_permitted(tmp_path, monkeypatch):
 
     def rename(source, target):
         if target == str(turn) and turn.exists():
-            raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+            raise OSError(code, os.strerror(code))
         real(source, target)
 
     monkeypatch.setattr(os, "rename", rename)
@@ -442,3 +443,44 @@ def test_a_companion_file_of_macos_in_a_turn_is_not_published(tmp_path, monkeypa
     (turn / "._mac-1-0").write_bytes(b"Mac OS X")
     assert run(mailbox.put_if_absent("key", b"mine")) is True
     assert (tmp_path / "key").read_bytes() == b"mine"
+
+
+def test_a_writer_with_links_does_not_trust_a_cached_presence(tmp_path, monkeypatch) -> None:
+    mailbox, lexists = FilesystemMailbox(tmp_path), os.path.lexists
+    (tmp_path / ".tmp/no-links").mkdir()
+    monkeypatch.setattr(os.path, "lexists", lambda path: path.endswith("/key") or lexists(path))
+    assert run(mailbox.put_if_absent("key", b"new")) is True
+
+
+@pytest.mark.parametrize("links", [False, True])
+def test_a_mount_that_drops_during_a_turn_is_an_outage_and_no_win(tmp_path, monkeypatch, links):
+    root, real = tmp_path / "run", os.rename
+    mailbox = FilesystemMailbox(root)
+    mailbox._links = links
+    (root / ".tmp/no-links").mkdir()
+
+    def rename(source, target):
+        real(source, target)
+        if "/turn-" in target:
+            real(root, tmp_path / "away")
+            root.mkdir()  # the bare mount point, on a full disk
+
+    monkeypatch.setattr(os, "rename", rename)
+    monkeypatch.setattr(os, "statvfs", lambda path: os.stat(path) and FULL)  # noqa: PTH116
+    with pytest.raises(MailboxUnavailable, match="not mounted"):
+        run(mailbox.put_if_absent("key", b"data"))
+
+
+FULL = SimpleNamespace(f_blocks=100, f_frsize=4096, f_bfree=0, f_bavail=0)
+
+
+def test_the_wait_for_a_dead_writers_turn_is_bounded_in_seconds(tmp_path, monkeypatch) -> None:
+    mailbox, sleeps = FilesystemMailbox(tmp_path), []
+    turn = Path(mailbox._staging.turn_path("key"))
+    for folder in (turn, tmp_path / ".tmp/no-links"):
+        folder.mkdir()
+    (turn / "dead").write_bytes(b"theirs")
+    slow = SimpleNamespace(sleep=sleeps.append, monotonic=lambda: len(sleeps))
+    monkeypatch.setattr(placing, "time", slow)
+    assert run(mailbox.put_if_absent("key", b"mine")) is False
+    assert (len(sleeps), (tmp_path / "key").read_bytes()) == (2, b"theirs")

@@ -21,7 +21,7 @@ class World:
     """A folder, mailboxes on it, and a seeded scheduler of their system calls."""
 
     def __init__(
-        self, root: Path, seed: int, monkeypatch: pytest.MonkeyPatch, *, links: bool
+        self, root: Path, seed: int, monkeypatch: pytest.MonkeyPatch, *, links: bool | None
     ) -> None:
         shutil.rmtree(root, ignore_errors=True)
         self.random = Random(seed)
@@ -29,6 +29,9 @@ class World:
         self.object = root / KEY
         self.root = root
         self.links = links
+        monkeypatch.setattr(placing, "TURN_SECONDS", float("inf"))
+        monkeypatch.setattr(placing, "TURN_POLLS", 50)
+        monkeypatch.setattr(placing, "TURN_POLL_SECONDS", 0)
         stepped = SteppedOs(self.scheduler.step, str(self.object))
         for module in (store, listing, placing, staging):
             monkeypatch.setattr(module, "os", stepped)
@@ -36,6 +39,9 @@ class World:
     def open(self) -> FilesystemMailbox:
         mailbox = FilesystemMailbox(self.root)
         mailbox._links = self.links
+        if self.links is None:  # writers with and without hard links share the folder
+            (self.root / ".tmp" / staging.NO_LINKS).mkdir(exist_ok=True)
+            mailbox._links = self.random.random() < 0.5
         return mailbox
 
     def put(self, data: bytes, key: str = KEY) -> Callable[[], bool]:
@@ -54,7 +60,7 @@ class World:
         return "\n".join([*self.scheduler.trace, *map(repr, outcomes)])
 
 
-@pytest.fixture(params=[True, False], ids=["links", "renames"])
+@pytest.fixture(params=[True, False, None], ids=["links", "renames", "mixed"])
 def make_world(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Callable[[int], World]:
@@ -124,7 +130,7 @@ def test_the_check_finds_a_wrong_order(
     """Proof that these tests can fail: looking before the turn, not in it, replaces objects."""
 
     def looks_too_early(
-        source: str, target: str, turn: str, make_folder: Callable[[str], None]
+        source: str, target: str, turn: str, make_folder: Callable[[str], None], **_: object
     ) -> bool:
         del turn
         if placing.os.path.lexists(target):

@@ -31,3 +31,21 @@ def test_the_pauses_grow_to_half_a_minute_and_the_run_goes_on_afterwards(prefix)
         await node.close()
 
     run_virtual(main, limit_seconds=2000)
+
+
+def test_a_refused_upload_does_not_lengthen_the_wait_of_close(monkeypatch):
+    class Full(WrappedMailbox):
+        async def around(self, call, act):
+            if call.operation == "put_if_absent" and call.key.startswith("blobs/snapshots/"):
+                raise MailboxRefused("the quota is used up")
+            return await act()
+
+    async def main():
+        node = World(DiLoCo(8, 2)).node("a", step_seconds=1.0, poll=1.0, wrap=Full)
+        await node.join()
+        await node.train(20)
+        assert node.node.patience() < 100
+        await node.kill()
+
+    monkeypatch.setattr("gradientmail.node.courier.SLOWEST_UPLOAD", 0.01)
+    run_virtual(main, limit_seconds=2000)

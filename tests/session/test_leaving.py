@@ -991,6 +991,7 @@ def test_steps_that_were_dropped_while_a_round_waited_are_told() -> None:
     algorithm = gm.DiLoCo(2, fragments=1, quorum_size=2, flush_on_close=True)
     idle = gm.Session(net(), box, algorithm=algorithm, learner_id="idle", **QUICK)
     with gm.Session(net(), box, callbacks=[heard], carry=0, **QUICK) as session:
+        session._host.learner._put_back = -1, ("w",)  # an earlier repair is not the cause
         for _ in range(10):
             session.step(samples=1)
         idle.close()
@@ -1059,6 +1060,29 @@ def test_a_flush_that_gives_up_counts_its_lost_steps(monkeypatch) -> None:
     (told,) = heard.of(events.StepsDropped)
     assert (told.steps, told.of) == (1, 1)
     assert "raise lease_timeout" in str(told)
+
+
+def test_a_signal_handler_may_close_the_session_during_state_dict(monkeypatch) -> None:
+    session = gm.Session(net(), gm.MemoryMailbox(), **QUICK)
+    session.step(samples=1)
+    capture = session._own.capture
+
+    def interrupted(arrays):
+        session.close()
+        return capture(arrays)
+
+    monkeypatch.setattr(session._own, "capture", interrupted)
+    assert len(session.state_dict()["parameters"]) == 4
+
+
+def test_steps_that_a_saved_state_holds_are_not_called_dropped() -> None:
+    heard, algorithm = Events(), gm.DiLoCo(8, fragments=4, overlap_steps=0)
+    box = gm.MemoryMailbox()
+    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
+        for _ in range(9):
+            session.step(samples=1)
+        session.state_dict()
+    assert heard.of(events.StepsDropped) == []
 
 
 def test_a_run_that_ends_after_one_period_without_a_flush_is_told_its_loss() -> None:

@@ -356,11 +356,11 @@ class NothingShared(Event):
 _WHY_DROPPED = {
     "rounds": "rounds closed without it, or it trained on while commits were under way. To lose "
     "none, create the run with DiLoCo(flush_on_close=True, overlap_steps=0, quorum_size=NODES)",
-    "late": "rounds closed without it, probably because it joined during one. To start together, "
-    "wait at a Barrier before the first step",
+    "late": "rounds closed without it. To lose none, quorum_size must be the number of nodes, and "
+    "they must wait at a Barrier before their first step",
     "repair": "parameters were not finite, which ends a flush for all later fragments",
-    "timeout": "close has given up waiting for a round. If another node pauses for that long, let "
-    "it evaluate after its session, or raise lease_timeout",
+    "timeout": "close has given up waiting for a round. The mailbox may have failed or been slow, "
+    "or another node may have paused. To wait longer, raise lease_timeout",
     "unflushed": "each fragment loses the steps since its last round. For a short run, give DiLoCo "
     "flush_on_close=True",
 }

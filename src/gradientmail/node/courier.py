@@ -276,13 +276,7 @@ class Courier:
         healthy = not delta.not_finite
         if healthy:
             self._origins.keep(outgoing)
-        began, self._upload_seconds = self._node.clock.now(), self._upload_seconds or math.inf
-        slowest = sealed.ref.size / SLOWEST_UPLOAD
-        self.upload_patience = self.upload_patience or slowest
-        payload = await self._node.exchange.store(sealed)
-        self._upload_seconds = self._node.clock.now() - began
-        # An outage lengthens an upload too, so its duration is capped.
-        self.upload_patience = UPLOADS * min(self._upload_seconds, max(slowest, SLOW_SECONDS))
+        payload = await self._store_timed(sealed)
         payload.squares = delta.squares
         if self._node.watch.next_round > outgoing.round:  # closed meanwhile: no closer will read it
             await self._node.exchange.delete((payload.ref.key,))
@@ -321,6 +315,20 @@ class Courier:
         self._node.announce(event)
         if count := self._movement.stands_still(outgoing.fragment, record, delta.squares):
             self._node.announce(ParametersStandStill(learner=self._node.learner, rounds=count))
+
+    async def _store_timed(self, sealed: Sealed) -> Payload:
+        """Upload a delta, and update the figures that depend on its duration."""
+        began, self._upload_seconds = self._node.clock.now(), self._upload_seconds or math.inf
+        slowest = sealed.ref.size / SLOWEST_UPLOAD
+        known, self.upload_patience = self.upload_patience, self.upload_patience or slowest
+        try:
+            payload = await self._node.exchange.store(sealed)
+        finally:
+            self.upload_patience = known  # a refused upload is no reason to wait
+        self._upload_seconds = self._node.clock.now() - began
+        # An outage lengthens an upload too, so its duration is capped.
+        self.upload_patience = UPLOADS * min(self._upload_seconds, max(slowest, SLOW_SECONDS))
+        return payload
 
     async def _put_record(
         self, outgoing: Outgoing, record: SnapshotRecord, *, healthy: bool

@@ -121,7 +121,8 @@ class Checkpoint:
             last = counts.since_published
             if steps / 2 < last <= steps:
                 return StepsDropped(learner=self.name, steps=last, of=steps)
-            if sum(counts.steps) > UNFLUSHED_SHARE * steps * fragments > 0:
+            is_saved = self.learner.saved_at == counts.local_step  # a resume keeps these steps
+            if sum(counts.steps) > UNFLUSHED_SHARE * steps * fragments > 0 and not is_saved:
                 most = max(counts.steps)
                 return StepsDropped(learner=self.name, steps=most, of=steps, cause="unflushed")
             return None
@@ -147,11 +148,10 @@ class Checkpoint:
         lost = min(max(map(operator.add, missed, self.learner.overrun)), steps)
         if not lost or (max(missed) <= MISSED_SHARE * steps and lost <= DROPPED_SHARE * steps):
             return None
-        is_whole = algorithm.quorum_size >= max(self.learner.outlook().live, 2)
-        cause = "late" if algorithm.overlap_steps == 0 and is_whole else "rounds"
+        cause = "late" if algorithm.overlap_steps == 0 else "rounds"
         if gave_up:
             cause = "timeout"
-        elif self.learner.was_repaired and not any(self.learner.missed):
+        elif self.learner.was_repaired and max(counts.steps) > MISSED_SHARE * steps:
             cause = "repair"
         return StepsDropped(learner=self.name, steps=lost, of=steps, cause=cause)
 

@@ -6,7 +6,7 @@ decides when to publish. If nothing is due, ``step`` only reads a clock and upda
 
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from dataclasses import dataclass, replace
 from time import monotonic, perf_counter
 from typing import NamedTuple
@@ -61,7 +61,9 @@ class Outlook(NamedTuple):
 class Learner:
     """The training thread's state. Made and used by that thread alone."""
 
-    _is_acting = _has_left = False
+    _is_acting = _has_left = _is_held = False
+    saved_at = -1
+    """The local step of the last ``state_dict``."""
     _settled: tuple[Version, ...] = ()
     """The final versions, if the session was closed during a step. The step writes them into the
     model before it returns."""
@@ -447,6 +449,17 @@ class Learner:
             trained=tuple(self.local_step - at for at in self._overwritten_at),
         )
 
+    @contextlib.contextmanager
+    def held(self) -> Generator[None]:
+        """Keep the model and the anchors during the block, even if a signal handler closes."""
+        try:
+            self._is_held = True
+            yield
+        finally:
+            self._is_held = False
+            if self._has_left:
+                self.let_go()
+
     def keeps_steps(self) -> bool:
         """Whether applying a commit may leave some local steps in a fragment."""
         return bool(self._algorithm.mixing or (self._carry and self.local_step))
@@ -550,7 +563,7 @@ class Learner:
         the buffers, and releases them at its end.
         """
         self._has_left = True
-        if not self._is_acting:
+        if not (self._is_acting or self._is_held):
             self.versions = list[Version]()
             self._sending, self._settled = None, ()
             self._parameters.let_go()

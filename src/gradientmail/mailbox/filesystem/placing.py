@@ -8,7 +8,7 @@ writer makes. So one writer without hard links makes all writers of a mailbox ta
 """
 
 # This file avoids pathlib, which hides the individual system calls and their errno.
-# ruff: noqa: PTH101, PTH102, PTH104, PTH108, PTH116, PTH118, PTH119, PTH120, PTH208
+# ruff: noqa: PTH101, PTH102, PTH104, PTH108, PTH112, PTH116, PTH118, PTH119, PTH120, PTH208
 
 import errno
 import os
@@ -26,8 +26,10 @@ type MakeFolder = Callable[[str], None]
 TRIES = 1000
 """A step that other writers can undo is tried at most this many times. Each retry means that
 another writer has made progress."""
+TURN_SECONDS = 2.0
+"""A writer with hard links waits up to this many seconds for another writer's turn to end."""
 TURN_POLLS, TURN_POLL_SECONDS = 200, 0.01
-"""A writer with hard links waits this often, and this long each time, for another's turn to end."""
+"""Meanwhile it polls at most this often, with pauses of this many seconds."""
 REFUSALS = 3
 """``EPERM`` counts as a real refusal once a step has met it this many times."""
 
@@ -138,20 +140,20 @@ def rename_once(
     that ``target`` is missing, as NFS does, and only a link is checked by the server. ``more``
     holds the permission bits that other users need to finish this writer's turn.
     """
-    name, own = os.path.basename(source), source + ".d"
+    name, own, ends = os.path.basename(source), source + ".d", time.monotonic() + TURN_SECONDS
     os.mkdir(own)
     try:
         _widen(own, more)
         os.rename(source, os.path.join(own, name))
         for tries in range(TRIES):
-            if os.path.lexists(target):
+            if not links and os.path.lexists(target):
                 return False
             if _take_turn(own, turn):
                 settle = _settle_by_link if links else _settle
                 return settle(os.path.join(turn, name), target, make_folder)
             if not links:
                 _finish(turn, target, make_folder)
-            elif tries < TURN_POLLS:
+            elif tries < TURN_POLLS and time.monotonic() < ends:
                 time.sleep(TURN_POLL_SECONDS)
             elif _finish_by_link(turn, target, make_folder):
                 return False
@@ -172,7 +174,8 @@ def _take_turn(own: str, turn: str) -> bool:
     try:
         os.rename(own, turn)
     except OSError as error:
-        if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.EPERM):  # the last is sshfs's
+        # For a full folder, sshfs reports EPERM, and mergerfs EXDEV.
+        if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.EPERM, errno.EXDEV):
             raise
         discard(os.rmdir, turn)  # some systems refuse to rename onto an empty folder, too
         return False
@@ -188,6 +191,7 @@ def _settle(waiting: str, target: str, make_folder: MakeFolder) -> bool:
             os.rename(waiting, target)
         except FileNotFoundError:
             if not os.path.lexists(waiting):
+                _confirm_gone(waiting)
                 return True
             make_folder(os.path.dirname(target))
         except OSError:
@@ -244,8 +248,15 @@ def _take_back(waiting: str) -> bool:
     try:
         os.unlink(waiting)
     except FileNotFoundError:
+        _confirm_gone(waiting)
         return False
     return True
+
+
+def _confirm_gone(waiting: str) -> None:
+    """Raise ``MailboxUnavailable`` if the file only seemed gone, because its mount was away."""
+    if not os.path.isdir(os.path.dirname(os.path.dirname(waiting))) or os.path.lexists(waiting):
+        raise MailboxUnavailable(f"the folder of {waiting} was deleted or is not mounted")
 
 
 def _finish(turn: str, target: str, make_folder: MakeFolder) -> None:

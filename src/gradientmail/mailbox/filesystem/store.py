@@ -160,7 +160,8 @@ class FilesystemMailbox:
 
     def _put(self, key: str, data: Buffer, abandoned: threading.Event) -> bool:
         path = self._path(key)
-        with translated("putting", path), flat(data) as view, unless_full(self.path, view.nbytes):
+        disk = self._staging.folder  # unlike the root, it is gone while the mount is away
+        with translated("putting", path), flat(data) as view, unless_full(disk, view.nbytes):
             self._check_folders(path)
             try:
                 if self._exists(path):
