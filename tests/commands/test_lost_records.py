@@ -51,3 +51,19 @@ def test_the_commands_report_it(run, capsys, monkeypatch):
     assert "Records are missing or damaged (round 0)" in capsys.readouterr().out
     main(["export", str(run), str(run.parent / "model.safetensors")])
     assert SAID in "".join(capsys.readouterr())
+
+
+def test_a_session_warns_before_it_makes_a_new_run_over_trained_parameters(run, caplog):
+    (run / "manifest.json").unlink()
+    gm.Session({"w": np.zeros(2, np.float32)}, run).close()
+    assert SAID in caplog.text
+
+
+def test_a_folder_that_cannot_be_listed_does_not_keep_a_run_from_loading(whole):
+    class Closed(gm.FilesystemMailbox):
+        async def list(self, prefix, /, *, after=""):
+            if prefix == "blobs/rounds/":
+                raise PermissionError(prefix)
+            return await super().list(prefix, after=after)
+
+    assert gm.align({"w": np.zeros(2, np.float32)}, Closed(whole)) == 4

@@ -484,3 +484,26 @@ def test_the_wait_for_a_dead_writers_turn_is_bounded_in_seconds(tmp_path, monkey
     monkeypatch.setattr(placing, "time", slow)
     assert run(mailbox.put_if_absent("key", b"mine")) is False
     assert (len(sleeps), (tmp_path / "key").read_bytes()) == (2, b"theirs")
+
+
+def test_a_file_that_is_cleaned_out_of_its_turn_is_no_win(tmp_path, monkeypatch) -> None:
+    mailbox, real = FilesystemMailbox(tmp_path), os.rename
+    (tmp_path / ".tmp/no-links").mkdir()
+
+    def rename(source, target):
+        real(source, target)
+        if "/turn-" in target:
+            next(Path(target).iterdir()).unlink()
+
+    monkeypatch.setattr(os, "rename", rename)
+    with pytest.raises(MailboxUnavailable, match="was removed before it got its name"):
+        run(mailbox.put_if_absent("key", b"data"))
+
+
+def test_no_folder_is_renamed_onto_an_existing_one(tmp_path, monkeypatch) -> None:
+    tmp_path.chmod(0o777)
+    real, existed = os.rename, []
+    monkeypatch.setattr(os, "rename", lambda a, b: existed.append(Path(b).exists()) or real(a, b))
+    for key in ("a/b/key", "a/c/key"):
+        assert run(FilesystemMailbox(tmp_path).put_if_absent(key, b""))
+    assert existed == [False] * 4

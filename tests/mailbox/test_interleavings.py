@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from tests.mailbox.interleaving import Killed, Scheduler, SteppedOs
 
+from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.filesystem import listing, placing, staging, store
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 
@@ -52,6 +53,8 @@ class World:
 
     def run(self, *works: Callable[[], Any]) -> list[Any]:
         outcomes = self.scheduler.run(works)
+        if self.links is None:  # a put whose object was deleted at once may not know its outcome
+            outcomes = [Killed() if type(one) is MailboxUnavailable else one for one in outcomes]
         for outcome in outcomes:
             assert isinstance(outcome, bool | Killed | None), self.explain(outcomes)
         return outcomes

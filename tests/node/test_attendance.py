@@ -518,3 +518,21 @@ def test_the_patience_of_close_covers_a_first_round_on_a_slow_link() -> None:
 
     link, prefixes = asyncio.Lock(), ("blobs/snapshots/", "blobs/rounds/")
     run_virtual(main, limit_seconds=2000)
+
+
+def test_a_quick_upload_of_a_small_fragment_does_not_shorten_the_patience() -> None:
+    class Uneven(WrappedMailbox):
+        async def around(self, call, act):
+            if call.operation == "put_if_absent" and call.key.startswith("blobs/snapshots/"):
+                await asyncio.sleep(20 if "/0000000000/" in call.key else 1)
+            return await act()
+
+    async def main() -> None:
+        node = World(DiLoCo(sync_every=4, fragments=2)).node("a", wrap=Uneven)
+        await node.join()
+        await node.train(4)
+        await asyncio.sleep(30)
+        assert node.node.courier.upload_patience == pytest.approx(120)
+        await node.kill()
+
+    run_virtual(main, limit_seconds=2000)

@@ -1095,3 +1095,18 @@ def test_a_run_that_ends_after_one_period_without_a_flush_is_told_its_loss() -> 
     (told,) = heard.of(events.StepsDropped)
     assert (told.steps, told.of) == (7, 9)
     assert "flush_on_close=True" in str(told)
+
+
+def test_a_users_thread_with_our_name_leaves_before_its_block_ends() -> None:
+    def train():
+        with contextlib.suppress(KeyError), gm.Session(net(), box, callbacks=[note], **QUICK):
+            raise KeyError
+
+    def note(event):
+        threads[type(event)] = threading.current_thread()
+
+    box, threads = gm.MemoryMailbox(), {}
+    thread = threading.Thread(target=train, name="gradientmail-trainer")
+    thread.start()
+    thread.join()
+    assert threads.get(events.Closed) is thread

@@ -447,11 +447,20 @@ def test_flushing_is_not_advised_to_a_session_that_flushes(caplog):
     assert "flush_on_close=True" not in caplog.text
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.script`")
-def test_a_scalar_that_starts_at_one_and_a_scripted_batch_norm_are_named_at_the_end():
-    model = torch.nn.Linear(2, 2)
-    model.scale = torch.nn.Parameter(torch.tensor(1.0), requires_grad=False)
-    assert statistics(model, lambda: model.scale.mul_(2)) == [("scale",)]
+def test_align_names_a_frozen_scalar_that_was_one_in_the_runs_creator(caplog):
+    def make(value):
+        model = torch.nn.Linear(2, 2)
+        model.scale = torch.nn.Parameter(torch.tensor(value), requires_grad=False)
+        return model
+
+    box = gm.MemoryMailbox()
+    differing(make(1.0), box, 1)
+    gm.align(make(0.07), box)
+    assert "(scale), and the values here differ" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_the_statistics_of_a_scripted_batch_norm_are_named_at_the_end():
     model = torch.nn.Linear(2, 2)
     model.norm = torch.jit.script(torch.nn.BatchNorm1d(2).requires_grad_(False))
     found = statistics(model, lambda: model.norm(torch.randn(4, 2)))

@@ -35,8 +35,8 @@ SKETCH = "[~]"
 """The suffix of a sketch's name. A sketch holds the dtype, a hash of the sampled elements' signs,
 and a few of their magnitudes."""
 BLANK = "[=]"
-"""The suffix of an entry that marks a tensor of zeros, or a vector or scalar of ones. Running
-statistics start with these values."""
+"""The suffix of an entry that marks a tensor of zeros or a vector of ones. Running statistics start
+with these values."""
 SHAPE = "[#]"
 """The suffix of the entry that holds a cache's shape. A cache grows with use, so its values are
 compared only if the shapes are equal."""
@@ -101,7 +101,7 @@ def fingerprints(
     found = {key: _hashed(shape, part) for key, part in parts.items()}
     if "cache" in name.rpartition(".")[2]:
         found[name + SHAPE] = str(list(shape))
-    if not any(values) or (set(values) == {ONE} and math.prod(shape) == max(shape, default=1)):
+    if not any(values) or (set(values) == {ONE} and math.prod(shape) in shape):
         found[name + BLANK] = "blank"
     if (kind := str(dtype).rpartition(".")[2]) in ("float16", "bfloat16", "float32", "float64"):
         least, most = FLOAT16_RANGE

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import lru_cache
 from weakref import WeakValueDictionary
 
-from gradientmail.errors import PayloadCorrupt, ProtocolError
+from gradientmail.errors import MailboxRefused, PayloadCorrupt, ProtocolError
 from gradientmail.exchange import compression, layout
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.exchange.records import (
@@ -253,9 +253,11 @@ class Exchange:
 
     async def damage_of(self, number: int) -> str:
         """Why a round's record cannot be read, with advice; empty if it is sound or not due yet."""
-        try:
-            # List first: a live run may commit the round at any moment.
+        newest = -1
+        # List first: a live run may commit the round at any moment. Only a warning depends on it.
+        with suppress(MailboxRefused, OSError):
             newest = layout.newest_commit(await self.keys(layout.BLOBS_ROUNDS))
+        try:
             if await self.round(number) is None and newest > number:
                 return (
                     f"the records from {layout.round_key(number)} on are missing, although the "

@@ -79,6 +79,8 @@ class Courier:
         """The duration of the last upload; infinite while the first is under way."""
         self.upload_patience = 0.0
         """Seconds that a round may need for this node's uploads alone. Safe on any thread."""
+        self._round_uploads: dict[int, float] = {}
+        """By fragment, those seconds as its last upload suggests. Fragments differ in size."""
         self._turn = Turn(node.watch.poll_interval)
         self._snapshot = (-1, 0.0)
         """The round and start time of the last snapshot taken from the outbox."""
@@ -276,7 +278,7 @@ class Courier:
         healthy = not delta.not_finite
         if healthy:
             self._origins.keep(outgoing)
-        payload = await self._store_timed(sealed)
+        payload = await self._store_timed(sealed, outgoing.fragment)
         payload.squares = delta.squares
         if self._node.watch.next_round > outgoing.round:  # closed meanwhile: no closer will read it
             await self._node.exchange.delete((payload.ref.key,))
@@ -316,18 +318,18 @@ class Courier:
         if count := self._movement.stands_still(outgoing.fragment, record, delta.squares):
             self._node.announce(ParametersStandStill(learner=self._node.learner, rounds=count))
 
-    async def _store_timed(self, sealed: Sealed) -> Payload:
+    async def _store_timed(self, sealed: Sealed, fragment: int) -> Payload:
         """Upload a delta, and update the figures that depend on its duration."""
         began, self._upload_seconds = self._node.clock.now(), self._upload_seconds or math.inf
-        slowest = sealed.ref.size / SLOWEST_UPLOAD
-        known, self.upload_patience = self.upload_patience, self.upload_patience or slowest
+        slowest, known = sealed.ref.size / SLOWEST_UPLOAD, self._round_uploads
+        self.upload_patience = max(self.upload_patience, known.get(fragment, slowest))
         try:
             payload = await self._node.exchange.store(sealed)
+            self._upload_seconds = self._node.clock.now() - began
+            # An outage lengthens an upload too, so its duration is capped.
+            known[fragment] = UPLOADS * min(self._upload_seconds, max(slowest, SLOW_SECONDS))
         finally:
-            self.upload_patience = known  # a refused upload is no reason to wait
-        self._upload_seconds = self._node.clock.now() - began
-        # An outage lengthens an upload too, so its duration is capped.
-        self.upload_patience = UPLOADS * min(self._upload_seconds, max(slowest, SLOW_SECONDS))
+            self.upload_patience = max(known.values(), default=0.0)
         return payload
 
     async def _put_record(

@@ -297,8 +297,8 @@ class Node:
         finally:
             reports.cancel()
         self.rounds_seen = rounds_held(versions)
-        is_unused, self._created = not (progress.next_round or self._created), list[Payload]()
-        if is_unused and (damage := await self.exchange.damage_of(0)):
+        self._created = []
+        if not progress.next_round and (damage := await self.exchange.damage_of(0)):
             detail = "this node starts from the run's initial parameters, which may be outdated"
             self._announce(MailboxCaution(subject="damage", detail=detail, advice=damage))
         return run, versions

@@ -34,7 +34,8 @@ it runs, and a signal that comes just before a wait begins does not end that wai
 
 def is_background_thread() -> bool:
     """Whether the caller is on one of this library's threads, which must not wait for a loop."""
-    return threading.current_thread().name.startswith("gradientmail-")
+    thread = threading.current_thread()
+    return thread.daemon and thread.name.startswith("gradientmail-")
 
 
 class LoopThread:

@@ -26,7 +26,7 @@ DROPPED_SHARE = 0.25
 """It also warns if it loses over this share in all, counting steps made while commits were under
 way. A healthy run loses some of those."""
 UNFLUSHED_SHARE = 1 / 3
-"""A session without a flush warns if its fragments lose over this share of its steps on average."""
+"""A session without a flush warns if it ends with over this mean share of its steps unmerged."""
 
 FORMAT = 1
 """The format version of a saved state. Later releases must still read older formats."""

@@ -102,6 +102,8 @@ def make_folder(folder: str, own: str, more: int) -> None:
     if not more:
         _make(folder)
         return
+    if os.path.isdir(folder):  # sshfs with workaround=rename would move it aside
+        raise FileExistsError(folder)
     os.mkdir(own)
     try:
         with suppress(OSError):  # some mounts have fixed modes

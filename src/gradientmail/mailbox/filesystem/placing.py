@@ -207,9 +207,11 @@ def _settle_by_link(waiting: str, target: str, make_folder: MakeFolder) -> bool:
     """Like ``_settle``, with a hard link."""
     try:
         created = link_once(waiting, target, make_folder)
-    except OSError:
+    except OSError as error:
         if _take_back(waiting):
             raise
+        if not os.path.lexists(target):  # a cleanup on a host of the same name has removed the file
+            raise MailboxUnavailable(f"{waiting} was removed before it got its name") from error
         return True
     return not _take_back(waiting) or created
 
