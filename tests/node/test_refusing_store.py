@@ -9,9 +9,8 @@ from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.testing.virtual_time import run_virtual
 
 
-@pytest.mark.parametrize("prefix", ["blobs/snapshots/", "blobs/rounds/"])
-def test_the_pauses_grow_to_half_a_minute_and_the_run_goes_on_afterwards(prefix):
-    refused, is_full = [], [True]
+def refusing(prefix, refused, is_full=(True,)):
+    """A wrapper that refuses puts below ``prefix`` while ``is_full``, and notes their keys."""
 
     class Full(WrappedMailbox):
         async def around(self, call, act):
@@ -20,8 +19,16 @@ def test_the_pauses_grow_to_half_a_minute_and_the_run_goes_on_afterwards(prefix)
                 raise MailboxRefused("the quota is used up")
             return await act()
 
+    return Full
+
+
+@pytest.mark.parametrize("prefix", ["blobs/snapshots/", "blobs/rounds/"])
+def test_the_pauses_grow_to_half_a_minute_and_the_run_goes_on_afterwards(prefix):
+    refused, is_full = [], [True]
+
     async def main():
-        node = World(DiLoCo(8, 2)).node("a", step_seconds=1.0, poll=1.0, wrap=Full)
+        full = refusing(prefix, refused, is_full)
+        node = World(DiLoCo(8, 2)).node("a", step_seconds=1.0, poll=1.0, wrap=full)
         await node.join()
         await node.train(600)
         assert 20 <= len(refused) <= 60  # a commit has two payloads
@@ -34,14 +41,9 @@ def test_the_pauses_grow_to_half_a_minute_and_the_run_goes_on_afterwards(prefix)
 
 
 def test_a_refused_upload_does_not_lengthen_the_wait_of_close(monkeypatch):
-    class Full(WrappedMailbox):
-        async def around(self, call, act):
-            if call.operation == "put_if_absent" and call.key.startswith("blobs/snapshots/"):
-                raise MailboxRefused("the quota is used up")
-            return await act()
-
     async def main():
-        node = World(DiLoCo(8, 2)).node("a", step_seconds=1.0, poll=1.0, wrap=Full)
+        full = refusing("blobs/snapshots/", [])
+        node = World(DiLoCo(8, 2)).node("a", step_seconds=1.0, poll=1.0, wrap=full)
         await node.join()
         await node.train(20)
         assert node.node.patience() < 100

@@ -917,7 +917,8 @@ def test_steps_that_rounds_dropped_during_a_pause_are_told(shared, missed, told)
             while other.rounds_seen < before + 2:
                 other.step(samples=1)
     assert [(event.steps, event.of) for event in heard.of(events.StepsDropped)] == told
-    assert all("rounds closed without it" in str(one) for one in heard.of(events.StepsDropped))
+    advice = "quorum_size must be the number of nodes"
+    assert all(advice in str(one) for one in heard.of(events.StepsDropped))
 
 
 def paused_for(rounds, steps):

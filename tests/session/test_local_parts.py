@@ -519,3 +519,10 @@ def test_a_shared_buffer_that_a_move_has_untied_is_named_as_the_cause():
     gm.Session(make().double().float(), box, buffers="average").close()
     with pytest.raises(gm.SchemaMismatch, match="register a clone in each layer"):
         gm.align(make(), box, buffers="average")
+
+
+def test_another_framework_is_told_how_to_load_a_run_with_averaged_buffers():
+    box = gm.MemoryMailbox()
+    gm.Session(torch.nn.BatchNorm1d(2), box, buffers="average").close()
+    with pytest.raises(gm.SchemaMismatch, match="load the file that gradientmail export writes"):
+        gm.align({name: np.zeros(2, np.float32) for name in ("weight", "bias")}, box)

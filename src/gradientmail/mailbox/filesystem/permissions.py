@@ -39,8 +39,13 @@ def make_root(root: str) -> None:
     with suppress(FileExistsError):
         _make(root)
         if os.stat(above).st_mode & shared == shared:
-            with suppress(OSError):  # some mounts have fixed modes
-                os.chmod(root, stat.S_IMODE(os.stat(root).st_mode) | os.stat(above).st_mode & 0o070)
+            widen(root, os.stat(above).st_mode & 0o070)
+
+
+def widen(folder: str, more: int) -> None:
+    """Give ``folder`` the permission bits ``more``, unless its mount has fixed modes."""
+    with suppress(OSError):
+        os.chmod(folder, stat.S_IMODE(os.stat(folder).st_mode) | more)
 
 
 def _make(folder: str) -> None:
@@ -106,8 +111,7 @@ def make_folder(folder: str, own: str, more: int) -> None:
         raise FileExistsError(folder)
     os.mkdir(own)
     try:
-        with suppress(OSError):  # some mounts have fixed modes
-            os.chmod(own, stat.S_IMODE(os.stat(own).st_mode) | more)
+        widen(own, more)
         os.rename(own, folder)
     except OSError as error:  # a delete may have pruned the existing folder since
         if error.errno == errno.ENOTEMPTY or os.path.lexists(folder):

@@ -8,7 +8,7 @@ writer makes. So one writer without hard links makes all writers of a mailbox ta
 """
 
 # This file avoids pathlib, which hides the individual system calls and their errno.
-# ruff: noqa: PTH101, PTH102, PTH104, PTH108, PTH112, PTH116, PTH118, PTH119, PTH120, PTH208
+# ruff: noqa: PTH102, PTH104, PTH108, PTH112, PTH116, PTH118, PTH119, PTH120, PTH208
 
 import errno
 import os
@@ -18,6 +18,7 @@ from contextlib import suppress
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.filesystem.os_errors import NO_HARD_LINKS, UNAVAILABLE
+from gradientmail.mailbox.filesystem.permissions import widen
 from gradientmail.mailbox.filesystem.synchronized import cloud_mount
 
 type MakeFolder = Callable[[str], None]
@@ -143,7 +144,8 @@ def rename_once(
     name, own, ends = os.path.basename(source), source + ".d", time.monotonic() + TURN_SECONDS
     os.mkdir(own)
     try:
-        _widen(own, more)
+        if more:
+            widen(own, more)
         os.rename(source, os.path.join(own, name))
         for tries in range(TRIES):
             if not links and os.path.lexists(target):
@@ -161,12 +163,6 @@ def rename_once(
         discard(os.unlink, os.path.join(own, name), source)
         discard(os.rmdir, own, turn)
     raise MailboxUnavailable(f"other writers blocked every attempt to create {target}; try again")
-
-
-def _widen(folder: str, more: int) -> None:
-    if more:
-        with suppress(OSError):  # some mounts have fixed modes
-            os.chmod(folder, os.stat(folder).st_mode & 0o7777 | more)
 
 
 def _take_turn(own: str, turn: str) -> bool:
