@@ -62,4 +62,4 @@ def test_the_example_fine_tunes():
     found = re.search(r"before (\S+), alone (\S+), together (\S+)", output)
     before, alone, together = map(float, found.groups())
     assert max(alone, together) < before
-    assert sorted(re.findall(r"node-(\d) .* round \d+", output)) == ["0", "1"]
+    assert sorted(re.findall(r"node-(\d)  step .* round \d+", output)) == ["0", "1"], output
