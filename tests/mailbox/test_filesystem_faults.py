@@ -334,6 +334,20 @@ def test_what_dead_writers_left_is_removed(tmp_path: Path) -> None:
     assert os.listdir(folder / "turn-2") == [kept[0]]
 
 
+def test_a_machine_of_the_same_name_keeps_its_unfinished_files(tmp_path, monkeypatch) -> None:
+    """Machines from one image share their name and PID namespace, but not their processes."""
+    boot, root = tmp_path / "boot_id", tmp_path / "run"
+    monkeypatch.setattr(staging, "BOOT_ID", str(boot), raising=False)
+    boot.write_text("11111111-e2b5-4c1f-9a55-0123456789ab\n")
+    FilesystemMailbox(root)
+    waiting = root / ".tmp" / "turn-1" / f"{staging._host()}-{2**22 + 1}-a"
+    waiting.parent.mkdir()
+    waiting.write_bytes(b"whole")
+    boot.write_text("22222222-e2b5-4c1f-9a55-0123456789ab\n")
+    FilesystemMailbox(root)
+    assert waiting.exists()
+
+
 def test_folders_that_every_round_uses_outlast_their_last_object(tmp_path) -> None:
     mailbox, keys = FilesystemMailbox(tmp_path), ["snapshots/1/a", "blobs/snapshots/1/a/b", "x/y"]
     for key in keys:

@@ -16,6 +16,7 @@ import stat
 import threading
 import time
 from contextlib import suppress
+from pathlib import Path
 
 from gradientmail.mailbox.base import RESERVED, Abandoned
 from gradientmail.mailbox.filesystem.os_errors import NO_FOLDER_FLUSH
@@ -29,6 +30,9 @@ CHUNK_BYTES = 8 * 2**20
 
 TURN = "turn-"
 """The name prefix of the folders that ``placing.rename_once`` uses as ``turn``."""
+
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
+"""The file in which Linux shows a random id of the running kernel."""
 
 NO_LINKS = "no-links"
 """The name of an empty folder that marks a mailbox to which some writer cannot make hard links."""
@@ -152,15 +156,16 @@ def _write(descriptor: int, data: memoryview, abandoned: threading.Event) -> Non
 
 
 def _host() -> str:
-    """The host's name, followed on Linux by the number of this process's PID namespace.
+    """The host's name, followed on Linux by the ids of its kernel and of this PID namespace.
 
-    The number is needed because containers may share a host name without sharing process ids.
+    Machines made from one image and containers may share a host name without sharing process ids.
     """
-    name = re.sub(r"[^A-Za-z0-9.]", "_", socket.gethostname())[:100]
-    try:
-        return f"{name}.{os.stat('/proc/self/ns/pid').st_ino}"
-    except OSError:
-        return name
+    parts = [socket.gethostname()[:100]]
+    with suppress(OSError):
+        parts.append(str(os.stat("/proc/self/ns/pid").st_ino))
+    with suppress(OSError):
+        parts.append(Path(BOOT_ID).read_bytes()[:8].decode("latin-1"))
+    return re.sub(r"[^A-Za-z0-9.]", "_", ".".join(parts))
 
 
 def _is_running(pid: int) -> bool:
