@@ -23,6 +23,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingA
 
 import gradientmail as gm
 from gradientmail.integrations.transformers import GradientMailCallback
+from gradientmail.patterns.barrier import Barrier
 
 NODES, CONTEXT, BATCH, HELD_OUT = 2, 64, 2, 48
 # No outer momentum: the run is too short for it to build up.
@@ -82,6 +83,18 @@ class Report(transformers.TrainerCallback):
             print(line, flush=True)
 
 
+class BeginTogether(transformers.TrainerCallback):
+    """Waits for the other nodes. Add it after ``GradientMailCallback``, which joins the run."""
+
+    def __init__(self, mailbox: Path, learner_id: str) -> None:
+        """``learner_id`` is the id of this node's session."""
+        self.barrier = Barrier(mailbox=mailbox, learner_id=learner_id, poll_interval=0.2)
+
+    def on_train_begin(self, *_, **__) -> None:  # noqa: ANN002, ANN003
+        """In so short a run, the first node could otherwise finish before the second begins."""
+        self.barrier.wait("start", parties=NODES, timeout=600)
+
+
 def train(options: argparse.Namespace, node: int, folder: Path, *, alone: bool) -> torch.nn.Module:
     """Train on the node's part of the text."""
     name = "alone" if alone else f"node-{node}"
@@ -108,6 +121,7 @@ def train(options: argparse.Namespace, node: int, folder: Path, *, alone: bool) 
                 folder / "run", algorithm=ALGORITHM, learner_id=name, poll_interval=0.2
             )
         )
+        trainer.add_callback(BeginTogether(folder / "run", name))
     trainer.train()
     return trainer.model
 

@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -55,11 +56,23 @@ def test_the_ranks_of_torchrun_are_one_node_with_every_framework(monkeypatch):
                 assert same(load_file("out/checkpoint-10/model.safetensors"), committed)
 
 
-def test_the_example_fine_tunes():
+LATE_NODE = """
+import time, transformers
+punctual = transformers.Trainer.train
+def late(self):
+    time.sleep(4 * (self.args.run_name == "node-1"))
+    return punctual(self)
+transformers.Trainer.train = late
+exec(open({example!r}).read())
+"""
+
+
+def test_the_example_fine_tunes_even_if_a_node_starts_late():
     language_model().save_pretrained("tiny")
     kit.tokenizer().save_pretrained("tiny")
-    output = python(str(kit.ROOT / "examples/finetune.py"), "--model=tiny", "--lora", "--steps=14")
+    Path("late.py").write_text(LATE_NODE.format(example=str(kit.ROOT / "examples/finetune.py")))
+    output = python("late.py", "--model=tiny", "--lora", "--steps=14")
     found = re.search(r"before (\S+), alone (\S+), together (\S+)", output)
     before, alone, together = map(float, found.groups())
     assert max(alone, together) < before
-    assert sorted(re.findall(r"node-(\d)  step .* round \d+", output)) == ["0", "1"], output
+    assert sorted(re.findall(r"node-(\d)  step .* learners 2", output)) == ["0", "1"], output
