@@ -166,15 +166,17 @@ class Host:
 
     def save(self) -> dict[str, Any]:
         """The state for ``Session.state_dict``."""
-        with self.learner.held():
-            self.learner.saved_at = self.learner.local_step
-            return self.checkpoint.save()
+        state = self.learner.undisturbed(self.checkpoint.save)
+        self.learner.saved_at = state["local_step"]
+        return state
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state, taking into account the commits made since it was saved."""
-        with self.learner.held():
-            records = self.thread.call(self.node.history())
-            self.handoff.announce(self.checkpoint.restore(state, records))
+
+        def load() -> Event:
+            return self.checkpoint.restore(state, self.thread.call(self.node.history()))
+
+        self.handoff.announce(self.learner.undisturbed(load))
 
     # Leaving
 

@@ -1,5 +1,6 @@
-"""A signal handler may close the session at any line of ``step``, and return."""
+"""A signal handler may close the session at any line of ``step`` or of a checkpoint's calls."""
 
+from contextlib import suppress
 from functools import partial
 
 import numpy as np
@@ -75,3 +76,52 @@ def test_closing_while_the_pool_is_locked_is_refused(monkeypatch):
         monkeypatch.setattr(pool, "_mend", session.close)
         with pytest.raises(RuntimeError, match="set a flag"):
             pool.take(2**16)
+
+
+def after_three_steps(box, **options):
+    """A session whose model is all 3, and whose commit is all 0."""
+    model = {name: np.zeros(2, np.float32) for name in "ab"}
+    algorithm = gm.DiLoCo(100, 2, **options)
+    session = gm.Session(model, box, algorithm=algorithm, poll_interval=0.002, callbacks=[])
+    for _ in range(3):
+        for name in model:
+            model[name] += 1
+        session.step(samples=1)
+    return model, session
+
+
+@pytest.mark.parametrize("saves_first", [False, True])
+def test_a_state_is_true_or_refused(saves_first):
+    def handle():
+        states.extend([session.state_dict()] if saves_first else [])
+        close_unless_allocating(session)
+
+    for line in range(1, 10_000, 5):
+        states, (_, session) = [], after_three_steps(gm.MemoryMailbox())
+        with session, Handles(line, handle) as signal, suppress(gm.SessionClosed):
+            states.append(session.state_dict())
+        for state in states:
+            assert [array[0] for array in state["parameters"].values()] == [3, 3], line
+        if signal.left > 0:
+            assert line > 50
+            return
+
+
+@pytest.mark.parametrize("flush", [False, True])
+def test_loading_a_state_does_not_overwrite_the_last_commit(flush):
+    for line in range(1, 10_000, 11):
+        box = gm.MemoryMailbox()
+        model, session = after_three_steps(box, flush_on_close=flush)
+        state = session.state_dict()
+        with (
+            gm.Session(model, box, poll_interval=0.002, callbacks=[]) as session,
+            Handles(line, partial(close_unless_allocating, session)) as signal,
+            suppress(gm.SessionClosed),
+        ):
+            session.load_state_dict(state)
+        newest = {name: np.zeros(2, np.float32) for name in model}
+        gm.align(newest, box)
+        assert [one[0] for one in model.values()] == [one[0] for one in newest.values()], line
+        if signal.left > 0:
+            assert line > 50
+            return

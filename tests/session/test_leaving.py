@@ -1063,19 +1063,6 @@ def test_a_flush_that_gives_up_counts_its_lost_steps(monkeypatch) -> None:
     assert "raise lease_timeout" in str(told)
 
 
-def test_a_signal_handler_may_close_the_session_during_state_dict(monkeypatch) -> None:
-    session = gm.Session(net(), gm.MemoryMailbox(), **QUICK)
-    session.step(samples=1)
-    capture = session._own.capture
-
-    def interrupted(arrays):
-        session.close()
-        return capture(arrays)
-
-    monkeypatch.setattr(session._own, "capture", interrupted)
-    assert len(session.state_dict()["parameters"]) == 4
-
-
 def test_steps_that_a_saved_state_holds_are_not_called_dropped() -> None:
     heard, algorithm = Events(), gm.DiLoCo(8, fragments=4, overlap_steps=0)
     box = gm.MemoryMailbox()

@@ -94,7 +94,11 @@ class LoopThread:
 
     def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Begin ``work`` on the loop; cancelling the future cancels it."""
-        return asyncio.run_coroutine_threadsafe(work, self.loop)
+        try:
+            return asyncio.run_coroutine_threadsafe(work, self.loop)
+        except RuntimeError:  # the loop is closed
+            work.close()
+            raise
 
     def call[T](self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
         """Run ``work`` on the loop and return its result. If the wait ends early, cancel it."""

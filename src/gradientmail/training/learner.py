@@ -6,7 +6,7 @@ decides when to publish. If nothing is due, ``step`` only reads a clock and upda
 
 import contextlib
 import math
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from time import monotonic, perf_counter
 from typing import NamedTuple
@@ -14,6 +14,7 @@ from typing import NamedTuple
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.schedule import Schedule, least_gap
 from gradientmail.backend.base import Parameters
+from gradientmail.errors import SessionClosed
 from gradientmail.events import Aligned, ClosingWaits, ParametersNotFinite
 from gradientmail.handoff import Arrival, Blank, Handoff, Outgoing, Version
 from gradientmail.training.due import NEVER, Standing, due_at, enough_others, next_round
@@ -65,7 +66,7 @@ class Learner:
     saved_at = -1
     """The local step of the last ``state_dict``."""
     _settled: tuple[Version, ...] = ()
-    """The final versions, if the session was closed during a step. The step writes them into the
+    """The final versions, if the session was closed during a call. The call writes them into the
     model before it returns."""
 
     def __init__(
@@ -449,14 +450,26 @@ class Learner:
             trained=tuple(self.local_step - at for at in self._overwritten_at),
         )
 
-    @contextlib.contextmanager
-    def held(self) -> Generator[None]:
-        """Keep the model and the anchors during the block, even if a signal handler closes."""
+    def undisturbed[T](self, work: Callable[[], T]) -> T:
+        """Call ``work``, which uses the model and the anchors.
+
+        If a signal handler closes the session meanwhile, ``work`` has seen or left a mix of local
+        and committed parameters. This then restores the commit, and raises ``SessionClosed``.
+        """
+        was_held = self._is_held
         try:
             self._is_held = True
-            yield
+            try:
+                result = work()
+                if not self._has_left:
+                    return result
+            except Exception:
+                if not self._has_left:
+                    raise
+            self._write(self._settled)
+            raise SessionClosed("a signal handler closed the session during this call")
         finally:
-            self._is_held = False
+            self._is_held = was_held
             if self._has_left:
                 self.let_go()
 
@@ -471,7 +484,6 @@ class Learner:
         publishes the first uncommitted round next. If the mailbox already holds its snapshot for
         that round, the stored snapshot is used.
         """
-        self.local_step = self.resumed_at = counts.local_step
         self._published_at = counts.local_step - counts.since_published
         self._tokens = max(counts.tokens, default=0)
         self._base_steps = [counts.local_step - steps for steps in counts.steps]
@@ -479,6 +491,7 @@ class Learner:
         self._overwritten_at = [counts.local_step - trained for trained in counts.trained]
         self._step_seconds, self._entered = counts.step_seconds, self._now()
         self._act_at = 0
+        self.local_step = self.resumed_at = counts.local_step  # last: a handler may flush before
 
     # Waiting
 
@@ -571,7 +584,7 @@ class Learner:
     def settle(self) -> None:
         """Set the model to the newest committed version that this node holds of each fragment."""
         self._write(self.versions)
-        if self._is_acting:
+        if self._is_acting or self._is_held:
             self._settled = tuple(self.versions)
 
     def _write(self, versions: Iterable[Version]) -> None:
