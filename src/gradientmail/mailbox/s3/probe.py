@@ -8,7 +8,8 @@ from email.utils import parsedate_to_datetime
 from functools import partial
 from typing import Any
 
-from gradientmail.errors import GradientMailError, MailboxRefused
+from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
+from gradientmail.mailbox.s3.errors import NO_CHECKSUMS, code_of
 from gradientmail.mailbox.s3.requests import Requests
 
 OLD = timedelta(days=1)
@@ -22,6 +23,11 @@ NEEDED = (
     "work would be lost. Use a store that honours conditional writes (AWS S3, Cloudflare R2, MinIO "
     "or SeaweedFS in a current version), or a shared folder with FilesystemMailbox; to take the "
     "risk, pass S3Mailbox(…, allow_overwrites=True)"
+)
+SIGNED_CHECKSUMS = (
+    "accepts reads, but answers writes with SignatureDoesNotMatch, so the secret key is right. "
+    f"Some stores, such as Google's, answer so to checksums: pass {NO_CHECKSUMS}. "
+    "If that does not help, a proxy changes the request"
 )
 
 
@@ -38,7 +44,13 @@ def broken_condition(requests: Requests, folder: str, *, again: bool = True) -> 
         remove = partial(requests.follow_up, remove)  # the object exists, so it is worth retries
         time.sleep(APART_SECONDS)
         second = requests.put(name, b"2")
-    except MailboxRefused as error:
+    except (MailboxRefused, MailboxUnavailable) as error:
+        if _dislikes_checksums(requests, name, error):
+            if again:  # the secret may have been replaced between the write and the read
+                return broken_condition(requests, folder, again=False)
+            raise MailboxRefused(f"{requests.where} {SIGNED_CHECKSUMS}") from error
+        if isinstance(error, MailboxUnavailable):
+            raise
         was_read = getattr(error.__cause__, "operation_name", "") == "GetObject"
         if was_read or not _can_write(requests, f"{name}-without"):
             raise  # the condition is not to blame
@@ -53,6 +65,15 @@ def broken_condition(requests: Requests, folder: str, *, again: bool = True) -> 
     if second:
         return f"{requests.where} ignores If-None-Match: it made one object twice. So {NEEDED}"
     return None
+
+
+def _dislikes_checksums(requests: Requests, name: str, error: Exception) -> bool:
+    """Whether the store has called a write's signature wrong, but accepts that of a read."""
+    if requests.sends_checksums and code_of(error.__cause__ or error)[0] == "SignatureDoesNotMatch":
+        with suppress(GradientMailError):
+            requests.exists(name)
+            return True
+    return False
 
 
 def _can_write(requests: Requests, name: str) -> bool:

@@ -66,7 +66,7 @@ class Requests:
         self._options = options
         endpoint = options["endpoint_url"]
         self.where = f"bucket {bucket!r}" + (f" at {endpoint}" if endpoint else "")
-        self._checksums = options["checksums"] == "when_supported"
+        self.sends_checksums = options["checksums"] == "when_supported"
         self._lock = threading.Lock()
         self._client: Any = None
         self._answered = False
@@ -88,7 +88,7 @@ class Requests:
         params: dict[str, Any] = {"Key": name, "Body": body}
         if condition:
             params["IfNoneMatch"] = "*"
-        if self._checksums:
+        if self.sends_checksums:
             sha256 = body.sha256 if isinstance(body, Body) else hashlib.sha256(body).hexdigest()
             # Some stores ignore a checksum unless its algorithm is named. Passing the value as well
             # keeps boto3 from computing it again.
@@ -217,7 +217,7 @@ class Requests:
 
     def begin(self, name: str) -> str:
         """Begin a multipart upload and return its id."""
-        params = {"ChecksumAlgorithm": "CRC32"} if self._checksums else {}
+        params = {"ChecksumAlgorithm": "CRC32"} if self.sends_checksums else {}
         ask = partial(self.call, f"putting {name!r}", "create_multipart_upload", Key=name, **params)
         return str(self.follow_up(ask)["UploadId"])
 
@@ -227,10 +227,10 @@ class Requests:
         """Send one part; return its entry for ``complete``."""
         body = Body(view, abandoned, None)
         part: dict[str, Any] = {"PartNumber": number}
-        if self._checksums:
+        if self.sends_checksums:
             part["ChecksumCRC32"] = _base64(zlib.crc32(view).to_bytes(4))
         params = {"Key": name, "UploadId": upload, **part}
-        if self._checksums:
+        if self.sends_checksums:
             params["ChecksumAlgorithm"] = "CRC32"
 
         def attempt() -> Any:
