@@ -246,3 +246,38 @@ def test_averaged_vectors_of_spectral_norm_have_length_one(tmp_path, norm, dtype
     gm.align(fresh, tmp_path / "run", buffers="average")
     for found in (load_file(tmp_path / "m.safetensors"), dict(fresh.named_buffers())):
         torch.testing.assert_close({name: found[name] for name in wanted}, wanted)
+
+
+def partly_frozen(folder):
+    """Train a model with a frozen layer and batch norm, after saving it in ``folder / "base"``."""
+    model = torch.nn.Sequential(
+        torch.nn.Linear(2, 2).requires_grad_(False), torch.nn.BatchNorm1d(2)
+    )
+    (folder / "base").mkdir()
+    save_file(model.state_dict(), folder / "base/model.safetensors")
+    gm.Session(model, folder / "run", callbacks=(), **QUICK).close()
+    return str(folder / "run")
+
+
+def test_an_export_names_the_frozen_weights_that_it_lacks(tmp_path, capsys):
+    assert main(["export", partly_frozen(tmp_path), str(tmp_path / "out")]) == 0
+    assert "lacks the untrained 0.bias, 0.weight" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("out", ["base", "base/model.safetensors"])
+def test_an_export_does_not_destroy_the_tensors_that_the_run_lacks(tmp_path, capsys, out):
+    assert main(["export", partly_frozen(tmp_path), str(tmp_path / out)]) == 2
+    assert "0.bias, 0.weight, 1.num_batches_tracked" in capsys.readouterr().err
+    assert len(load_file(tmp_path / "base/model.safetensors")) == 7
+
+
+def test_an_export_replaces_an_earlier_one_and_a_damaged_file(tmp_path):
+    run, out = partly_frozen(tmp_path), tmp_path / "out.safetensors"
+    out.write_bytes(b"half")
+    assert [main(["export", run, str(out)]) for _ in range(2)] == [0, 0]
+
+
+def test_an_export_names_the_statistics_that_it_copies(tmp_path, capsys):
+    run, like = partly_frozen(tmp_path), str(tmp_path / "base")
+    assert main(["export", run, str(tmp_path / "out"), "--like", like]) == 0
+    assert "statistics (1.running_mean, 1.running_var)" in capsys.readouterr().err

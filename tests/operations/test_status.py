@@ -295,3 +295,23 @@ def test_the_speed_in_the_log_is_a_mean_over_time():
         for n in range(2, 9)
     ]
     assert mean_speed(records) == pytest.approx(20)
+
+
+@pytest.mark.parametrize("flush", [False, True])
+@pytest.mark.parametrize("point", ["--at-round=3", "--at-tokens=4"])
+def test_a_stop_that_the_run_has_left_behind_explains_nothing(tmp_path, capsys, point, flush):
+    def train(is_done):
+        algorithm = DiLoCo(2, 2, overlap_steps=0, flush_on_close=flush)
+        model = {name: np.zeros(2, np.float32) for name in "ab"}
+        with gm.Session(model, tmp_path, algorithm=algorithm, poll_interval=0.002) as session:
+            while not is_done(session):
+                session.step(samples=1)
+
+    train(lambda _: True)
+    assert commands.main(["stop", str(tmp_path), point]) == 0
+    train(lambda session: session.stopping)
+    assert commands.main(["status", str(tmp_path)]) == 0
+    assert "which it has reached" in capsys.readouterr().out
+    train(lambda session: session.rounds_seen > 30)
+    assert commands.main(["status", str(tmp_path)]) == 1
+    assert "asked to stop" not in capsys.readouterr().out

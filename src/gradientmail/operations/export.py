@@ -15,7 +15,7 @@ from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.sealing import Payload
-from gradientmail.operations.model_folder import WEIGHTS, ModelFolder, read_folder
+from gradientmail.operations.model_folder import WEIGHTS, ModelFolder, read_folder, without_folder
 from gradientmail.operations.safetensors_file import Stored, Writer
 from gradientmail.run import Run
 from gradientmail.schema import TensorSpec, is_spectral
@@ -50,7 +50,10 @@ async def export(
     is_file = out.suffix == ".safetensors"
     folder = out.parent if is_file else out
     _check_target(out, folder, like)
-    source = ModelFolder() if like is None else read_folder(like, run.manifest)
+    if like is None:
+        source = without_folder(run.manifest, [out] if is_file else _model_files(out, "model"))
+    else:
+        source = read_folder(like, run.manifest)
     commits = _Commits(exchange, run, number)
     await commits.find()
     tensors = [
@@ -67,7 +70,7 @@ async def export(
         _move(staging, folder, replacing=None if is_file else source.stem)
     finally:
         shutil.rmtree(staging, ignore_errors=True)  # some mounts forbid deletion
-    warnings = tuple(filter(None, (source.warning, commits.warning)))
+    warnings = tuple(filter(None, (*source.warnings, commits.warning)))
     return Exported(commits.round, len(tensors), len(source.untrained), warnings)
 
 
@@ -212,6 +215,11 @@ def _move(staging: Path, folder: Path, *, replacing: str | None) -> None:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
     new = {(staging / name).replace(folder / name) for name in files}
     if replacing is not None:
-        for ending in (".safetensors", "-*-of-*.safetensors", ".safetensors.index.json"):
-            for old in set(folder.glob(replacing + ending)) - new:
-                old.unlink()
+        for old in _model_files(folder, replacing) - new:
+            old.unlink()
+
+
+def _model_files(folder: Path, stem: str) -> set[Path]:
+    """The files of a model that is in ``folder`` already: its weights and their index."""
+    endings = (".safetensors", "-*-of-*.safetensors", ".safetensors.index.json")
+    return {path for ending in endings for path in folder.glob(stem + ending)}

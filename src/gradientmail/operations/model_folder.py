@@ -8,7 +8,8 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from errno import ENOTDIR
 from pathlib import Path
@@ -42,7 +43,7 @@ class ModelFolder:
     untrained: Sequence[Located] = ()
     files: Mapping[Path, Path] = field(default_factory=dict)
     """Configuration, tokenizer and the like, by their paths relative to the folder."""
-    warning: str = ""
+    warnings: Sequence[str] = ()
 
 
 def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
@@ -76,8 +77,49 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     kept = {renamed[name] for name in frozen}
     stale = _stale(rest, new, kept, related=bool(trained))
     untrained = [one for name, one in rest.items() if name not in stale]
-    warning = _warning(folder, rest, kept, stale)
-    return ModelFolder(stem, renamed, untrained, _other_files(folder), warning)
+    warnings = _warning(folder, rest, kept, stale), _copied_statistics(folder, rest, trained)
+    return ModelFolder(stem, renamed, untrained, _other_files(folder), warnings)
+
+
+def without_folder(manifest: Manifest, replaced: Iterable[Path]) -> ModelFolder:
+    """The parts of an export that has no ``--like``, and that would replace these files.
+
+    Raises ``ValueError`` if the files hold tensors of the run's model that the export lacks.
+    """
+    stored: set[str] = set()
+    for path in replaced:
+        with suppress(ProtocolError, OSError):  # a damaged file may be replaced
+            stored.update(one.tensor.name for one in tensors_in(path))
+    frozen = {name for name, _ in manifest.untrained}
+    names = [*(spec.name for spec in manifest.schema), *sorted(frozen)]
+    renamed = _as_stored({name: name for name in names}, stored)
+    exported = {renamed[spec.name] for spec in manifest.schema}
+    lost = stored & {renamed[name] for name in frozen}
+    if lost or stored & exported:
+        lost.update(name for name in stored - exported if name.endswith(STATISTICS))
+    if lost:
+        raise ValueError(
+            f"the export would delete tensors that the run does not hold: "
+            f"{shown_names(sorted(lost))}. Export into another folder, and pass this one as --like"
+        )
+    if missing := _missing(frozen, ()):
+        lack = f"the export lacks the untrained {shown_names(missing)}"
+        return ModelFolder(warnings=[f"{lack}; --like MODEL_FOLDER makes it a model that loads"])
+    return ModelFolder()
+
+
+def _copied_statistics(folder: Path, rest: Collection[str], trained: Sequence[Located]) -> str:
+    """A warning if trained batch norms get their statistics from ``folder``; else empty."""
+    layers = {one.tensor.name.rpartition(".")[0] for one in trained}
+    floats = (name for name in rest if name.endswith(STATISTICS[:2]))
+    names = sorted(name for name in floats if name.rpartition(".")[0] in layers)
+    if not names:
+        return ""
+    return (
+        f"the run does not hold batch norm's statistics ({shown_names(names)}), so those of "
+        f"{folder} are copied. They fit only if a node saved that folder after its training. A run "
+        'with buffers="average" holds them'
+    )
 
 
 def _warning(folder: Path, rest: Collection[str], frozen: set[str], stale: set[str]) -> str:

@@ -13,7 +13,7 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import SMALL_LIMIT, Beat, Participant, RoundRecord
 from gradientmail.mailbox.base import get_at_most
 from gradientmail.node.joining import find_manifest
-from gradientmail.run import read_run
+from gradientmail.run import Run, read_run
 from gradientmail.watching.pace import LOSS, mean_loss
 from gradientmail.watching.progress import Progress
 
@@ -33,6 +33,8 @@ SILENT_SECONDS = 3 * BEAT_SECONDS
 """A learner without a beat or a contribution for this many seconds is silent."""
 FEW_ROUNDS = 4
 """A new learner may miss this many rounds before it counts as late."""
+OVERRUN = 8
+"""Learners that read a stop request late may publish this many rounds after the stop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +87,7 @@ class Status:
     grace_share: float
     """The share of their time that the newest rounds spent waiting for slower learners."""
     stop: tuple[str, int] | None
-    """The stop request, if any: its kind (``round`` or ``samples``) and its number."""
+    """The stop request's kind (``round`` or ``samples``) and number, unless it is outdated."""
     damaged: tuple[int, ...]
     """The recent rounds whose records are missing or unreadable."""
 
@@ -138,9 +140,26 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         metrics=mean_metrics(rated[-len(run.fragments) :]),
         first_cosine=await _first_cosine(exchange, learners) if is_young else None,
         grace_share=sum(one.grace_seconds for one in records[1:]) / span if span else 0.0,
-        stop=next(filter(None, map(layout.parse_stop_key, leases)), None),
+        stop=await _stop(exchange, leases, newest - _rounds_after_stop(run, len(learners))),
         damaged=await _damaged(exchange, recent, records),
     )
+
+
+def _rounds_after_stop(run: Run, learners: int) -> int:
+    """The most rounds that follow a stop point if the learners leave there."""
+    flushed = len(run.fragments) * learners if run.algorithm.flush_on_close else 0
+    return OVERRUN + run.algorithm.in_flight + flushed
+
+
+async def _stop(exchange: Exchange, leases: Sequence[str], past: int) -> tuple[str, int] | None:
+    """The stop request; None if the run reached it by round ``past``, and so has gone on since."""
+    stop = next(filter(None, map(layout.parse_stop_key, leases)), None)
+    if stop is None or past < 0:
+        return stop
+    if stop[0] == "round":
+        return stop if stop[1] > past else None
+    record = await exchange.readable_round(past)
+    return stop if record is None or stop[1] > (record.samples or 0) else None
 
 
 async def _damaged(
