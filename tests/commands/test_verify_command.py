@@ -12,10 +12,12 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import override
 
+import numpy as np
 import pytest
 from tests.exchange.wire import GOLDEN, RUNS
 from tests.node.worlds import World
 
+from gradientmail import FilesystemMailbox, Session
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.commands import base, main
@@ -371,3 +373,23 @@ def test_a_terminal_shows_that_the_mailbox_is_being_listed(copied, monkeypatch):
     monkeypatch.setattr(sys, "stderr", Terminal())
     main(["verify", str(copied), "--backend", "none"])
     assert sys.stderr.getvalue().startswith("listing the mailbox\r\x1b[K")
+
+
+@pytest.mark.parametrize("since", [0, 10**6])
+def test_a_run_that_could_never_delete_is_no_recording(since) -> None:
+    class Keeps(WrappedMailbox):
+        async def around(self, call, act):
+            return None if call.operation == "delete" else await act()
+
+    box, algorithm = Keeps(MemoryMailbox()), DiLoCo(1, 1, overlap_steps=0)
+    model = {"w": np.zeros(2, np.float32)}
+    with Session(model, box, algorithm=algorithm, poll_interval=0.002) as session:
+        for _ in range(30):
+            session.step(samples=1)
+    report = asyncio.run(check(box, None, pause=0, since=since))
+    assert [one.invariant for one in report.violations] == ["leftovers"]
+    assert 0 < report.payloads < 10
+
+
+def test_a_recording_has_its_newest_rounds_read_whatever_since_is(copied) -> None:
+    assert asyncio.run(check(FilesystemMailbox(copied), None, since=10**6)).rounds > 0

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import shutil
+import struct
 import subprocess
 import sys
 import threading
@@ -13,13 +14,14 @@ import unicodedata
 from collections.abc import Buffer, Callable, Coroutine, Generator, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 import gradientmail as gm
 from gradientmail.mailbox import FilesystemMailbox
-from gradientmail.mailbox.filesystem import listing, placing, staging, store
+from gradientmail.mailbox.filesystem import listing, permissions, placing, staging, store
 from gradientmail.runtime.buffers import BufferPool
 from gradientmail.testing.mailbox_contract import MailboxContract
 from gradientmail.testing.mailbox_races import OpenMailbox, content, fill
@@ -429,6 +431,27 @@ def test_folders_of_the_system_are_passed_over(
         run(box.list(""))
 
 
+def test_a_mount_whose_renames_displace_a_full_folder_is_refused(tmp_path, monkeypatch) -> None:
+    """As sshfs with ``-o workaround=rename``, on a server without OpenSSH's extensions."""
+    rename = os.rename
+
+    def displacing(source, target):
+        if Path(target).exists():
+            rename(target, f"{target}12345678")
+        rename(source, target)
+
+    monkeypatch.setattr(os, "link", Mock(side_effect=OSError(errno.ENOSYS, "not implemented")))
+    monkeypatch.setattr(os, "rename", displacing)
+    with pytest.raises(gm.MailboxRefused, match="workaround=rename"):
+        FilesystemMailbox(tmp_path)
+
+
+def test_a_shared_folder_is_made_although_a_cache_still_shows_it(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(os.path, "isdir", lambda _: True)
+    permissions.make_folder(str(tmp_path / "pruned"), str(tmp_path / "own"), 0o020)
+    assert os.listdir(tmp_path) == ["pruned"]
+
+
 def test_a_mount_that_can_neither_link_nor_rename_is_told_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -605,3 +628,20 @@ def test_a_groups_folder_may_be_made_and_pruned_by_others_during_a_put(
 def test_a_root_that_a_latin1_node_has_made_is_found(tmp_path: Path) -> None:
     run(FilesystemMailbox(tmp_path / os.fsdecode(b"gr\xf6sse")).put_if_absent("a", b""))
     assert run(FilesystemMailbox(tmp_path / "grösse").list("")) == ["a"]
+
+
+@pytest.mark.parametrize("group", [0o5, 0o7])
+def test_the_mask_of_an_acl_is_not_taken_for_the_groups_permissions(tmp_path, group) -> None:
+    """As after ``setfacl -m u:7002:rwx``: the mode shows the mask rwx in the group's place."""
+    entries = [(1, 7, -1), (2, 7, 7002), (4, group, -1), (16, 7, -1), (32, 5, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *one) for one in entries)
+    try:
+        os.setxattr(tmp_path, "system.posix_acl_access", acl)
+    except (AttributeError, OSError):
+        pytest.skip("this file system has no POSIX ACLs")
+    before = os.umask(0o022)
+    try:
+        asyncio.run(FilesystemMailbox(tmp_path).put_if_absent("a/b", b""))
+    finally:
+        os.umask(before)
+    assert (tmp_path / "a").stat().st_mode >> 3 & 7 == group

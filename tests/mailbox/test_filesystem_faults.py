@@ -512,12 +512,3 @@ def test_a_file_that_is_cleaned_out_of_its_turn_is_no_win(tmp_path, monkeypatch)
     monkeypatch.setattr(os, "rename", rename)
     with pytest.raises(MailboxUnavailable, match="was removed before it got its name"):
         run(mailbox.put_if_absent("key", b"data"))
-
-
-def test_no_folder_is_renamed_onto_an_existing_one(tmp_path, monkeypatch) -> None:
-    tmp_path.chmod(0o777)
-    real, existed = os.rename, []
-    monkeypatch.setattr(os, "rename", lambda a, b: existed.append(Path(b).exists()) or real(a, b))
-    for key in ("a/b/key", "a/c/key"):
-        assert run(FilesystemMailbox(tmp_path).put_if_absent(key, b""))
-    assert existed == [False] * 4

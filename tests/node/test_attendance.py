@@ -10,6 +10,7 @@ import torch
 from tests.node.history import record, records
 from tests.node.worlds import World, drift, happened, train_until
 
+from gradientmail import MemoryMailbox, Session
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.events import (
@@ -536,3 +537,20 @@ def test_a_quick_upload_of_a_small_fragment_does_not_shorten_the_patience() -> N
         await node.kill()
 
     run_virtual(main, limit_seconds=2000)
+
+
+def test_the_patience_covers_a_commit_that_is_much_larger_than_its_delta() -> None:
+    class Slow(WrappedMailbox):
+        async def around(self, call, act):
+            if call.key.startswith(("blobs/snapshots/", "blobs/rounds/")):
+                seconds.append(call.sent / 10**5)
+                await asyncio.sleep(seconds[-1])
+            return await act()
+
+    algorithm, model = DiLoCo(1, 1, overlap_steps=0, delta_dtype="F4"), {"w": torch.zeros(10**4)}
+    seconds = []
+    with Session(
+        torch.nn.ParameterDict(model), Slow(MemoryMailbox()), algorithm=algorithm
+    ) as session:
+        session.step(samples=1)
+        assert session._host.node.courier.upload_patience > sum(seconds) > 10 * seconds[0]

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -315,3 +316,11 @@ def test_a_stop_that_the_run_has_left_behind_explains_nothing(tmp_path, capsys, 
     train(lambda session: session.rounds_seen > 30)
     assert commands.main(["status", str(tmp_path)]) == 1
     assert "asked to stop" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("every", "state"), [(60, "silent"), (300, "starting")])
+def test_silence_is_measured_by_the_learners_own_beats(every, state):
+    box, model = gm.MemoryMailbox(), {"w": np.zeros(2, np.float32)}
+    with gm.Session(model, box, lease_every=every, lease_timeout=900):
+        status = asyncio.run(read_status(reading_exchange(box), time.time() + 290))
+    assert [one.state for one in status.learners] == [state]

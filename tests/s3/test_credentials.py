@@ -114,3 +114,11 @@ def test_a_renewed_file_is_read_although_a_denial_has_just_caused_a_lookup(tmp_p
     assert make.call_count == 2
     file.write_text("renewed")
     assert requests.call("looking", "head_object") == "second"
+
+
+def test_a_malformed_configuration_is_named(moto, tmp_path, monkeypatch):
+    (tmp_path / "config").write_text("[default]\ns3 =\naddressing_style = path\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    options = {"region": None, "connections": 1, "addressing": "auto", "checksums": "when_required"}
+    with pytest.raises(gm.MailboxRefused, match=r"\.aws/config.*indented"):
+        Requests(BUCKET, {}, endpoint_url=moto, **options).exists("key")

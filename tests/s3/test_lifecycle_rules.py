@@ -1,9 +1,12 @@
-"""Only a rule that deletes all versions soon silences the warning about them."""
+"""A rule should delete old versions soon, and must not delete the objects of a run."""
 
+import asyncio
 from types import SimpleNamespace
 
 import pytest
+from tests.s3.fault_proxy import Fault, FaultProxy
 
+from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.s3.versions import version_cautions
 
 
@@ -23,3 +26,23 @@ def test_a_rule(filters, expiration, warns):
         client=lambda: client, keeps_versions=True, follow_up=lambda _: {"Rules": [rule]}
     )
     assert bool(version_cautions(requests, "runs/a/")) == warns
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        ('expiry-date="Wed, 30 Dec 2026 00:00:00 GMT", rule-id="tmp"', ["expiration"]),
+        ("NotImplemented", []),  # AWS's directory buckets
+    ],
+)
+def test_a_rule_that_will_delete_the_run(header, expected):
+    with FaultProxy("http://127.0.0.1:9", connects=False) as proxy:
+        proxy.decide = lambda _: Fault(
+            "answer", 200, body="", headers=(f"x-amz-expiration: {header}", 'ETag: "1"')
+        )
+        box = S3Mailbox("tests", "p", endpoint_url=proxy.endpoint, region="us-east-1")
+        box._here().proved = True
+        assert asyncio.run(box.put_if_absent("key", b"1"))
+        found = asyncio.run(box.cautions())
+    assert [one.subject for one in found] == expected
+    assert all("30 Dec 2026" in one.detail for one in found)

@@ -1063,14 +1063,18 @@ def test_a_flush_that_gives_up_counts_its_lost_steps(monkeypatch) -> None:
     assert "raise lease_timeout" in str(told)
 
 
-def test_steps_that_a_saved_state_holds_are_not_called_dropped() -> None:
-    heard, algorithm = Events(), gm.DiLoCo(8, fragments=4, overlap_steps=0)
+@pytest.mark.parametrize(("fragments", "steps"), [(4, 9), (4, 3), (1, 7)])
+@pytest.mark.parametrize("saved_at", [0, 1])
+def test_a_warning_says_that_a_saved_state_holds_the_steps(fragments, steps, saved_at) -> None:
+    heard, algorithm = Events(), gm.DiLoCo(8, fragments=fragments, overlap_steps=0)
     box = gm.MemoryMailbox()
     with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
-        for _ in range(9):
+        for left in reversed(range(steps)):
             session.step(samples=1)
-        session.state_dict()
-    assert heard.of(events.StepsDropped) == []
+            if left == saved_at:
+                session.state_dict()
+    (told,) = heard.of(events.StepsDropped) + heard.of(events.NothingShared)
+    assert ("load_state_dict" in str(told)) == (saved_at == 0)
 
 
 def test_a_run_that_ends_after_one_period_without_a_flush_is_told_its_loss() -> None:

@@ -31,6 +31,7 @@ from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.verification import Report
 from gradientmail.verification.reading import all_keys
+from gradientmail.verification.structure import most_leftover_rounds
 from gradientmail.verification.verify import Verification
 
 BACKENDS = {"numpy": "NumpyBackend", "torch": "TorchBackend", "mlx": "MlxBackend"}
@@ -175,7 +176,8 @@ def was_never_swept(keys: Sequence[str]) -> bool:
     """Whether every round still has all its objects, as in a run that was recorded for tests.
 
     The newest round is ignored, since even a live run may not have swept it yet. With fewer than
-    three older rounds, the answer is False.
+    three older rounds, the answer is False. It is also False with more rounds than a sweep may
+    leave behind: such a run's nodes cannot delete.
     """
     rounds = {r for key in keys if (r := layout.parse_round_key(key)) is not None}
     snapshots = {found[0] for key in keys if (found := layout.parse_snapshot_key(key))}
@@ -183,7 +185,9 @@ def was_never_swept(keys: Sequence[str]) -> bool:
     commits = {blob.index for blob in blobs if blob.kind == "round"}
     deltas = {blob.index for blob in blobs if blob.kind == "snapshot"}
     older = rounds - {max(rounds, default=0)}
-    return len(older) >= 3 and older <= snapshots & commits & deltas
+    fragments = len({blob.index for blob in blobs if blob.kind == "init"})
+    is_short = 3 <= len(older) <= most_leftover_rounds(fragments)
+    return is_short and older <= snapshots & commits & deltas
 
 
 def _as_json(url: str, backend: str, report: Report) -> str:

@@ -325,8 +325,12 @@ class NothingShared(Event):
     """Whether the session has ``flush_on_close``."""
     repaired: bool = False
     """Whether the session has restored parameters that were not finite."""
+    saved: bool = False
+    """Whether ``state_dict`` was called after the last step, and so holds the steps."""
 
     def __str__(self) -> str:
+        if self.saved and self.steps:
+            return _only_saved(self.learner, self.steps, self.steps)
         if not self.steps:
             return (
                 f"{self.learner} never called session.step, but its model was changed: the changes "
@@ -351,6 +355,14 @@ class NothingShared(Event):
             "takes some tenths of a second; train longer, or pass flush_on_close=True to DiLoCo. "
             f"{late}"
         )
+
+
+def _only_saved(learner: str, steps: int, of: int) -> str:
+    return (
+        f"up to {steps} of {learner}'s {of} steps are in no round yet, and the model is reset to "
+        "the run's parameters. The state of the last step holds them, if a later session passes it "
+        "to load_state_dict. To publish them at the end instead, give DiLoCo flush_on_close=True"
+    )
 
 
 _WHY_DROPPED = {
@@ -379,8 +391,12 @@ class StepsDropped(Event):
     """Whether ``sys.exit(0)`` or a generator's ``close`` has skipped the flush."""
     cause: str = ""
     """Any other cause: ``rounds``, ``late``, ``repair``, ``timeout`` or ``unflushed``."""
+    saved: bool = False
+    """Whether ``state_dict`` was called after the last step, and so holds the steps."""
 
     def __str__(self) -> str:
+        if self.saved:
+            return _only_saved(self.learner, self.steps, self.of)
         if why := _WHY_DROPPED.get(self.cause):
             return f"up to {self.steps} of {self.learner}'s {self.of} steps are dropped: {why}"
         dropped = f"the last {self.steps} of {self.learner}'s {self.of} steps are dropped"

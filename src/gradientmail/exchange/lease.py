@@ -63,18 +63,20 @@ class Lease:
         observe: Callable[[Sequence[str]], None] | None = None,
         now: Callable[[], float] = time.monotonic,
         wall: Callable[[], float | None] = lambda: None,
+        every: float | None = None,
     ) -> None:
         """``token`` distinguishes this process from an earlier or later one of the same id.
 
         ``observe`` receives the keys of all leases whenever a renewal lists them. ``now`` is a
-        monotonic clock in seconds. ``wall`` gives the time that beats carry for people to read.
+        monotonic clock in seconds. Beats carry the time from ``wall``, and the seconds ``every``
+        between renewals, for people to read.
         """
         self._mailbox = mailbox
         self._learner = learner
         self._token = token
         self._observe = observe
         self._now = now
-        self._wall = wall
+        self._wall, self._every = wall, every
         self._turn = asyncio.Lock()
         self._older: tuple[str, ...] = ()
         self._shown = 0
@@ -235,7 +237,7 @@ class Lease:
         An earlier try whose answer was lost may have created it. Garbage under the key is replaced.
         """
         key = layout.beat_key(self._learner, number)
-        data = Beat(self._token, self._older, self._wall()).to_bytes()
+        data = Beat(self._token, self._older, self._wall(), self._every).to_bytes()
         if await self._mailbox.put_if_absent(key, data):
             return True
         try:

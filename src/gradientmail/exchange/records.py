@@ -209,11 +209,13 @@ class Beat(_Record):
     """
     at: _WallTime = None
     """Seconds since 1970 by the learner's clock. The protocol does not depend on it."""
+    every: _WallTime = None
+    """Seconds until the next beat, for ``gradientmail status``; None if unknown."""
 
     @override
     def to_bytes(self) -> bytes:
         """Canonical JSON without the members that are None."""
-        members = {"token": self.token, "after": self.after, "at": self.at}
+        members = {"token": self.token, "after": self.after, "at": self.at, "every": self.every}
         return canonical({name: value for name, value in members.items() if value is not None})
 
 

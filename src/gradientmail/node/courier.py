@@ -36,8 +36,8 @@ FIRST_SUMMARY_SECONDS, SUMMARY_SECONDS = 5.0, 60.0
 SAMPLED = 32
 """A progress report is computed from this many learners at most."""
 UPLOADS = 6
-"""Before a commit, a node may upload about this many times the bytes of a delta: two deltas, the
-parameters, and the outer state."""
+"""Before a commit, a node may upload this many times the bytes of a delta, or more if deltas are
+small: two deltas, the parameters, and the outer state."""
 SLOW_SECONDS = 100.0
 """An upload of any size may take this many seconds without an outage."""
 REPLACEMENTS = 4
@@ -321,13 +321,16 @@ class Courier:
     async def _store_timed(self, sealed: Sealed, fragment: int) -> Payload:
         """Upload a delta, and update the figures that depend on its duration."""
         began, self._upload_seconds = self._node.clock.now(), self._upload_seconds or math.inf
-        slowest, known = sealed.ref.size / SLOWEST_UPLOAD, self._round_uploads
+        size, known, part = sealed.ref.size, self._round_uploads, self._node.run.fragments[fragment]
+        total = max(UPLOADS * size, 3 * size + part.theta.nbytes + part.outer.nbytes)
+        slowest = size / SLOWEST_UPLOAD
         self.upload_patience = max(self.upload_patience, known.get(fragment, slowest))
         try:
             payload = await self._node.exchange.store(sealed)
             self._upload_seconds = self._node.clock.now() - began
             # An outage lengthens an upload too, so its duration is capped.
-            known[fragment] = UPLOADS * min(self._upload_seconds, max(slowest, SLOW_SECONDS))
+            most = max(total / SLOWEST_UPLOAD, UPLOADS * SLOW_SECONDS)
+            known[fragment] = min(self._upload_seconds * total / size, most)
         finally:
             self.upload_patience = max(known.values(), default=0.0)
         return payload

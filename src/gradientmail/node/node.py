@@ -111,12 +111,9 @@ class Node:
         self.exchange = Exchange(
             retrying, offload=hashing, take=take, compressed=settings.compressed
         )
-        token = f"{random.getrandbits(64):016x}"
         self._listed_beat = 0
         self._holds_lease = False
-        self._lease = Lease(
-            retrying, settings.learner, token, self._observe_leases, now=clock.now, wall=clock.wall
-        )
+        self._lease = self._new_lease(random)
         self.rounds_seen = -1
         """The newest round that the model holds right after joining; −1 in a fresh run."""
         self._tasks: list[asyncio.Task[None]] = []
@@ -131,6 +128,17 @@ class Node:
         self.watch: Watch | None = None
         self.courier: Courier | None = None
         self.syncer: Syncer | None = None
+
+    def _new_lease(self, random: Random) -> Lease:
+        return Lease(
+            self._retrying,
+            self.settings.learner,
+            f"{random.getrandbits(64):016x}",
+            self._observe_leases,
+            now=self._clock.now,
+            wall=self._clock.wall,
+            every=self.settings.lease_every,
+        )
 
     def _guarded(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
         """Wrap the mailbox, so that failing calls are retried, and hanging ones are reported."""

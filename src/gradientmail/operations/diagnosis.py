@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from gradientmail.events.base import shown_names
-from gradientmail.operations.status import SILENT_SECONDS, LearnerStatus, Status
+from gradientmail.operations.status import LearnerStatus, Status
 from gradientmail.watching.participation import PARALLEL, REJECTED
 
 RISING, SURE = 0.05, 5.0
@@ -51,7 +51,7 @@ def _of_learners(status: Status) -> Iterator[str]:
         return
     silent = [one for one in status.learners if one.state == "silent"]
     if silent:
-        most = max(one.seen_seconds or SILENT_SECONDS for one in silent)
+        most = max(one.seen_seconds or 0.0 for one in silent)
         yield (
             f"{_named(silent)} gave no sign of life for {shown_seconds(most)}: the process has "
             "died, pauses, or cannot reach the mailbox. Look at its log, and start it again. "

@@ -28,9 +28,9 @@ YOUNG = 500
 OLDER = 16
 """Up to this many older rounds are sampled for the loss curve."""
 BEAT_SECONDS = 60.0
-"""The default interval between a learner's beats, in seconds."""
-SILENT_SECONDS = 3 * BEAT_SECONDS
-"""A learner without a beat or a contribution for this many seconds is silent."""
+"""The interval between a learner's beats in seconds, unless its beat names a longer one."""
+SILENT_BEATS = 3
+"""A learner without a beat or a contribution for this many such intervals is silent."""
 FEW_ROUNDS = 4
 """A new learner may miss this many rounds before it counts as late."""
 OVERRUN = 8
@@ -232,6 +232,7 @@ class _Lease:
     beats: int
     at: float | None = None
     """The time of the newest beat, if it was read and has one."""
+    every: float = BEAT_SECONDS
 
 
 async def _beats(
@@ -247,7 +248,8 @@ async def _beats(
                 exchange.mailbox, layout.beat_key(learner, number), SMALL_LIMIT
             )
             if data is not None:
-                leases[learner] = _Lease(number, Beat.from_bytes(data).at)
+                beat = Beat.from_bytes(data)
+                leases[learner] = _Lease(number, beat.at, max(beat.every or 0.0, BEAT_SECONDS))
 
     active = {part.learner for record in records[-1:] for part in record.participants}
     await asyncio.gather(*map(read, sorted(leases, key=active.__contains__)[:MOST_BEATS]))
@@ -283,15 +285,16 @@ def _learner(
     seen = max(filter(None, signs), default=None)
     # Rounds from before a learner joined do not count as missed.
     came = found[0][0].round if found else float("inf")
-    joined = lease.at - (lease.beats - 1) * BEAT_SECONDS if lease and lease.at else 0.0
+    joined = lease.at - (lease.beats - 1) * lease.every if lease and lease.at else 0.0
     if len(found) >= FEW_ROUNDS:
         joined = now
     possible = [one for one in records if one.round >= came or (one.closed_at or now) > joined]
     steps = _steps_per_second(found)
     per_step = sum(p.tokens for _, p in found) / max(sum(p.steps for _, p in found), 1)
+    rounds = [record.round for record, _ in found]
     return LearnerStatus(
         learner=who,
-        state="left" if lease is None else _state([r.round for r, _ in found], possible, seen, now),
+        state="left" if lease is None else _state(rounds, possible, seen, now, lease.every),
         share=len(found) / max(len(possible), 1),
         steps_per_second=steps,
         tokens_per_second=None if steps is None else steps * per_step,
@@ -313,22 +316,26 @@ def _steps_per_second(found: Sequence[tuple[RoundRecord, Participant]]) -> float
 
 
 def _state(
-    rounds: Sequence[int], possible: Sequence[RoundRecord], seen: float | None, now: float
+    rounds: Sequence[int],
+    possible: Sequence[RoundRecord],
+    seen: float | None,
+    now: float,
+    every: float,
 ) -> str:
     """The state of a learner that has a lease.
 
     It contributed to ``rounds``, and could have contributed to ``possible``. ``seen`` is the time
-    of its last sign of life.
+    of its last sign of life, and ``every`` the interval between its beats.
     """
     if seen is None:
         return "unknown"
     missed = sum((record.closed_at or 0) > seen for record in possible)
     usual = max((b - a for a, b in pairwise(rounds)), default=RECENT)
-    if now - seen > SILENT_SECONDS or missed > FEW_ROUNDS * usual:
+    if now - seen > SILENT_BEATS * every or missed > FEW_ROUNDS * usual:
         return "silent"
     if len(possible) <= FEW_ROUNDS:
         return "live" if rounds else "starting"
-    if not rounds and now - seen > 1.25 * BEAT_SECONDS:
+    if not rounds and now - seen > 1.25 * every:
         return "silent"
     return "live" if 2 * len(rounds) >= len(possible) else "late"
 

@@ -115,16 +115,18 @@ class Checkpoint:
         counts, fragments = self.learner.counts(), len(self.run.fragments)
         steps = counts.local_step - self.learner.resumed_at
         left = sum(one >= steps for one in counts.steps) if reached else fragments
+        saved = self.learner.saved_at == counts.local_step
         if not (steps and left) and not unseen:
             if self.run.algorithm.flush_on_close:
                 return self.unflushed()
             last = counts.since_published
             if steps / 2 < last <= steps:
-                return StepsDropped(learner=self.name, steps=last, of=steps)
-            is_saved = self.learner.saved_at == counts.local_step  # a resume keeps these steps
-            if sum(counts.steps) > UNFLUSHED_SHARE * steps * fragments > 0 and not is_saved:
+                return StepsDropped(learner=self.name, steps=last, of=steps, saved=saved)
+            if sum(counts.steps) > UNFLUSHED_SHARE * steps * fragments > 0:
                 most = max(counts.steps)
-                return StepsDropped(learner=self.name, steps=most, of=steps, cause="unflushed")
+                return StepsDropped(
+                    learner=self.name, steps=most, of=steps, cause="unflushed", saved=saved
+                )
             return None
         every = -(-self.run.algorithm.sync_every // fragments)
         return NothingShared(
@@ -135,6 +137,7 @@ class Checkpoint:
             of=fragments,
             flushes=self.run.algorithm.flush_on_close,
             repaired=self.learner.was_repaired,
+            saved=saved and not self.run.algorithm.flush_on_close,
         )
 
     def unflushed(self, *, gave_up: bool = False) -> StepsDropped | None:

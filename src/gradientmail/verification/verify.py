@@ -103,7 +103,7 @@ class Verification:
         numbers = [r for key in keys if (r := layout.parse_round_key(key)) is not None]
         last = await self._last_readable(numbers)
         kept = last - 2 * len(run.fragments) if run is not None and self._swept else -1
-        first = max(min(since, kept + 1) if self._swept else since, 0)
+        first = max(min(since, kept + 1 if self._swept else last), 0)
         wanted = numbers[bisect_left(numbers, first) :]
         split = len(wanted) if run is None else bisect_left(wanted, kept + 1)
         count = itertools.count(1)

@@ -10,6 +10,8 @@ into the folders that one user's node creates there.
 import errno
 import os
 import stat
+import struct
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
@@ -25,6 +27,8 @@ PATTERNS = ("units", "barriers")
 """Queues and barriers write into these folders. A session does not need them."""
 READ_BELOW = ("blobs/init", "blobs/rounds")
 """A joining node reads the files below these folders."""
+ACL_GROUP = 4
+"""The tag of the owning group's entry in a POSIX ACL."""
 
 
 def make_root(root: str) -> None:
@@ -39,7 +43,19 @@ def make_root(root: str) -> None:
     with suppress(FileExistsError):
         _make(root)
         if os.stat(above).st_mode & shared == shared:
-            widen(root, os.stat(above).st_mode & 0o070)
+            widen(root, _permissions(above) & 0o070)
+
+
+def _permissions(folder: str) -> int:
+    """The permission bits of ``folder``. With an ACL, the mode may overstate the group's."""
+    mode = os.stat(folder).st_mode & 0o777
+    if sys.platform == "linux":
+        with suppress(OSError, struct.error):
+            acl = os.getxattr(folder, "system.posix_acl_access")
+            for tag, bits, _ in struct.iter_unpack("<HHI", acl[4:]):
+                if tag == ACL_GROUP:
+                    mode &= 0o707 | bits << 3
+    return mode
 
 
 def widen(folder: str, more: int) -> None:
@@ -92,7 +108,7 @@ def withheld(root: str, probe: str) -> int:
     except PermissionError:
         return 0
     try:
-        return os.stat(root).st_mode & ~os.stat(probe).st_mode & 0o777
+        return _permissions(root) & ~os.stat(probe).st_mode
     finally:
         with suppress(PermissionError):  # a mount that forbids it is refused later, with advice
             os.rmdir(probe)
@@ -107,8 +123,6 @@ def make_folder(folder: str, own: str, more: int) -> None:
     if not more:
         _make(folder)
         return
-    if os.path.isdir(folder):  # sshfs with workaround=rename would move it aside
-        raise FileExistsError(folder)
     os.mkdir(own)
     try:
         widen(own, more)

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from gradientmail.errors import MailboxUnavailable
+from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.filesystem.os_errors import NO_HARD_LINKS, UNAVAILABLE
 from gradientmail.mailbox.filesystem.permissions import widen
 from gradientmail.mailbox.filesystem.synchronized import cloud_mount
@@ -44,7 +44,7 @@ def can_link(source: str) -> bool:
         # rclone refuses links with EIO. Outside cloud mounts, EIO means an outage. That must not
         # switch the mailbox to turns for good.
         if error.errno in NO_HARD_LINKS or (error.errno == errno.EIO and cloud_mount(source)):
-            _require_renames(source + ".d")
+            _require_renames(source)
             return False
         raise
     finally:
@@ -59,16 +59,28 @@ def discard(remove: Callable[[str], None], *paths: str) -> None:
             remove(path)
 
 
-def _require_renames(folder: str) -> None:
-    """Raise ``OSError`` with ``EOPNOTSUPP`` if folders cannot be renamed either."""
-    os.mkdir(folder)
+def _require_renames(source: str) -> None:
+    """Raise unless a folder can be renamed, but not onto a full one. ``source`` is a spare file."""
+    own, full = source + ".d", source + ".d.l"
+    inside = os.path.join(full, os.path.basename(source))
+    os.mkdir(own)
     try:
-        os.rename(folder, folder + ".l")
-    except OSError as error:
-        code = errno.EOPNOTSUPP
-        raise OSError(code, os.strerror(code), os.path.dirname(folder)) from error
+        try:
+            os.rename(own, full)
+            os.rename(source, inside)
+        except OSError as error:
+            code = errno.EOPNOTSUPP
+            raise OSError(code, os.strerror(code), os.path.dirname(source)) from error
+        os.mkdir(own)
+        if _take_turn(own, full):
+            raise MailboxRefused(
+                f"the mount of {os.path.dirname(source)} has no hard links, and a rename there "
+                "displaces a full folder, so no object can be created only once. With sshfs, "
+                "mount without -o workaround=rename; otherwise use another folder or a bucket"
+            )
     finally:
-        discard(os.rmdir, folder, folder + ".l")
+        discard(os.unlink, inside)
+        discard(os.rmdir, own, full)
 
 
 def link_once(source: str, target: str, make_folder: MakeFolder) -> bool:

@@ -76,6 +76,8 @@ class Requests:
         self._random = Random()
         self.keeps_versions = False
         """Whether the response to the last put showed that the bucket keeps versions."""
+        self.expiration = ""
+        """The header of that response that says when a lifecycle rule will delete the object."""
 
     # Objects
 
@@ -106,6 +108,7 @@ class Requests:
                 )
             if not isinstance(answer, Meaning):
                 self.keeps_versions = answer.get("VersionId") not in (None, "", "null")
+                self.expiration = answer.get("Expiration") or ""
                 return True
             self._sleep(pause)  # a write conflicted, or the object was deleted before the read
         if answer is Meaning.EXISTS:
@@ -442,7 +445,13 @@ class Requests:
         """The boto3 client, made when it is first needed."""
         with self._lock:
             if self._client is None:
-                self._client = make_client(**self._options)
+                try:
+                    self._client = make_client(**self._options)
+                except (AttributeError, TypeError) as error:
+                    raise MailboxRefused(
+                        f"boto3 cannot use its configuration ({error}): check ~/.aws/config or "
+                        "$AWS_CONFIG_FILE. The lines below a key such as `s3 =` must be indented"
+                    ) from error
             return self._client
 
     def _raise(self, doing: str, error: Exception) -> NoReturn:

@@ -44,7 +44,7 @@ from gradientmail.mailbox.s3.parts import MAX_WHOLE_BYTES, WHOLE_BYTES, Body, na
 from gradientmail.mailbox.s3.probe import broken_condition, tidy
 from gradientmail.mailbox.s3.requests import COMPLETION_PAUSES_SECONDS, Damaged, Requests
 from gradientmail.mailbox.s3.transfers import Changed, fetch, send, side_by_side
-from gradientmail.mailbox.s3.versions import class_cautions, version_cautions
+from gradientmail.mailbox.s3.versions import class_cautions, expiration_cautions, version_cautions
 from gradientmail.mailbox.typos import warn_of_spelling, warn_of_typos
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.lanes import Lanes
@@ -246,12 +246,13 @@ class S3Mailbox:
         await side_by_side(delete_one, tuple(left), self._width)
 
     async def cautions(self) -> Sequence[Caution]:
-        """Warnings if the objects that a run deletes would still be billed."""
+        """Warnings if the bucket would bill deleted objects, or delete a run's objects itself."""
         here = self._here()
         if not here.proved:
             await here.lanes.run(self._prove, here)
         kept = await here.lanes.run(version_cautions, here.requests, self._base)
-        return (*kept, *class_cautions(self._options["parameters"].get("StorageClass")))
+        billed = class_cautions(self._options["parameters"].get("StorageClass"))
+        return (*kept, *billed, *expiration_cautions(here.requests.expiration))
 
     async def ask_store(self, doing: str, operation: str, /, **parameters: object) -> Any:
         """Call one of boto3's operations on this bucket and return the raw answer, for diagnosis.

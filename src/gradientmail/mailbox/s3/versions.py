@@ -1,5 +1,6 @@
-"""Warns if deleted objects still cost money, as kept versions or through their storage class."""
+"""Warns if a bucket bills the objects that a run has deleted, or deletes those that it needs."""
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -32,6 +33,18 @@ def class_cautions(storage_class: object) -> Sequence[Caution]:
         "deletes its payloads after a few rounds. Estimates of the bill do not include that"
     )
     return (Caution("storage class", detail, "remove the parameter StorageClass"),)
+
+
+def expiration_cautions(header: str) -> Sequence[Caution]:
+    """Return a caution if a put's ``x-amz-expiration`` header names a date."""
+    if (found := re.search(r'expiry-date="([^"]{1,40})"', header)) is None:
+        return ()
+    detail = (
+        f"a lifecycle rule of the bucket deletes the objects written now at {found[1]}. Once it "
+        "has deleted a run's manifest, no node can join or load that run"
+    )
+    advice = "exempt the run's prefix from that rule, or export the model before then"
+    return (Caution("expiration", detail, advice),)
 
 
 def version_cautions(requests: Requests, base: str) -> Sequence[Caution]:
