@@ -15,9 +15,11 @@ from gradientmail.exchange.compression import require_zstandard
 from gradientmail.exchange.layout import check_learner_id, default_learner_id
 from gradientmail.exchange.records import MOST_METRICS, is_metric
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.filesystem.listing import located
+from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.overdue import reported_if_overdue
 from gradientmail.mailbox.typos import warn_of_typos
-from gradientmail.mailbox.urls import open_mailbox
+from gradientmail.mailbox.urls import open_mailbox, path_of
 from gradientmail.memory.budget import Where
 from gradientmail.node.node import Settings
 from gradientmail.runtime import open_sessions
@@ -156,12 +158,18 @@ def store_at(
 
 
 def store_in_use(address: object) -> Mailbox | None:
-    """The mailbox of an open session that has this bucket's ``address``; else None.
+    """The mailbox of an open session that has this ``address``; else None.
 
-    That mailbox knows that the store works. A new one would take an outage for a wrong address.
+    That mailbox knows the store. During an outage, a new one would take a bucket's address for
+    wrong, or make a second folder in place of the one that is not mounted.
     """
-    is_bucket = isinstance(address, str) and address.startswith("s3://")
-    found = open_sessions.mailbox_at(address) if is_bucket else None
+    if not isinstance(address, str | Path):
+        return None
+    found = open_sessions.mailbox_at(address)
+    if isinstance(found, FilesystemMailbox):
+        path = path_of(address) if isinstance(address, str) else str(address)
+        if found.path != located(path or ""):
+            return None  # the working directory has changed
     return found if isinstance(found, Mailbox) else None
 
 

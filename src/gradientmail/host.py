@@ -210,13 +210,14 @@ class Host:
         if failed is not None:
             raise failed
 
-    def warn_of_skipped_flush(self) -> None:
+    def warn_of_skipped_flush(self, cause: str = "") -> None:
         """Report the steps that a flush would have published, had the block ended normally."""
         counts = self.learner.counts()
         steps = counts.local_step - self.learner.resumed_at
         if self.checkpoint.run.algorithm.flush_on_close and (last := min(max(counts.steps), steps)):
             name = self._settings.learner
-            self.handoff.announce(StepsDropped(learner=name, steps=last, of=steps, exited=True))
+            event = StepsDropped(learner=name, steps=last, of=steps, exited=True, cause=cause)
+            self.handoff.announce(event)
 
     def _report_timeout(self, event: GaveUp | TaskFailed) -> None:
         if self._announce.running:  # a blocked callback may be the cause

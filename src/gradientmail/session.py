@@ -329,7 +329,9 @@ class Session:
     def _close(self) -> None:
         try:
             self._host.finish_rounds()
-        except BaseException:
+        except BaseException as error:
+            if not isinstance(error, Exception):
+                self._host.warn_of_skipped_flush("interrupted")
             self._end(clean=False)
             raise
         self._end(clean=True)

@@ -12,8 +12,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
+from gradientmail import Session
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox import FilesystemMailbox
 from gradientmail.mailbox.filesystem import placing, staging
@@ -24,6 +26,8 @@ from gradientmail.mailbox.filesystem.os_errors import (
     UNAVAILABLE,
     translate,
 )
+from gradientmail.patterns.barrier import Barrier
+from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.testing.mailbox_races import content
 
 
@@ -512,3 +516,38 @@ def test_a_file_that_is_cleaned_out_of_its_turn_is_no_win(tmp_path, monkeypatch)
     monkeypatch.setattr(os, "rename", rename)
     with pytest.raises(MailboxUnavailable, match="was removed before it got its name"):
         run(mailbox.put_if_absent("key", b"data"))
+
+
+@pytest.mark.parametrize("knows_by", ["put", "get"])
+def test_a_bare_mount_point_with_other_entries_is_not_the_mailbox(tmp_path, knows_by) -> None:
+    root, away = tmp_path / "run", tmp_path / "away"
+    mailbox = FilesystemMailbox(root)
+    run((mailbox if knows_by == "put" else FilesystemMailbox(root)).put_if_absent("a/b", b""))
+    run(mailbox.get("a/b" if knows_by == "get" else "none"))
+    root.rename(away)
+    (root / "logs").mkdir(parents=True)
+    for call in (mailbox.put_if_absent("a/c", b""), mailbox.get("a/b"), mailbox.list("a/")):
+        with pytest.raises(MailboxUnavailable, match="not mounted"):
+            run(call)
+    assert os.listdir(root) == ["logs"]
+    (away / "a").rename(root / "a")  # it is back, though without .tmp
+    assert run(mailbox.put_if_absent("a/c", b""))
+
+
+def test_a_barrier_or_a_queue_makes_no_second_mailbox_while_the_share_is_away(tmp_path) -> None:
+    root, away = tmp_path / "run", tmp_path / "away"
+    with Session({"w": np.zeros(2, np.float32)}, root):
+        root.rename(away)
+        Barrier(mailbox=root, learner_id="a")
+        shared_queue({"unit": 1}, mailbox=root, learner_id="a", load=str)
+        is_made = root.exists()
+        away.replace(root if not is_made else tmp_path / "other")
+    assert not is_made
+
+
+def test_two_dots_after_a_link_lead_where_they_do_for_other_programs(tmp_path) -> None:
+    (tmp_path / "cluster/me").mkdir(parents=True)
+    (tmp_path / "scratch").symlink_to(tmp_path / "cluster/me")
+    assert FilesystemMailbox(f"{tmp_path}/scratch/../run").path == f"{tmp_path}/cluster/run"
+    (tmp_path / "old/blobs").mkdir(parents=True)  # where 0.1.0 has put a run
+    assert FilesystemMailbox(f"{tmp_path}/scratch/../old").path == f"{tmp_path}/old"

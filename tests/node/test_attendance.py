@@ -554,3 +554,32 @@ def test_the_patience_covers_a_commit_that_is_much_larger_than_its_delta() -> No
     ) as session:
         session.step(samples=1)
         assert session._host.node.courier.upload_patience > sum(seconds) > 10 * seconds[0]
+
+
+def test_the_patience_covers_the_closers_downloads_of_all_deltas() -> None:
+    class Slow(WrappedMailbox):
+        """One link for a node's payloads, each of which takes 30 s."""
+
+        link = None
+
+        async def around(self, call, act):
+            is_payload = call.key.startswith(("blobs/snapshots/", "blobs/rounds/"))
+            if is_payload and call.operation in ("put_if_absent", "get"):
+                self.link = self.link or asyncio.Lock()
+                async with self.link:
+                    await asyncio.sleep(30)
+            return await act()
+
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=1, quorum_size=12))
+        nodes = [world.node(f"n{number}", wrap=Slow) for number in range(12)]
+        await asyncio.gather(*(node.join() for node in nodes))
+        await asyncio.sleep(100)
+        await asyncio.gather(*(node.train(4) for node in nodes))
+        began = asyncio.get_running_loop().time()
+        while nodes[-1].node.watch.next_round == 0:
+            await asyncio.sleep(1)
+            assert all(asyncio.get_running_loop().time() - began < n.node.patience() for n in nodes)
+        await asyncio.gather(*(node.kill() for node in nodes))
+
+    run_virtual(main, limit_seconds=4000)

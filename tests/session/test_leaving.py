@@ -1050,6 +1050,21 @@ def test_a_closed_session_does_not_keep_the_model_alive(buffers) -> None:
     assert session.rounds_seen == 0
 
 
+@pytest.mark.parametrize("error", [SystemExit(0), KeyboardInterrupt()])
+def test_a_signal_that_ends_a_flush_has_its_loss_reported(monkeypatch, error) -> None:
+    def interrupted(_self, _seconds):
+        raise error
+
+    heard, algorithm = Events(), gm.DiLoCo(100, fragments=4, flush_on_close=True)
+    session = gm.Session(net(), gm.MemoryMailbox(), algorithm=algorithm, callbacks=[heard], **QUICK)
+    session.step(samples=1)
+    monkeypatch.setattr(type(session._host.handoff), "wait", interrupted)
+    with pytest.raises(type(error)):
+        session.close()
+    (told,) = heard.of(events.StepsDropped)
+    assert (told.steps, told.of, told.cause) == (1, 1, "interrupted")
+
+
 def test_a_flush_that_gives_up_counts_its_lost_steps(monkeypatch) -> None:
     box, heard = gm.MemoryMailbox(), Events()
     algorithm = gm.DiLoCo(100, fragments=4, quorum_size=2, flush_on_close=True)

@@ -36,6 +36,7 @@ from gradientmail.commands.examining import (
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted
 from gradientmail.exchange.nearby import other_runs
+from gradientmail.mailbox.filesystem.listing import located
 from gradientmail.mailbox.filesystem.staging import NO_LINKS
 from gradientmail.mailbox.filesystem.synchronized import synchronized_cautions
 from gradientmail.mailbox.urls import open_with_key, path_of
@@ -345,7 +346,7 @@ def _new_folders(url: str) -> list[Path]:
         return []
     if name is None:
         return []
-    path = Path(os.path.abspath(name))  # noqa: PTH100 - as the mailbox does, without ".."
+    path = Path(located(name))
     inside = [path / ".tmp" / NO_LINKS, path / ".tmp", path, *path.parents]
     return [folder for folder in inside if not os.path.lexists(folder)]
 

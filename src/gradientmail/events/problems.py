@@ -373,6 +373,8 @@ _WHY_DROPPED = {
     "repair": "parameters were not finite, which ends a flush for all later fragments",
     "timeout": "close has given up waiting for a round. The mailbox may have failed or been slow, "
     "or another node may have paused. To wait longer, raise lease_timeout",
+    "interrupted": "a signal has ended close during its flush. To let the flush finish, have the "
+    "signal's handler only set a flag",
     "unflushed": "each fragment loses the steps since its last round. For a short run, give DiLoCo "
     "flush_on_close=True",
 }
@@ -390,7 +392,7 @@ class StepsDropped(Event):
     exited: bool = False
     """Whether ``sys.exit(0)`` or a generator's ``close`` has skipped the flush."""
     cause: str = ""
-    """Any other cause: ``rounds``, ``late``, ``repair``, ``timeout`` or ``unflushed``."""
+    """One of ``rounds``, ``late``, ``repair``, ``timeout``, ``interrupted`` and ``unflushed``."""
     saved: bool = False
     """Whether ``state_dict`` was called after the last step, and so holds the steps."""
 

@@ -36,7 +36,15 @@ def tokens_or_samples_in(batch: object) -> int | Tensor:
 
 
 def samples_in(batch: object) -> int:
-    """The length of the first tensor, array or list of texts in the batch."""
+    """The length of the first tensor, array or list of texts in the batch.
+
+    A pair of images and one mapping of targets for each, as in detection, counts its images.
+    """
+    match batch:
+        case [[*images], [Mapping(), *others]] if len(images) == 1 + len(others):
+            return len(images)
+        case _:
+            pass
     for length in _lengths(batch):
         return length
     raise TypeError(

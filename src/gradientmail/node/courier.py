@@ -78,7 +78,7 @@ class Courier:
         self._upload_seconds = 0.0
         """The duration of the last upload; infinite while the first is under way."""
         self.upload_patience = 0.0
-        """Seconds that a round may need for this node's uploads alone. Safe on any thread."""
+        """Seconds that a round may need for its transfers on this link. Safe on any thread."""
         self._round_uploads: dict[int, float] = {}
         """By fragment, those seconds as its last upload suggests. Fragments differ in size."""
         self._turn = Turn(node.watch.poll_interval)
@@ -328,8 +328,9 @@ class Courier:
         try:
             payload = await self._node.exchange.store(sealed)
             self._upload_seconds = self._node.clock.now() - began
-            # An outage lengthens an upload too, so its duration is capped.
+            total += size * max(len(self._node.watch.roster.present) - 2, 0)  # a closer's downloads
             most = max(total / SLOWEST_UPLOAD, UPLOADS * SLOW_SECONDS)
+            # An outage lengthens an upload too, so the estimate is capped.
             known[fragment] = min(self._upload_seconds * total / size, most)
         finally:
             self.upload_patience = max(known.values(), default=0.0)

@@ -69,7 +69,7 @@ class Barrier:
         self, *, mailbox: Mailbox | str | Path, learner_id: str, poll_interval: float = 1.0
     ) -> None:
         """Check the arguments; nothing is read or written."""
-        self._address, self._mailbox = mailbox, store_at(mailbox)
+        self._address, self._mailbox = mailbox, store_in_use(mailbox) or store_at(mailbox)
         self._learner = layout.check_learner_id(learner_id)
         self._poll_interval = seconds_of("poll_interval", poll_interval)
 

@@ -73,7 +73,7 @@ def shared_queue[V, T](
     if not callable(load):
         raise TypeError(f"load must be a function of one unit's value, not {load!r}")
     learner = layout.check_learner_id(learner_id)
-    store = store_at(mailbox)
+    store = store_in_use(mailbox) or store_at(mailbox)
     return SharedQueue(dict(units), store, learner, load, count_of("prefetch", prefetch), mailbox)
 
 

@@ -13,7 +13,7 @@ key that leads through a link is refused, and a link to a file does not count as
 """
 
 # This file avoids pathlib, which hides the individual system calls and their errno.
-# ruff: noqa: PTH100, PTH106, PTH108, PTH112, PTH114, PTH118, PTH120
+# ruff: noqa: PTH106, PTH108, PTH112, PTH114, PTH118, PTH120
 
 import asyncio
 import errno
@@ -38,7 +38,7 @@ from gradientmail.mailbox.base import (
     is_key,
 )
 from gradientmail.mailbox.download import current_download
-from gradientmail.mailbox.filesystem.listing import as_spelled_there, list_keys, path_of_key
+from gradientmail.mailbox.filesystem.listing import list_keys, located, path_of_key
 from gradientmail.mailbox.filesystem.os_errors import (
     NEVER_THERE,
     NOTHING_THERE,
@@ -62,6 +62,8 @@ from gradientmail.runtime.buffers import HOST
 URL_AS_PATH = re.compile(r"(s3[an]?|gs|hf|https?|file|memory):/", re.IGNORECASE)
 KNOWN_FOLDERS = 4096
 """A mailbox remembers about this many folders as already flushed, and then forgets them all."""
+WITNESSES = 16
+"""A mailbox remembers up to this many names in its root, by which it recognizes the root."""
 MAX_READ = 2**30
 """One system call reads at most this many bytes, because macOS refuses reads of 2 GiB."""
 
@@ -100,11 +102,13 @@ class FilesystemMailbox:
                 f"(if the folder's name really begins with ~, write ./{os.fspath(path)})"
             )
         warn_of_path(os.fspath(path))
-        self.path = as_spelled_there(os.path.abspath(os.fspath(path)))
+        self.path = located(os.fspath(path))
         self._staging = Staging(self.path)
         self._pool = HOST
         self._known_folders: set[str] = set()
         self._links: bool | None = None
+        self._witnesses: set[str] = set()
+        """Names in the root below which this mailbox has seen objects. They identify the root."""
         existing = _check_way(self.path)
         if not create:
             try:
@@ -174,6 +178,7 @@ class FilesystemMailbox:
             except NotADirectoryError:
                 self._check_root()
                 raise
+            self._witness(key)
             if created:
                 self._flush_names(path)
             return created
@@ -232,6 +237,7 @@ class FilesystemMailbox:
                 self._check_root()
                 return None
             try:
+                self._witness(key)
                 return self._read(descriptor, key)
             finally:
                 os.close(descriptor)
@@ -370,16 +376,21 @@ class FilesystemMailbox:
         self._links = links
         self._staging.clean()
 
+    def _witness(self, key: str) -> None:
+        if len(self._witnesses) < WITNESSES:
+            self._witnesses.add(key.partition("/")[0])
+
     def _check_root(self) -> None:
         """Raise ``MailboxUnavailable`` if the root was deleted or unmounted.
 
-        An empty root counts as gone, since it may be a bare mount point. If the root has objects
-        and only ``.tmp`` is missing, this recreates ``.tmp``.
+        A root without ``.tmp`` may be a bare mount point, even if other programs have put files
+        there. If it still holds objects that this mailbox knows, this recreates ``.tmp``.
         """
         if os.path.isdir(self.path if self._links is None else self._staging.folder):
             return
         with suppress(FileNotFoundError, NotADirectoryError), os.scandir(self.path) as entries:
-            if next(entries, None) is not None:
+            known = [path_of_key(self.path, name) for name in tuple(self._witnesses)]
+            if any(map(os.path.lexists, known)) if known else next(entries, None) is not None:
                 self._open_staging()
                 return
         raise MailboxUnavailable(
