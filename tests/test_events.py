@@ -198,6 +198,14 @@ SENTENCES: list[tuple[Event, str]] = [
         ),
     ),
     (
+        events.StopRequested(round=7),
+        (
+            "the run is asked to stop after round 7; session.stopping then turns true. "
+            "gradientmail stop --cancel withdraws the request"
+        ),
+    ),
+    (events.StopRequested(round=None), "the request to stop was withdrawn or postponed"),
+    (
         events.LeaseLost(learner="b"),
         "another session joined as b; this one publishes nothing more",
     ),

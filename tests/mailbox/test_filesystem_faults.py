@@ -551,3 +551,18 @@ def test_two_dots_after_a_link_lead_where_they_do_for_other_programs(tmp_path) -
     assert FilesystemMailbox(f"{tmp_path}/scratch/../run").path == f"{tmp_path}/cluster/run"
     (tmp_path / "old/blobs").mkdir(parents=True)  # where 0.1.0 has put a run
     assert FilesystemMailbox(f"{tmp_path}/scratch/../old").path == f"{tmp_path}/old"
+
+
+def test_a_disk_without_free_inodes_behind_sshfs_is_named(tmp_path, monkeypatch) -> None:
+    mailbox = FilesystemMailbox(tmp_path)
+    monkeypatch.setattr(os, "write", refuse(errno.EPERM))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=10**9, free=10**9))
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_files=200, f_ffree=0))
+    with pytest.raises(OSError, match="file system is full"):
+        run(mailbox.put_if_absent("key", b"data"))
+
+
+def test_nodes_need_not_write_where_another_user_has_asked_them_to_stop(tmp_path, monkeypatch):
+    (tmp_path / "leases/_stop").mkdir(parents=True)
+    monkeypatch.setattr(os, "access", lambda path, *_, **__: "_stop" not in path)
+    assert not run(FilesystemMailbox(tmp_path).cautions())

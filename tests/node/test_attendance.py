@@ -19,6 +19,7 @@ from gradientmail.events import (
     ParametersStandStill,
     RoundWaits,
     SnapshotPublished,
+    TookOver,
     TrainsAlone,
 )
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
@@ -533,7 +534,7 @@ def test_a_quick_upload_of_a_small_fragment_does_not_shorten_the_patience() -> N
         await node.join()
         await node.train(4)
         await asyncio.sleep(30)
-        assert node.node.courier.upload_patience == pytest.approx(120)
+        assert node.node.watch.transfer_seconds == pytest.approx(120)
         await node.kill()
 
     run_virtual(main, limit_seconds=2000)
@@ -553,12 +554,12 @@ def test_the_patience_covers_a_commit_that_is_much_larger_than_its_delta() -> No
         torch.nn.ParameterDict(model), Slow(MemoryMailbox()), algorithm=algorithm
     ) as session:
         session.step(samples=1)
-        assert session._host.node.courier.upload_patience > sum(seconds) > 10 * seconds[0]
+        assert session._host.node.watch.transfer_seconds > sum(seconds) > 10 * seconds[0]
 
 
-def test_the_patience_covers_the_closers_downloads_of_all_deltas() -> None:
+def test_followers_wait_while_the_closer_downloads_all_deltas() -> None:
     class Slow(WrappedMailbox):
-        """One link for a node's payloads, each of which takes 30 s."""
+        """One link for a node's payloads, each of which takes 10 s."""
 
         link = None
 
@@ -567,19 +568,19 @@ def test_the_patience_covers_the_closers_downloads_of_all_deltas() -> None:
             if is_payload and call.operation in ("put_if_absent", "get"):
                 self.link = self.link or asyncio.Lock()
                 async with self.link:
-                    await asyncio.sleep(30)
+                    await asyncio.sleep(10)
             return await act()
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=1, quorum_size=12))
-        nodes = [world.node(f"n{number}", wrap=Slow) for number in range(12)]
+        nodes = [world.node(f"n{number}", wrap=Slow, poll=0.5) for number in range(12)]
         await asyncio.gather(*(node.join() for node in nodes))
-        await asyncio.sleep(100)
         await asyncio.gather(*(node.train(4) for node in nodes))
         began = asyncio.get_running_loop().time()
         while nodes[-1].node.watch.next_round == 0:
             await asyncio.sleep(1)
             assert all(asyncio.get_running_loop().time() - began < n.node.patience() for n in nodes)
+        assert [event for node in nodes for event in happened(node, TookOver)] == []
         await asyncio.gather(*(node.kill() for node in nodes))
 
     run_virtual(main, limit_seconds=4000)

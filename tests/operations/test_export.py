@@ -1,8 +1,12 @@
 """The files that ``gradientmail export`` writes, read by the format's own library."""
 
 import json
+import signal
+import subprocess
+import sys
 from collections.abc import Mapping
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -281,3 +285,30 @@ def test_an_export_names_the_statistics_that_it_copies(tmp_path, capsys):
     run, like = partly_frozen(tmp_path), str(tmp_path / "base")
     assert main(["export", run, str(tmp_path / "out"), "--like", like]) == 0
     assert "statistics (1.running_mean, 1.running_var)" in capsys.readouterr().err
+
+
+def test_sigterm_leaves_no_unfinished_files(run, tmp_path):
+    program = (
+        "import signal, sys; from gradientmail.commands import main;"
+        "from gradientmail.operations.safetensors_file import Writer;"
+        "Writer.finish = lambda _: signal.raise_signal(signal.SIGTERM); main(sys.argv[1:])"
+    )
+    command = [sys.executable, "-c", program, "export", str(run), str(tmp_path / "out")]
+    assert subprocess.run(command, check=False).returncode == 128 + signal.SIGTERM
+    assert [path.name for path in tmp_path.iterdir()] == ["run"]
+
+
+def test_a_full_disk_is_named(run, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(module.Writer, "finish", Mock(side_effect=OSError(28, "No space left")))
+    assert main(["export", str(run), str(tmp_path / "out")]) == 1
+    assert f"{tmp_path / 'out'}: No space left" in capsys.readouterr().err
+
+
+def test_the_layouts_of_diffusers_and_sentence_transformers_are_kept(run, tmp_path):
+    names = {"diffusion_pytorch_model.safetensors", "1_Pooling/config.json"}
+    like, out = tmp_path / "like", tmp_path / "out"
+    (like / "1_Pooling").mkdir(parents=True)
+    (like / "1_Pooling/config.json").write_text("{}")
+    save_file(net().state_dict(), like / "diffusion_pytorch_model.safetensors")
+    assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+    assert {str(path.relative_to(out)) for path in out.rglob("*.*")} == names

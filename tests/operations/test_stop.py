@@ -103,3 +103,23 @@ def test_a_request_that_cannot_be_written_leaves_the_older_one(tmp_path, monkeyp
     assert main(["stop", str(tmp_path), "--at-round", "9"]) != 0
     keys = asyncio.run(gm.FilesystemMailbox(tmp_path).list(layout.STOPS))
     assert list(keys) == [layout.stop_key("round", 5)]
+
+
+def test_the_log_says_why_a_restarted_loop_stops(tmp_path, caplog):
+    model, algorithm = {"w": np.zeros(2, np.float32)}, gm.DiLoCo(1, 1, overlap_steps=0)
+    gm.Session(model, tmp_path, algorithm=algorithm).close()
+    assert main(["stop", str(tmp_path), "--at-round", "3"]) == 0
+    with caplog.at_level("INFO"), gm.Session(model, tmp_path, poll_interval=0.002) as session:
+        while not session.stopping:
+            session.step(samples=1)
+    assert caplog.text.count("asked to stop after round 3") == 1
+    assert "--cancel" in caplog.text
+
+
+@pytest.mark.parametrize(("number", "warns"), [(2, True), (500, False)])
+def test_a_round_that_is_too_near_for_all_learners_gets_a_warning(tmp_path, capsys, number, warns):
+    model, algorithm = {"w": np.zeros(2, np.float32)}, gm.DiLoCo(1, 1, overlap_steps=0)
+    with gm.Session(model, tmp_path, algorithm=algorithm, poll_interval=0.002) as session:
+        session.step(samples=1)
+        assert main(["stop", str(tmp_path), f"--at-round={number}"]) == 0
+    assert ("different models" in capsys.readouterr().out) == warns

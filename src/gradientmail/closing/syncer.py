@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from gradientmail.closing.collecting import Collector
-from gradientmail.closing.committing import Closing, Committer
+from gradientmail.closing.committing import Closing, Committer, all_ended
 from gradientmail.closing.election import Election
 from gradientmail.closing.outer_state import Holding
 from gradientmail.closing.sweeping import known_keys, stale, sweep_thoroughly
@@ -160,7 +160,7 @@ class Syncer:
                 quorum_at, pause = None, self._watch.poll_interval
             elif quorum_at is None:
                 quorum_at = now
-                await self._look_around(collector)
+                await all_ended((self._look_around(collector), self._confirm_run(number, claim)))
                 continue
             else:
                 ends = quorum_at + self._grace(collector)
@@ -202,6 +202,11 @@ class Syncer:
         few = len(collector.accepted) < self._quorum_size
         if few or self._is_beginning(collector.number):
             await self._watch.refresh_leases()
+
+    async def _confirm_run(self, number: int, claim: int) -> None:
+        """Make sure that the commit does not go into a new run that has replaced this one."""
+        if self._watch.confirm_run is not None:
+            await self._watch.confirm_run(not await self._node.exchange.has_claim(number, claim))
 
     def _is_beginning(self, number: int) -> bool:
         """Whether the run has too few timing estimates to compute the regular grace."""

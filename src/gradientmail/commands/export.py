@@ -1,7 +1,11 @@
 """``gradientmail export URL OUT``: the model of a run as safetensors files."""
 
 import argparse
+import signal
 import sys
+import threading
+from collections.abc import Generator
+from contextlib import contextmanager
 
 from gradientmail.commands.base import (
     FINE,
@@ -44,9 +48,10 @@ def run(arguments: argparse.Namespace) -> int:
     """Write the files, print a summary, and return the exit status."""
     exchange, opened = open_run(arguments.url)
     check_writable(arguments.out if arguments.out.is_dir() else arguments.out.parent)
-    found = complete(
-        export(exchange, opened, arguments.out, number=arguments.round, like=arguments.like)
-    )
+    with _unwinding_on_sigterm():
+        found = complete(
+            export(exchange, opened, arguments.out, number=arguments.round, like=arguments.like)
+        )
     others = f", {found.taken_over} of them from {arguments.like}" if found.taken_over else ""
     when = f"as of round {found.round}" if found.round >= 0 else "from before the first round"
     print(f"{arguments.out}: {counted(found.tensors, 'tensor')} {when}{others}")
@@ -55,3 +60,22 @@ def run(arguments: argparse.Namespace) -> int:
     for warning in found.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     return FINE
+
+
+@contextmanager
+def _unwinding_on_sigterm() -> Generator[None]:
+    """Turn the first SIGTERM into ``SystemExit``, so that the unfinished files are removed."""
+
+    def leave(number: int, _frame: object) -> None:
+        signal.signal(number, signal.SIG_DFL)
+        sys.exit(128 + number)
+
+    is_main = threading.current_thread() is threading.main_thread()
+    if not is_main or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        yield
+        return
+    signal.signal(signal.SIGTERM, leave)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)

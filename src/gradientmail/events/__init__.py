@@ -31,6 +31,7 @@ from gradientmail.events.lifecycle import (
     RunCreated,
     SnapshotPublished,
     SnapshotRejected,
+    StopRequested,
     TookOver,
     TrainingProgress,
 )
@@ -105,6 +106,7 @@ __all__ = [
     "StateRestored",
     "StatisticsStayLocal",
     "StepsDropped",
+    "StopRequested",
     "StoreOverdue",
     "StoreUnavailable",
     "TaskFailed",

@@ -312,6 +312,22 @@ class LeasesLeftOver(Event):
         )
 
 
+@event_class(INFO)
+class StopRequested(Event):
+    """This node has learned at which round ``gradientmail stop`` ends the run."""
+
+    round: int | None
+    """The run's last round; None if the request was withdrawn or postponed."""
+
+    def __str__(self) -> str:
+        if self.round is None:
+            return "the request to stop was withdrawn or postponed"
+        return (
+            f"the run is asked to stop after round {self.round}; session.stopping then turns true. "
+            "gradientmail stop --cancel withdraws the request"
+        )
+
+
 @event_class(ERROR)
 class LeaseLost(Event):
     """A newer process joined with this learner's id; this one publishes nothing more."""

@@ -343,6 +343,10 @@ class Exchange:
         data = await self._small(key)
         return data is not None and _learner_of(data) == learner
 
+    async def has_claim(self, number: int, attempt: int) -> bool:
+        """Whether this claim on round ``number`` exists."""
+        return await self._small(layout.claim_key(number, attempt)) is not None
+
     async def last_claim(self, number: int | None) -> tuple[int, str | None] | None:
         """Return the newest claim's number (from 1) and learner, or None if there is no claim.
 

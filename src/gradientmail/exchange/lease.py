@@ -87,6 +87,8 @@ class Lease:
         self.untidy: Exception | None = None
         """The error of the last deletion of beats, if it failed. Renewals continue regardless."""
         self.beat = 0
+        self.had_vanished = False
+        """Whether the last renewal found this process's previous beat gone."""
 
     async def acquire(self) -> None:
         """Write a beat with a higher number than this learner's existing ones, and delete those.
@@ -149,6 +151,7 @@ class Lease:
         others = {n: beat for n, beat in found.items() if beat.token != self._token}
         own = found.keys() - others.keys()
         lost = None if self._shown in own else self._shown
+        self.had_vanished = bool(lost)
         noted = max(_noted(keys), default=0)
         if self._is_replaced(others, lost, noted):
             self._replaced = True

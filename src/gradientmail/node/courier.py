@@ -12,7 +12,12 @@ from gradientmail.backend.base import Parameters
 from gradientmail.closing.collecting import judge
 from gradientmail.context import Context
 from gradientmail.errors import PayloadCorrupt, ProtocolError
-from gradientmail.events import ParametersStandStill, SnapshotPublished, TrainingProgress
+from gradientmail.events import (
+    ParametersStandStill,
+    SnapshotPublished,
+    StopRequested,
+    TrainingProgress,
+)
 from gradientmail.events.reporting import Failures
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Metrics, RoundRecord, SnapshotRecord, expect_key
@@ -77,10 +82,8 @@ class Courier:
         self._last_published = self._paged_in = -1
         self._upload_seconds = 0.0
         """The duration of the last upload; infinite while the first is under way."""
-        self.upload_patience = 0.0
-        """Seconds that a round may need for its transfers on this link. Safe on any thread."""
         self._round_uploads: dict[int, float] = {}
-        """By fragment, those seconds as its last upload suggests. Fragments differ in size."""
+        """By fragment, the seconds that a round's transfers may take, by its last upload."""
         self._turn = Turn(node.watch.poll_interval)
         self._snapshot = (-1, 0.0)
         """The round and start time of the last snapshot taken from the outbox."""
@@ -171,6 +174,7 @@ class Courier:
         handoff.takeover_seconds = self._node.watch.takeover_seconds()
         if handoff.stop_round != self._node.watch.stops.round:
             handoff.stop_round = self._node.watch.stops.round
+            self._node.announce(StopRequested(round=handoff.stop_round))
             self._tell()
         known, handoff.live = (handoff.others, handoff.live), live
         if number is not None:
@@ -324,7 +328,7 @@ class Courier:
         size, known, part = sealed.ref.size, self._round_uploads, self._node.run.fragments[fragment]
         total = max(UPLOADS * size, 3 * size + part.theta.nbytes + part.outer.nbytes)
         slowest = size / SLOWEST_UPLOAD
-        self.upload_patience = max(self.upload_patience, known.get(fragment, slowest))
+        self._expect_transfers(max(self._node.watch.transfer_seconds, known.get(fragment, slowest)))
         try:
             payload = await self._node.exchange.store(sealed)
             self._upload_seconds = self._node.clock.now() - began
@@ -333,8 +337,12 @@ class Courier:
             # An outage lengthens an upload too, so the estimate is capped.
             known[fragment] = min(self._upload_seconds * total / size, most)
         finally:
-            self.upload_patience = max(known.values(), default=0.0)
+            self._expect_transfers(max(known.values(), default=0.0))
         return payload
+
+    def _expect_transfers(self, seconds: float) -> None:
+        self._node.watch.transfer_seconds = seconds
+        self._handoff.takeover_seconds = self._node.watch.takeover_seconds()
 
     async def _put_record(
         self, outgoing: Outgoing, record: SnapshotRecord, *, healthy: bool

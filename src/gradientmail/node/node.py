@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 from typing import Any, cast
 
@@ -16,7 +17,12 @@ from gradientmail.algorithm.partition import partition
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.closing.syncer import Syncer
 from gradientmail.context import Context
-from gradientmail.errors import GradientMailError, LearnerReplaced, MailboxUnavailable
+from gradientmail.errors import (
+    GradientMailError,
+    LearnerReplaced,
+    MailboxUnavailable,
+    ProtocolError,
+)
 from gradientmail.events import (
     Event,
     Joined,
@@ -61,6 +67,7 @@ from gradientmail.run import (
 from gradientmail.runtime.clock import Clock, Flag, Offload, wait_or_sleep
 from gradientmail.runtime.daemon_calls import uncancelled
 from gradientmail.schema import Schema
+from gradientmail.watching.identity import REPLACED, RunIdentity
 from gradientmail.watching.watch import Watch
 
 CAUTIONS_SECONDS = 2.0
@@ -293,6 +300,7 @@ class Node:
         )
         self.watch.always_parallel = run.always_parallel
         self.watch.gap = -(-run.algorithm.sync_every // len(run.fragments))
+        self.watch.confirm_run = partial(self._confirm_run, RunIdentity(self.exchange, manifest))
         self.watch.stops.in_flight = run.algorithm.in_flight
         progress, downloads = self.watch.progress, dict[int, Download]()
         reports = self._start(
@@ -376,8 +384,7 @@ class Node:
 
     def patience(self) -> float:
         """Seconds that a leaving learner waits for the next commit. Safe on any thread."""
-        uploads = 0.0 if self.courier is None else self.courier.upload_patience
-        return self.settings.lease_timeout + max(self._handoff.takeover_seconds, uploads)
+        return self.settings.lease_timeout + self._handoff.takeover_seconds
 
     async def leave(self, *, patience: float, finish: bool) -> None:
         """Stop all tasks and delete the lease, within ``patience`` seconds.
@@ -450,6 +457,9 @@ class Node:
             self._lease_due.clear()
             try:
                 held = await self._lease.renew()
+                confirm = self.watch.confirm_run if self.watch is not None else None
+                if held and confirm and not await confirm(self._lease.had_vanished):
+                    return
             except Exception as error:
                 # Retry soon: after another ``lease_every`` the lease might have expired.
                 pause = min(self.settings.poll_interval, every)
@@ -489,15 +499,29 @@ class Node:
         """
         self._lease_due.set()
 
-    def _step_aside(self) -> None:
-        """Write nothing more: a newer process has this learner's id."""
-        learner = self.settings.learner
+    async def _confirm_run(self, identity: RunIdentity, vanished: bool) -> bool:
+        """Whether the mailbox still holds this node's run. If it holds another, stop the node."""
+        if not await identity.is_replaced(vanished=vanished):
+            return True
+        self._fall_silent()
+        self._handoff.fail(ProtocolError(REPLACED))
+        own = f"/{self.settings.learner}.json"  # the new run would merge these snapshots
+        keys = await self.exchange.keys(layout.SNAPSHOTS)
+        await self.exchange.delete(key for key in keys if key.endswith(own))
+        return False
+
+    def _fall_silent(self) -> None:
         if self.courier is not None:
             self.courier.silent = True
         if self.syncer is not None:
             self.syncer.stop()
         for task in self._serving:  # ``close`` may never be called
             task.cancel()
+
+    def _step_aside(self) -> None:
+        """Write nothing more: a newer process has this learner's id."""
+        learner = self.settings.learner
+        self._fall_silent()
         self._announce(LeaseLost(learner=learner))
         self._handoff.fail(
             LearnerReplaced(

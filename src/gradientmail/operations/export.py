@@ -68,6 +68,10 @@ async def export(
         if not is_file:
             _write_rest(staging, files, source)
         _move(staging, folder, replacing=None if is_file else source.stem)
+    except OSError as error:
+        if error.errno is not None:  # a failed write names no file
+            error.filename = error.filename or str(out)
+        raise
     finally:
         shutil.rmtree(staging, ignore_errors=True)  # some mounts forbid deletion
     warnings = tuple(filter(None, (*source.warnings, commits.warning)))

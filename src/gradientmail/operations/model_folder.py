@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from errno import ENOTDIR
+from itertools import chain
 from pathlib import Path
 
 from gradientmail.errors import ProtocolError
@@ -29,6 +30,10 @@ ADAPTER_NAME = re.compile(
 """The part of a parameter's name that PEFT leaves out when it saves an adapter."""
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 """The names of batch norm's buffers end like this. A manifest does not list them as untrained."""
+DIFFUSERS = "diffusion_pytorch_model"
+"""The name of diffusers' files of weights, without a suffix."""
+INNER_FILES = ("additional_chat_templates/*", "[0-9]_*/*.json")
+"""Files in subfolders that belong to a model: chat templates, modules of sentence-transformers."""
 WAY_OUT = "Check the folder, or load the run with gm.align and call save_pretrained"
 
 
@@ -52,6 +57,7 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
         raise NotADirectoryError(ENOTDIR, "not a folder: save_pretrained writes one", str(folder))
     is_adapter = (folder / "adapter_config.json").exists()
     stem = "adapter_model" if is_adapter else "model"
+    stem = DIFFUSERS if any(folder.glob(f"{DIFFUSERS}*.safetensors")) else stem
     paths = _weight_files(folder, stem)
     stored = {_modern(one.tensor.name): one for path in paths for one in tensors_in(path)}
     frozen = [name for name, _ in manifest.untrained if not is_adapter]
@@ -183,7 +189,7 @@ def _indexed(index: Path) -> dict[str, Path]:
 def _other_files(folder: Path) -> dict[Path, Path]:
     return {
         path.relative_to(folder): path
-        for path in (*folder.iterdir(), *folder.glob("additional_chat_templates/*"))
+        for path in (*folder.iterdir(), *chain.from_iterable(map(folder.glob, INNER_FILES)))
         if path.is_file() and path.suffix not in WEIGHTS and not path.name.endswith(".index.json")
     }
 

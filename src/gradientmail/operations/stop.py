@@ -13,6 +13,10 @@ NOTICE, NOTICE_SECONDS = 4, 3.0
 
 They poll for stop requests every second round.
 """
+TOO_NEAR = (
+    ". That is so soon that some may go past it and end with different models; gm.align then "
+    "loads the last commit"
+)
 
 
 async def stop(
@@ -39,6 +43,8 @@ async def stop(
         if number <= newest:
             raise ValueError(f"round {newest} is committed already")
         key, text = layout.stop_key("round", number), f"after round {number}"
+        if record is not None and number < newest + _notice(run, record):
+            text += TOO_NEAR
     if layout.parse_stop_key(key) is None:
         raise ValueError("no run gets that far: pass a smaller number")
     older = set(await exchange.keys(layout.STOPS)) - {key}

@@ -8,7 +8,7 @@ lists leases every other round, or more often if that is needed to notice dead l
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from gradientmail.errors import ProtocolError
 from gradientmail.events import (
@@ -54,6 +54,11 @@ class Watch:
     """The most steps between two rounds; set by the node."""
     own_step_seconds = 0.0
     """This learner's seconds per step, known before the first record; set by the courier."""
+    transfer_seconds = 0.0
+    """Seconds that a round's transfers may take on this node's link; set by the courier."""
+    confirm_run: Callable[[bool], Awaitable[bool]] | None = None
+    """Stops the node if its run was replaced; set by the node. The argument says whether one of
+    this node's objects has vanished."""
     _woke = (0.0, 0.0)
     """When this process last woke from a suspension, and the seconds that it lasted."""
     _poll_began = 0.0
@@ -137,11 +142,12 @@ class Watch:
         """Seconds that a follower waits for a record; at least ``overdue_seconds``.
 
         The wait also covers a round that needs a whole gap to reach its quorum, and then stays open
-        for the longest grace.
+        for the longest grace. On a slow link, it covers the closer's transfers, too.
         """
         step = max(self.estimates.step or 0.0, self.own_step_seconds)
         grace = first_grace_seconds(step, gap=self.gap, poll_interval=self.poll_interval)
-        return max(self.overdue_seconds(), self._usual_seconds() + 2 * grace)
+        closing = max(self._usual_seconds(), self.transfer_seconds)
+        return max(self.overdue_seconds(), closing + 2 * grace)
 
     def _usual_seconds(self) -> float:
         known = self.estimates

@@ -115,7 +115,7 @@ def translated(doing: str, path: str) -> Generator[None]:
 
 @contextmanager
 def unless_full(folder: str, nbytes: int) -> Generator[None]:
-    """Replace a vague error with ``ENOSPC`` if ``folder`` has no room for ``nbytes`` bytes."""
+    """Replace a vague error with ``ENOSPC`` if ``folder`` has no room for such a file."""
     try:
         yield
     except (OSError, MailboxUnavailable) as error:
@@ -124,6 +124,8 @@ def unless_full(folder: str, nbytes: int) -> Generator[None]:
             with suppress(OSError):
                 usage = shutil.disk_usage(folder)
                 is_full = usage.total > 0 and usage.free < nbytes + SPARE_BYTES
+                counts = os.statvfs(folder)
+                is_full |= counts.f_files > 0 and counts.f_ffree == 0
         if is_full:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), folder) from error
         raise

@@ -167,10 +167,11 @@ def _read_paths(root: str) -> Iterator[str]:
 
 
 def _written_folders(root: str) -> Iterator[str]:
+    """The folders that nodes write into. Hidden ones and that of stop requests are not such."""
     yield from (os.path.join(root, name) for name in (*WRITTEN, *WRITTEN_BELOW))
     for name in WRITTEN_BELOW:
         for above, folders, _ in os.walk(os.path.join(root, name)):
-            folders[:] = [one for one in folders if one[0] not in ".@"]  # skip hidden folders
+            folders[:] = [one for one in folders if one[0] not in ".@" and one != "_stop"]
             yield from (os.path.join(above, one) for one in folders)
 
 
