@@ -13,7 +13,8 @@ IDS = torch.ones(3, 4, dtype=torch.long)
     ("batch", "count"),
     [
         (IDS, 3),
-        (((IDS,) * 5, ({"boxes": IDS},) * 5), 5),  # torchvision's detection batches
+        (([torch.ones(16, 3, 2, 2)] * 2, [{"boxes": IDS}] * 2), 16),  # pairs of frames
+        (((IDS[None],) * 5, ({"boxes": IDS},) * 5), 5),  # torchvision's detection batches
         ([np.ones((3, 4)), IDS], 3),
         ([("a", "b", "c"), ("d", "e", "f")], 3),
         ({"scale": torch.tensor(2.0), "name": "train", "views": [IDS, IDS]}, 3),

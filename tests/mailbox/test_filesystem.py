@@ -438,6 +438,8 @@ def test_a_mount_whose_renames_displace_a_full_folder_is_refused(tmp_path, monke
     def displacing(source, target):
         if Path(target).exists():
             rename(target, f"{target}12345678")
+            rename(source, target)
+            raise PermissionError(errno.EPERM, "it cannot remove the displaced folder")
         rename(source, target)
 
     monkeypatch.setattr(os, "link", Mock(side_effect=OSError(errno.ENOSYS, "not implemented")))

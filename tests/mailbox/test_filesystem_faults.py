@@ -538,7 +538,7 @@ def test_a_barrier_or_a_queue_makes_no_second_mailbox_while_the_share_is_away(tm
     root, away = tmp_path / "run", tmp_path / "away"
     with Session({"w": np.zeros(2, np.float32)}, root):
         root.rename(away)
-        Barrier(mailbox=root, learner_id="a")
+        Barrier(mailbox=str(root), learner_id="a")
         shared_queue({"unit": 1}, mailbox=root, learner_id="a", load=str)
         is_made = root.exists()
         away.replace(root if not is_made else tmp_path / "other")
@@ -566,3 +566,27 @@ def test_nodes_need_not_write_where_another_user_has_asked_them_to_stop(tmp_path
     (tmp_path / "leases/_stop").mkdir(parents=True)
     monkeypatch.setattr(os, "access", lambda path, *_, **__: "_stop" not in path)
     assert not run(FilesystemMailbox(tmp_path).cautions())
+
+
+def test_a_mailbox_that_another_process_made_below_the_mount_point_is_not_used(
+    tmp_path, monkeypatch
+):
+    def on_share(real):
+        def status(path, **options):
+            found = list(real(path, **options))
+            found[2] += is_mounted and str(path).startswith(str(root))  # st_dev
+            return os.stat_result(found)
+
+        return status
+
+    root, is_mounted = tmp_path / "run", True
+    monkeypatch.setattr(os, "stat", on_share(os.stat))
+    monkeypatch.setattr(os, "lstat", on_share(os.lstat))
+    mailbox = FilesystemMailbox(root)
+    run(mailbox.put_if_absent("a/key", b"shared"))
+    root.rename(tmp_path / "away")
+    is_mounted = False
+    run(FilesystemMailbox(root).put_if_absent("a/key", b"local"))
+    assert_unavailable(mailbox)
+    is_mounted = True
+    assert run(mailbox.put_if_absent("new/key", b""))

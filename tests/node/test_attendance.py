@@ -17,12 +17,14 @@ from gradientmail.events import (
     DeltasParallel,
     LearnerMissing,
     ParametersStandStill,
+    RoundSeen,
     RoundWaits,
     SnapshotPublished,
     TookOver,
     TrainsAlone,
 )
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
+from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode, train_together
 from gradientmail.watching.participation import ALONE, Attendance, Waiting, explain_silence
@@ -584,3 +586,56 @@ def test_followers_wait_while_the_closer_downloads_all_deltas() -> None:
         await asyncio.gather(*(node.kill() for node in nodes))
 
     run_virtual(main, limit_seconds=4000)
+
+
+def test_one_slow_upload_does_not_delay_the_takeover_of_a_run_that_knows_its_pace() -> None:
+    class Hiccup(WrappedMailbox):
+        async def around(self, call, act):
+            if call.operation == "put_if_absent" and "blobs/snapshots/0000000008/" in call.key:
+                await asyncio.sleep(25)
+            return await act()
+
+    async def main() -> None:
+        node = World(DiLoCo(sync_every=8, fragments=8)).node("a", wrap=Hiccup)
+        await node.join()
+        while node.learner.rounds_seen < 8:
+            await node.train(1)
+        assert node.node.watch.takeover_seconds() < 60
+        assert node.node.patience() >= 150
+        await node.kill()
+
+    run_virtual(main, limit_seconds=2000)
+
+
+def test_the_first_rounds_wait_for_a_follower_that_still_downloads_a_commit() -> None:
+    class Slow(WrappedMailbox):
+        """The commits of fragment 0 take 20 s in either direction."""
+
+        async def around(self, call, act):
+            if call.key.startswith("blobs/rounds/0000000000/") and call.operation != "delete":
+                await asyncio.sleep(20)
+            return await act()
+
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=16, fragments=8))
+        nodes = [world.node(name, wrap=Slow, poll=1, lease_timeout=120) for name in "ab"]
+        await asyncio.gather(*(node.join() for node in nodes))
+        await asyncio.gather(*(node.train(80) for node in nodes))
+        assert [len(one.learners) for one in happened(nodes[0], RoundSeen)[:4]] == [2] * 4
+        await asyncio.gather(*(node.kill() for node in nodes))
+
+    run_virtual(main, limit_seconds=2000)
+
+
+def test_a_delta_that_compresses_to_nothing_does_not_delay_a_takeover() -> None:
+    async def main() -> None:
+        model, link = torch.nn.ParameterDict({"w": torch.zeros(10**5)}), Connection(0.05)
+        world, still = World(DiLoCo(4, 1)), lambda *_: None
+        node = world.node("a", model=model, change=still, compressed=True, connection=link)
+        await node.join()
+        await node.train(4)
+        await asyncio.sleep(1)
+        assert node.node.watch.takeover_seconds() < 15
+        await node.kill()
+
+    run_virtual(main, limit_seconds=2000)

@@ -3,10 +3,11 @@
 import asyncio
 
 import pytest
-from tests.node.worlds import World
+from tests.node.worlds import World, happened
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.errors import ProtocolError
+from gradientmail.errors import LearnerReplaced, ProtocolError
+from gradientmail.events import MailboxCaution
 from gradientmail.testing.virtual_time import run_virtual
 
 
@@ -40,7 +41,7 @@ def test_the_old_nodes_stop_and_leave_the_new_run_alone(pause, late) -> None:
     run_virtual(main, limit_seconds=5000)
 
 
-def test_a_node_whose_run_is_merely_gone_trains_on() -> None:
+def test_a_node_whose_run_is_merely_gone_warns_and_trains_on() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2))
         node = world.node("a")
@@ -50,6 +51,91 @@ def test_a_node_whose_run_is_merely_gone_trains_on() -> None:
         await wipe(world)
         await node.train(200)
         assert node.learner.rounds_seen > 50
+        (told,) = happened(node, MailboxCaution)
+        assert "manifest.json is gone" in str(told)
         await node.close()
+
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_a_young_follower_whose_id_the_new_run_reuses_stops_when_the_folder_is_back() -> None:
+    async def main() -> None:
+        world, slow = (
+            World(DiLoCo(sync_every=4, fragments=2)),
+            {"lease_every": 60, "lease_timeout": 120},
+        )
+        closer, old, new = (world.node(name, **slow) for name in "abb")
+        await closer.join()
+        await old.join()
+        await asyncio.gather(closer.train(4), old.train(4))
+        await closer.kill()
+        old.mailbox.connected = False  # a deleted folder is an outage
+        await wipe(world)
+        await new.join()
+        await asyncio.sleep(7)
+        old.mailbox.connected = True
+        with pytest.raises((LearnerReplaced, ProtocolError)):
+            await old.train(15)
+        await old.kill()
+        await new.close()
+
+    run_virtual(main, limit_seconds=5000)
+
+
+async def follower_sleeps_through_a_new_run(new_steps):
+    """A follower of 20 rounds, which is cut off while another run takes its run's place."""
+    world, slow = (
+        World(DiLoCo(sync_every=4, fragments=2)),
+        {"lease_every": 999, "lease_timeout": 9999},
+    )
+    closer, old, new = (world.node(name, **slow) for name in "abc")
+    await closer.join()
+    await asyncio.sleep(1)
+    await old.join()
+    await asyncio.gather(closer.train(40), old.train(40))
+    await asyncio.sleep(1)
+    await closer.kill()
+    old.mailbox.connected = False
+    await wipe(world)
+    await new.join()
+    await new.train(new_steps)
+    await new.close()
+    return world, old
+
+
+@pytest.mark.parametrize("new_steps", [10, 80])
+def test_an_old_follower_neither_sweeps_the_new_run_nor_loads_its_commits(new_steps) -> None:
+    async def main() -> None:
+        world, old = await follower_sleeps_through_a_new_run(new_steps)
+        before, seen = await world.archive.list("blobs/rounds/"), old.node.watch.next_round
+        old.mailbox.connected = True
+        await asyncio.sleep(100)
+        assert await world.archive.list("blobs/rounds/") == before
+        assert all(one.record.round < seen for one in old.handoff.arrivals)
+        assert "another run" in str(old.handoff.failure)
+        assert not await world.archive.list("leases/")
+        await old.kill()
+
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_an_old_node_whose_id_the_new_run_reuses_takes_its_snapshots_back() -> None:
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        closer, old, new = (world.node(name) for name in "abb")
+        await closer.join()
+        await old.join()
+        await asyncio.gather(closer.train(20), old.train(20))
+        await asyncio.sleep(1)
+        await closer.kill()
+        await wipe(world)
+        await new.join()
+        with pytest.raises(ProtocolError, match="another run"):
+            await old.train(100)
+        await asyncio.sleep(10)
+        assert not await world.archive.list("snapshots/")
+        await old.kill()
+        await new.train(8)
+        await new.close()
 
     run_virtual(main, limit_seconds=5000)

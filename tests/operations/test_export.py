@@ -287,14 +287,16 @@ def test_an_export_names_the_statistics_that_it_copies(tmp_path, capsys):
     assert "statistics (1.running_mean, 1.running_var)" in capsys.readouterr().err
 
 
-def test_sigterm_leaves_no_unfinished_files(run, tmp_path):
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_leaves_no_unfinished_files(run, tmp_path, number):
     program = (
         "import signal, sys; from gradientmail.commands import main;"
         "from gradientmail.operations.safetensors_file import Writer;"
-        "Writer.finish = lambda _: signal.raise_signal(signal.SIGTERM); main(sys.argv[1:])"
+        f"signal.signal({number}, signal.SIG_DFL);"
+        f"Writer.finish = lambda _: signal.raise_signal({number}); main(sys.argv[1:])"
     )
     command = [sys.executable, "-c", program, "export", str(run), str(tmp_path / "out")]
-    assert subprocess.run(command, check=False).returncode == 128 + signal.SIGTERM
+    assert subprocess.run(command, check=False).returncode == 128 + number
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
 
 
@@ -312,3 +314,44 @@ def test_the_layouts_of_diffusers_and_sentence_transformers_are_kept(run, tmp_pa
     save_file(net().state_dict(), like / "diffusion_pytorch_model.safetensors")
     assert main(["export", str(run), str(out), "--like", str(like)]) == 0
     assert {str(path.relative_to(out)) for path in out.rglob("*.*")} == names
+
+
+def test_an_export_does_not_destroy_frozen_tensors_that_have_other_names_on_disk(tmp_path):
+    run, file = partly_frozen(tmp_path), tmp_path / "base/model.safetensors"
+    save_file({f"{name}_": value.clone() for name, value in load_file(file).items()}, file)
+    assert main(["export", run, str(file.parent)]) == 2
+
+
+def test_an_export_does_not_hide_behind_an_old_adapter(run, tmp_path, capsys):
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out/adapter_config.json").write_text("{}")
+    assert main(["export", str(run), str(tmp_path / "out")]) == 2
+    assert "--like" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("name", "warns"),
+    [("lstm.weight_ih_l0", True), ("vit.pos_embed", True), ("attention.bias", False)],
+)
+def test_frozen_weights_are_told_from_masks_by_name(tmp_path, capsys, name, warns):
+    model, (part, _, own) = net(), name.partition(".")
+    model.add_module(part, torch.nn.Module())
+    model.get_submodule(part).register_buffer(own, torch.rand(3, 3))
+    gm.Session(model, tmp_path / "run", callbacks=(), **QUICK).close()
+    assert main(["export", str(tmp_path / "run"), str(tmp_path / "out")]) == 0
+    assert (name in capsys.readouterr().err) == warns
+
+
+def test_an_export_of_a_part_does_not_replace_the_whole_model(run, tmp_path):
+    file = tmp_path / "model.safetensors"
+    head = {f"head.{name}": value for name, value in net().state_dict().items()}
+    save_file(head | {"body.weight": torch.ones(2)}, file)
+    assert main(["export", str(run), str(file)]) == 2
+    assert "body.weight" in load_file(file)
+
+
+def test_two_dots_after_a_link_in_the_target(run, tmp_path):
+    (tmp_path / "far/me").mkdir(parents=True)
+    (tmp_path / "link").symlink_to(tmp_path / "far/me")
+    assert main(["export", str(run), f"{tmp_path}/link/../out"]) == 0
+    assert sorted(path.name for path in (tmp_path / "far").iterdir()) == ["me", "out"]

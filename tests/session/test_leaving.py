@@ -1117,3 +1117,24 @@ def test_a_users_thread_with_our_name_leaves_before_its_block_ends() -> None:
     thread.start()
     thread.join()
     assert threads.get(events.Closed) is thread
+
+
+def test_a_saved_state_is_not_said_to_hold_steps_that_commits_have_replaced() -> None:
+    box, heard, algorithm = gm.MemoryMailbox(), Events(), gm.DiLoCo(100, fragments=2)
+    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
+        session.step(samples=1)
+        session._host.learner.missed[0] = 1
+        session.state_dict()
+    (told,) = heard.of(events.NothingShared)
+    assert "load_state_dict" not in str(told)
+
+
+def test_restored_steps_that_no_round_takes_are_reported() -> None:
+    box, heard, algorithm = gm.MemoryMailbox(), Events(), gm.DiLoCo(100, fragments=2)
+    with gm.Session(net(), box, algorithm=algorithm, **QUICK) as session:
+        for _ in range(9):
+            session.step(samples=1)
+        state = session.state_dict()
+    with gm.Session(net(), box, callbacks=[heard], **QUICK) as session:
+        session.load_state_dict(state)
+    assert [(one.steps, one.of) for one in heard.of(events.StepsDropped)] == [(9, 9)]

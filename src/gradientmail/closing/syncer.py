@@ -112,6 +112,8 @@ class Syncer:
                 return
             self._claim = (number, attempt)
             if number > 0:
+                if not await self._watch.confirm_run(doubted=True):
+                    return  # the sweep would delete the payloads of the run that replaced this one
                 # A predecessor may have died between a commit and the end of its sweep.
                 await sweep_thoroughly(
                     self._node.exchange, number - 1, len(self._node.run.fragments)
@@ -205,8 +207,9 @@ class Syncer:
 
     async def _confirm_run(self, number: int, claim: int) -> None:
         """Make sure that the commit does not go into a new run that has replaced this one."""
-        if self._watch.confirm_run is not None:
-            await self._watch.confirm_run(not await self._node.exchange.has_claim(number, claim))
+        await self._watch.confirm_run(
+            doubted=not await self._node.exchange.has_claim(number, claim)
+        )
 
     def _is_beginning(self, number: int) -> bool:
         """Whether the run has too few timing estimates to compute the regular grace."""
@@ -223,8 +226,10 @@ class Syncer:
         # A leaving learner publishes early, before the others poll for the round's snapshots.
         is_final = any(record.final for record in collector.accepted.values())
         longest = partial(first_grace_seconds, gap=gap, poll_interval=poll_interval)
+        # A follower may still be downloading a commit, which takes no longer than making it did.
+        download = max(self._syncs, default=0.0)
         if self._is_beginning(number):
-            return longest(collector.step_seconds())
+            return longest(collector.step_seconds()) + download
         known = map(self._watch.progress.history.get, range(number - RECENT, number))
         quorums = [record.quorum_seconds for record in known if record is not None]
         estimates = replace(
@@ -238,7 +243,7 @@ class Syncer:
         if (is_final or is_thorough) and self._awaits_regular(collector):
             # Use the shortest step time, because longer ones may include a pause for an evaluation.
             steps = filter(None, (estimates.step, *collector.step_times()))
-            return max(longest(min(steps, default=None)), least)
+            return max(longest(min(steps, default=None)) + download, least)
         if is_final:
             # A learner is waiting to leave, and no missing learner was in the last two rounds.
             return least

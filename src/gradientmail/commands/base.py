@@ -212,7 +212,7 @@ def check_writable(folder: Path) -> None:
         raise OSError(errno.ENOTDIR, "not a folder", str(nearest))
     if not os.access(nearest, os.W_OK, effective_ids=os.access in os.supports_effective_ids):
         raise OSError(errno.EACCES, "this user cannot write there: choose another", str(nearest))
-    probe = Path(tempfile.mkdtemp(prefix=".gradientmail-", dir=nearest))
+    probe = Path(tempfile.mkdtemp(prefix=".gradientmail-", dir=nearest.resolve()))
     try:
         (probe / "old").touch()
         try:

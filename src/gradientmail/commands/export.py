@@ -48,7 +48,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Write the files, print a summary, and return the exit status."""
     exchange, opened = open_run(arguments.url)
     check_writable(arguments.out if arguments.out.is_dir() else arguments.out.parent)
-    with _unwinding_on_sigterm():
+    with _unwinding_on(signal.SIGTERM), _unwinding_on(signal.SIGHUP):
         found = complete(
             export(exchange, opened, arguments.out, number=arguments.round, like=arguments.like)
         )
@@ -63,19 +63,19 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 @contextmanager
-def _unwinding_on_sigterm() -> Generator[None]:
-    """Turn the first SIGTERM into ``SystemExit``, so that the unfinished files are removed."""
+def _unwinding_on(number: int) -> Generator[None]:
+    """Turn the first such signal into ``SystemExit``, so that the unfinished files are removed."""
 
-    def leave(number: int, _frame: object) -> None:
+    def leave(*_: object) -> None:
         signal.signal(number, signal.SIG_DFL)
         sys.exit(128 + number)
 
     is_main = threading.current_thread() is threading.main_thread()
-    if not is_main or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+    if not is_main or signal.getsignal(number) != signal.SIG_DFL:
         yield
         return
-    signal.signal(signal.SIGTERM, leave)
+    signal.signal(number, leave)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.signal(number, signal.SIG_DFL)

@@ -41,8 +41,8 @@ def samples_in(batch: object) -> int:
     A pair of images and one mapping of targets for each, as in detection, counts its images.
     """
     match batch:
-        case [[*images], [Mapping(), *others]] if len(images) == 1 + len(others):
-            return len(images)
+        case [[Tensor(ndim=3), *images], [Mapping(), *targets]] if len(images) == len(targets):
+            return 1 + len(images)
         case _:
             pass
     for length in _lengths(batch):

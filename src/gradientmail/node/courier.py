@@ -24,9 +24,10 @@ from gradientmail.exchange.records import Metrics, RoundRecord, SnapshotRecord, 
 from gradientmail.exchange.sealing import Payload, Sealed, Sealing
 from gradientmail.handoff import Arrival, Handoff, Outgoing, Version
 from gradientmail.node.deltas import Delta, make_delta
-from gradientmail.node.joining import SLOWEST_UPLOAD, rounds_held
+from gradientmail.node.joining import rounds_held
 from gradientmail.node.origins import Origins
 from gradientmail.node.snapshot_buffers import Blanks
+from gradientmail.node.transfers import Transfers
 from gradientmail.node.versions import Versions
 from gradientmail.run import payload_arrays
 from gradientmail.runtime.clock import Signal, wait_any, wait_or_sleep
@@ -40,11 +41,6 @@ FIRST_SUMMARY_SECONDS, SUMMARY_SECONDS = 5.0, 60.0
 """The first and the longest interval between progress reports, in seconds."""
 SAMPLED = 32
 """A progress report is computed from this many learners at most."""
-UPLOADS = 6
-"""Before a commit, a node may upload this many times the bytes of a delta, or more if deltas are
-small: two deltas, the parameters, and the outer state."""
-SLOW_SECONDS = 100.0
-"""An upload of any size may take this many seconds without an outage."""
 REPLACEMENTS = 4
 """A node tries this many times to replace an unusable snapshot of its own in the mailbox. There is
 a limit because a store may ignore deletes."""
@@ -82,8 +78,7 @@ class Courier:
         self._last_published = self._paged_in = -1
         self._upload_seconds = 0.0
         """The duration of the last upload; infinite while the first is under way."""
-        self._round_uploads: dict[int, float] = {}
-        """By fragment, the seconds that a round's transfers may take, by its last upload."""
+        self.transfers = Transfers(node.run.fragments)
         self._turn = Turn(node.watch.poll_interval)
         self._snapshot = (-1, 0.0)
         """The round and start time of the last snapshot taken from the outbox."""
@@ -325,23 +320,20 @@ class Courier:
     async def _store_timed(self, sealed: Sealed, fragment: int) -> Payload:
         """Upload a delta, and update the figures that depend on its duration."""
         began, self._upload_seconds = self._node.clock.now(), self._upload_seconds or math.inf
-        size, known, part = sealed.ref.size, self._round_uploads, self._node.run.fragments[fragment]
-        total = max(UPLOADS * size, 3 * size + part.theta.nbytes + part.outer.nbytes)
-        slowest = size / SLOWEST_UPLOAD
-        self._expect_transfers(max(self._node.watch.transfer_seconds, known.get(fragment, slowest)))
+        self.transfers.begin(fragment, sealed.ref.size)
+        self._share_transfers()
         try:
             payload = await self._node.exchange.store(sealed)
             self._upload_seconds = self._node.clock.now() - began
-            total += size * max(len(self._node.watch.roster.present) - 2, 0)  # a closer's downloads
-            most = max(total / SLOWEST_UPLOAD, UPLOADS * SLOW_SECONDS)
-            # An outage lengthens an upload too, so the estimate is capped.
-            known[fragment] = min(self._upload_seconds * total / size, most)
+            learners = len(self._node.watch.roster.present)
+            self.transfers.measured(fragment, sealed.ref.size, self._upload_seconds, learners)
         finally:
-            self._expect_transfers(max(known.values(), default=0.0))
+            self.transfers.end()
+            self._share_transfers()
         return payload
 
-    def _expect_transfers(self, seconds: float) -> None:
-        self._node.watch.transfer_seconds = seconds
+    def _share_transfers(self) -> None:
+        self._node.watch.transfer_seconds = self.transfers.likely
         self._handoff.takeover_seconds = self._node.watch.takeover_seconds()
 
     async def _put_record(
@@ -453,6 +445,8 @@ class Courier:
         for record in self._fresh():
             if self._node.watch.progress.newest(record.fragment) is not record:
                 continue  # superseded during an earlier fetch; the new commit wakes this task again
+            if not await self._node.watch.confirm_run():
+                return
             try:
                 payload = await self._versions.theta(record)
             except PayloadCorrupt as error:  # keep only the text: the traceback holds the payload

@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from random import Random
 from typing import Any, cast
 
@@ -300,7 +299,8 @@ class Node:
         )
         self.watch.always_parallel = run.always_parallel
         self.watch.gap = -(-run.algorithm.sync_every // len(run.fragments))
-        self.watch.confirm_run = partial(self._confirm_run, RunIdentity(self.exchange, manifest))
+        self.watch.identity = RunIdentity(self.exchange, manifest, self._announce)
+        self.watch.identity.on_replaced = self._on_replaced
         self.watch.stops.in_flight = run.algorithm.in_flight
         progress, downloads = self.watch.progress, dict[int, Download]()
         reports = self._start(
@@ -384,7 +384,8 @@ class Node:
 
     def patience(self) -> float:
         """Seconds that a leaving learner waits for the next commit. Safe on any thread."""
-        return self.settings.lease_timeout + self._handoff.takeover_seconds
+        transfers = 0.0 if self.courier is None else self.courier.transfers.at_most
+        return self.settings.lease_timeout + max(self._handoff.takeover_seconds, transfers)
 
     async def leave(self, *, patience: float, finish: bool) -> None:
         """Stop all tasks and delete the lease, within ``patience`` seconds.
@@ -457,8 +458,7 @@ class Node:
             self._lease_due.clear()
             try:
                 held = await self._lease.renew()
-                confirm = self.watch.confirm_run if self.watch is not None else None
-                if held and confirm and not await confirm(self._lease.had_vanished):
+                if await self._left_replaced_run(doubted=self._lease.had_vanished or not held):
                     return
             except Exception as error:
                 # Retry soon: after another ``lease_every`` the lease might have expired.
@@ -499,16 +499,21 @@ class Node:
         """
         self._lease_due.set()
 
-    async def _confirm_run(self, identity: RunIdentity, vanished: bool) -> bool:
-        """Whether the mailbox still holds this node's run. If it holds another, stop the node."""
-        if not await identity.is_replaced(vanished=vanished):
-            return True
+    def _on_replaced(self) -> None:
+        """Write nothing more: the mailbox holds another run. The lease's task then cleans up."""
         self._fall_silent()
         self._handoff.fail(ProtocolError(REPLACED))
-        own = f"/{self.settings.learner}.json"  # the new run would merge these snapshots
-        keys = await self.exchange.keys(layout.SNAPSHOTS)
-        await self.exchange.delete(key for key in keys if key.endswith(own))
-        return False
+        self.check_lease()
+
+    async def _left_replaced_run(self, *, doubted: bool) -> bool:
+        """If another run has replaced this node's, remove what that run would take for its own."""
+        watch = self.watch
+        if watch is None or await watch.confirm_run(doubted=doubted):
+            return False
+        rounds = range(watch.next_round, self._handoff.publishing + 1)
+        await self.exchange.delete(layout.snapshot_key(n, self.settings.learner) for n in rounds)
+        await self._lease.release()
+        return True
 
     def _fall_silent(self) -> None:
         if self.courier is not None:
@@ -536,6 +541,9 @@ class Node:
         answered = self._retrying.answered
         if self.watch is not None:
             self.watch.note_outage(delay)
+        # The folder may have been deleted. A new run's beat 1 of this id would look like ours.
+        if self._lease.beat == 1:
+            self.check_lease()
         event = StoreUnavailable(
             operation=operation, error=str(error), retry_seconds=delay, answered=answered
         )

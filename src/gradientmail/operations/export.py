@@ -62,7 +62,7 @@ async def export(
     tensors += [one.tensor for one in source.untrained]
     files = {out.name: tensors} if is_file else _shards(source.stem, tensors)
     nearest = next(one for one in (folder, *folder.absolute().parents) if one.exists())
-    staging = Path(tempfile.mkdtemp(prefix=".gradientmail-export-", dir=nearest))
+    staging = Path(tempfile.mkdtemp(prefix=".gradientmail-export-", dir=nearest.resolve()))
     try:
         await _write_tensors(staging, files, commits, source)
         if not is_file:
@@ -85,6 +85,11 @@ def _check_target(out: Path, folder: Path, like: Path | None) -> None:
         raise ValueError(f"{out} is a folder with the name of a file: choose another name")
     if out == folder and out.suffix in WEIGHTS:
         raise ValueError(f"export writes safetensors: name the file {out.stem}.safetensors")
+    if like is None and out == folder and (out / "adapter_config.json").exists():
+        raise ValueError(
+            f"{out} holds an adapter, which PEFT would load instead of the export. Export into "
+            "another folder, and pass this one as --like"
+        )
     if like is not None and like.resolve() == folder.resolve():
         raise ValueError(f"the export would overwrite the model in {like}: choose another folder")
 

@@ -34,6 +34,10 @@ DIFFUSERS = "diffusion_pytorch_model"
 """The name of diffusers' files of weights, without a suffix."""
 INNER_FILES = ("additional_chat_templates/*", "[0-9]_*/*.json")
 """Files in subfolders that belong to a model: chat templates, modules of sentence-transformers."""
+WEIGHT = re.compile(r"(^|\.)(weight|bias)\w*$|(^|\.)[a-z]\w*_(embed|embedding|proj|token|weight)$")
+"""Matches the usual names of parameters. A manifest does not tell them from constant tables."""
+MASK = re.compile(r"\b(attn|attention)\.(masked_)?bias$")
+"""Matches the names of causal masks, which models rebuild when they load."""
 WAY_OUT = "Check the folder, or load the run with gm.align and call save_pretrained"
 
 
@@ -92,25 +96,27 @@ def without_folder(manifest: Manifest, replaced: Iterable[Path]) -> ModelFolder:
 
     Raises ``ValueError`` if the files hold tensors of the run's model that the export lacks.
     """
-    stored: set[str] = set()
+    counts: dict[str, int] = {}
     for path in replaced:
         with suppress(ProtocolError, OSError):  # a damaged file may be replaced
-            stored.update(one.tensor.name for one in tensors_in(path))
+            counts.update((x.tensor.name, math.prod(x.tensor.shape)) for x in tensors_in(path))
     frozen = {name for name, _ in manifest.untrained}
     names = [*(spec.name for spec in manifest.schema), *sorted(frozen)]
-    renamed = _as_stored({name: name for name in names}, stored)
-    exported = {renamed[spec.name] for spec in manifest.schema}
-    lost = stored & {renamed[name] for name in frozen}
-    if lost or stored & exported:
-        lost.update(name for name in stored - exported if name.endswith(STATISTICS))
+    renamed = _as_stored({name: name for name in names}, counts)
+    others = counts.keys() - {renamed[spec.name] for spec in manifest.schema}
+    lost = others & {renamed[name] for name in frozen}
+    # The manifest may not list a tensor, or transformers may store it under another name.
+    may_be_ours = frozen or len(others) < len(counts)
+    if may_be_ours and sum(counts.values()) > sum(spec.count for spec in manifest.schema):
+        lost = others
     if lost:
         raise ValueError(
             f"the export would delete tensors that the run does not hold: "
             f"{shown_names(sorted(lost))}. Export into another folder, and pass this one as --like"
         )
-    if missing := _missing(frozen, ()):
+    if missing := sorted(name for name in frozen if WEIGHT.search(name) and not MASK.search(name)):
         lack = f"the export lacks the untrained {shown_names(missing)}"
-        return ModelFolder(warnings=[f"{lack}; --like MODEL_FOLDER makes it a model that loads"])
+        return ModelFolder(warnings=[f"{lack}; --like MODEL_FOLDER copies such tensors"])
     return ModelFolder()
 
 
@@ -137,7 +143,7 @@ def _warning(folder: Path, rest: Collection[str], frozen: set[str], stale: set[s
         )
     # A stored tensor with an unknown name may be a missing one that transformers renames.
     all_known = all(name in frozen or name.endswith(STATISTICS) for name in rest)
-    if all_known and (missing := _missing(frozen, rest)):
+    if all_known and (missing := [one for one in _missing(frozen, rest) if not MASK.search(one)]):
         return f"{folder} lacks the untrained {shown_names(missing)}, so the export does too"
     return ""
 

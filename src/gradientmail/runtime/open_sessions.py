@@ -55,7 +55,11 @@ def mailbox_at(address: object) -> object | None:
     """The store that an open session has opened for ``address``; None if there is none."""
     with _lock:
         pairs = [one.opened_at for one in _sessions.values() if one.opened_at is not None]
-    return next((store for given, store in pairs if given == address), None)
+    return next((store for given, store in pairs if _text(given) == _text(address)), None)
+
+
+def _text(address: object) -> object:
+    return os.fspath(address) if isinstance(address, os.PathLike) else address
 
 
 def is_in_use(store: object) -> bool:

@@ -115,19 +115,17 @@ class Checkpoint:
         counts, fragments = self.learner.counts(), len(self.run.fragments)
         steps = counts.local_step - self.learner.resumed_at
         left = sum(one >= steps for one in counts.steps) if reached else fragments
-        saved = self.learner.saved_at == counts.local_step
+        is_whole = not (any(self.learner.missed) or self.learner.was_repaired)
+        saved = is_whole and self.learner.saved_at == counts.local_step
+        if self.learner.resumed_at and (event := self._unpublished(counts.local_step, saved=saved)):
+            return event  # it counts the restored steps too
         if not (steps and left) and not unseen:
             if self.run.algorithm.flush_on_close:
                 return self.unflushed()
             last = counts.since_published
             if steps / 2 < last <= steps:
                 return StepsDropped(learner=self.name, steps=last, of=steps, saved=saved)
-            if sum(counts.steps) > UNFLUSHED_SHARE * steps * fragments > 0:
-                most = max(counts.steps)
-                return StepsDropped(
-                    learner=self.name, steps=most, of=steps, cause="unflushed", saved=saved
-                )
-            return None
+            return self._unpublished(steps, saved=saved)
         every = -(-self.run.algorithm.sync_every // fragments)
         return NothingShared(
             learner=self.name,
@@ -139,6 +137,17 @@ class Checkpoint:
             repaired=self.learner.was_repaired,
             saved=saved and not self.run.algorithm.flush_on_close,
         )
+
+    def _unpublished(self, of: int, *, saved: bool) -> StepsDropped | None:
+        """Return a warning if a run has no flush, and many of ``of`` steps are in no round."""
+        left = self.learner.counts().steps
+        if (
+            self.run.algorithm.flush_on_close
+            or not sum(left) > UNFLUSHED_SHARE * of * len(left) > 0
+        ):
+            return None
+        most = min(max(left), of)
+        return StepsDropped(learner=self.name, steps=most, of=of, cause="unflushed", saved=saved)
 
     def unflushed(self, *, gave_up: bool = False) -> StepsDropped | None:
         """Return a warning if many of the session's steps are in no round despite its flush.

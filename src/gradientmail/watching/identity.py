@@ -1,13 +1,15 @@
 """Notices that a run was deleted, and that another one was created in its place.
 
 Records do not name their run, so a surviving node would write its rounds into the new run. The
-manifest tells the runs apart, but it is large. So a node reads it again only after one of its own
-objects has vanished.
+manifest tells the runs apart, but it is large. So a node reads it again only if it has a reason:
+one of its objects has vanished, it was suspended or cut off, or it takes over the closing.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 
 from gradientmail.errors import ProtocolError
+from gradientmail.events import Event, MailboxCaution
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Manifest
 
@@ -15,27 +17,43 @@ REPLACED = (
     "this session's run was deleted, and another run was created in its place. The session "
     "publishes nothing more, and the model keeps its parameters: save them if you need them"
 )
+GONE = MailboxCaution(
+    subject="damage",
+    detail="the run's manifest.json is gone, so nobody can join or load what this node trains",
+    advice="put it back from a copy, or save the model after this session and begin a new run from "
+    "it. If the run was deleted on purpose, stop this node",
+)
 
 
 class RunIdentity:
     """Compares the mailbox's run with the one that this node joined. Used on the loop's thread."""
 
-    def __init__(self, exchange: Exchange, manifest: Manifest) -> None:
+    def __init__(
+        self, exchange: Exchange, manifest: Manifest, announce: Callable[[Event], None]
+    ) -> None:
         self._exchange, self._joined = exchange, _identity(manifest)
-        self._in_doubt = False
+        self._announce = announce
+        self._in_doubt = self._was_gone = False
+        self.on_replaced: Callable[[], None] = lambda: None
+        """Called whenever a check finds another run."""
 
-    async def is_replaced(self, *, vanished: bool) -> bool:
-        """Whether the mailbox holds another run. ``vanished``: an object of this node is gone.
+    async def confirm(self, *, doubted: bool) -> bool:
+        """Return False if the mailbox holds another run. It is read only if there is a doubt.
 
         While the manifest is missing or unreadable, the node goes on, and each call reads it again.
         """
-        self._in_doubt |= vanished
+        self._in_doubt |= doubted
+        if not self._in_doubt:
+            return True
         with suppress(ProtocolError):
-            if self._in_doubt and (found := await self._exchange.manifest()) is not None:
-                if _identity(found) != self._joined:
-                    return True
-                self._in_doubt = False
-        return False
+            found = await self._exchange.manifest()
+            if found is None and not self._was_gone:
+                self._announce(GONE)
+            if found is not None and _identity(found) != self._joined:
+                self.on_replaced()
+                return False
+            self._in_doubt = self._was_gone = found is None
+        return True
 
 
 def _identity(manifest: Manifest) -> object:

@@ -8,7 +8,7 @@ lists leases every other round, or more often if that is needed to notice dead l
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from gradientmail.errors import ProtocolError
 from gradientmail.events import (
@@ -21,6 +21,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Estimates, RoundRecord
 from gradientmail.runtime.clock import Clock, Flag, Signal, wait_or_sleep
+from gradientmail.watching.identity import RunIdentity
 from gradientmail.watching.pace import mean_loss
 from gradientmail.watching.participation import ALONE, Attendance
 from gradientmail.watching.progress import Progress
@@ -56,9 +57,10 @@ class Watch:
     """This learner's seconds per step, known before the first record; set by the courier."""
     transfer_seconds = 0.0
     """Seconds that a round's transfers may take on this node's link; set by the courier."""
-    confirm_run: Callable[[bool], Awaitable[bool]] | None = None
-    """Stops the node if its run was replaced; set by the node. The argument says whether one of
-    this node's objects has vanished."""
+    identity: RunIdentity | None = None
+    """Set by the node."""
+    _was_away = False
+    """Whether this process was suspended or cut off since it last confirmed its run."""
     _woke = (0.0, 0.0)
     """When this process last woke from a suspension, and the seconds that it lasted."""
     _poll_began = 0.0
@@ -87,7 +89,7 @@ class Watch:
         """
         self._exchange = exchange
         self._clock = clock
-        self._learner = learner
+        self._learner, self._fragments = learner, fragments
         self.poll_interval = poll_interval
         self._lease_every, self._lease_timeout = lease_every, lease_timeout
         self._announce = announce
@@ -142,11 +144,13 @@ class Watch:
         """Seconds that a follower waits for a record; at least ``overdue_seconds``.
 
         The wait also covers a round that needs a whole gap to reach its quorum, and then stays open
-        for the longest grace. On a slow link, it covers the closer's transfers, too.
+        for the longest grace. Until every fragment's round has been timed, it also covers the
+        closer's transfers on a slow link.
         """
         step = max(self.estimates.step or 0.0, self.own_step_seconds)
         grace = first_grace_seconds(step, gap=self.gap, poll_interval=self.poll_interval)
-        closing = max(self._usual_seconds(), self.transfer_seconds)
+        is_untimed = self.next_round <= self._fragments
+        closing = max(self._usual_seconds(), self.transfer_seconds if is_untimed else 0.0)
         return max(self.overdue_seconds(), closing + 2 * grace)
 
     def _usual_seconds(self) -> float:
@@ -196,6 +200,11 @@ class Watch:
         self.snapshots[number] = {} if mine is None else {self._learner: mine}
 
     # Reading the mailbox
+
+    async def confirm_run(self, *, doubted: bool = False) -> bool:
+        """Return False if another run has replaced this node's, which also stops the node."""
+        doubted, self._was_away = doubted or self._was_away, False
+        return self.identity is None or await self.identity.confirm(doubted=doubted)
 
     async def refresh_leases(self) -> None:
         """List the leases now and report the learners that came and went."""
@@ -248,11 +257,12 @@ class Watch:
             pause, began = self._pause(), self._clock.wall() or 0.0
             await wait_or_sleep(self._clock, pause, poke)
             if (over := (self._clock.wall() or 0.0) - began - pause) > STILL_SECONDS:
-                self._woke = self._clock.now(), over
+                self._woke, self._was_away = (self._clock.now(), over), True
 
     def note_outage(self, retry_seconds: float) -> None:
         """Note that a call has failed, and is retried after this pause. A brief one is ignored."""
         if retry_seconds > BRIEF_SECONDS:
+            self._was_away = True
             self._cut_off_at = max(self._cut_off_at, self._clock.now() + retry_seconds)
 
     def was_cut_off(self) -> bool:

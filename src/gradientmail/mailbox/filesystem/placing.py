@@ -72,7 +72,7 @@ def _require_renames(source: str) -> None:
             code = errno.EOPNOTSUPP
             raise OSError(code, os.strerror(code), os.path.dirname(source)) from error
         os.mkdir(own)
-        if _take_turn(own, full):
+        if _take_turn(own, full) or not os.path.lexists(inside):  # sshfs fails, but only afterwards
             raise MailboxRefused(
                 f"the mount of {os.path.dirname(source)} has no hard links, and a rename there "
                 "displaces a full folder, so no object can be created only once. With sshfs, "

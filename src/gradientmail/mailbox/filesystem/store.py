@@ -54,6 +54,7 @@ from gradientmail.mailbox.filesystem.permissions import (
     withheld,
 )
 from gradientmail.mailbox.filesystem.placing import TRIES, can_link, discard, link_once, rename_once
+from gradientmail.mailbox.filesystem.presence import Presence
 from gradientmail.mailbox.filesystem.staging import Staging, flush_folder
 from gradientmail.mailbox.filesystem.synchronized import synchronized_cautions
 from gradientmail.mailbox.typos import warn_of_path
@@ -62,8 +63,6 @@ from gradientmail.runtime.buffers import HOST
 URL_AS_PATH = re.compile(r"(s3[an]?|gs|hf|https?|file|memory):/", re.IGNORECASE)
 KNOWN_FOLDERS = 4096
 """A mailbox remembers about this many folders as already flushed, and then forgets them all."""
-WITNESSES = 16
-"""A mailbox remembers up to this many names in its root, by which it recognizes the root."""
 MAX_READ = 2**30
 """One system call reads at most this many bytes, because macOS refuses reads of 2 GiB."""
 
@@ -107,10 +106,9 @@ class FilesystemMailbox:
         self._pool = HOST
         self._known_folders: set[str] = set()
         self._links: bool | None = None
-        self._witnesses: set[str] = set()
-        """Names in the root below which this mailbox has seen objects. They identify the root."""
         existing = _check_way(self.path)
         if not create:
+            self._presence = Presence(self.path)
             try:
                 Path(self.path).stat()  # ``isdir`` would hide a PermissionError
             except FileNotFoundError:
@@ -122,6 +120,7 @@ class FilesystemMailbox:
                 make_root(self.path)
                 with suppress(OSError):  # this user may be unable to read the parent
                     flush_folder(os.path.dirname(self.path))
+            self._presence = Presence(self.path)
             try:
                 self._open_staging()
             except OSError as error:
@@ -178,7 +177,7 @@ class FilesystemMailbox:
             except NotADirectoryError:
                 self._check_root()
                 raise
-            self._witness(key)
+            self._presence.witness(key)
             if created:
                 self._flush_names(path)
             return created
@@ -237,7 +236,7 @@ class FilesystemMailbox:
                 self._check_root()
                 return None
             try:
-                self._witness(key)
+                self._presence.witness(key)
                 return self._read(descriptor, key)
             finally:
                 os.close(descriptor)
@@ -301,7 +300,9 @@ class FilesystemMailbox:
         return folders[::-1]
 
     def _check_folders(self, path: str) -> None:
-        """Refuse a path that leads through a symbolic link below the root."""
+        """Refuse a path that leads through a symbolic link below the root, or past its mount."""
+        if self._presence.is_on_mount:
+            self._check_root()
         for folder in self._folders(path)[1:]:
             try:
                 mode = os.lstat(folder).st_mode
@@ -376,21 +377,16 @@ class FilesystemMailbox:
         self._links = links
         self._staging.clean()
 
-    def _witness(self, key: str) -> None:
-        if len(self._witnesses) < WITNESSES:
-            self._witnesses.add(key.partition("/")[0])
-
     def _check_root(self) -> None:
         """Raise ``MailboxUnavailable`` if the root was deleted or unmounted.
 
         A root without ``.tmp`` may be a bare mount point, even if other programs have put files
         there. If it still holds objects that this mailbox knows, this recreates ``.tmp``.
         """
-        if os.path.isdir(self.path if self._links is None else self._staging.folder):
+        if self._presence.has(self.path if self._links is None else self._staging.folder):
             return
-        with suppress(FileNotFoundError, NotADirectoryError), os.scandir(self.path) as entries:
-            known = [path_of_key(self.path, name) for name in tuple(self._witnesses)]
-            if any(map(os.path.lexists, known)) if known else next(entries, None) is not None:
+        if self._presence.holds_objects():
+            with suppress(FileNotFoundError, NotADirectoryError):
                 self._open_staging()
                 return
         raise MailboxUnavailable(
