@@ -6,10 +6,11 @@ import socket
 import string
 import subprocess
 import sys
+import unicodedata
 from collections.abc import Callable
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from tests.exchange.wire import RUNS, key_of, recorded
 
@@ -80,14 +81,16 @@ def test_ids_come_back(r: int, n: int, learner: str, sha: str, ext: str) -> None
 
 
 @given(name=st.text(max_size=20), learner=ids)
+@example(name="\U0002f800", learner="a")
 def test_names_come_back_or_are_refused(name: str, learner: str) -> None:
+    composed = unicodedata.normalize("NFC", name)
     try:
-        assert layout.unit_key(name) == f"units/{name}"
+        assert layout.unit_key(name) == f"units/{composed}"
     except ValueError:
         with pytest.raises(ValueError, match="barrier name"):
             layout.arrival_key(name, learner)
     else:
-        assert layout.parse_arrival_key(layout.arrival_key(name, learner)) == (name, learner)
+        assert layout.parse_arrival_key(layout.arrival_key(name, learner)) == (composed, learner)
 
 
 def rebuilt(key: str) -> str | None:

@@ -49,5 +49,5 @@ def test_a_refused_upload_does_not_lengthen_the_wait_of_close(monkeypatch):
         assert node.node.patience() < 100
         await node.kill()
 
-    monkeypatch.setattr("gradientmail.node.courier.SLOWEST_UPLOAD", 0.01)
+    monkeypatch.setattr("gradientmail.node.transfers.SLOWEST_UPLOAD", 0.01)
     run_virtual(main, limit_seconds=2000)

@@ -49,6 +49,5 @@ class Transfers:
         self._known[fragment] = estimate(part.delta.nbytes), estimate(size)
 
     def _update(self, least: float) -> None:
-        self.likely, self.at_most = map(
-            max, zip((least, least), *self._known.values(), strict=True)
-        )
+        self.likely = max([least, *(likely for likely, _ in self._known.values())])
+        self.at_most = max([least, *(at_most for _, at_most in self._known.values())])
