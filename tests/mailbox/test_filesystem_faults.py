@@ -590,3 +590,6 @@ def test_a_mailbox_that_another_process_made_below_the_mount_point_is_not_used(
     assert_unavailable(mailbox)
     is_mounted = True
     assert run(mailbox.put_if_absent("new/key", b""))
+    is_mounted = False  # the user moves the run to this disk, and leaves a link
+    root.symlink_to(root.rename(tmp_path / "moved"))
+    assert run(mailbox.put_if_absent("newer/key", b""))

@@ -17,12 +17,14 @@ from gradientmail.events import (
     DeltasParallel,
     LearnerMissing,
     ParametersStandStill,
+    RoundCommitted,
     RoundSeen,
     RoundWaits,
     SnapshotPublished,
     TookOver,
     TrainsAlone,
 )
+from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
@@ -609,11 +611,13 @@ def test_one_slow_upload_does_not_delay_the_takeover_of_a_run_that_knows_its_pac
 
 def test_the_first_rounds_wait_for_a_follower_that_still_downloads_a_commit() -> None:
     class Slow(WrappedMailbox):
-        """The commits of fragment 0 take 20 s in either direction."""
+        """The commits of fragment 0 take 20 s in either direction, and its deltas 10 s."""
 
         async def around(self, call, act):
             if call.key.startswith("blobs/rounds/0000000000/") and call.operation != "delete":
                 await asyncio.sleep(20)
+            elif call.key.startswith("blobs/snapshots/0000000000/") and call.sent:
+                await asyncio.sleep(10)
             return await act()
 
     async def main() -> None:
@@ -639,3 +643,49 @@ def test_a_delta_that_compresses_to_nothing_does_not_delay_a_takeover() -> None:
         await node.kill()
 
     run_virtual(main, limit_seconds=2000)
+
+
+def test_the_slow_round_of_a_large_fragment_is_not_taken_over_in_later_periods() -> None:
+    class Slow(WrappedMailbox):
+        async def around(self, call, act):
+            blob = layout.parse_blob_key(call.key)
+            if blob and blob.kind != "init" and blob.index % 8 == 0 and call.operation != "delete":
+                await asyncio.sleep(10)
+            return await act()
+
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=8, fragments=8, overlap_steps=0, quorum_size=2))
+        models = {name: torch.nn.ParameterList([torch.zeros(2) for _ in range(8)]) for name in "ab"}
+        nodes = [
+            world.node(n, wrap=Slow, poll=0.5, step_seconds=0.1, model=models[n]) for n in "ab"
+        ]
+        await asyncio.gather(*(node.join() for node in nodes))
+        training = asyncio.gather(*(node.train(10**6) for node in nodes))
+        await asyncio.sleep(300)
+        assert nodes[0].node.watch.next_round > 40
+        training.cancel()
+        await asyncio.gather(training, return_exceptions=True)
+        assert [event for node in nodes for event in happened(node, TookOver)] == []
+        await asyncio.gather(*(node.kill() for node in nodes))
+
+    run_virtual(main, limit_seconds=4000)
+
+
+def test_an_outage_during_a_commit_does_not_become_the_grace_of_later_rounds() -> None:
+    class Hangs(WrappedMailbox):
+        async def around(self, call, act):
+            if call.operation == "put_if_absent" and call.key == layout.round_key(0):
+                await asyncio.sleep(100)
+            return await act()
+
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        busy, idle = world.node("busy", wrap=Hangs), world.node("idle", wrap=Hangs)
+        await busy.join()
+        await idle.join()
+        await busy.train(250)
+        graces = [e.grace_seconds for n in (busy, idle) for e in happened(n, RoundCommitted)]
+        assert 0 < max(graces) < 5
+        await asyncio.gather(busy.kill(), idle.kill())
+
+    run_virtual(main, limit_seconds=4000)

@@ -8,6 +8,7 @@ from tests.node.worlds import World, happened
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import LearnerReplaced, ProtocolError
 from gradientmail.events import MailboxCaution
+from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.testing.virtual_time import run_virtual
 
 
@@ -138,4 +139,36 @@ def test_an_old_node_whose_id_the_new_run_reuses_takes_its_snapshots_back() -> N
         await new.train(8)
         await new.close()
 
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_a_follower_that_sleeps_during_a_request_loads_no_commit_of_the_new_run() -> None:
+    class Sleeps(WrappedMailbox):
+        async def around(self, call, act):
+            await awake.wait()
+            return await act()
+
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        slow = {"lease_every": 999, "lease_timeout": 9999}
+        closer, new = world.node("a", **slow), world.node("c", **slow)
+        old = world.node("b", wrap=Sleeps, poll=10, **slow)
+        awake.set()
+        await closer.join()
+        await old.join()
+        await closer.train(100)
+        await closer.kill()
+        await asyncio.sleep(30)
+        awake.clear()
+        await wipe(world)
+        await new.join()
+        await new.train(200)
+        seen = old.node.watch.next_round
+        awake.set()
+        await asyncio.sleep(10)
+        assert all(one.record.round < seen for one in old.handoff.arrivals)
+        assert "another run" in str(old.handoff.failure)
+        await asyncio.gather(old.kill(), new.kill())
+
+    awake = asyncio.Event()
     run_virtual(main, limit_seconds=5000)

@@ -322,9 +322,10 @@ def test_an_export_does_not_destroy_frozen_tensors_that_have_other_names_on_disk
     assert main(["export", run, str(file.parent)]) == 2
 
 
-def test_an_export_does_not_hide_behind_an_old_adapter(run, tmp_path, capsys):
+@pytest.mark.parametrize("name", ["adapter_config.json", "diffusion_pytorch_model.safetensors"])
+def test_an_export_does_not_hide_behind_old_weights(run, tmp_path, capsys, name):
     (tmp_path / "out").mkdir()
-    (tmp_path / "out/adapter_config.json").write_text("{}")
+    (tmp_path / "out" / name).write_text("{}")
     assert main(["export", str(run), str(tmp_path / "out")]) == 2
     assert "--like" in capsys.readouterr().err
 
@@ -355,3 +356,14 @@ def test_two_dots_after_a_link_in_the_target(run, tmp_path):
     (tmp_path / "link").symlink_to(tmp_path / "far/me")
     assert main(["export", str(run), f"{tmp_path}/link/../out"]) == 0
     assert sorted(path.name for path in (tmp_path / "far").iterdir()) == ["me", "out"]
+
+
+@pytest.mark.parametrize(
+    ("other", "status"),
+    [("norm.running_mean", 2), ("renamed.frozen", 2), ("lm_head.weight", 0)],
+)
+def test_a_new_head_does_not_hide_what_an_export_would_delete(run, tmp_path, other, status):
+    name, body = next(iter(net().state_dict().items()))
+    extra = body.clone() if other == "lm_head.weight" else torch.ones(1)
+    save_file({name: body, other: extra}, tmp_path / "model.safetensors")
+    assert main(["export", str(run), str(tmp_path / "model.safetensors")]) == status

@@ -95,6 +95,19 @@ def start_seaweedfs(folder: Path, ports: dict[str, int]) -> "subprocess.Popen[by
 @contextlib.contextmanager
 def seaweedfs(folder: Path) -> Generator[str]:
     """Run SeaweedFS with its data in ``folder``; its S3 endpoint, when it answers."""
+    with contextlib.ExitStack() as stack:
+        try:
+            endpoint = stack.enter_context(_seaweedfs(folder))
+        except RuntimeError as error:  # another test process has drawn one of its ports
+            if "address already in use" not in str(error):
+                raise
+            shutil.rmtree(folder)
+            endpoint = stack.enter_context(_seaweedfs(folder))
+        yield endpoint
+
+
+@contextlib.contextmanager
+def _seaweedfs(folder: Path) -> Generator[str]:
     ports = seaweedfs_ports()
     process = start_seaweedfs(folder, ports)
     try:

@@ -227,7 +227,8 @@ class Syncer:
         is_final = any(record.final for record in collector.accepted.values())
         longest = partial(first_grace_seconds, gap=gap, poll_interval=poll_interval)
         # A follower may still be downloading a commit, which takes no longer than making it did.
-        download = max(self._syncs, default=0.0)
+        # An outage may have lengthened that.
+        download = min(max(self._syncs, default=0.0), self._watch.transfer_seconds)
         if self._is_beginning(number):
             return longest(collector.step_seconds()) + download
         known = map(self._watch.progress.history.get, range(number - RECENT, number))

@@ -1,5 +1,6 @@
 """Estimates how long a round's transfers take, from the uploads of this node's deltas."""
 
+from collections import deque
 from collections.abc import Sequence
 
 from gradientmail.node.joining import SLOWEST_UPLOAD
@@ -10,6 +11,8 @@ UPLOADS = 6
 small: two deltas, the parameters, and the outer state."""
 SLOW_SECONDS = 100.0
 """An upload of any size may take this many seconds without an outage."""
+RECENT = 3
+"""``likely`` uses the quickest of this many uploads of a fragment, since an outage may slow one."""
 
 
 class Transfers:
@@ -18,7 +21,8 @@ class Transfers:
     def __init__(self, fragments: Sequence[Fragment]) -> None:
         self._fragments = fragments
         self._known: dict[int, tuple[float, float]] = {}
-        """By fragment, ``likely`` and ``at_most`` as its last upload suggests."""
+        """By fragment, ``likely`` and ``at_most`` as its last uploads suggest."""
+        self._recent = [deque[float](maxlen=RECENT) for _ in fragments]
         self.likely = 0.0
         """The estimate if a commit compresses as well as a delta. A takeover waits for it."""
         self.at_most = 0.0
@@ -46,7 +50,8 @@ class Transfers:
             # An outage lengthens an upload too, so the estimate is capped.
             return min(seconds * total / delta, max(total / SLOWEST_UPLOAD, UPLOADS * SLOW_SECONDS))
 
-        self._known[fragment] = estimate(part.delta.nbytes), estimate(size)
+        self._recent[fragment].append(estimate(part.delta.nbytes))
+        self._known[fragment] = min(self._recent[fragment]), estimate(size)
 
     def _update(self, least: float) -> None:
         self.likely = max([least, *(likely for likely, _ in self._known.values())])

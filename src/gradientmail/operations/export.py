@@ -15,7 +15,13 @@ from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.sealing import Payload
-from gradientmail.operations.model_folder import WEIGHTS, ModelFolder, read_folder, without_folder
+from gradientmail.operations.model_folder import (
+    DIFFUSERS,
+    WEIGHTS,
+    ModelFolder,
+    read_folder,
+    without_folder,
+)
 from gradientmail.operations.safetensors_file import Stored, Writer
 from gradientmail.run import Run
 from gradientmail.schema import TensorSpec, is_spectral
@@ -85,10 +91,11 @@ def _check_target(out: Path, folder: Path, like: Path | None) -> None:
         raise ValueError(f"{out} is a folder with the name of a file: choose another name")
     if out == folder and out.suffix in WEIGHTS:
         raise ValueError(f"export writes safetensors: name the file {out.stem}.safetensors")
-    if like is None and out == folder and (out / "adapter_config.json").exists():
+    preferred = (*out.glob("adapter_config.json"), *out.glob(f"{DIFFUSERS}*.safetensors"))
+    if like is None and preferred:
         raise ValueError(
-            f"{out} holds an adapter, which PEFT would load instead of the export. Export into "
-            "another folder, and pass this one as --like"
+            f"{out} holds {preferred[0].name}, so its library would not load the export. Export "
+            "into another folder, and pass this one as --like"
         )
     if like is not None and like.resolve() == folder.resolve():
         raise ValueError(f"the export would overwrite the model in {like}: choose another folder")

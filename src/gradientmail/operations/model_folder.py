@@ -96,25 +96,28 @@ def without_folder(manifest: Manifest, replaced: Iterable[Path]) -> ModelFolder:
 
     Raises ``ValueError`` if the files hold tensors of the run's model that the export lacks.
     """
-    counts: dict[str, int] = {}
+    stored: dict[str, Located] = {}
     for path in replaced:
         with suppress(ProtocolError, OSError):  # a damaged file may be replaced
-            counts.update((x.tensor.name, math.prod(x.tensor.shape)) for x in tensors_in(path))
+            stored.update((_modern(one.tensor.name), one) for one in tensors_in(path))
     frozen = {name for name, _ in manifest.untrained}
     names = [*(spec.name for spec in manifest.schema), *sorted(frozen)]
-    renamed = _as_stored({name: name for name in names}, counts)
-    others = counts.keys() - {renamed[spec.name] for spec in manifest.schema}
-    lost = others & {renamed[name] for name in frozen}
-    # The manifest may not list a tensor, or transformers may store it under another name.
-    may_be_ours = frozen or len(others) < len(counts)
-    if may_be_ours and sum(counts.values()) > sum(spec.count for spec in manifest.schema):
-        lost = others
+    renamed = _as_stored({name: name for name in names}, stored)
+    new = sum(spec.count for spec in manifest.schema if renamed[spec.name] not in stored)
+    trained = [stored.pop(renamed[x.name]) for x in manifest.schema if renamed[x.name] in stored]
+    rest = {n: one for n, one in stored.items() if not any(_tied(one, old) for old in trained)}
+    missing = sorted(name for name in frozen if WEIGHT.search(name) and not MASK.search(name))
+    lost = rest.keys() & {renamed[name] for name in frozen}
+    # The manifest may not list a tensor. And transformers stores some under other names, which is
+    # harmless only if the sizes show that the run holds them all.
+    if (trained or missing) and sum(math.prod(one.tensor.shape) for one in rest.values()) != new:
+        lost = set(rest)
     if lost:
         raise ValueError(
             f"the export would delete tensors that the run does not hold: "
             f"{shown_names(sorted(lost))}. Export into another folder, and pass this one as --like"
         )
-    if missing := sorted(name for name in frozen if WEIGHT.search(name) and not MASK.search(name)):
+    if missing:
         lack = f"the export lacks the untrained {shown_names(missing)}"
         return ModelFolder(warnings=[f"{lack}; --like MODEL_FOLDER copies such tensors"])
     return ModelFolder()

@@ -61,6 +61,8 @@ class Watch:
     """Set by the node."""
     _was_away = False
     """Whether this process was suspended or cut off since it last confirmed its run."""
+    _wakes_at = float("inf")
+    """The wall-clock time at which the last pause between polls was to end."""
     _woke = (0.0, 0.0)
     """When this process last woke from a suspension, and the seconds that it lasted."""
     _poll_began = 0.0
@@ -89,7 +91,7 @@ class Watch:
         """
         self._exchange = exchange
         self._clock = clock
-        self._learner, self._fragments = learner, fragments
+        self._learner = learner
         self.poll_interval = poll_interval
         self._lease_every, self._lease_timeout = lease_every, lease_timeout
         self._announce = announce
@@ -144,13 +146,11 @@ class Watch:
         """Seconds that a follower waits for a record; at least ``overdue_seconds``.
 
         The wait also covers a round that needs a whole gap to reach its quorum, and then stays open
-        for the longest grace. Until every fragment's round has been timed, it also covers the
-        closer's transfers on a slow link.
+        for the longest grace. On a slow link, it covers the largest fragment's transfers too.
         """
         step = max(self.estimates.step or 0.0, self.own_step_seconds)
         grace = first_grace_seconds(step, gap=self.gap, poll_interval=self.poll_interval)
-        is_untimed = self.next_round <= self._fragments
-        closing = max(self._usual_seconds(), self.transfer_seconds if is_untimed else 0.0)
+        closing = self._usual_seconds() + self.transfer_seconds
         return max(self.overdue_seconds(), closing + 2 * grace)
 
     def _usual_seconds(self) -> float:
@@ -255,6 +255,7 @@ class Watch:
                 failures.worked("poll")
             # The wall clock is used, because the monotonic one stops while a machine sleeps.
             pause, began = self._pause(), self._clock.wall() or 0.0
+            self._wakes_at = began + pause
             await wait_or_sleep(self._clock, pause, poke)
             if (over := (self._clock.wall() or 0.0) - began - pause) > STILL_SECONDS:
                 self._woke, self._was_away = (self._clock.now(), over), True
@@ -438,6 +439,7 @@ class Watch:
         return max(1.5 * usual, 4 * self.poll_interval, min(waited / 16, self._lease_every))
 
     def _on_record(self, record: RoundRecord) -> None:
+        self._was_away |= (self._clock.wall() or 0.0) > self._wakes_at + STILL_SECONDS
         self._rhythm.advance(self._clock.now())
         for number in [n for n in self.snapshots if n <= record.round]:
             del self.snapshots[number]

@@ -21,7 +21,8 @@ class Presence:
         self._root = root
         self._witnesses: set[str] = set()
         """Names in the root below which the mailbox has seen objects."""
-        devices, folder = list[int](), os.path.realpath(root)
+        self._real = folder = os.path.realpath(root)
+        devices: list[int] = []
         with suppress(OSError):
             devices.append(os.stat(folder).st_dev)
             while folder != (folder := os.path.dirname(folder)):
@@ -40,7 +41,11 @@ class Presence:
             status = os.stat(folder)
         except OSError:
             return False
-        return stat.S_ISDIR(status.st_mode) and status.st_dev not in self._covered
+        # If a new link leads to the covered disk, the user has moved the run there.
+        unmoved = (self._real, self._root)
+        if status.st_dev in self._covered and os.path.realpath(self._root) in unmoved:
+            return False
+        return stat.S_ISDIR(status.st_mode)
 
     def holds_objects(self) -> bool:
         """Whether the root still holds objects that the mailbox knows, or any if it knows none."""
