@@ -13,6 +13,7 @@ IDS = torch.ones(3, 4, dtype=torch.long)
     ("batch", "count"),
     [
         (IDS, 3),
+        (([IDS] * 6, [{"boxes": IDS}] * 6), 6),  # point clouds
         (([torch.ones(16, 3, 2, 2)] * 2, [{"boxes": IDS}] * 2), 16),  # pairs of frames
         (((IDS[None],) * 5, ({"boxes": IDS},) * 5), 5),  # torchvision's detection batches
         ([np.ones((3, 4)), IDS], 3),

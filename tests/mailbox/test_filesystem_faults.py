@@ -574,12 +574,12 @@ def test_a_mailbox_that_another_process_made_below_the_mount_point_is_not_used(
     def on_share(real):
         def status(path, **options):
             found = list(real(path, **options))
-            found[2] += is_mounted and str(path).startswith(str(root))  # st_dev
+            found[2] += shift + (is_mounted and str(path).startswith(str(root)))  # st_dev
             return os.stat_result(found)
 
         return status
 
-    root, is_mounted = tmp_path / "run", True
+    root, is_mounted, shift = tmp_path / "run", True, 1
     monkeypatch.setattr(os, "stat", on_share(os.stat))
     monkeypatch.setattr(os, "lstat", on_share(os.lstat))
     mailbox = FilesystemMailbox(root)
@@ -588,7 +588,7 @@ def test_a_mailbox_that_another_process_made_below_the_mount_point_is_not_used(
     is_mounted = False
     run(FilesystemMailbox(root).put_if_absent("a/key", b"local"))
     assert_unavailable(mailbox)
-    is_mounted = True
+    is_mounted, shift = True, 0  # the share now has the number that the disk had
     assert run(mailbox.put_if_absent("new/key", b""))
     is_mounted = False  # the user moves the run to this disk, and leaves a link
     root.symlink_to(root.rename(tmp_path / "moved"))

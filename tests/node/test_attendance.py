@@ -654,7 +654,7 @@ def test_the_slow_round_of_a_large_fragment_is_not_taken_over_in_later_periods()
             return await act()
 
     async def main() -> None:
-        world = World(DiLoCo(sync_every=8, fragments=8, overlap_steps=0, quorum_size=2))
+        world = World(DiLoCo(sync_every=8, fragments=8))
         models = {name: torch.nn.ParameterList([torch.zeros(2) for _ in range(8)]) for name in "ab"}
         nodes = [
             world.node(n, wrap=Slow, poll=0.5, step_seconds=0.1, model=models[n]) for n in "ab"

@@ -6,8 +6,8 @@ import pytest
 from tests.node.worlds import World, happened
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.errors import LearnerReplaced, ProtocolError
-from gradientmail.events import MailboxCaution
+from gradientmail.errors import LearnerReplaced, MailboxRefused, ProtocolError
+from gradientmail.events import MailboxCaution, TaskFailed
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.testing.virtual_time import run_virtual
 
@@ -171,4 +171,47 @@ def test_a_follower_that_sleeps_during_a_request_loads_no_commit_of_the_new_run(
         await asyncio.gather(old.kill(), new.kill())
 
     awake = asyncio.Event()
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_a_creator_does_not_adopt_the_rounds_that_an_old_node_writes_meanwhile() -> None:
+    class Slow(WrappedMailbox):
+        async def around(self, call, act):
+            await asyncio.sleep(30 * (call.key.startswith("blobs/init/") and call.sent > 0))
+            return await act()
+
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        old, new = world.node("old"), world.node("new", wrap=Slow)
+        await old.join()
+        await old.train(20)
+        await asyncio.sleep(5)
+        await wipe(world)
+        error, _ = await asyncio.gather(new.join(), old.train(20), return_exceptions=True)
+        assert "one of its nodes still writes there" in str(error)
+        await asyncio.gather(old.kill(), new.node.abandon())
+
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_a_manifest_that_the_store_has_archived_stops_no_node() -> None:
+    class Archived(WrappedMailbox):
+        async def around(self, call, act):
+            if call.key == "manifest.json" and world.archive.rounds():
+                raise MailboxRefused("InvalidObjectState")
+            return await act()
+
+    async def main() -> None:
+        node = world.node("a", wrap=Archived)
+        await node.join()
+        await node.train(10)
+        node.mailbox.inner.connected = False
+        await asyncio.sleep(30)
+        node.mailbox.inner.connected = True
+        await node.train(100)
+        assert node.learner.rounds_seen > 20
+        assert happened(node, TaskFailed) == []
+        await node.close()
+
+    world = World(DiLoCo(sync_every=4, fragments=2))
     run_virtual(main, limit_seconds=5000)

@@ -1138,3 +1138,12 @@ def test_restored_steps_that_no_round_takes_are_reported() -> None:
     with gm.Session(net(), box, callbacks=[heard], **QUICK) as session:
         session.load_state_dict(state)
     assert [(one.steps, one.of) for one in heard.of(events.StepsDropped)] == [(9, 9)]
+
+
+def test_a_fragment_whose_rounds_all_closed_without_the_node_is_reported() -> None:
+    box, heard, algorithm = gm.MemoryMailbox(), Events(), gm.DiLoCo(2, 2, overlap_steps=0)
+    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
+        for _ in range(10):
+            session.step(samples=1)
+        session._host.learner.missed[1] = 8
+    assert [(one.steps, one.cause) for one in heard.of(events.StepsDropped)] == [(8, "missed")]

@@ -41,8 +41,10 @@ def samples_in(batch: object) -> int:
     A pair of images and one mapping of targets for each, as in detection, counts its images.
     """
     match batch:
-        case [[Tensor(ndim=3), *images], [Mapping(), *targets]] if len(images) == len(targets):
-            return 1 + len(images)
+        case [[first, *images], [Mapping(), *targets]] if len(images) == len(targets):
+            # Two stacked tensors are more probably two views of each sample.
+            if len(images) != 1 or getattr(first, "ndim", 0) == 3:
+                return 1 + len(images)
         case _:
             pass
     for length in _lengths(batch):

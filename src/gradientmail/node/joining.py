@@ -120,6 +120,7 @@ async def create_run(
         key_of = partial(layout.init_blob_key, fragment.index)
         sealed = await exchange.seal(Sealing(buffer, fragment.theta), key_of)
         payloads.append(await exchange.store(sealed))
+    await find_manifest(exchange)  # a node of a deleted run may have committed during the uploads
     stored = await exchange.create_manifest(manifest(tuple(payload.ref for payload in payloads)))
     used = {ref.key for ref in stored.init}
     there = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))

@@ -122,6 +122,8 @@ class Checkpoint:
         if not (steps and left) and not unseen:
             if self.run.algorithm.flush_on_close:
                 return self.unflushed()
+            if (missed := min(max(self.learner.missed), steps)) > steps / 2:
+                return StepsDropped(learner=self.name, steps=missed, of=steps, cause="missed")
             last = counts.since_published
             if steps / 2 < last <= steps:
                 return StepsDropped(learner=self.name, steps=last, of=steps, saved=saved)

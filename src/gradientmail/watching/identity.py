@@ -6,9 +6,8 @@ one of its objects has vanished, it was suspended or cut off, or it takes over t
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 
-from gradientmail.errors import ProtocolError
+from gradientmail.errors import MailboxRefused, ProtocolError
 from gradientmail.events import Event, MailboxCaution
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Manifest
@@ -40,19 +39,23 @@ class RunIdentity:
     async def confirm(self, *, doubted: bool) -> bool:
         """Return False if the mailbox holds another run. It is read only if there is a doubt.
 
-        While the manifest is missing or unreadable, the node goes on, and each call reads it again.
+        If the manifest is unreadable or missing, the node goes on. While it is missing, each call
+        reads it again.
         """
         self._in_doubt |= doubted
         if not self._in_doubt:
             return True
-        with suppress(ProtocolError):
+        try:
             found = await self._exchange.manifest()
-            if found is None and not self._was_gone:
-                self._announce(GONE)
-            if found is not None and _identity(found) != self._joined:
-                self.on_replaced()
-                return False
-            self._in_doubt = self._was_gone = found is None
+        except (ProtocolError, MailboxRefused, OSError):  # such as an archived object
+            self._in_doubt = False
+            return True
+        if found is None and not self._was_gone:
+            self._announce(GONE)
+        if found is not None and _identity(found) != self._joined:
+            self.on_replaced()
+            return False
+        self._in_doubt = self._was_gone = found is None
         return True
 
 

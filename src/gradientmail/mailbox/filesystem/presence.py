@@ -1,11 +1,12 @@
 """Tells a mailbox's root from the bare folder that has its path while its share is away."""
 
 # This file avoids pathlib, which hides the individual system calls and their errno.
-# ruff: noqa: PTH116, PTH120
+# ruff: noqa: PTH116
 
 import os
 import stat
 from contextlib import suppress
+from pathlib import Path
 
 from gradientmail.mailbox.filesystem.listing import path_of_key
 
@@ -17,18 +18,16 @@ class Presence:
     """What a mailbox knows of its root. Safe from any thread."""
 
     def __init__(self, root: str) -> None:
-        """Note the file systems that the mount of ``root`` covers."""
+        """Note where the mount of ``root`` begins."""
         self._root = root
         self._witnesses: set[str] = set()
         """Names in the root below which the mailbox has seen objects."""
-        self._real = folder = os.path.realpath(root)
-        devices: list[int] = []
+        self._real = os.path.realpath(root)
+        self.outside: str | None = None
+        """The folder that holds the mount point; None if the root lies on the system's disk."""
         with suppress(OSError):
-            devices.append(os.stat(folder).st_dev)
-            while folder != (folder := os.path.dirname(folder)):
-                devices.append(os.stat(folder).st_dev)
-        self._covered = frozenset(devices).difference(devices[:1])
-        self.is_on_mount = bool(self._covered)
+            device, above = os.stat(root).st_dev, Path(self._real).parents
+            self.outside = next((str(x) for x in above if x.stat().st_dev != device), None)
 
     def witness(self, key: str) -> None:
         """Note that the root holds an object with this key."""
@@ -39,11 +38,11 @@ class Presence:
         """Whether ``folder`` exists, and does not lie below a bare mount point."""
         try:
             status = os.stat(folder)
+            is_bare = self.outside is not None and os.stat(self.outside).st_dev == status.st_dev
         except OSError:
             return False
-        # If a new link leads to the covered disk, the user has moved the run there.
-        unmoved = (self._real, self._root)
-        if status.st_dev in self._covered and os.path.realpath(self._root) in unmoved:
+        # If a new link leads to the outer disk, the user has moved the run there.
+        if is_bare and os.path.realpath(self._root) in (self._real, self._root):
             return False
         return stat.S_ISDIR(status.st_mode)
 

@@ -301,7 +301,7 @@ class FilesystemMailbox:
 
     def _check_folders(self, path: str) -> None:
         """Refuse a path that leads through a symbolic link below the root, or past its mount."""
-        if self._presence.is_on_mount:
+        if self._presence.outside is not None:
             self._check_root()
         for folder in self._folders(path)[1:]:
             try:
