@@ -215,3 +215,36 @@ def test_a_manifest_that_the_store_has_archived_stops_no_node() -> None:
 
     world = World(DiLoCo(sync_every=4, fragments=2))
     run_virtual(main, limit_seconds=5000)
+
+
+@pytest.mark.parametrize("stuck", ["blobs/rounds/0000000015/", "rounds/0000000015.json"])
+def test_a_closer_that_sleeps_in_a_commit_does_not_sweep_the_new_run(stuck) -> None:
+    class Sleeps(WrappedMailbox):
+        async def around(self, call, act):
+            if call.operation == "put_if_absent" and call.key.startswith(stuck):
+                await awake.wait()
+            return await act()
+
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        old, new = (
+            world.node("old", wrap=Sleeps, lease_every=999, lease_timeout=9999),
+            world.node("new"),
+        )
+        await old.join()
+        await old.train(34)
+        old.mailbox.inner.connected = False
+        await wipe(world)
+        await new.join()
+        await new.train(8)
+        await new.close()
+        before = await world.archive.list("blobs/rounds/")
+        old.mailbox.inner.connected = True
+        awake.set()
+        await asyncio.sleep(60)
+        assert set(before) <= set(await world.archive.list("blobs/rounds/"))
+        assert stuck.endswith(".json") or await world.archive.get("rounds/0000000015.json") is None
+        await old.kill()
+
+    awake = asyncio.Event()
+    run_virtual(main, limit_seconds=5000)

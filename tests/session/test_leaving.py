@@ -1147,3 +1147,13 @@ def test_a_fragment_whose_rounds_all_closed_without_the_node_is_reported() -> No
             session.step(samples=1)
         session._host.learner.missed[1] = 8
     assert [(one.steps, one.cause) for one in heard.of(events.StepsDropped)] == [(8, "missed")]
+
+
+def test_an_early_missed_round_does_not_hide_that_the_state_holds_the_last_steps() -> None:
+    box, heard, algorithm = gm.MemoryMailbox(), Events(), gm.DiLoCo(8, 4, overlap_steps=0)
+    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
+        for _ in range(9):
+            session.step(samples=1)
+        session._host.learner.missed[0] = 1
+        session.state_dict()
+    assert [one.saved for one in heard.of(events.StepsDropped)] == [True]

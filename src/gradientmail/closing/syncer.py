@@ -112,12 +112,8 @@ class Syncer:
                 return
             self._claim = (number, attempt)
             if number > 0:
-                if not await self._watch.confirm_run(doubted=True):
-                    return  # the sweep would delete the payloads of the run that replaced this one
                 # A predecessor may have died between a commit and the end of its sweep.
-                await sweep_thoroughly(
-                    self._node.exchange, number - 1, len(self._node.run.fragments)
-                )
+                await self._sweep_thoroughly(number - 1)
         if self._watch.progress.blocked is not None:
             raise self._watch.progress.blocked
         self._watch.seek("syncer", number)
@@ -282,6 +278,8 @@ class Syncer:
                 self._estimates(closing),
                 merged=merged,
             )
+            if not await self._watch.confirm_run():
+                return
             stored = await self._node.exchange.commit(record)
             if self._watch.next_round == number:
                 self._watch.progress.advance(stored)
@@ -365,10 +363,15 @@ class Syncer:
             keys += [key for key in found if stale(key, number, fragments)]
         await self._node.exchange.delete(keys)
         if self._watch.late_snapshots or self._commits_in_a_row % (4 * fragments) == 0:
-            await sweep_thoroughly(self._node.exchange, number, fragments)
+            await self._sweep_thoroughly(number)
         if beats := self._watch.roster.silent_beats():
             await sweep_beats(self._node.exchange.mailbox, beats)
             await self._watch.refresh_leases()
+
+    async def _sweep_thoroughly(self, number: int) -> None:
+        """Sweep by listing, unless that would delete the payloads of a run that replaced ours."""
+        if await self._watch.confirm_run(doubted=True):
+            await sweep_thoroughly(self._node.exchange, number, len(self._node.run.fragments))
 
     async def _swept(self) -> None:
         """Wait for the previous commit's sweep."""

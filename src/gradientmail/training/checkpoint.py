@@ -115,8 +115,7 @@ class Checkpoint:
         counts, fragments = self.learner.counts(), len(self.run.fragments)
         steps = counts.local_step - self.learner.resumed_at
         left = sum(one >= steps for one in counts.steps) if reached else fragments
-        is_whole = not (any(self.learner.missed) or self.learner.was_repaired)
-        saved = is_whole and self.learner.saved_at == counts.local_step
+        saved = self.learner.saved_at == counts.local_step
         if self.learner.resumed_at and (event := self._unpublished(counts.local_step, saved=saved)):
             return event  # it counts the restored steps too
         if not (steps and left) and not unseen:
@@ -126,8 +125,14 @@ class Checkpoint:
                 return StepsDropped(learner=self.name, steps=missed, of=steps, cause="missed")
             last = counts.since_published
             if steps / 2 < last <= steps:
-                return StepsDropped(learner=self.name, steps=last, of=steps, saved=saved)
+                return StepsDropped(
+                    learner=self.name,
+                    steps=last,
+                    of=steps,
+                    saved=saved and min(counts.steps) >= last,
+                )
             return self._unpublished(steps, saved=saved)
+        is_whole = not (any(self.learner.missed) or self.learner.was_repaired)
         every = -(-self.run.algorithm.sync_every // fragments)
         return NothingShared(
             learner=self.name,
@@ -137,7 +142,7 @@ class Checkpoint:
             of=fragments,
             flushes=self.run.algorithm.flush_on_close,
             repaired=self.learner.was_repaired,
-            saved=saved and not self.run.algorithm.flush_on_close,
+            saved=saved and is_whole and not self.run.algorithm.flush_on_close,
         )
 
     def _unpublished(self, of: int, *, saved: bool) -> StepsDropped | None:

@@ -2,7 +2,7 @@
 
 Records do not name their run, so a surviving node would write its rounds into the new run. The
 manifest tells the runs apart, but it is large. So a node reads it again only if it has a reason:
-one of its objects has vanished, it was suspended or cut off, or it takes over the closing.
+one of its objects has vanished, it was suspended or cut off, or it is about to sweep by listing.
 """
 
 from collections.abc import Callable

@@ -203,8 +203,12 @@ class Watch:
 
     async def confirm_run(self, *, doubted: bool = False) -> bool:
         """Return False if another run has replaced this node's, which also stops the node."""
-        doubted, self._was_away = doubted or self._was_away, False
+        doubted, self._was_away = doubted or self._was_away or self._has_overslept(), False
         return self.identity is None or await self.identity.confirm(doubted=doubted)
+
+    def _has_overslept(self) -> bool:
+        """Whether the current poll, or the pause before it, should have ended long ago."""
+        return (self._clock.wall() or 0.0) > self._wakes_at + STILL_SECONDS
 
     async def refresh_leases(self) -> None:
         """List the leases now and report the learners that came and went."""
@@ -439,7 +443,7 @@ class Watch:
         return max(1.5 * usual, 4 * self.poll_interval, min(waited / 16, self._lease_every))
 
     def _on_record(self, record: RoundRecord) -> None:
-        self._was_away |= (self._clock.wall() or 0.0) > self._wakes_at + STILL_SECONDS
+        self._was_away |= self._has_overslept()
         self._rhythm.advance(self._clock.now())
         for number in [n for n in self.snapshots if n <= record.round]:
             del self.snapshots[number]
