@@ -588,6 +588,8 @@ def test_a_mailbox_that_another_process_made_below_the_mount_point_is_not_used(
     is_mounted = False
     run(FilesystemMailbox(root).put_if_absent("a/key", b"local"))
     assert_unavailable(mailbox)
+    with pytest.raises(MailboxUnavailable, match="moved it to another disk"):
+        run(mailbox.get("a/key"))
     is_mounted, shift = True, 0  # the share now has the number that the disk had
     assert run(mailbox.put_if_absent("new/key", b""))
     is_mounted = False  # the user moves the run to this disk, and leaves a link

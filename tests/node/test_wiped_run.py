@@ -6,7 +6,7 @@ import pytest
 from tests.node.worlds import World, happened
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.errors import LearnerReplaced, MailboxRefused, ProtocolError
+from gradientmail.errors import LearnerReplaced, MailboxRefused, MailboxUnavailable, ProtocolError
 from gradientmail.events import MailboxCaution, TaskFailed
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.testing.virtual_time import run_virtual
@@ -194,11 +194,12 @@ def test_a_creator_does_not_adopt_the_rounds_that_an_old_node_writes_meanwhile()
     run_virtual(main, limit_seconds=5000)
 
 
-def test_a_manifest_that_the_store_has_archived_stops_no_node() -> None:
+@pytest.mark.parametrize("kind", [MailboxRefused, MailboxUnavailable])
+def test_a_manifest_that_the_store_cannot_serve_stops_no_node(kind) -> None:
     class Archived(WrappedMailbox):
         async def around(self, call, act):
             if call.key == "manifest.json" and world.archive.rounds():
-                raise MailboxRefused("InvalidObjectState")
+                raise kind("it is archived, or has rotted")
             return await act()
 
     async def main() -> None:
@@ -247,4 +248,22 @@ def test_a_closer_that_sleeps_in_a_commit_does_not_sweep_the_new_run(stuck) -> N
         await old.kill()
 
     awake = asyncio.Event()
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_the_sweeps_of_a_healthy_run_do_not_read_its_manifest() -> None:
+    class Counts(WrappedMailbox):
+        async def around(self, call, act):
+            reads.extend([call] if call.key == "manifest.json" else [])
+            return await act()
+
+    async def main() -> None:
+        node = World(DiLoCo(sync_every=4, fragments=2)).node("a", wrap=Counts)
+        await node.join()
+        reads.clear()
+        await node.train(100)
+        assert reads == []
+        await node.close()
+
+    reads = []
     run_virtual(main, limit_seconds=5000)

@@ -367,3 +367,11 @@ def test_a_new_head_does_not_hide_what_an_export_would_delete(run, tmp_path, oth
     extra = body.clone() if other == "lm_head.weight" else torch.ones(1)
     save_file({name: body, other: extra}, tmp_path / "model.safetensors")
     assert main(["export", str(run), str(tmp_path / "model.safetensors")]) == status
+
+
+def test_a_whole_model_is_not_exported_beside_an_old_adapter(run, tmp_path):
+    like, out = tmp_path / "like", tmp_path / "out"
+    like.mkdir(), out.mkdir()
+    save_file(net().state_dict(), like / "model.safetensors")
+    (out / "adapter_config.json").write_text("{}")
+    assert main(["export", str(run), str(out), "--like", str(like)]) == 2

@@ -324,3 +324,12 @@ def test_silence_is_measured_by_the_learners_own_beats(every, state):
     with gm.Session(model, box, lease_every=every, lease_timeout=900):
         status = asyncio.run(read_status(reading_exchange(box), time.time() + 290))
     assert [one.state for one in status.learners] == [state]
+
+
+def test_the_time_between_two_jobs_is_no_part_of_a_learners_speed():
+    times = [1 + 3 * n + 150 * (n > 9) for n in range(12)]
+    found = [
+        (SimpleNamespace(closed_at=t), SimpleNamespace(local_step=15 * n))
+        for n, t in enumerate(times)
+    ]
+    assert _steps_per_second(found) == 5

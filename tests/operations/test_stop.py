@@ -123,3 +123,9 @@ def test_a_round_that_is_too_near_for_all_learners_gets_a_warning(tmp_path, caps
         session.step(samples=1)
         assert main(["stop", str(tmp_path), f"--at-round={number}"]) == 0
     assert ("different models" in capsys.readouterr().out) == warns
+
+
+def test_a_request_to_a_run_without_learners_says_so(tmp_path, capsys):
+    gm.Session({"w": np.zeros(2, np.float32)}, tmp_path).close()
+    assert main(["stop", str(tmp_path)]) == 0
+    assert "No learner is in the run now" in capsys.readouterr().out

@@ -370,7 +370,10 @@ class Syncer:
 
     async def _sweep_thoroughly(self, number: int) -> None:
         """Sweep by listing, unless that would delete the payloads of a run that replaced ours."""
-        if await self._watch.confirm_run(doubted=True):
+        # The record before is smaller than the manifest, and this node has not just written it.
+        known = self._watch.progress.history.get(number - 1)
+        doubted = known is None or await self._node.exchange.readable_round(number - 1) != known
+        if await self._watch.confirm_run(doubted=doubted):
             await sweep_thoroughly(self._node.exchange, number, len(self._node.run.fragments))
 
     async def _swept(self) -> None:

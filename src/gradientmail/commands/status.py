@@ -175,7 +175,8 @@ def _stop(status: Status) -> list[str]:
         return []
     kind, number = status.stop
     when = f"after round {number}" if kind == "round" else f"after {number:,} samples"
-    return [f"asked to stop {when}{', which it has reached' if status.stop_reached else ''}"]
+    reached = ", which it has reached; nodes that join after that ignore it" * status.stop_reached
+    return [f"asked to stop {when}{reached}"]
 
 
 def _run(url: str, status: Status, now: float) -> str:

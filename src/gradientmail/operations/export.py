@@ -91,12 +91,13 @@ def _check_target(out: Path, folder: Path, like: Path | None) -> None:
         raise ValueError(f"{out} is a folder with the name of a file: choose another name")
     if out == folder and out.suffix in WEIGHTS:
         raise ValueError(f"export writes safetensors: name the file {out.stem}.safetensors")
-    preferred = (*out.glob("adapter_config.json"), *out.glob(f"{DIFFUSERS}*.safetensors"))
-    if like is None and preferred:
-        raise ValueError(
-            f"{out} holds {preferred[0].name}, so its library would not load the export. Export "
-            "into another folder, and pass this one as --like"
-        )
+    for pattern in ("adapter_config.json", f"{DIFFUSERS}*.safetensors"):
+        if (old := next(out.glob(pattern), None)) and not (like and any(like.glob(pattern))):
+            way_out = "" if like else ", and pass this one as --like"
+            raise ValueError(
+                f"{out} holds {old.name}, so its library would not load just the export. Export "
+                f"into another folder{way_out}"
+            )
     if like is not None and like.resolve() == folder.resolve():
         raise ValueError(f"the export would overwrite the model in {like}: choose another folder")
 

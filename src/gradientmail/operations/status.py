@@ -33,6 +33,8 @@ SILENT_BEATS = 3
 """A learner without a beat or a contribution for this many such intervals is silent."""
 FEW_ROUNDS = 4
 """A new learner may miss this many rounds before it counts as late."""
+LONG_PAUSE = 20
+"""A learner's speed leaves out intervals of over this multiple of its median interval."""
 OVERRUN = 8
 """Learners that read a stop request late may publish this many rounds after the stop."""
 
@@ -305,9 +307,11 @@ def _learner(
 
 
 def _steps_per_second(found: Sequence[tuple[RoundRecord, Participant]]) -> float | None:
-    """A learner's step rate between its contributions. It includes pauses, but no restart at 0."""
+    """A learner's step rate between its contributions. It includes short pauses, but no restart."""
     timed = [(record.closed_at, part.local_step) for record, part in found if record.closed_at]
     spans = [(t1 - t0, s1 - s0) for (t0, s0), (t1, s1) in pairwise(timed) if s1 > s0 and t1 > t0]
+    longest = LONG_PAUSE * statistics.median(time for time, _ in spans or [(0.0, 0)])
+    spans = [span for span in spans if span[0] <= longest]
     # After a takeover, the first rounds close in a burst. So the rate is measured from several
     # starting points to the end.
     tails = [spans[start:] for start in range((len(spans) + 1) // 2)]

@@ -55,6 +55,8 @@ async def stop(
             "; a node of an older version closed the newest round, and nodes of that version "
             "ignore stop requests"
         )
+    if not any(layout.beats_among(await exchange.keys(layout.LEASES))):
+        text += ". No learner is in the run now, so that applies to those that start next"
     return f"the learners end {text}"
 
 

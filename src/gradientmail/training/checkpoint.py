@@ -331,5 +331,6 @@ def _check(what: str, value: object, kinds: Mapping[str, type]) -> None:
         good = isinstance(member, kind) and not isinstance(member, bool)
         if not good or (isinstance(member, int | float) and not 0 <= member < COUNTS_BELOW):
             raise ValueError(
-                f"the {what} is not what state_dict() returned: its {name!r} is {member!r:.80}"
+                f"the {what} is not what state_dict() returned: its {name!r} is {member!r:.80}. "
+                "Pass the result of session.state_dict(), not the model's or a whole checkpoint"
             )

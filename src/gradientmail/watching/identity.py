@@ -2,15 +2,20 @@
 
 Records do not name their run, so a surviving node would write its rounds into the new run. The
 manifest tells the runs apart, but it is large. So a node reads it again only if it has a reason:
-one of its objects has vanished, it was suspended or cut off, or it is about to sweep by listing.
+one of its objects has vanished, it was suspended or cut off, or a record that it knows has changed.
 """
 
+import asyncio
 from collections.abc import Callable
 
 from gradientmail.errors import MailboxRefused, ProtocolError
 from gradientmail.events import Event, MailboxCaution
+from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Manifest
+
+READ_SECONDS = 20.0
+"""The manifest counts as unreadable if a store that answers does not serve it in this time."""
 
 REPLACED = (
     "this session's run was deleted, and another run was created in its place. The session "
@@ -32,7 +37,7 @@ class RunIdentity:
     ) -> None:
         self._exchange, self._joined = exchange, _identity(manifest)
         self._announce = announce
-        self._in_doubt = self._was_gone = False
+        self._in_doubt = self._was_gone = self._is_unreadable = False
         self.on_replaced: Callable[[], None] = lambda: None
         """Called whenever a check finds another run."""
 
@@ -43,10 +48,15 @@ class RunIdentity:
         reads it again.
         """
         self._in_doubt |= doubted
-        if not self._in_doubt:
+        if not self._in_doubt or self._is_unreadable:
             return True
         try:
-            found = await self._exchange.manifest()
+            await self._exchange.keys(layout.STOPS)  # any small call waits for an outage to end
+            async with asyncio.timeout(READ_SECONDS):
+                found = await self._exchange.manifest()
+        except TimeoutError:  # its retries look like an outage, which would raise the doubt again
+            self._is_unreadable = True
+            return True
         except (ProtocolError, MailboxRefused, OSError):  # such as an archived object
             self._in_doubt = False
             return True

@@ -391,7 +391,8 @@ class FilesystemMailbox:
                 return
         raise MailboxUnavailable(
             f"the mailbox folder {self.path} was deleted or is not mounted: bring it back, and the "
-            f"run goes on; to begin a new one there, start all its processes again"
+            "run goes on. If you have moved it to another disk, or to begin a new run there, start "
+            "all its processes again"
         )
 
 
