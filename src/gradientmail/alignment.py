@@ -46,7 +46,9 @@ def align(
     leader, follower = connect(model, group, buffers)
 
     def load() -> int:
-        store = store_in_use(mailbox) or store_at(mailbox, create=False)
+        store = store_in_use(mailbox)
+        if store is None or isinstance(store, FilesystemMailbox):  # a missing folder is an error
+            store = store_at(mailbox, create=False)
         if leader is None:
             backend = backend_for(model)
             parameters = bound(backend, model, buffers)

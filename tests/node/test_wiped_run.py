@@ -212,6 +212,7 @@ def test_a_manifest_that_the_store_cannot_serve_stops_no_node(kind) -> None:
         await node.train(100)
         assert node.learner.rounds_seen > 20
         assert happened(node, TaskFailed) == []
+        assert len(happened(node, MailboxCaution)) == 1
         await node.close()
 
     world = World(DiLoCo(sync_every=4, fragments=2))
@@ -266,4 +267,23 @@ def test_the_sweeps_of_a_healthy_run_do_not_read_its_manifest() -> None:
         await node.close()
 
     reads = []
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_a_store_that_refuses_everything_is_not_taken_for_a_damaged_manifest() -> None:
+    class Revoked(WrappedMailbox):
+        async def around(self, call, act):
+            if revoked:
+                raise MailboxRefused("AccessDenied")
+            return await act()
+
+    async def main() -> None:
+        node = World(DiLoCo(sync_every=4, fragments=2)).node("a", wrap=Revoked)
+        await node.join()
+        revoked.append(True)
+        assert await node.node.watch.confirm_run(doubted=True)
+        assert happened(node, MailboxCaution) == []
+        await node.kill()
+
+    revoked = []
     run_virtual(main, limit_seconds=5000)

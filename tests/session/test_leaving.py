@@ -1157,3 +1157,30 @@ def test_an_early_missed_round_does_not_hide_that_the_state_holds_the_last_steps
         session._host.learner.missed[0] = 1
         session.state_dict()
     assert [one.saved for one in heard.of(events.StepsDropped)] == [True]
+
+
+@pytest.mark.timeout(20)
+def test_a_thread_that_outlives_the_main_thread_is_told_why_it_cannot_train(monkeypatch) -> None:
+    async def no_thread(*_):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    box, algorithm = gm.MemoryMailbox(), gm.DiLoCo(1, 1, overlap_steps=0)
+    session = gm.Session(net(), box, algorithm=algorithm, **QUICK)
+    monkeypatch.setattr(box, "put_if_absent", no_thread)
+    with pytest.raises(RuntimeError, match="have the main thread join"), session:
+        session.step(samples=1)
+
+
+@pytest.mark.timeout(20)
+def test_align_does_not_wait_for_a_deleted_folder_that_a_session_has_open(tmp_path) -> None:
+    with gm.Session(net(), tmp_path / "run", **QUICK):
+        (tmp_path / "run").rename(tmp_path / "away")
+        with pytest.raises(FileNotFoundError):
+            gm.align(net(), tmp_path / "run")
+        (tmp_path / "away").rename(tmp_path / "run")
+
+
+def test_a_lazy_buffer_is_named_if_buffers_are_averaged() -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.LazyBatchNorm1d(affine=False))
+    with pytest.raises(ValueError, match="has no shape yet; run the model once"):
+        gm.Session(model, gm.MemoryMailbox(), buffers="average")

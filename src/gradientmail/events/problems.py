@@ -370,8 +370,8 @@ _WHY_DROPPED = {
     "none, create the run with DiLoCo(flush_on_close=True, overlap_steps=0, quorum_size=NODES)",
     "late": "rounds closed without it. To lose none, quorum_size must be the number of nodes, and "
     "they must wait at a Barrier before their first step",
-    "missed": "most rounds of a fragment closed without it. A slow link may still be downloading a "
-    "larger fragment then. In the next run, raise quorum_size or sync_every, or set commit_dtype",
+    "missed": "most rounds of a fragment closed without it. Its steps or its link may be too slow, "
+    "or it has paused. In the next run, raise quorum_size or sync_every",
     "repair": "parameters were not finite, which ends a flush for all later fragments",
     "timeout": "close has given up waiting for a round. The mailbox may have failed or been slow, "
     "or another node may have paused. To wait longer, raise lease_timeout",

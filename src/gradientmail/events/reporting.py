@@ -121,7 +121,7 @@ def in_words(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else repr(error)
 
 
-def _exits(error: Exception) -> bool:
+def means_exit(error: Exception) -> bool:
     """Whether the error only means that the interpreter is exiting and starts no more threads.
 
     Python 3.13 raises the subclass ``PythonFinalizationError``, with the same message.
@@ -171,7 +171,7 @@ class Failures:
 
     def failed(self, task: str, error: Exception, number: int | None = None) -> None:
         """Count a failure, and report it if that is due; ``number`` is the round, if any."""
-        if _exits(error):
+        if means_exit(error):
             return
         count, previous = self._streaks.get(task, (0, ""))
         count, message = count + 1, in_words(error)

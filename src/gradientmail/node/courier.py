@@ -18,7 +18,7 @@ from gradientmail.events import (
     StopRequested,
     TrainingProgress,
 )
-from gradientmail.events.reporting import Failures
+from gradientmail.events.reporting import Failures, means_exit
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Metrics, RoundRecord, SnapshotRecord, expect_key
 from gradientmail.exchange.sealing import Payload, Sealed, Sealing
@@ -31,6 +31,7 @@ from gradientmail.node.transfers import Transfers
 from gradientmail.node.versions import Versions
 from gradientmail.run import payload_arrays
 from gradientmail.runtime.clock import Signal, wait_any, wait_or_sleep
+from gradientmail.runtime.loop_thread import ENDING
 from gradientmail.watching.pace import mean_loss, mean_speed
 from gradientmail.watching.participation import Movement, explain_silence
 from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, Turn
@@ -245,7 +246,7 @@ class Courier:
                     sealed = await self._seal(outgoing, delta)
                 await self._upload(outgoing, sealed, delta)
             except Exception as error:
-                self._failures.failed("publish", error, outgoing.round)
+                self._could_not_publish(error, outgoing)
                 pause = self._failures.pause("publish", self._node.watch.poll_interval)
                 await self._node.watch.wait_past(outgoing.round, pause)
             else:
@@ -260,13 +261,18 @@ class Courier:
         try:
             delta = await self._node.offload(self._make_delta, outgoing)
         except Exception as error:
-            self._failures.failed("publish", error, outgoing.round)
+            self._could_not_publish(error, outgoing)
             await self._node.clock.sleep(self._node.watch.poll_interval)
             self._ask_again(outgoing, ())
             return None
         if delta.not_finite:
             self._ask_again(outgoing, delta.not_finite)
         return delta
+
+    def _could_not_publish(self, error: Exception, outgoing: Outgoing) -> None:
+        self._failures.failed("publish", error, outgoing.round)
+        if means_exit(error):  # no retry can succeed, and a waiting step would hold up the exit
+            self._handoff.fail(RuntimeError(ENDING))
 
     def _ask_again(self, outgoing: Outgoing, not_finite: tuple[str, ...]) -> None:
         """Have the learner restore the tensors ``not_finite`` and publish the round again."""

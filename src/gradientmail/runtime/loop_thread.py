@@ -38,6 +38,12 @@ def is_background_thread() -> bool:
     return thread.daemon and thread.name.startswith("gradientmail-")
 
 
+ENDING = (
+    "the program is ending, so Python starts no more background threads. Do this work before the "
+    "exit: keep it out of atexit, and have the main thread join the threads that train"
+)
+
+
 class LoopThread:
     """A running event loop on a daemon thread."""
 
@@ -60,11 +66,7 @@ class LoopThread:
         except RuntimeError as error:
             self.loop.close()
             if "interpreter shutdown" in str(error):
-                raise RuntimeError(
-                    "the program is ending, so Python starts no more background threads. "
-                    "Do this work before the exit: keep it out of atexit, and have the main thread "
-                    "join the threads that train"
-                ) from None
+                raise RuntimeError(ENDING) from None
             raise
 
     def _run(self) -> None:

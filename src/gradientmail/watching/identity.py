@@ -10,7 +10,6 @@ from collections.abc import Callable
 
 from gradientmail.errors import MailboxRefused, ProtocolError
 from gradientmail.events import Event, MailboxCaution
-from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Manifest
 
@@ -21,11 +20,9 @@ REPLACED = (
     "this session's run was deleted, and another run was created in its place. The session "
     "publishes nothing more, and the model keeps its parameters: save them if you need them"
 )
-GONE = MailboxCaution(
-    subject="damage",
-    detail="the run's manifest.json is gone, so nobody can join or load what this node trains",
-    advice="put it back from a copy, or save the model after this session and begin a new run from "
-    "it. If the run was deleted on purpose, stop this node",
+ADVICE = (
+    "put it back from a copy, or save the model after this session and begin a new run from it. If "
+    "the run was deleted on purpose, stop this node"
 )
 
 
@@ -37,7 +34,7 @@ class RunIdentity:
     ) -> None:
         self._exchange, self._joined = exchange, _identity(manifest)
         self._announce = announce
-        self._in_doubt = self._was_gone = self._is_unreadable = False
+        self._in_doubt = self._has_warned = self._is_unreadable = False
         self.on_replaced: Callable[[], None] = lambda: None
         """Called whenever a check finds another run."""
 
@@ -51,22 +48,30 @@ class RunIdentity:
         if not self._in_doubt or self._is_unreadable:
             return True
         try:
-            await self._exchange.keys(layout.STOPS)  # any small call waits for an outage to end
+            await self._exchange.has_claim(0, 1)  # any small call waits for an outage to end
+        except (MailboxRefused, OSError):  # the manifest is not to blame, and other tasks report it
+            return True
+        try:
             async with asyncio.timeout(READ_SECONDS):
                 found = await self._exchange.manifest()
-        except TimeoutError:  # its retries look like an outage, which would raise the doubt again
-            self._is_unreadable = True
+        except (TimeoutError, ProtocolError, MailboxRefused, OSError) as error:
+            # The retries before a timeout look like an outage, which would raise the doubt again.
+            self._in_doubt, self._is_unreadable = False, isinstance(error, TimeoutError)
+            self._warn(f"cannot be read ({str(error) or 'no answer'})")
             return True
-        except (ProtocolError, MailboxRefused, OSError):  # such as an archived object
-            self._in_doubt = False
-            return True
-        if found is None and not self._was_gone:
-            self._announce(GONE)
+        if found is None:
+            self._warn("is gone")
         if found is not None and _identity(found) != self._joined:
             self.on_replaced()
             return False
-        self._in_doubt = self._was_gone = found is None
+        self._in_doubt = self._has_warned = found is None
         return True
+
+    def _warn(self, fault: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            detail = f"the run's manifest.json {fault}, and nobody can join or load without it"
+            self._announce(MailboxCaution(subject="damage", detail=detail, advice=ADVICE))
 
 
 def _identity(manifest: Manifest) -> object:

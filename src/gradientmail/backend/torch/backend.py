@@ -327,7 +327,7 @@ def _is_mask(buffer: Tensor) -> bool:
     """Whether a buffer has infinities but no NaN. It then counts as a mask, and is not averaged."""
     try:
         return bool(buffer.isinf().any()) and not bool(buffer.isnan().any())
-    except RuntimeError:  # an unsupported tensor, which ``tensor_spec`` refuses later
+    except (RuntimeError, ValueError):  # unsupported or lazy, which ``tensor_spec`` refuses later
         return False
 
 

@@ -72,7 +72,7 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
         one.name: one.tensor.item()
         for one in places(model, "buffer")
         if id(one.table) in tables and one.key != "num_batches_tracked"
-        if not (one.tensor.dim() or one.tensor.is_floating_point() or one.tensor.is_meta)
+        if not (one.tensor.is_floating_point() or one.tensor.dim() or one.tensor.is_meta)
     }
     frozen = [place for place in places(model, "parameter") if not place.tensor.requires_grad]
     first = {place.name for place in places(model, "buffer")}
