@@ -167,7 +167,7 @@ class Host:
     def save(self) -> dict[str, Any]:
         """The state for ``Session.state_dict``."""
         state = self.learner.undisturbed(self.checkpoint.save)
-        self.learner.saved_at = state["local_step"]
+        self.learner.saved_at = state["local_step"], tuple(x["version"] for x in state["fragments"])
         return state
 
     def restore(self, state: Mapping[str, Any]) -> None:

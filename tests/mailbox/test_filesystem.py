@@ -21,7 +21,7 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.mailbox import FilesystemMailbox
-from gradientmail.mailbox.filesystem import listing, permissions, placing, staging, store
+from gradientmail.mailbox.filesystem import listing, placing, staging, store
 from gradientmail.runtime.buffers import BufferPool
 from gradientmail.testing.mailbox_contract import MailboxContract
 from gradientmail.testing.mailbox_races import OpenMailbox, content, fill
@@ -448,10 +448,22 @@ def test_a_mount_whose_renames_displace_a_full_folder_is_refused(tmp_path, monke
         FilesystemMailbox(tmp_path)
 
 
-def test_a_shared_folder_is_made_although_a_cache_still_shows_it(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(os.path, "isdir", lambda _: True)
-    permissions.make_folder(str(tmp_path / "pruned"), str(tmp_path / "own"), 0o020)
-    assert os.listdir(tmp_path) == ["pruned"]
+def test_no_shared_folder_is_replaced(tmp_path) -> None:
+    """An opener such as root would take the folders away from their owner."""
+    tmp_path.chmod(0o777)
+    folders = [tmp_path / ".tmp", tmp_path / "leases"]
+    for folder in folders:
+        folder.mkdir(mode=0o751)
+    assert run(FilesystemMailbox(tmp_path).put_if_absent("leases/a/1", b""))
+    assert [folder.stat().st_mode & 0o777 for folder in folders] == [0o751] * 2
+
+
+def test_an_opener_retries_if_another_has_just_replaced_the_new_staging_folder(
+    tmp_path, monkeypatch
+):
+    lost = Mock(side_effect=[FileNotFoundError(errno.ENOENT, "it was replaced"), True])
+    monkeypatch.setattr(store, "can_link", lost)
+    assert run(FilesystemMailbox(tmp_path).put_if_absent("key", b""))
 
 
 def test_a_mount_that_can_neither_link_nor_rename_is_told_at_once(

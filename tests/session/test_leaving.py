@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -1184,3 +1185,17 @@ def test_a_lazy_buffer_is_named_if_buffers_are_averaged() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.LazyBatchNorm1d(affine=False))
     with pytest.raises(ValueError, match="has no shape yet; run the model once"):
         gm.Session(model, gm.MemoryMailbox(), buffers="average")
+
+
+def test_a_state_that_is_older_than_the_last_commits_is_not_said_to_hold_steps() -> None:
+    box, heard, algorithm = gm.MemoryMailbox(), Events(), gm.DiLoCo(2, 1)
+    with gm.Session(net(), box, algorithm=algorithm, **QUICK) as session:
+        session.step(samples=1)
+        state = session.state_dict()
+    with gm.Session(net(), box, callbacks=[heard], carry=1.0, poll_interval=0.5) as session:
+        session.load_state_dict(state)
+        with patch.object(type(session._host.learner), "take_news"):  # the commit is slow
+            for _ in range(50):
+                session.step(samples=1)
+        assert session.state_dict()["in_flight"] == [0]
+    assert [one.saved for one in heard.of(events.StepsDropped)] == [False]

@@ -360,8 +360,9 @@ class NothingShared(Event):
 def _only_saved(learner: str, steps: int, of: int) -> str:
     return (
         f"up to {steps} of {learner}'s {of} steps are in no round yet, and the model is reset to "
-        "the run's parameters. The state of the last step holds them, if a later session passes it "
-        "to load_state_dict. To publish them at the end instead, give DiLoCo flush_on_close=True"
+        "the run's parameters. A later session can pass the state of the last step to "
+        "load_state_dict, which keeps them unless another node has committed meanwhile. To publish "
+        "them at the end instead, give DiLoCo flush_on_close=True"
     )
 
 

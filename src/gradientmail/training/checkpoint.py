@@ -115,7 +115,7 @@ class Checkpoint:
         counts, fragments = self.learner.counts(), len(self.run.fragments)
         steps = counts.local_step - self.learner.resumed_at
         left = sum(one >= steps for one in counts.steps) if reached else fragments
-        saved = self.learner.saved_at == counts.local_step
+        saved = self._is_saved(counts)
         if self.learner.resumed_at and (event := self._unpublished(counts.local_step, saved=saved)):
             return event  # it counts the restored steps too
         if not (steps and left) and not unseen:
@@ -144,6 +144,11 @@ class Checkpoint:
             repaired=self.learner.was_repaired,
             saved=saved and is_whole and not self.run.algorithm.flush_on_close,
         )
+
+    def _is_saved(self, counts: Counts) -> bool:
+        """Whether the last state holds the fragment with the most unmerged steps as it is now."""
+        (step, versions), p = self.learner.saved_at, counts.steps.index(max(counts.steps))
+        return step == counts.local_step and versions[p] == self.learner.versions[p].number
 
     def _unpublished(self, of: int, *, saved: bool) -> StepsDropped | None:
         """Return a warning if a run has no flush, and many of ``of`` steps are in no round."""

@@ -63,8 +63,8 @@ class Learner:
     """The training thread's state. Made and used by that thread alone."""
 
     _is_acting = _has_left = _is_held = False
-    saved_at = -1
-    """The local step of the last ``state_dict``."""
+    saved_at: tuple[int, tuple[int, ...]] = (-1, ())
+    """The local step of the last ``state_dict``, and the numbers of its versions."""
     _settled: tuple[Version, ...] = ()
     """The final versions, if the session was closed during a call. The call writes them into the
     model before it returns."""

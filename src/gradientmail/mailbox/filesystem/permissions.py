@@ -123,6 +123,8 @@ def make_folder(folder: str, own: str, more: int) -> None:
     if not more:
         _make(folder)
         return
+    if os.path.isdir(folder):  # the rename would replace it if it is empty, and change its owner
+        raise FileExistsError(folder)
     os.mkdir(own)
     try:
         widen(own, more)

@@ -370,12 +370,22 @@ class FilesystemMailbox:
         self._staging.withheld = withheld(self.path, probe)
         with suppress(FileExistsError):
             make_folder(self._staging.folder, probe, self._staging.withheld)
-        links = can_link(self._staging.new_path())
+        links = self._can_link()
         if not links:  # a rename could replace another writer's link, so all must take turns
             with suppress(FileExistsError):
                 make_folder(self._staging.no_links, probe, 0)
         self._links = links
         self._staging.clean()
+
+    def _can_link(self) -> bool:
+        """Test hard links in ``.tmp``. Processes that make it at once may replace each other's."""
+        for _ in range(TRIES):
+            try:
+                return can_link(self._staging.new_path())
+            except FileNotFoundError:
+                if not os.path.isdir(self._staging.folder):
+                    raise
+        raise MailboxUnavailable(f"{self._staging.folder} is removed as fast as it is made")
 
     def _check_root(self) -> None:
         """Raise ``MailboxUnavailable`` if the root was deleted or unmounted.
