@@ -287,3 +287,23 @@ def test_a_store_that_refuses_everything_is_not_taken_for_a_damaged_manifest() -
 
     revoked = []
     run_virtual(main, limit_seconds=5000)
+
+
+def test_a_closer_that_cannot_read_its_own_claim_still_commits() -> None:
+    class Cached(WrappedMailbox):
+        """As a mount that answers EIO for a file in its write cache."""
+
+        async def around(self, call, act):
+            found = await act()
+            if call.operation == "get" and call.key.startswith("claims/") and found is not None:
+                raise MailboxUnavailable("Input/output error")
+            return found
+
+    async def main() -> None:
+        node = World(DiLoCo(sync_every=4, fragments=2)).node("a", wrap=Cached)
+        await node.join()
+        await node.train(40)
+        assert node.learner.rounds_seen > 10
+        await node.kill()
+
+    run_virtual(main, limit_seconds=5000)

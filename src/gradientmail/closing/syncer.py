@@ -8,6 +8,7 @@ take over after any commit.
 import asyncio
 import math
 from collections import deque
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -38,6 +39,9 @@ from gradientmail.watching.timing import (
     moving_average,
     outlived,
 )
+
+CLAIM_SECONDS = 2.0
+"""The closer waits up to this many seconds to see its own claim. Then it reads the manifest."""
 
 
 def may_close(accepted: int, quorum_size: int, *, everyone: bool) -> bool:
@@ -203,9 +207,11 @@ class Syncer:
 
     async def _confirm_run(self, number: int, claim: int) -> None:
         """Make sure that the commit does not go into a new run that has replaced this one."""
-        await self._watch.confirm_run(
-            doubted=not await self._node.exchange.has_claim(number, claim)
-        )
+        has_claim = False
+        with suppress(TimeoutError):  # an unreadable claim must not hold up the round
+            async with asyncio.timeout(CLAIM_SECONDS):
+                has_claim = await self._node.exchange.has_claim(number, claim)
+        await self._watch.confirm_run(doubted=not has_claim)
 
     def _is_beginning(self, number: int) -> bool:
         """Whether the run has too few timing estimates to compute the regular grace."""

@@ -13,6 +13,8 @@ from gradientmail.events import Event, MailboxCaution
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Manifest
 
+UNUSED_CLAIM = 999
+"""No round needs this many claims, so a read of this one only shows that the store answers."""
 READ_SECONDS = 20.0
 """The manifest counts as unreadable if a store that answers does not serve it in this time."""
 
@@ -48,7 +50,7 @@ class RunIdentity:
         if not self._in_doubt or self._is_unreadable:
             return True
         try:
-            await self._exchange.has_claim(0, 1)  # any small call waits for an outage to end
+            await self._exchange.has_claim(0, UNUSED_CLAIM)  # waits for an outage to end
         except (MailboxRefused, OSError):  # the manifest is not to blame, and other tasks report it
             return True
         try:
