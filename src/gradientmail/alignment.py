@@ -47,7 +47,8 @@ def align(
 
     def load() -> int:
         store = store_in_use(mailbox)
-        if store is None or isinstance(store, FilesystemMailbox):  # a missing folder is an error
+        # A folder that was deleted is an error, but a share that has dropped is an outage.
+        if store is None or (isinstance(store, FilesystemMailbox) and not store.is_unmounted()):
             store = store_at(mailbox, create=False)
         if leader is None:
             backend = backend_for(model)

@@ -15,11 +15,21 @@ from gradientmail.arguments import check_finite, check_formats, in_the_runs_name
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.growing import GrowingParameters
 from gradientmail.errors import SessionClosed
-from gradientmail.events import AdaptersMerged, Closed, Event, GaveUp, StepsDropped, TaskFailed
+from gradientmail.events import (
+    AdaptersMerged,
+    Closed,
+    Event,
+    GaveUp,
+    MailboxCaution,
+    StepsDropped,
+    TaskFailed,
+)
 from gradientmail.events.reporting import Announcer
+from gradientmail.exchange.nearby import other_runs
 from gradientmail.exchange.records import Manifest
 from gradientmail.handoff import Handoff, Version
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.filesystem import FilesystemMailbox
 from gradientmail.node.node import Node, Settings, planned
 from gradientmail.run import Run, arrays_over
 from gradientmail.runtime.clock import MonotonicClock
@@ -60,6 +70,7 @@ class Host:
     ) -> None:
         """Start the loop thread. ``backend`` is the model's; ``merging`` closes the rounds."""
         self.parameters, self._settings, self._announce = parameters, settings, announce
+        self._mailbox = mailbox
         self._backend, self._merging, self._pool = backend, merging, backend.pool()
         self.thread = LoopThread(f"gradientmail-{settings.learner}")
         self.handoff = handoff = Handoff(wake=self._wake, tell_here=announce_in_step)
@@ -120,6 +131,7 @@ class Host:
         """Copy the model's parameters and create the run from them."""
         schema = self.parameters.schema
         check_finite(self.parameters)
+        self._warn_of_nearby_runs()
         buffers = []
         for fragment in planned(schema, algorithm):
             buffer = fragment.theta.blank(self._pool.take)
@@ -127,6 +139,13 @@ class Host:
             buffers.append(self.thread.call(self.node.set_aside(buffer)))
         averaged, untrained = self.parameters.averaged, self.parameters.fingerprints()
         return self.thread.call(self.node.create(schema, algorithm, buffers, averaged, untrained))
+
+    def _warn_of_nearby_runs(self) -> None:
+        store = self._mailbox
+        if isinstance(store, FilesystemMailbox) and (near := other_runs(store.path)):
+            detail = f"this session creates a new run in {store.path}, although {near}"
+            advice = "pass the address of the run that you mean, or an empty folder for a new one"
+            self._announce(MailboxCaution(subject="address", detail=detail, advice=advice))
 
     def _start(self, run: Run, versions: list[Version]) -> None:
         courier = self.thread.call(

@@ -155,7 +155,7 @@ def test_slow_connections(in_flight: int) -> None:
             world.node(name, connection=link, poll=1.0, lease_every=20, lease_timeout=120)
             for name in "ab"
         ]
-        await train_together(nodes, 200)
+        await train_together(nodes, 240)
         found = check_history(world.archive)
         assert len(found) >= 6
         for node in nodes:

@@ -8,6 +8,7 @@ from tests.node.worlds import World, happened
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import LearnerReplaced, MailboxRefused, MailboxUnavailable, ProtocolError
 from gradientmail.events import MailboxCaution, TaskFailed
+from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.testing.virtual_time import run_virtual
 
@@ -304,6 +305,131 @@ def test_a_closer_that_cannot_read_its_own_claim_still_commits() -> None:
         await node.join()
         await node.train(40)
         assert node.learner.rounds_seen > 10
+        await node.kill()
+
+    run_virtual(main, limit_seconds=5000)
+
+
+async def commit_lands_in_a_new_run():
+    """A closer whose record of round 15 is under way while another run takes its run's place."""
+
+    class Sleeps(WrappedMailbox):
+        async def around(self, call, act):
+            if call.operation == "put_if_absent" and call.key == "rounds/0000000015.json":
+                await awake.wait()
+            return await act()
+
+    awake, world = asyncio.Event(), World(DiLoCo(sync_every=4, fragments=2))
+    old = world.node("old", wrap=Sleeps, lease_every=30, lease_timeout=60)
+    new = world.node("new")
+    await old.join()
+    await old.train(34)
+    await wipe(world)
+    await new.join()
+    awake.set()
+    await asyncio.sleep(100)
+    await old.kill()
+    (landed,) = world.archive.ever["rounds/0000000015.json"]
+    return world, new, landed
+
+
+def test_an_old_closer_takes_back_a_commit_that_landed_in_the_new_run() -> None:
+    async def main() -> None:
+        world, new, _ = await commit_lands_in_a_new_run()
+        assert not await world.archive.list("rounds/")
+        await new.train(50)
+        assert new.learner.rounds_seen > 20
+        await new.close()
+
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_no_node_loads_a_commit_that_a_killed_closer_of_the_old_run_left() -> None:
+    async def main() -> None:
+        world, new, landed = await commit_lands_in_a_new_run()
+        await world.archive.put_if_absent("rounds/0000000015.json", landed)
+        await new.train(100)
+        assert new.learner.rounds_seen == 14
+        assert "rounds/0000000015.json is a commit of another run" in str(
+            happened(new, TaskFailed)[0]
+        )
+        await world.archive.delete(["rounds/0000000015.json"])
+        await new.train(100)
+        assert new.learner.rounds_seen > 30
+        await new.close()
+
+    run_virtual(main, limit_seconds=5000)
+
+
+@pytest.mark.parametrize("name", ["new", "b"], ids=["another id", "the same id"])
+def test_a_snapshot_that_a_killed_node_of_the_old_run_left_is_not_merged(name) -> None:
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        closer, old, new = world.node("a"), world.node("b", samples=3), world.node(name)
+        await closer.join()
+        await old.join()
+        await closer.kill()
+        await old.train(2)
+        await asyncio.sleep(0.2)
+        await old.kill()
+        keys = [*await world.archive.list("snapshots/"), *await world.archive.list("blobs/snap")]
+        left = {key: await world.archive.get(key) for key in keys}
+        assert len(left) == 2
+        await wipe(world)
+        await new.join()
+        for key, data in left.items():
+            await world.archive.put_if_absent(key, data)
+        await asyncio.sleep(5)
+        await new.train(20)
+        await new.close()
+        first = RoundRecord.from_bytes(await world.archive.get("rounds/0000000000.json"))
+        assert [(part.learner, part.tokens / part.steps) for part in first.participants] == [
+            (name, 8)
+        ]
+
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_a_node_checks_its_run_again_after_a_manifest_that_did_not_come() -> None:
+    class Flaky(WrappedMailbox):
+        async def around(self, call, act):
+            if call.key == "manifest.json" and down:
+                raise MailboxUnavailable("InternalError")
+            return await act()
+
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        old, new = world.node("old", wrap=Flaky), world.node("new")
+        await old.join()
+        down.append(True)
+        assert await old.node.watch.confirm_run(doubted=True)
+        down.clear()
+        await asyncio.sleep(700)
+        await wipe(world)
+        await new.join()
+        await asyncio.sleep(60)
+        assert "another run" in str(old.handoff.failure)
+        await asyncio.gather(old.kill(), new.close())
+
+    down = []
+    run_virtual(main, limit_seconds=5000)
+
+
+@pytest.mark.parametrize("kind", [MailboxRefused, MailboxUnavailable])
+def test_a_closer_that_cannot_read_its_own_records_still_commits_and_sweeps(kind) -> None:
+    class Rots(WrappedMailbox):
+        async def around(self, call, act):
+            found = await act()
+            if call.operation == "get" and call.key == "rounds/0000000006.json" and found:
+                raise kind("InternalError")
+            return found
+
+    async def main() -> None:
+        node = World(DiLoCo(sync_every=4, fragments=2)).node("a", wrap=Rots)
+        await node.join()
+        await node.train(60)
+        assert node.learner.rounds_seen > 20
+        assert happened(node, TaskFailed) == []
         await node.kill()
 
     run_virtual(main, limit_seconds=5000)

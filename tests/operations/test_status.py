@@ -326,10 +326,24 @@ def test_silence_is_measured_by_the_learners_own_beats(every, state):
     assert [one.state for one in status.learners] == [state]
 
 
-def test_the_time_between_two_jobs_is_no_part_of_a_learners_speed():
-    times = [1 + 3 * n + 150 * (n > 9) for n in range(12)]
-    found = [
-        (SimpleNamespace(closed_at=t), SimpleNamespace(local_step=15 * n))
-        for n, t in enumerate(times)
-    ]
-    assert _steps_per_second(found) == 5
+def test_rates_leave_out_the_time_between_two_jobs_but_not_the_pauses_of_a_loop():
+    async def job(world):
+        node = world.node("a", lease_every=60, lease_timeout=120)
+        await node.join()
+        for _ in range(3):
+            await asyncio.sleep(100)
+            await node.train(8)
+        return node
+
+    async def main():
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        await (await job(world)).close()
+        await asyncio.sleep(10_000)
+        node = await job(world)
+        status = await read_status(reading_exchange(world.archive), node.clock.wall())
+        await node.close()
+        return status
+
+    status = run_virtual(main, limit_seconds=20_000)
+    assert status.learners[0].steps_per_second == pytest.approx(8 / 108, rel=0.5)
+    assert status.rounds_per_hour == pytest.approx(4 / 108 * 3600, rel=0.5)

@@ -4,6 +4,8 @@ import asyncio
 import copy
 import os
 import shutil
+import threading
+from functools import partial
 
 import numpy as np
 import pytest
@@ -12,6 +14,7 @@ from tests.node.worlds import World
 from torch.nn.utils import prune
 
 import gradientmail as gm
+from gradientmail import commands
 from gradientmail.testing.virtual_time import run_virtual
 
 
@@ -108,3 +111,39 @@ def test_a_run_of_symbolic_links_is_explained(tmp_path, caplog):
     gm.align(model, tmp_path / "links")
     assert "symbolic link" in caplog.text
     assert "cp -RL" in caplog.text
+
+
+def test_a_session_on_the_folder_above_a_run_says_that_it_creates_another(tmp_path, caplog):
+    model = {"w": np.zeros(2, np.float32)}
+    for name in ("first", "second"):
+        gm.Session(model, tmp_path / name).close()
+    assert not caplog.text
+    gm.Session(model, tmp_path).close()
+    assert f"creates a new run in {tmp_path}, although runs are right below it" in caplog.text
+
+
+def test_a_folder_of_the_run_that_was_moved_and_linked_is_a_fault(tmp_path, capsys):
+    model, run = {"w": np.zeros(2, np.float32)}, tmp_path / "run"
+    gm.Session(model, run).close()
+    (run / "blobs").symlink_to((run / "blobs").rename(tmp_path / "larger"))
+    assert commands.main(["doctor", str(run), "--large=1", "--keys=2", "--samples=2"]) == 1
+    assert "blobs is a symbolic link" in " ".join(capsys.readouterr().out.split())
+    with pytest.raises(ValueError, match="its root may be a link"):
+        gm.Session(model, run)
+
+
+def test_align_beside_a_session_waits_for_a_share_that_has_dropped(tmp_path, monkeypatch):
+    def status(path, real=os.stat, **options):
+        found = list(real(path, **options))
+        found[2] += str(path).startswith(str(share)) and not away.is_dir()  # st_dev
+        return os.stat_result(found)
+
+    share, away, model = tmp_path / "share", tmp_path / "away", {"w": np.zeros(2, np.float32)}
+    monkeypatch.setattr(os, "stat", status)
+    monkeypatch.setattr(os, "lstat", partial(status, real=os.lstat))
+    with gm.Session({"w": np.ones(2, np.float32)}, share / "run"):
+        share.rename(away)
+        share.mkdir()
+        threading.Timer(0.3, away.rename, [share]).start()
+        gm.align(model, share / "run")
+    assert model["w"].tolist() == [1, 1]

@@ -24,8 +24,12 @@ LONGEST_STEP = 86_400.0
 later rounds too."""
 
 
-def judge(record: SnapshotRecord, *, digest: str, base_version: int) -> tuple[str, str] | None:
+def judge(
+    record: SnapshotRecord, *, digest: str, base_version: int, run_id: str = ""
+) -> tuple[str, str] | None:
     """Check a snapshot's record. If it cannot be merged, return reason and detail; else None."""
+    if run_id and record.run not in ("", run_id):
+        return "stale", "it belongs to a run that was in this mailbox before"
     if record.steps <= 0 or record.tokens <= 0:
         return "zero_steps", (
             f"it counts {record.steps} steps and {record.tokens} samples, probably because its "
@@ -164,7 +168,8 @@ class Collector:
             self._reject(learner, "corrupt", str(error))
             return
         self.payload_keys.add(record.payload.key)
-        verdict = judge(record, digest=self._node.run.digest, base_version=self.base_version)
+        digest, run_id = self._node.run.digest, self._node.exchange.run_id
+        verdict = judge(record, digest=digest, base_version=self.base_version, run_id=run_id)
         if verdict is None:
             verdict = await self._fold_in(record)
         if verdict is None:

@@ -86,6 +86,7 @@ class Committer:
             estimates=estimates,
             closed_at=self._node.clock.wall(),
             samples=self._samples(closing),
+            run=self._node.exchange.run_id,
         )
         if clamped := tuple(sorted(step.parts.beyond)):
             self._node.announce(ParametersOutOfRange(round=number, tensors=clamped))

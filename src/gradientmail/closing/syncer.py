@@ -8,6 +8,7 @@ take over after any commit.
 import asyncio
 import math
 from collections import deque
+from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -18,6 +19,7 @@ from gradientmail.closing.election import Election
 from gradientmail.closing.outer_state import Holding
 from gradientmail.closing.sweeping import known_keys, stale, sweep_thoroughly
 from gradientmail.context import Context
+from gradientmail.errors import MailboxRefused
 from gradientmail.events import (
     Contribution,
     RoundCommitted,
@@ -40,8 +42,9 @@ from gradientmail.watching.timing import (
     outlived,
 )
 
-CLAIM_SECONDS = 2.0
-"""The closer waits up to this many seconds to see its own claim. Then it reads the manifest."""
+CHECK_SECONDS = 2.0
+"""The closer waits this many seconds at most for an object that it knows. Then it reads the
+manifest instead."""
 
 
 def may_close(accepted: int, quorum_size: int, *, everyone: bool) -> bool:
@@ -68,6 +71,8 @@ class Syncer:
         collecting until the record was stored."""
         self._syncs: deque[float] = deque(maxlen=RECENT)
         """The sync times of the last rounds that this node committed."""
+        self._tried: deque[int] = deque(maxlen=RECENT)
+        """The last rounds whose records this node has tried to create."""
         self._commits_in_a_row = 0
         self._collectors: dict[int, Collector] = {}
         """The collector of each open round. A round opens while the previous one is committing."""
@@ -81,6 +86,14 @@ class Syncer:
         """Release all payloads. Call it after the loop has ended."""
         self._collectors.clear()
         self._holding.clear()
+
+    async def take_back_commits(self) -> None:
+        """Delete this node's last records, if they lie in a run that has replaced its own."""
+        exchange = self._node.exchange
+        for number in tuple(self._tried):
+            record = await exchange.readable_round(number)
+            if record is not None and record.run == exchange.run_id:
+                await exchange.delete((record.key,))
 
     async def run(self) -> None:
         """Close rounds until ``stop``."""
@@ -207,10 +220,7 @@ class Syncer:
 
     async def _confirm_run(self, number: int, claim: int) -> None:
         """Make sure that the commit does not go into a new run that has replaced this one."""
-        has_claim = False
-        with suppress(TimeoutError):  # an unreadable claim must not hold up the round
-            async with asyncio.timeout(CLAIM_SECONDS):
-                has_claim = await self._node.exchange.has_claim(number, claim)
+        has_claim = await _briefly(self._node.exchange.has_claim(number, claim))
         await self._watch.confirm_run(doubted=not has_claim)
 
     def _is_beginning(self, number: int) -> bool:
@@ -286,6 +296,7 @@ class Syncer:
             )
             if not await self._watch.confirm_run():
                 return
+            self._tried.append(number)
             stored = await self._node.exchange.commit(record)
             if self._watch.next_round == number:
                 self._watch.progress.advance(stored)
@@ -378,15 +389,24 @@ class Syncer:
         """Sweep by listing, unless that would delete the payloads of a run that replaced ours."""
         # The record before is smaller than the manifest, and this node has not just written it.
         known = self._watch.progress.history.get(number - 1)
-        doubted = known is None or await self._node.exchange.readable_round(number - 1) != known
+        exchange = self._node.exchange
+        doubted = known is None or await _briefly(exchange.readable_round(number - 1)) != known
         if await self._watch.confirm_run(doubted=doubted):
-            await sweep_thoroughly(self._node.exchange, number, len(self._node.run.fragments))
+            await sweep_thoroughly(exchange, number, len(self._node.run.fragments))
 
     async def _swept(self) -> None:
         """Wait for the previous commit's sweep."""
         if self._sweeping is not None:
             await self._sweeping
             self._sweeping = None
+
+
+async def _briefly[T](read: Awaitable[T]) -> T | None:
+    """The result of ``read``, or None if it fails, so that a bad object holds up no round."""
+    with suppress(TimeoutError, MailboxRefused, OSError):
+        async with asyncio.timeout(CHECK_SECONDS):
+            return await read
+    return None
 
 
 def _payload_keys(record: RoundRecord) -> tuple[str, ...]:

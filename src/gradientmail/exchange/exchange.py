@@ -56,6 +56,8 @@ class Exchange:
         """
         self.mailbox = mailbox
         self.take = take
+        self.run_id = ""
+        """If it is set, ``round`` refuses the records of other runs."""
         self._offload = offload
         self._extension = layout.ZSTD_EXT if compressed else layout.RAW_EXT
         self._held: WeakValueDictionary[str, Payload] = WeakValueDictionary()
@@ -242,7 +244,14 @@ class Exchange:
 
         If the object is not a valid round record, raises ``ProtocolError`` naming the key.
         """
-        return await self._record(layout.round_key(number), ROUND_LIMIT, _round_record)
+        key = layout.round_key(number)
+        record = await self._record(key, ROUND_LIMIT, _round_record)
+        if record is not None and self.run_id and record.run not in ("", self.run_id):
+            raise ProtocolError(
+                f"{key} is a commit of another run, probably one that was deleted while its nodes "
+                "still ran. Stop those nodes, and delete this object"
+            )
+        return record
 
     async def readable_round(self, number: int) -> RoundRecord | None:
         """The record of a round; None if it is missing or damaged."""

@@ -8,6 +8,7 @@ what another would refuse. Checks that need more than the record itself, such as
 payloads exist, are left to the caller.
 """
 
+import hashlib
 from collections.abc import Buffer, Mapping
 from dataclasses import dataclass
 from functools import cache
@@ -72,6 +73,7 @@ _AnyInteger = Annotated[int, integer(-INT_LIMIT)]  # the closer rejects bad ones
 _Round = Annotated[int, integer(0, layout.MAX_ROUND)]
 _Seconds = Annotated[float | None, optional(number)]
 _WallTime = Annotated[float | None, or_default(number, None)]
+_RunId = Annotated[str, or_default(any_text, "")]
 _Metrics = Annotated[Metrics, or_default(sequence(_metric, MOST_METRICS), ())]
 
 
@@ -185,6 +187,12 @@ class Manifest(_Record):
         for p, ref in enumerate(self.init):
             _check_place(ref, "init", p)
 
+    @property
+    def run_id(self) -> str:
+        """Tells this run from one that was in the mailbox before it, or is created after it."""
+        origin = [self.created_by, self.created_at, [ref.key for ref in self.init]]
+        return hashlib.sha256(canonical(origin)).hexdigest()[:16]
+
 
 @dataclass(frozen=True, slots=True)
 class Claim(_Record):
@@ -244,6 +252,8 @@ class SnapshotRecord(_Record):
     payload: _Ref
     metrics: _Metrics = ()
     """Means over the steps since the learner's last snapshot."""
+    run: _RunId = ""
+    """The manifest's ``run_id``; empty if an earlier version of the library wrote the record."""
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or learner."""
@@ -314,6 +324,8 @@ class RoundRecord(_Record):
     """Seconds since 1970 by the closer's clock."""
     samples: Annotated[int | None, or_default(integer(), None)] = None
     """The samples that all learners have trained on so far."""
+    run: _RunId = ""
+    """The manifest's ``run_id``; empty if an earlier version of the library wrote the record."""
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""

@@ -301,6 +301,7 @@ class Courier:
             final=outgoing.final,
             payload=payload.ref,
             metrics=delta.metrics,
+            run=self._node.exchange.run_id,
         )
         data = await self._put_record(outgoing, record, healthy=healthy)
         if self._node.watch.next_round <= outgoing.round:
@@ -365,10 +366,11 @@ class Courier:
         """Whether this learner's stored snapshot can be merged. Checks its record and payload."""
         delta = self._node.run.fragments[outgoing.fragment].delta
         base_version = self._node.run.schedule.version(outgoing.round) - 1
+        digest, run_id = self._node.run.digest, self._node.exchange.run_id
         try:
             record = SnapshotRecord.from_bytes(snapshot)
             expect_key(record, layout.snapshot_key(outgoing.round, self._node.learner))
-            if judge(record, digest=self._node.run.digest, base_version=base_version) is not None:
+            if judge(record, digest=digest, base_version=base_version, run_id=run_id) is not None:
                 return False
             return await self._node.exchange.fetch(record.payload, delta) is not None
         except ProtocolError:  # the existing snapshot is unreadable

@@ -224,6 +224,7 @@ async def read_newest(
     if manifest is None:
         return None
     run = matching_run(manifest, schema, None, averaged)
+    exchange.run_id = manifest.run_id
     progress = Progress(exchange, len(run.fragments))
     versions = await newest_versions(run, exchange, progress, backend)
     return manifest, rounds_held(versions), versions

@@ -284,7 +284,7 @@ class Node:
     ) -> tuple[Run, list[Version]]:
         """Check that model and options are the run's, and read its newest parameters."""
         run = matching_run(manifest, schema, algorithm, averaged)
-        settings = self.settings
+        settings, self.exchange.run_id = self.settings, manifest.run_id
         self.watch = Watch(
             self.exchange,
             self._clock,
@@ -299,7 +299,7 @@ class Node:
         )
         self.watch.always_parallel = run.always_parallel
         self.watch.gap = -(-run.algorithm.sync_every // len(run.fragments))
-        self.watch.identity = RunIdentity(self.exchange, manifest, self._announce)
+        self.watch.identity = RunIdentity(self.exchange, self._clock, self._announce)
         self.watch.identity.on_replaced = self._on_replaced
         self.watch.stops.in_flight = run.algorithm.in_flight
         progress, downloads = self.watch.progress, dict[int, Download]()
@@ -512,6 +512,8 @@ class Node:
             return False
         rounds = range(watch.next_round, self._handoff.publishing + 1)
         await self.exchange.delete(layout.snapshot_key(n, self.settings.learner) for n in rounds)
+        if self.syncer is not None:
+            await self.syncer.take_back_commits()
         await self._lease.release()
         return True
 

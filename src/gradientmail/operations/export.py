@@ -107,6 +107,7 @@ class _Commits:
 
     def __init__(self, exchange: Exchange, run: Run, wanted: int | None) -> None:
         self._exchange, self._run, self._wanted = exchange, run, wanted
+        exchange.run_id = run.manifest.run_id
         self._progress = Progress(exchange, len(run.fragments))
         self.round = -1
         self.warning = ""

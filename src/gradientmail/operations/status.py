@@ -33,8 +33,6 @@ SILENT_BEATS = 3
 """A learner without a beat or a contribution for this many such intervals is silent."""
 FEW_ROUNDS = 4
 """A new learner may miss this many rounds before it counts as late."""
-LONG_PAUSE = 20
-"""A learner's speed leaves out intervals of over this multiple of its median interval."""
 OVERRUN = 8
 """Learners that read a stop request late may publish this many rounds after the stop."""
 
@@ -108,7 +106,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
     manifest = await find_manifest(exchange)
     if manifest is None:
         return None
-    run = read_run(manifest)
+    run, exchange.run_id = read_run(manifest), manifest.run_id
     newest = await newest_round(exchange, len(run.fragments))
     recent = range(newest + 1)[-RECENT:]
     records = await _read(exchange, recent)
@@ -116,7 +114,8 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
     beats = await _beats(exchange, leases, records)
     learners = _learners(records, beats, now)
     older = await _read(exchange, range(0, recent.start, max(-(-recent.start // OLDER), 1)))
-    span = _span(records)
+    current = _since(records, min((one.joined for one in beats.values()), default=0.0))
+    span = _span(current)
     rated = [one for one in records if any(part.metrics for part in one.participants)]
     training = [one for one in learners if one.state in ("live", "late")]
     rates = [one.tokens_per_second for one in training if one.tokens_per_second is not None]
@@ -132,7 +131,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         created_at=manifest.created_at,
         round=newest,
         committed_at=records[-1].closed_at if records else None,
-        rounds_per_hour=3600 * (len(records) - 1) / span if span else None,
+        rounds_per_hour=3600 * (len(current) - 1) / span if span else None,
         tokens_per_second=sum(rates) if rates else None,
         samples=records[-1].samples if records else None,
         loss=mean_loss(rated[-len(run.fragments) :]),
@@ -141,7 +140,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         losses=tuple((number, loss) for number, loss in losses if loss is not None),
         metrics=mean_metrics(rated[-len(run.fragments) :]),
         first_cosine=await _first_cosine(exchange, learners) if is_young else None,
-        grace_share=sum(one.grace_seconds for one in records[1:]) / span if span else 0.0,
+        grace_share=sum(one.grace_seconds for one in current[1:]) / span if span else 0.0,
         stop=await _stop(exchange, leases, newest - _rounds_after_stop(run, len(learners))),
         damaged=await _damaged(exchange, recent, records),
     )
@@ -236,6 +235,11 @@ class _Lease:
     """The time of the newest beat, if it was read and has one."""
     every: float = BEAT_SECONDS
 
+    @property
+    def joined(self) -> float:
+        """About when the learner took this lease; 0 if unknown."""
+        return self.at - (self.beats - 1) * self.every if self.at else 0.0
+
 
 async def _beats(
     exchange: Exchange, keys: Sequence[str], records: Sequence[RoundRecord]
@@ -287,11 +291,12 @@ def _learner(
     seen = max(filter(None, signs), default=None)
     # Rounds from before a learner joined do not count as missed.
     came = found[0][0].round if found else float("inf")
-    joined = lease.at - (lease.beats - 1) * lease.every if lease and lease.at else 0.0
+    joined = lease.joined if lease else 0.0
+    current = {record.round for record in _since([record for record, _ in found], joined)}
+    steps = _steps_per_second([one for one in found if one[0].round in current])
     if len(found) >= FEW_ROUNDS:
         joined = now
     possible = [one for one in records if one.round >= came or (one.closed_at or now) > joined]
-    steps = _steps_per_second(found)
     per_step = sum(p.tokens for _, p in found) / max(sum(p.steps for _, p in found), 1)
     rounds = [record.round for record, _ in found]
     return LearnerStatus(
@@ -307,11 +312,9 @@ def _learner(
 
 
 def _steps_per_second(found: Sequence[tuple[RoundRecord, Participant]]) -> float | None:
-    """A learner's step rate between its contributions. It includes short pauses, but no restart."""
+    """A learner's step rate between its contributions. It includes pauses, but no restart."""
     timed = [(record.closed_at, part.local_step) for record, part in found if record.closed_at]
     spans = [(t1 - t0, s1 - s0) for (t0, s0), (t1, s1) in pairwise(timed) if s1 > s0 and t1 > t0]
-    longest = LONG_PAUSE * statistics.median(time for time, _ in spans or [(0.0, 0)])
-    spans = [span for span in spans if span[0] <= longest]
     # After a takeover, the first rounds close in a burst. So the rate is measured from several
     # starting points to the end.
     tails = [spans[start:] for start in range((len(spans) + 1) // 2)]
@@ -342,6 +345,15 @@ def _state(
     if not rounds and now - seen > 1.25 * every:
         return "silent"
     return "live" if 2 * len(rounds) >= len(possible) else "late"
+
+
+def _since(records: Sequence[RoundRecord], joined: float) -> Sequence[RoundRecord]:
+    """The records after ``joined``, so that rates leave out the time between two jobs.
+
+    If those are too few for a rate, it returns the earlier ones.
+    """
+    later = [record for record in records if (record.closed_at or 0.0) > joined]
+    return later if len(later) > 1 else records[: len(records) - len(later)]
 
 
 def _span(records: Sequence[RoundRecord]) -> float | None:

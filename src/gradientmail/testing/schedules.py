@@ -29,6 +29,8 @@ CALM_SECONDS = 12.0
 """After training stops, the nodes count as settled once this many seconds pass without a commit."""
 RETRY_SECONDS = 60.0
 """Seconds allowed for retries: twice the longest backoff, since the first retry may fail too."""
+MOST_CALLS = 48
+"""A node makes at most this many store calls in turn to create a run and commit a round."""
 CALL_BYTES = 500
 """An average call is assumed to transfer this many bytes. A record has about 700 bytes, and most
 responses are empty."""
@@ -176,7 +178,7 @@ class Simulation:
             timings = (known.step, known.quorum, known.sync)
             takeover = max(takeover, 3 * sum(value or 0.0 for value in timings))
         links = [one.connection for one in plan.nodes]
-        calls = 41 * max(
+        calls = MOST_CALLS * max(
             one.latency_seconds + one.jitter_seconds + CALL_BYTES / one.bytes_per_second
             for one in links
         )

@@ -171,6 +171,7 @@ class Verification:
         try:
             manifest = await self._exchange.manifest()
             if manifest is not None:
+                self._exchange.run_id = manifest.run_id
                 return read_run(manifest)
             text = "it does not exist: there is no run here"
             if any(layout.parse_round_key(key) is not None for key in keys):

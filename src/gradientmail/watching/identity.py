@@ -1,8 +1,8 @@
 """Notices that a run was deleted, and that another one was created in its place.
 
-Records do not name their run, so a surviving node would write its rounds into the new run. The
-manifest tells the runs apart, but it is large. So a node reads it again only if it has a reason:
-one of its objects has vanished, it was suspended or cut off, or a record that it knows has changed.
+The manifest tells the runs apart, but it is large. So a node reads it again only if it has a
+reason: one of its objects has vanished, it was suspended or cut off, or a record is unexpected.
+Until then, the run's id in its records keeps the new run from using them.
 """
 
 import asyncio
@@ -11,12 +11,14 @@ from collections.abc import Callable
 from gradientmail.errors import MailboxRefused, ProtocolError
 from gradientmail.events import Event, MailboxCaution
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import Manifest
+from gradientmail.runtime.clock import Clock
 
 UNUSED_CLAIM = 999
 """No round needs this many claims, so a read of this one only shows that the store answers."""
 READ_SECONDS = 20.0
 """The manifest counts as unreadable if a store that answers does not serve it in this time."""
+REST_SECONDS = 600.0
+"""After such a timeout, the manifest is not read for this long, since each try holds up a round."""
 
 REPLACED = (
     "this session's run was deleted, and another run was created in its place. The session "
@@ -31,12 +33,11 @@ ADVICE = (
 class RunIdentity:
     """Compares the mailbox's run with the one that this node joined. Used on the loop's thread."""
 
-    def __init__(
-        self, exchange: Exchange, manifest: Manifest, announce: Callable[[Event], None]
-    ) -> None:
-        self._exchange, self._joined = exchange, _identity(manifest)
+    def __init__(self, exchange: Exchange, clock: Clock, announce: Callable[[Event], None]) -> None:
+        self._exchange, self._clock = exchange, clock
         self._announce = announce
-        self._in_doubt = self._has_warned = self._is_unreadable = False
+        self._in_doubt = self._has_warned = False
+        self._rests_until = -float("inf")
         self.on_replaced: Callable[[], None] = lambda: None
         """Called whenever a check finds another run."""
 
@@ -47,7 +48,7 @@ class RunIdentity:
         reads it again.
         """
         self._in_doubt |= doubted
-        if not self._in_doubt or self._is_unreadable:
+        if not self._in_doubt or self._clock.now() < self._rests_until:
             return True
         try:
             await self._exchange.has_claim(0, UNUSED_CLAIM)  # waits for an outage to end
@@ -57,13 +58,14 @@ class RunIdentity:
             async with asyncio.timeout(READ_SECONDS):
                 found = await self._exchange.manifest()
         except (TimeoutError, ProtocolError, MailboxRefused, OSError) as error:
-            # The retries before a timeout look like an outage, which would raise the doubt again.
-            self._in_doubt, self._is_unreadable = False, isinstance(error, TimeoutError)
+            self._in_doubt = False
+            if isinstance(error, TimeoutError):  # its retries look like an outage: a new doubt
+                self._rests_until = self._clock.now() + REST_SECONDS
             self._warn(f"cannot be read ({str(error) or 'no answer'})")
             return True
         if found is None:
             self._warn("is gone")
-        if found is not None and _identity(found) != self._joined:
+        if found is not None and found.run_id != self._exchange.run_id:
             self.on_replaced()
             return False
         self._in_doubt = self._has_warned = found is None
@@ -74,7 +76,3 @@ class RunIdentity:
             self._has_warned = True
             detail = f"the run's manifest.json {fault}, and nobody can join or load without it"
             self._announce(MailboxCaution(subject="damage", detail=detail, advice=ADVICE))
-
-
-def _identity(manifest: Manifest) -> object:
-    return manifest.created_by, manifest.created_at, [ref.key for ref in manifest.init]

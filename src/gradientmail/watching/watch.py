@@ -306,9 +306,12 @@ class Watch:
         now = self._clock.now()
         if now - self._record_asked >= self._record_cadence():
             self._record_asked = now
+            was_blocked = self.progress.blocked is not None
             try:
                 await self.progress.read_next()
             except ProtocolError:
+                if not was_blocked and not await self.confirm_run(doubted=True):
+                    return
                 await self._poll_others()  # leases are read even if a record cannot be
                 raise
         await self._poll_others()

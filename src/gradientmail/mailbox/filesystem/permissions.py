@@ -27,6 +27,7 @@ PATTERNS = ("units", "barriers")
 """Queues and barriers write into these folders. A session does not need them."""
 READ_BELOW = ("blobs/init", "blobs/rounds")
 """A joining node reads the files below these folders."""
+MOVE_WHOLE = "keep all folders of the run in one place; its root may be a link or a mount"
 ACL_GROUP = 4
 """The tag of the owning group's entry in a POSIX ACL."""
 
@@ -136,6 +137,20 @@ def make_folder(folder: str, own: str, more: int) -> None:
     finally:
         with suppress(OSError):
             os.rmdir(own)
+
+
+def moved_cautions(root: str) -> Sequence[Caution]:
+    """A caution if one of the run's folders is a link or a mount. Nodes cannot write into those."""
+    for name in (*WRITTEN, *WRITTEN_BELOW):
+        path = os.path.join(root, name)
+        with suppress(OSError):
+            status = os.lstat(path)
+            is_link = stat.S_ISLNK(status.st_mode)
+            if is_link or status.st_dev != os.stat(root).st_dev:
+                kind = "a symbolic link" if is_link else "on another file system"
+                detail = f"{path} is {kind}, so nodes cannot write into it"
+                return (Caution("folders", detail, MOVE_WHOLE, blocks_run=True),)
+    return ()
 
 
 def permission_cautions(root: str) -> Sequence[Caution]:

@@ -25,9 +25,18 @@ class Presence:
         self._real = os.path.realpath(root)
         self.outside: str | None = None
         """The folder that holds the mount point; None if the root lies on the system's disk."""
+        self._mount_point = self._real
         with suppress(OSError):
-            device, above = os.stat(root).st_dev, Path(self._real).parents
-            self.outside = next((str(x) for x in above if x.stat().st_dev != device), None)
+            device = os.stat(root).st_dev
+            for above in Path(self._real).parents:
+                if above.stat().st_dev != device:
+                    self.outside = str(above)
+                    break
+                self._mount_point = str(above)
+
+    def is_unmounted(self) -> bool:
+        """Whether the root lay on a mount that is away now."""
+        return self.outside is not None and not self.has(self._mount_point)
 
     def witness(self, key: str) -> None:
         """Note that the root holds an object with this key."""

@@ -46,9 +46,11 @@ from gradientmail.mailbox.filesystem.os_errors import (
     unless_full,
 )
 from gradientmail.mailbox.filesystem.permissions import (
+    MOVE_WHOLE,
     WRITTEN_BELOW,
     make_folder,
     make_root,
+    moved_cautions,
     permission_cautions,
     refuse_closed_ancestor,
     withheld,
@@ -155,9 +157,14 @@ class FilesystemMailbox:
         await asyncio.to_thread(self._delete, tuple(keys))
 
     async def cautions(self) -> Sequence[Caution]:
-        """Cautions about unwritable folders, file synchronization programs and cloud mounts."""
+        """Cautions about unwritable or moved folders, synchronization programs and cloud mounts."""
+        moved = await asyncio.to_thread(moved_cautions, self.path)
         closed = await asyncio.to_thread(permission_cautions, self.path)
-        return (*closed, *await asyncio.to_thread(synchronized_cautions, self.path))
+        return (*moved, *closed, *await asyncio.to_thread(synchronized_cautions, self.path))
+
+    def is_unmounted(self) -> bool:
+        """Whether the folder lay on a mount when it was opened, and that mount is away now."""
+        return self._presence.is_unmounted()
 
     # Everything below runs in a thread.
 
@@ -311,7 +318,9 @@ class FilesystemMailbox:
                     return
                 raise
             if stat.S_ISLNK(mode):
-                raise ValueError(f"{folder} is a symbolic link, and keys must not leave the root")
+                raise ValueError(
+                    f"{folder} is a symbolic link, and keys must not leave the root: {MOVE_WHOLE}"
+                )
 
     def _make_folder(self, folder: str) -> None:
         """Make ``folder`` and its missing parents, but never the root."""
