@@ -162,6 +162,7 @@ def main() -> None:
     if options.steps < 1:
         parser.error("--steps must be 1 or more")
 
+    print(f"loading {options.model}", flush=True)
     model, held_out = load_model(options), passages(options, NODES, HELD_OUT)
     losses = {"before": loss_on(held_out, model)}
     with tempfile.TemporaryDirectory(prefix="finetune-") as name:

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Literal
 
-from gradientmail.arguments import bound, in_the_runs_names, store_at, store_in_use
+from gradientmail.arguments import bound, in_the_runs_names, reopened, store_at, store_in_use
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.events import MailboxCaution, log_events
@@ -46,10 +46,7 @@ def align(
     leader, follower = connect(model, group, buffers)
 
     def load() -> int:
-        store = store_in_use(mailbox)
-        # A folder that was deleted is an error, but a share that has dropped is an outage.
-        if store is None or (isinstance(store, FilesystemMailbox) and not store.is_unmounted()):
-            store = store_at(mailbox, create=False)
+        store = reopened(store_in_use(mailbox) or store_at(mailbox, create=False), create=False)
         if leader is None:
             backend = backend_for(model)
             parameters = bound(backend, model, buffers)

@@ -157,6 +157,17 @@ def store_at(
     return mailbox
 
 
+def reopened(store: Mailbox, *, create: bool = True, announce: Callback = log_events) -> Mailbox:
+    """``store``, or a new mailbox at its path if it is a folder that has been deleted.
+
+    The old one would take that for an outage, and wait for ever.
+    """
+    with reported_if_overdue(lambda s: announce(StoreOverdue(operation="open", seconds=s))):
+        if type(store) is FilesystemMailbox and store.was_deleted():
+            return FilesystemMailbox(store.path, create=create)
+    return store
+
+
 def store_in_use(address: object) -> Mailbox | None:
     """The mailbox of an open session that has this ``address``; else None.
 

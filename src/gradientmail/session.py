@@ -17,6 +17,7 @@ from gradientmail.arguments import (
     numbers_of,
     positive_integer,
     refusing_run_options,
+    reopened,
     settings_of,
     store_at,
 )
@@ -125,7 +126,7 @@ class Session:
             learner_id = self._rank.link.members.learner_id
 
         def join() -> tuple[str, DiLoCo]:
-            store = store_at(mailbox, announce=self._announce)
+            store = reopened(store_at(mailbox, announce=self._announce), announce=self._announce)
             self.opened_at = mailbox, store
             check_arguments(algorithm, compression, backend)
             times = poll_interval, lease_every, lease_timeout

@@ -94,3 +94,33 @@ def test_frozen_tensors_that_the_folder_lacks_are_named(tmp_path, capsys):
     (tmp_path / "base/model.safetensors").unlink()
     assert train_and_export(model) == 2
     assert "lack the run's model.embed_tokens.weight" in capsys.readouterr().err
+
+
+def test_frozen_experts_that_transformers_fuses_are_not_dropped(capsys):
+    model = saved("MixtralForCausalLM")
+    model.model.layers[0].mlp.experts.requires_grad_(False)
+    assert train_and_export(model) == 2
+    assert "lack the run's model.layers.0.mlp.experts.down_proj" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "status"),
+    [
+        ("LoraConfig", {"use_dora": True}, 0),
+        ("PromptTuningConfig", {"num_virtual_tokens": 2}, 0),
+        ("PrefixTuningConfig", {"num_virtual_tokens": 2}, 0),
+        ("PromptEncoderConfig", {"num_virtual_tokens": 2}, 2),
+        ("LoraConfig", {"modules_to_save": ["embed_tokens"], "ensure_weight_tying": True}, 2),
+    ],
+)
+def test_an_adapter_is_exported_as_peft_saves_it_or_refused(kind, options, status, monkeypatch):
+    import peft
+
+    monkeypatch.setitem(SIZES, "tie_word_embeddings", True)
+    base = saved("LlamaForCausalLM")
+    model = peft.get_peft_model(base, getattr(peft, kind)(task_type="CAUSAL_LM", **options))
+    model.save_pretrained("adapter")
+    assert train_and_export(model, "adapter") == status
+    if not status:
+        loaded = peft.PeftModel.from_pretrained(type(base).from_pretrained("base"), "out")
+        assert_same(loaded, model)

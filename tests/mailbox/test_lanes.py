@@ -38,3 +38,17 @@ def test_no_call_is_lost_to_a_thread_that_is_about_to_end(
     for number in range(400):
         assert pool.submit(int, number, bulk=bulk).result(60) == number
         time.sleep(0.002 * (0.9 + number % 3 / 10))
+
+
+def test_one_thread_stays_for_calls_that_come_when_python_starts_no_more(monkeypatch) -> None:
+    def refuse(_):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    monkeypatch.setattr(lanes, "IDLE_SECONDS", 0.01)
+    monkeypatch.setattr(lanes, "LAST_IDLE", 6000, raising=False)
+    pool = Lanes(4, "staying")
+    assert pool.submit(int, 1).result(60) == 1
+    time.sleep(0.2)
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    assert pool.submit(int, 2).result(60) == 2
+    pool.shutdown()

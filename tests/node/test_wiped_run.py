@@ -253,10 +253,12 @@ def test_a_closer_that_sleeps_in_a_commit_does_not_sweep_the_new_run(stuck) -> N
     run_virtual(main, limit_seconds=5000)
 
 
-def test_the_sweeps_of_a_healthy_run_do_not_read_its_manifest() -> None:
+@pytest.mark.parametrize("latency", [0, 2.1])
+def test_the_rounds_of_a_healthy_run_do_not_read_its_manifest(latency) -> None:
     class Counts(WrappedMailbox):
         async def around(self, call, act):
             reads.extend([call] if call.key == "manifest.json" else [])
+            await asyncio.sleep(latency * call.key.startswith(("claims/", "rounds/")))
             return await act()
 
     async def main() -> None:
@@ -427,7 +429,7 @@ def test_a_closer_that_cannot_read_its_own_records_still_commits_and_sweeps(kind
     async def main() -> None:
         node = World(DiLoCo(sync_every=4, fragments=2)).node("a", wrap=Rots)
         await node.join()
-        await node.train(60)
+        await node.train(80)
         assert node.learner.rounds_seen > 20
         assert happened(node, TaskFailed) == []
         await node.kill()

@@ -147,3 +147,15 @@ def test_align_beside_a_session_waits_for_a_share_that_has_dropped(tmp_path, mon
         threading.Timer(0.3, away.rename, [share]).start()
         gm.align(model, share / "run")
     assert model["w"].tolist() == [1, 1]
+
+
+@pytest.mark.timeout(20)
+def test_a_mailbox_whose_folder_was_deleted_between_sessions_holds_a_new_run(tmp_path):
+    box, model = gm.FilesystemMailbox(tmp_path / "run"), {"w": np.zeros(2, np.float32)}
+    gm.Session(model, box).close()
+    shutil.rmtree(box.path)
+    with pytest.raises(FileNotFoundError):
+        gm.align(model, box)
+    gm.Session({"w": np.ones(2, np.float32)}, box).close()
+    gm.align(model, box)
+    assert model["w"].tolist() == [1, 1]

@@ -42,9 +42,8 @@ from gradientmail.watching.timing import (
     outlived,
 )
 
-CHECK_SECONDS = 2.0
-"""The closer waits this many seconds at most for an object that it knows. Then it reads the
-manifest instead."""
+CLAIM_SECONDS, RECORD_SECONDS = 2.0, 20.0
+"""The closer waits this many seconds at most to see its claim again, and a record that it knows."""
 
 
 def may_close(accepted: int, quorum_size: int, *, everyone: bool) -> bool:
@@ -220,8 +219,8 @@ class Syncer:
 
     async def _confirm_run(self, number: int, claim: int) -> None:
         """Make sure that the commit does not go into a new run that has replaced this one."""
-        has_claim = await _briefly(self._node.exchange.has_claim(number, claim))
-        await self._watch.confirm_run(doubted=not has_claim)
+        has_claim = await _within(CLAIM_SECONDS, self._node.exchange.has_claim(number, claim))
+        await self._watch.confirm_run(doubted=has_claim is False)  # a slow answer is no reason
 
     def _is_beginning(self, number: int) -> bool:
         """Whether the run has too few timing estimates to compute the regular grace."""
@@ -390,7 +389,9 @@ class Syncer:
         # The record before is smaller than the manifest, and this node has not just written it.
         known = self._watch.progress.history.get(number - 1)
         exchange = self._node.exchange
-        doubted = known is None or await _briefly(exchange.readable_round(number - 1)) != known
+        doubted = known is None or known != await _within(
+            RECORD_SECONDS, exchange.readable_round(number - 1)
+        )
         if await self._watch.confirm_run(doubted=doubted):
             await sweep_thoroughly(exchange, number, len(self._node.run.fragments))
 
@@ -401,10 +402,10 @@ class Syncer:
             self._sweeping = None
 
 
-async def _briefly[T](read: Awaitable[T]) -> T | None:
+async def _within[T](seconds: float, read: Awaitable[T]) -> T | None:
     """The result of ``read``, or None if it fails, so that a bad object holds up no round."""
     with suppress(TimeoutError, MailboxRefused, OSError):
-        async with asyncio.timeout(CHECK_SECONDS):
+        async with asyncio.timeout(seconds):
             return await read
     return None
 

@@ -28,6 +28,11 @@ ADAPTER_NAME = re.compile(
     r"\.modules_to_save\.[^.]+|(\.lora_\w+)\.(?!weight$|bias$)[^.]+|\.default\b"
 )
 """The part of a parameter's name that PEFT leaves out when it saves an adapter."""
+ADAPTER_ALIASES = {
+    r"(\.lora_magnitude_vector)\.weight$": r"\1",
+    r"^.*prompt_encoder\.([^.]+\.)?embedding\.weight$": "prompt_embeddings",
+}
+"""PEFT saves DoRA's magnitudes and the prompts of prompt tuning under other names."""
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 """The names of batch norm's buffers end like this. A manifest does not list them as untrained."""
 DIFFUSERS = "diffusion_pytorch_model"
@@ -66,9 +71,7 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     stored = {_modern(one.tensor.name): one for path in paths for one in tensors_in(path)}
     frozen = [name for name, _ in manifest.untrained if not is_adapter]
     names = [spec.name for spec in manifest.schema] + frozen
-    renamed = _as_stored(
-        {n: ADAPTER_NAME.sub(r"\1", n) if is_adapter else n for n in names}, stored
-    )
+    renamed = _as_stored({n: _in_adapter(n, stored) if is_adapter else n for n in names}, stored)
     trained, new = list[Located](), list[TensorSpec]()
     for spec in manifest.schema:
         if (old := stored.pop(renamed[spec.name], None)) is None:
@@ -78,7 +81,11 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
         else:
             shapes = f"{old.tensor.shape} there and {spec.shape} in the run"
             raise ValueError(f"{folder} holds another model: {spec.name!r} is {shapes}. {WAY_OUT}")
-    if any(".lora_" in spec.name for spec in new):
+    if is_adapter:
+        _check_adapter(
+            folder, new, [x for x in stored.values() if any(_tied(x, y) for y in trained)]
+        )
+    elif any(".lora_" in spec.name for spec in new):
         raise ValueError(
             f"the run trains an adapter that {folder} does not hold. Save the PEFT model, trained "
             "or not, with save_pretrained, and pass that folder as --like"
@@ -89,6 +96,31 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     untrained = [one for name, one in rest.items() if name not in stale]
     warnings = _warning(folder, rest, kept, stale), _copied_statistics(folder, rest, trained)
     return ModelFolder(stem, renamed, untrained, _other_files(folder), warnings)
+
+
+def _in_adapter(name: str, stored: Collection[str]) -> str:
+    """The name under which PEFT saves this parameter."""
+    name = ADAPTER_NAME.sub(r"\1", name)
+    for pattern, alias in ADAPTER_ALIASES.items() if name not in stored else ():
+        name = re.sub(pattern, alias, name)
+    return name
+
+
+def _check_adapter(folder: Path, new: Sequence[TensorSpec], tied: Sequence[Located]) -> None:
+    """Refuse an export that PEFT would not load: it ignores new tensors, and needs tied ones."""
+    if new:
+        raise ValueError(
+            f"the run trains an adapter that {folder} does not hold: it lacks "
+            f"{shown_names([spec.name for spec in new])}. {WAY_OUT}"
+        )
+    ties = re.search(
+        rb'"ensure_weight_tying":\s*true', (folder / "adapter_config.json").read_bytes()
+    )
+    if tied and ties:
+        raise ValueError(
+            f"PEFT saves {tied[0].tensor.name} as a copy of a trained tensor, which export cannot "
+            "do: load the run with gm.align and call save_pretrained"
+        )
 
 
 def without_folder(manifest: Manifest, replaced: Iterable[Path]) -> ModelFolder:
@@ -141,8 +173,8 @@ def _warning(folder: Path, rest: Collection[str], frozen: set[str], stale: set[s
     """A warning about tensors that the export lacks; empty if there are none."""
     if stale:
         return (
-            f"{len(stale)} tensors of {folder} are left out, because the run's model lacks them or "
-            f"names them differently: {shown_names(sorted(stale))}"
+            f"tensors of {folder} are left out, because the run's model lacks them or names them "
+            f"differently: {shown_names(sorted(stale))}"
         )
     # A stored tensor with an unknown name may be a missing one that transformers renames.
     all_known = all(name in frozen or name.endswith(STATISTICS) for name in rest)
@@ -152,9 +184,10 @@ def _warning(folder: Path, rest: Collection[str], frozen: set[str], stale: set[s
 
 
 def _missing(frozen: set[str], stored: Collection[str]) -> list[str]:
-    """The ``frozen`` weights and biases that are not among ``stored``."""
+    """The ``frozen`` tensors that seem to be parameters, and are not among ``stored``."""
     public = {name for name in frozen if "._" not in f".{name}"}  # MLX saves no private arrays
-    return sorted(name for name in public.difference(stored) if name.endswith(("weight", "bias")))
+    lacking = public.difference(stored)
+    return sorted(x for x in lacking if x.endswith(("weight", "bias")) or WEIGHT.search(x))
 
 
 def _weight_files(folder: Path, stem: str) -> list[Path]:

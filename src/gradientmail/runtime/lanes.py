@@ -14,6 +14,9 @@ from gradientmail.runtime.daemon_calls import PendingCall
 IDLE_SECONDS = 10.0
 """An idle thread ends after this many seconds. Nothing else would end a mailbox's threads, since
 mailboxes are never closed."""
+LAST_IDLE = 15
+"""The last thread stays this many times as long, which outlasts the pauses of a session. Python
+3.12.1 starts no thread once the program is ending, and the session may still have to leave."""
 
 
 class Lanes(ThreadPoolExecutor):
@@ -98,7 +101,7 @@ class Lanes(ThreadPoolExecutor):
         """Wait for a call; return it and whether it is bulk, or None if the thread should end."""
         with self._lock:
             self._idle += 1
-            notified = True
+            rests = 0
             try:
                 while True:
                     if self._short:
@@ -106,9 +109,9 @@ class Lanes(ThreadPoolExecutor):
                     if self._bulk and self._bulk_running < self.bulk_width:
                         self._bulk_running += 1
                         return self._bulk.popleft(), True
-                    if not notified:  # the wait timed out, and no call has come since
+                    if rests >= (LAST_IDLE if len(self._started) == 1 else 1):
                         self._started.discard(threading.current_thread())
                         return None
-                    notified = self._changed.wait(self._idle_seconds)
+                    rests = 0 if self._changed.wait(self._idle_seconds) else rests + 1
             finally:
                 self._idle -= 1

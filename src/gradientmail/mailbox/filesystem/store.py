@@ -162,9 +162,13 @@ class FilesystemMailbox:
         closed = await asyncio.to_thread(permission_cautions, self.path)
         return (*moved, *closed, *await asyncio.to_thread(synchronized_cautions, self.path))
 
-    def is_unmounted(self) -> bool:
-        """Whether the folder lay on a mount when it was opened, and that mount is away now."""
-        return self._presence.is_unmounted()
+    def was_deleted(self) -> bool:
+        """Whether the folder has been deleted or emptied. False if its mount is merely away."""
+        with suppress(OSError):
+            return not (
+                self._presence.is_unmounted() or self._has_root() or self._presence.holds_objects()
+            )
+        return False
 
     # Everything below runs in a thread.
 
@@ -396,13 +400,16 @@ class FilesystemMailbox:
                     raise
         raise MailboxUnavailable(f"{self._staging.folder} is removed as fast as it is made")
 
+    def _has_root(self) -> bool:
+        return self._presence.has(self.path if self._links is None else self._staging.folder)
+
     def _check_root(self) -> None:
         """Raise ``MailboxUnavailable`` if the root was deleted or unmounted.
 
         A root without ``.tmp`` may be a bare mount point, even if other programs have put files
         there. If it still holds objects that this mailbox knows, this recreates ``.tmp``.
         """
-        if self._presence.has(self.path if self._links is None else self._staging.folder):
+        if self._has_root():
             return
         if self._presence.holds_objects():
             with suppress(FileNotFoundError, NotADirectoryError):
