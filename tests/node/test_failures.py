@@ -175,3 +175,11 @@ def test_a_closer_whose_claim_failed_tries_again_a_poll_later(key: str, *, lands
         await node.kill()
 
     run_virtual(main, limit_seconds=500)
+
+
+def test_a_request_id_does_not_make_each_failure_a_new_one() -> None:
+    told = []
+    failures = Failures(told.append)
+    for number in range(8):
+        failures.failed("poll", OSError(f"KMS denies it (Request ID: 7c1e-{number}b9f-43d1-a0)"))
+    assert [one.times for one in told] == [1, 2, 4, 8]

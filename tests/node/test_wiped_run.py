@@ -435,3 +435,23 @@ def test_a_closer_that_cannot_read_its_own_records_still_commits_and_sweeps(kind
         await node.kill()
 
     run_virtual(main, limit_seconds=5000)
+
+
+def test_one_refused_read_of_the_manifest_is_no_damage() -> None:
+    class Once(WrappedMailbox):
+        async def around(self, call, act):
+            if call.key == "manifest.json" and refusals:
+                raise refusals.pop()
+            return await act()
+
+    async def main() -> None:
+        node = World(DiLoCo(sync_every=4, fragments=2)).node("a", wrap=Once)
+        await node.join()
+        refusals.append(MailboxRefused("AccessDenied"))
+        assert await node.node.watch.confirm_run(doubted=True)
+        await node.train(20)
+        assert happened(node, MailboxCaution) == []
+        await node.close()
+
+    refusals = []
+    run_virtual(main, limit_seconds=5000)

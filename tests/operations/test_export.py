@@ -375,3 +375,10 @@ def test_a_whole_model_is_not_exported_beside_an_old_adapter(run, tmp_path):
     save_file(net().state_dict(), like / "model.safetensors")
     (out / "adapter_config.json").write_text("{}")
     assert main(["export", str(run), str(out), "--like", str(like)]) == 2
+
+
+def test_a_mistyped_like_is_not_blamed_on_the_target(run, tmp_path, capsys):
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out/adapter_config.json").write_text("{}")
+    assert main(["export", str(run), str(tmp_path / "out"), "--like", str(tmp_path / "typo")])
+    assert "typo: not a folder" in capsys.readouterr().err

@@ -349,7 +349,11 @@ def test_a_session_that_has_ended_holds_no_buffer_though_its_name_lives(
     assert pool._lent > 2 * 5 * 4 * 90_000  # the parameters and the outer state
     if how == "exception":
         session.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
-        gc.collect()  # calls that are cancelled end in cycles with their errors
+        for _ in range(200):  # this exit does not wait for a call that a thread has begun
+            gc.collect()  # calls that are cancelled end in cycles with their errors
+            if not pool._lent:
+                break
+            time.sleep(0.05)
     elif how == "with":
         session.__exit__(None, None, None)
     else:

@@ -33,6 +33,7 @@ from gradientmail.commands.examining import (
     examine,
     no_answer,
 )
+from gradientmail.commands.signals import unwinding_on_signals
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted
 from gradientmail.exchange.nearby import other_runs
@@ -260,6 +261,7 @@ def _memory(plan: bill.Plan, scratch: str) -> MemoryPlanned:
     return replace(estimate(budget, MappedFiles(disk), available), scratch=str(folder))
 
 
+@unwinding_on_signals()
 def examined(url: str, extent: Extent, *, quiet: bool = True) -> Report:
     """Examine the store at ``url``, and remove the checks' objects even after an error.
 
@@ -294,7 +296,7 @@ def _checked(store: Examination, extent: Extent, *, quiet: bool) -> Report:
             said = f"examining the store, for {extent.seconds:g} s at most"
             print(said, file=sys.stderr, flush=True)
         report = thread.call(examine(store, extent), extent.seconds + CLEAN_SECONDS)
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, SystemExit):
         interrupted = True
         if store.written and not quiet:
             print(f"removing {store.folder}; Ctrl-C again leaves it there", file=sys.stderr)

@@ -1,11 +1,7 @@
 """``gradientmail export URL OUT``: the model of a run as safetensors files."""
 
 import argparse
-import signal
 import sys
-import threading
-from collections.abc import Generator
-from contextlib import contextmanager
 
 from gradientmail.commands.base import (
     FINE,
@@ -16,6 +12,7 @@ from gradientmail.commands.base import (
     open_run,
     whole_number,
 )
+from gradientmail.commands.signals import unwinding_on_signals
 from gradientmail.events.base import counted
 from gradientmail.operations.export import export
 
@@ -48,7 +45,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Write the files, print a summary, and return the exit status."""
     exchange, opened = open_run(arguments.url)
     check_writable(arguments.out if arguments.out.is_dir() else arguments.out.parent)
-    with _unwinding_on(signal.SIGTERM), _unwinding_on(signal.SIGHUP):
+    with unwinding_on_signals():
         found = complete(
             export(exchange, opened, arguments.out, number=arguments.round, like=arguments.like)
         )
@@ -60,22 +57,3 @@ def run(arguments: argparse.Namespace) -> int:
     for warning in found.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     return FINE
-
-
-@contextmanager
-def _unwinding_on(number: int) -> Generator[None]:
-    """Turn the first such signal into ``SystemExit``, so that the unfinished files are removed."""
-
-    def leave(*_: object) -> None:
-        signal.signal(number, signal.SIG_DFL)
-        sys.exit(128 + number)
-
-    is_main = threading.current_thread() is threading.main_thread()
-    if not is_main or signal.getsignal(number) != signal.SIG_DFL:
-        yield
-        return
-    signal.signal(number, leave)
-    try:
-        yield
-    finally:
-        signal.signal(number, signal.SIG_DFL)

@@ -361,8 +361,8 @@ def _only_saved(learner: str, steps: int, of: int) -> str:
     return (
         f"up to {steps} of {learner}'s {of} steps are in no round yet, and the model is reset to "
         "the run's parameters. A later session can pass the state of the last step to "
-        "load_state_dict, which keeps them unless another node has committed meanwhile. To publish "
-        "them at the end instead, give DiLoCo flush_on_close=True"
+        "load_state_dict, which keeps them in the fragments that have had no commit since. To "
+        "publish them at the end instead, give DiLoCo flush_on_close=True"
     )
 
 

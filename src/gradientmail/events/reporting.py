@@ -22,8 +22,8 @@ LONGEST_SECONDS = 30.0
 """The pause between a task's attempts grows up to this many seconds."""
 _DETAILS = re.compile(r"\([^()]*\)|(?<!\S)\S*\d\S*")
 """The parts of a sentence that vary between repetitions: parentheses, and words with digits."""
-_QUOTED = re.compile(r"'[^']*'")
-"""The keys and paths that an error names. They vary between the tries of a task."""
+_VARYING = re.compile(r"'[^']*'|(?<![\w+/=-])(?=[\w+/=-]*\d)[\w+/=-]{12,}")
+"""The keys, paths and request ids that an error names. They vary between the tries of a task."""
 
 
 def log_events(event: Event) -> None:
@@ -149,8 +149,7 @@ class Failures:
     """Counts consecutive failures per task, for one part of a node.
 
     It reports the first failure, the second, the fourth, and so on. It also reports any failure
-    whose error differs from the previous one in more than the names that it quotes. Used on the
-    loop's thread.
+    whose error differs from the previous one in more than names and ids. Used on the loop's thread.
     """
 
     def __init__(self, announce: Callable[[Event], None]) -> None:
@@ -176,7 +175,7 @@ class Failures:
         count, previous = self._streaks.get(task, (0, ""))
         count, message = count + 1, in_words(error)
         self._streaks[task] = count, message
-        if is_due(count) or _QUOTED.sub("", message) != _QUOTED.sub("", previous):
+        if is_due(count) or _VARYING.sub("", message) != _VARYING.sub("", previous):
             self._announce(TaskFailed(task=task, error=message, round=number, times=count))
 
     def pause(self, task: str, first: float) -> float:

@@ -91,6 +91,8 @@ def _check_target(out: Path, folder: Path, like: Path | None) -> None:
         raise ValueError(f"{out} is a folder with the name of a file: choose another name")
     if out == folder and out.suffix in WEIGHTS:
         raise ValueError(f"export writes safetensors: name the file {out.stem}.safetensors")
+    if like is not None and not like.is_dir():
+        raise NotADirectoryError(ENOTDIR, "not a folder: save_pretrained writes one", str(like))
     for pattern in ("adapter_config.json", f"{DIFFUSERS}*.safetensors"):
         if (old := next(out.glob(pattern), None)) and not (like and any(like.glob(pattern))):
             way_out = "" if like else ", and pass this one as --like"

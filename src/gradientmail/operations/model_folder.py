@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from errno import ENOTDIR
 from itertools import chain
 from pathlib import Path
 
@@ -62,8 +61,6 @@ class ModelFolder:
 
 def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     """Compare ``folder`` with the run's tensors; ``ValueError`` if they cannot be matched."""
-    if not folder.is_dir():
-        raise NotADirectoryError(ENOTDIR, "not a folder: save_pretrained writes one", str(folder))
     is_adapter = (folder / "adapter_config.json").exists()
     stem = "adapter_model" if is_adapter else "model"
     stem = DIFFUSERS if any(folder.glob(f"{DIFFUSERS}*.safetensors")) else stem

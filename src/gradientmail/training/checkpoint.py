@@ -275,7 +275,8 @@ class Checkpoint:
             if found:
                 listed = ", ".join(sorted(map(repr, found))[:5]) + ", …" * (len(found) > 5)
                 raise ValueError(
-                    f"the state {what}: {listed}; pass what state_dict() returned, unchanged"
+                    f"the state {what}: {listed}; pass what state_dict() returned, unchanged. Save "
+                    "it whole, as torch.save does: torch.distributed.checkpoint loads only a part"
                 )
 
     def _is_kept(self, p: int, row: Mapping[str, Any], state: Mapping[str, Any]) -> bool:

@@ -17,8 +17,10 @@ UNUSED_CLAIM = 999
 """No round needs this many claims, so a read of this one only shows that the store answers."""
 READ_SECONDS = 20.0
 """The manifest counts as unreadable if a store that answers does not serve it in this time."""
+REFUSALS = 3
+"""It also counts as unreadable after this many errors in a row: a store's refusal may pass."""
 REST_SECONDS = 600.0
-"""After such a timeout, the manifest is not read for this long, since each try holds up a round."""
+"""After a timeout, the manifest is not read for this long, since each try holds up a round."""
 
 REPLACED = (
     "this session's run was deleted, and another run was created in its place. The session "
@@ -37,7 +39,7 @@ class RunIdentity:
         self._exchange, self._clock = exchange, clock
         self._announce = announce
         self._in_doubt = self._has_warned = False
-        self._rests_until = -float("inf")
+        self._errors, self._rests_until = 0, -float("inf")
         self.on_replaced: Callable[[], None] = lambda: None
         """Called whenever a check finds another run."""
 
@@ -58,11 +60,15 @@ class RunIdentity:
             async with asyncio.timeout(READ_SECONDS):
                 found = await self._exchange.manifest()
         except (TimeoutError, ProtocolError, MailboxRefused, OSError) as error:
-            self._in_doubt = False
+            self._errors += 1
+            if self._errors < REFUSALS and not isinstance(error, TimeoutError):
+                return True
+            self._in_doubt, self._errors = False, 0
             if isinstance(error, TimeoutError):  # its retries look like an outage: a new doubt
                 self._rests_until = self._clock.now() + REST_SECONDS
             self._warn(f"cannot be read ({str(error) or 'no answer'})")
             return True
+        self._errors = 0
         if found is None:
             self._warn("is gone")
         if found is not None and found.run_id != self._exchange.run_id:
