@@ -169,13 +169,15 @@ def reopened(store: Mailbox, *, create: bool = True, announce: Callback = log_ev
 
 
 def store_in_use(address: object) -> Mailbox | None:
-    """The mailbox of an open session that has this ``address``; else None.
+    """The mailbox of an open session that has this ``address`` or mailbox; else None.
 
     That mailbox knows the store. During an outage, a new one would take a bucket's address for
     wrong, or make a second folder in place of the one that is not mounted.
     """
     if not isinstance(address, str | Path):
-        return None
+        return (
+            address if open_sessions.is_in_use(address) and isinstance(address, Mailbox) else None
+        )
     found = open_sessions.mailbox_at(address)
     if isinstance(found, FilesystemMailbox):
         path = path_of(address) if isinstance(address, str) else str(address)

@@ -59,10 +59,11 @@ def assert_same(loaded, model):
         "ViTForImageClassification",
     ],
 )
-def test_also_models_whose_names_differ_on_disk(name, held):
+def test_also_models_whose_names_differ_on_disk(name, held, capsys):
     model = saved(name)
     next(model.parameters()).requires_grad_(not held)
     assert train_and_export(torch.nn.ModuleDict({"net": model}) if held else model) == 0
+    assert "left out" not in capsys.readouterr().err
     assert_same(type(model).from_pretrained("out"), model)
 
 
@@ -98,6 +99,8 @@ def test_frozen_tensors_that_the_folder_lacks_are_named(tmp_path, capsys):
 
 def test_frozen_experts_that_transformers_fuses_are_not_dropped(capsys):
     model = saved("MixtralForCausalLM")
+    if not hasattr(model.model.layers[0], "mlp"):
+        pytest.skip("this version of transformers fuses no experts")
     model.model.layers[0].mlp.experts.requires_grad_(False)
     assert train_and_export(model) == 2
     assert "lack the run's model.layers.0.mlp.experts.down_proj" in capsys.readouterr().err
@@ -116,6 +119,8 @@ def test_frozen_experts_that_transformers_fuses_are_not_dropped(capsys):
 def test_an_adapter_is_exported_as_peft_saves_it_or_refused(kind, options, status, monkeypatch):
     import peft
 
+    if not all(hasattr(getattr(peft, kind), name) for name in options):
+        pytest.skip("this version of PEFT lacks the option")
     monkeypatch.setitem(SIZES, "tie_word_embeddings", True)
     base = saved("LlamaForCausalLM")
     model = peft.get_peft_model(base, getattr(peft, kind)(task_type="CAUSAL_LM", **options))
@@ -124,3 +129,16 @@ def test_an_adapter_is_exported_as_peft_saves_it_or_refused(kind, options, statu
     if not status:
         loaded = peft.PeftModel.from_pretrained(type(base).from_pretrained("base"), "out")
         assert_same(loaded, model)
+
+
+def test_a_frozen_table_that_transformers_renames_is_not_dropped(capsys, monkeypatch):
+    monkeypatch.setitem(SIZES, "use_relative_position_bias", True)
+    model = saved("BeitForImageClassification")
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_("lambda_1" not in name)
+        parameter.data += 1
+    model.save_pretrained("base")
+    if train_and_export(model):
+        assert "lambda_1" in capsys.readouterr().err
+    else:  # an older transformers does not rename it
+        assert_same(type(model).from_pretrained("out"), model)

@@ -11,6 +11,7 @@ from gradientmail.events import MailboxCaution, TaskFailed
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.world import train_together
 
 
 async def wipe(world) -> None:
@@ -331,25 +332,31 @@ async def commit_lands_in_a_new_run():
     awake.set()
     await asyncio.sleep(100)
     await old.kill()
-    (landed,) = world.archive.ever["rounds/0000000015.json"]
-    return world, new, landed
+    return world, new
 
 
-def test_an_old_closer_takes_back_a_commit_that_landed_in_the_new_run() -> None:
+def test_a_manifest_that_was_overwritten_by_mistake_costs_no_record() -> None:
     async def main() -> None:
-        world, new, _ = await commit_lands_in_a_new_run()
-        assert not await world.archive.list("rounds/")
-        await new.train(50)
-        assert new.learner.rounds_seen > 20
-        await new.close()
+        world, other = (World(DiLoCo(sync_every=4, fragments=2)) for _ in range(2))
+        node = world.node("a")
+        await train_together([other.node("b")], 0)
+        await node.join()
+        await node.train(20)
+        await asyncio.sleep(5)
+        before = world.archive.now("rounds/")
+        await world.archive.delete(["manifest.json"])
+        world.archive.plant("manifest.json", other.archive.ever["manifest.json"][0])
+        assert not await node.node.watch.confirm_run(doubted=True)
+        await asyncio.sleep(60)
+        assert world.archive.now("rounds/") == before
+        await node.kill()
 
     run_virtual(main, limit_seconds=5000)
 
 
-def test_no_node_loads_a_commit_that_a_killed_closer_of_the_old_run_left() -> None:
+def test_no_node_loads_a_commit_of_the_old_run() -> None:
     async def main() -> None:
-        world, new, landed = await commit_lands_in_a_new_run()
-        await world.archive.put_if_absent("rounds/0000000015.json", landed)
+        world, new = await commit_lands_in_a_new_run()
         await new.train(100)
         assert new.learner.rounds_seen == 14
         assert "rounds/0000000015.json is a commit of another run" in str(

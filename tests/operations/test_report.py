@@ -171,3 +171,13 @@ def test_the_cost_is_that_of_the_runs_dtypes(tmp_path, monkeypatch):
     assert main(["report", str(tmp_path / "run"), "-o", str(tmp_path / "run.html")]) == 0
     plan = priced.call_args.args[0]
     assert (plan.dtype, plan.delta_dtype, plan.commit_dtype) == ("F16", "F4", "F8_E4M3")
+
+
+def test_the_records_of_another_run_are_not_charted(tmp_path):
+    for name in "ab":
+        model, algorithm = net(), gm.DiLoCo(1, 1, overlap_steps=0)
+        with gm.Session(model, tmp_path / name, algorithm=algorithm, poll_interval=0.01) as session:
+            session.step(samples=1)
+    (tmp_path / "b/rounds/0000000000.json").replace(tmp_path / "a/rounds/0000000000.json")
+    assert main(["report", str(tmp_path / "a"), "-o", str(tmp_path / "a.html")]) == 0
+    assert "1 record missing or damaged" in (tmp_path / "a.html").read_text()

@@ -326,9 +326,10 @@ def test_silence_is_measured_by_the_learners_own_beats(every, state):
     assert [one.state for one in status.learners] == [state]
 
 
-def test_rates_leave_out_the_time_between_two_jobs_but_not_the_pauses_of_a_loop():
+@pytest.mark.parametrize("end", ["close", "kill"])
+def test_rates_leave_out_the_time_between_two_jobs_but_not_the_pauses_of_a_loop(end):
     async def job(world):
-        node = world.node("a", lease_every=60, lease_timeout=120)
+        node = world.node("a", lease_every=5, lease_timeout=120)
         await node.join()
         for _ in range(3):
             await asyncio.sleep(100)
@@ -337,8 +338,8 @@ def test_rates_leave_out_the_time_between_two_jobs_but_not_the_pauses_of_a_loop(
 
     async def main():
         world = World(DiLoCo(sync_every=4, fragments=2))
-        await (await job(world)).close()
-        await asyncio.sleep(10_000)
+        await getattr(await job(world), end)()
+        await asyncio.sleep(2000)
         node = await job(world)
         status = await read_status(reading_exchange(world.archive), node.clock.wall())
         await node.close()

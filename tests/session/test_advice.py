@@ -5,6 +5,7 @@ import copy
 import os
 import shutil
 import threading
+from contextlib import nullcontext
 from functools import partial
 
 import numpy as np
@@ -15,6 +16,8 @@ from torch.nn.utils import prune
 
 import gradientmail as gm
 from gradientmail import commands
+from gradientmail.mailbox import blocking
+from gradientmail.patterns.barrier import Barrier
 from gradientmail.testing.virtual_time import run_virtual
 
 
@@ -159,3 +162,42 @@ def test_a_mailbox_whose_folder_was_deleted_between_sessions_holds_a_new_run(tmp
     gm.Session({"w": np.ones(2, np.float32)}, box).close()
     gm.align(model, box)
     assert model["w"].tolist() == [1, 1]
+
+
+@pytest.mark.timeout(20)
+def test_a_barrier_also_opens_a_deleted_folder_again(tmp_path):
+    box = gm.FilesystemMailbox(tmp_path / "run")
+    shutil.rmtree(box.path)
+    Barrier(mailbox=box, learner_id="a").wait("start", parties=1)
+    assert (tmp_path / "run/barriers").is_dir()
+
+
+def test_the_manifests_of_other_programs_are_no_runs(tmp_path, caplog):
+    (tmp_path / "run/data").mkdir(parents=True)
+    for folder in (tmp_path, tmp_path / "run/data"):
+        (folder / "manifest.json").write_text("[]")
+    gm.Session({"w": np.zeros(2, np.float32)}, tmp_path / "run").close()
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("lasts", [False, True])
+def test_a_barrier_beside_a_session_outlasts_a_brief_refusal(monkeypatch, lasts):
+    class Rotating(gm.MemoryMailbox):
+        async def put_if_absent(self, key, data, /):
+            if key.startswith("barriers/") and (lasts or not refused):
+                refused.append(key)
+                raise gm.MailboxRefused("AccessDenied")
+            return await super().put_if_absent(key, data)
+
+    monkeypatch.setattr(blocking, "REFUSED_SECONDS", 0.1, raising=False)
+    box, refused = Rotating(), []
+    expected = pytest.raises(gm.MailboxRefused) if lasts else nullcontext()
+    with gm.Session({"w": np.zeros(2, np.float32)}, box), expected:
+        assert Barrier(mailbox=box, learner_id="a").wait("start", parties=1) == {"a"}
+
+
+@pytest.mark.parametrize("path", ["gpu1:~/run", "minio:9000/b/run", "store.com/b/run", ":s3:b/x"])
+def test_a_remote_address_that_becomes_a_folder_gets_a_warning(tmp_path, monkeypatch, caplog, path):
+    monkeypatch.chdir(tmp_path)
+    gm.FilesystemMailbox(path)
+    assert "taken literally" in caplog.text

@@ -70,8 +70,6 @@ class Syncer:
         collecting until the record was stored."""
         self._syncs: deque[float] = deque(maxlen=RECENT)
         """The sync times of the last rounds that this node committed."""
-        self._tried: deque[int] = deque(maxlen=RECENT)
-        """The last rounds whose records this node has tried to create."""
         self._commits_in_a_row = 0
         self._collectors: dict[int, Collector] = {}
         """The collector of each open round. A round opens while the previous one is committing."""
@@ -85,14 +83,6 @@ class Syncer:
         """Release all payloads. Call it after the loop has ended."""
         self._collectors.clear()
         self._holding.clear()
-
-    async def take_back_commits(self) -> None:
-        """Delete this node's last records, if they lie in a run that has replaced its own."""
-        exchange = self._node.exchange
-        for number in tuple(self._tried):
-            record = await exchange.readable_round(number)
-            if record is not None and record.run == exchange.run_id:
-                await exchange.delete((record.key,))
 
     async def run(self) -> None:
         """Close rounds until ``stop``."""
@@ -295,7 +285,6 @@ class Syncer:
             )
             if not await self._watch.confirm_run():
                 return
-            self._tried.append(number)
             stored = await self._node.exchange.commit(record)
             if self._watch.next_round == number:
                 self._watch.progress.advance(stored)

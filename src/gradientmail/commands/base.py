@@ -174,6 +174,7 @@ def open_run(url: str) -> tuple[Exchange, Run]:
     manifest = complete(find_manifest(exchange))
     if manifest is None:
         raise ProtocolError(no_run(url))
+    exchange.run_id = manifest.run_id
     return exchange, read_run(manifest)
 
 

@@ -248,8 +248,9 @@ class Exchange:
         record = await self._record(key, ROUND_LIMIT, _round_record)
         if record is not None and self.run_id and record.run not in ("", self.run_id):
             raise ProtocolError(
-                f"{key} is a commit of another run, probably one that was deleted while its nodes "
-                "still ran. Stop those nodes, and delete this object"
+                f"{key} is a commit of another run than that of {layout.MANIFEST}. If the other "
+                "records are too, put back the right manifest. Otherwise it comes from a deleted "
+                "run whose nodes still ran: stop those nodes, and delete this object"
             )
         return record
 
@@ -271,7 +272,8 @@ class Exchange:
                 return (
                     f"the records from {layout.round_key(number)} on are missing, although the "
                     f"mailbox holds the parameters of round {newest}. If it is a copy, finish the "
-                    "copy. After going back on purpose (docs/damaged-mailbox.md), do nothing"
+                    "copy. After going back on purpose, or if this run has replaced a deleted one "
+                    "(docs/damaged-mailbox.md), do nothing"
                 )
         except ProtocolError as error:
             return str(error)

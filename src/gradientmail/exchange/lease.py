@@ -76,7 +76,7 @@ class Lease:
         self._token = token
         self._observe = observe
         self._now = now
-        self._wall, self._every = wall, every
+        self._wall, self._every, self._since = wall, every, wall()
         self._turn = asyncio.Lock()
         self._older: tuple[str, ...] = ()
         self._shown = 0
@@ -240,7 +240,7 @@ class Lease:
         An earlier try whose answer was lost may have created it. Garbage under the key is replaced.
         """
         key = layout.beat_key(self._learner, number)
-        data = Beat(self._token, self._older, self._wall(), self._every).to_bytes()
+        data = Beat(self._token, self._older, self._wall(), self._every, self._since).to_bytes()
         if await self._mailbox.put_if_absent(key, data):
             return True
         try:

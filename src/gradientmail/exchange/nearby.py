@@ -20,12 +20,21 @@ def other_runs(url: str) -> str:
         folder = Path(name)
         if (folder / layout.MANIFEST).is_symlink():
             return "its files are symbolic links, which are not followed: copy it with cp -RL"
-        below = sorted(str(found.parent) for found in folder.glob(f"*/{layout.MANIFEST}"))
+        below = sorted(
+            str(found.parent)
+            for found in folder.glob(f"*/{layout.MANIFEST}")
+            if _is_run(found.parent)
+        )
         if below:
             more = ", …" if below[5:] else ""
             return f"runs are right below it: {', '.join(below[:5])}{more}"
         if not (folder / layout.MANIFEST).exists():
             for outer in folder.absolute().parents[:3]:
-                if (outer / layout.MANIFEST).exists():
+                if _is_run(outer):
                     return f"it is a part of the run in {outer}"
     return ""
+
+
+def _is_run(folder: Path) -> bool:
+    """Whether ``folder`` holds a run. Other programs have a ``manifest.json`` too."""
+    return (folder / layout.MANIFEST).exists() and (folder / layout.BLOBS_INIT).exists()

@@ -10,7 +10,7 @@ payloads exist, are left to the caller.
 
 import hashlib
 from collections.abc import Buffer, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import cache
 from typing import Annotated, Any, Self, override
 
@@ -219,11 +219,13 @@ class Beat(_Record):
     """Seconds since 1970 by the learner's clock. The protocol does not depend on it."""
     every: _WallTime = None
     """Seconds until the next beat, for ``gradientmail status``; None if unknown."""
+    since: _WallTime = None
+    """When this process joined, for ``gradientmail status``; None if unknown."""
 
     @override
     def to_bytes(self) -> bytes:
         """Canonical JSON without the members that are None."""
-        members = {"token": self.token, "after": self.after, "at": self.at, "every": self.every}
+        members = {field.name: getattr(self, field.name) for field in fields(self)}
         return canonical({name: value for name, value in members.items() if value is not None})
 
 

@@ -1,19 +1,44 @@
 """Lets synchronous code use a mailbox, through an event loop on another thread."""
 
+from collections.abc import Awaitable, Callable
 from random import Random
 
-from gradientmail.errors import MailboxUnavailable
+from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.events import StoreOverdue, StoreUnavailable
 from gradientmail.events.reporting import EventLog
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.runtime import open_sessions
-from gradientmail.runtime.clock import MonotonicClock
+from gradientmail.runtime.clock import Clock, MonotonicClock
 from gradientmail.runtime.loop_thread import LoopThread
 
 STOP_SECONDS = 0.8
 """Seconds that ``stop`` waits for cancelled calls to end."""
+REFUSED_SECONDS = 30.0
+"""If an open session has the store, a refused call is retried for this many seconds. The session
+survives such a refusal, and an error here would end its loop."""
+
+
+class _Patient(WrappedMailbox):
+    """Takes a refusal for an outage at first, as happens while keys or policies are replaced."""
+
+    def __init__(self, mailbox: Mailbox, clock: Clock) -> None:
+        super().__init__(mailbox)
+        self._clock = clock
+        self._refused_at: dict[str, float] = {}
+
+    async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
+        try:
+            answer = await act()
+        except MailboxRefused as error:
+            now = self._clock.now()
+            if now - self._refused_at.setdefault(call.operation, now) >= REFUSED_SECONDS:
+                raise
+            raise MailboxUnavailable(str(error)) from error
+        self._refused_at.pop(call.operation, None)
+        return answer
 
 
 class Store:
@@ -24,14 +49,16 @@ class Store:
 
         A call that hangs is logged, unless its key starts with one of ``slow_prefixes``.
         """
-        self.clock = MonotonicClock()
+        self.clock, is_in_use = MonotonicClock(), open_sessions.is_in_use(mailbox)
+        if is_in_use:
+            mailbox = _Patient(mailbox, self.clock)
         watched = OverdueMailbox(
             mailbox, clock=self.clock, slow_prefixes=slow_prefixes, on_overdue=self._on_overdue
         )
         self.mailbox = RetryingMailbox(
             watched, clock=self.clock, random=Random(), on_unavailable=self._on_unavailable
         )
-        self.mailbox.answered = open_sessions.is_in_use(mailbox)
+        self.mailbox.answered = is_in_use
         self.last_failure: MailboxUnavailable | None = None
         """The error that caused the most recent retry."""
         self._log = EventLog()

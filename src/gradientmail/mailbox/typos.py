@@ -14,8 +14,11 @@ VARIABLE = r"\$[A-Za-z_]\w*|\$[{(][^/]*[})]|\{[A-Za-z_][\w.]*\}|%[A-Z_]{3,}%|%[j
 VARIABLE_ADVICE = "expand the variable first, with os.path.expandvars or an f-string"
 PASTED = r"[\u00a0\u200b\u2060\ufeff]|[\"'`\u2019\u201d\\*]$| --[a-z]+|/manifest\.json$"
 """Matches text that gets copied along with an address, such as quotes and invisible characters."""
-REMOTE = r"[A-Za-z][\w-]+:(?=[A-Za-z])|(s3|oss|storage)[\w-]*(\.[\w-]+)+\.[a-z]{2,}(?=/)"
-"""Matches the start of a relative path that looks like an rclone remote or a store's host name."""
+REMOTE = (
+    r":?[A-Za-z][\w-]+:(?=[A-Za-z~]|\d{4,5}/)"
+    r"|((s3|oss|storage)[\w-]*(\.[\w-]+)+\.[a-z]{2,}|[\w.-]+\.com)(?=/)"
+)
+"""Matches the start of a relative path that looks like a remote of rclone or scp, or a host."""
 REMOTE_ADVICE = (
     "write s3://bucket/prefix?endpoint=https://host for a bucket, or an absolute path for a folder "
     "on this machine alone"

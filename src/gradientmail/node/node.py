@@ -512,8 +512,6 @@ class Node:
             return False
         rounds = range(watch.next_round, self._handoff.publishing + 1)
         await self.exchange.delete(layout.snapshot_key(n, self.settings.learner) for n in rounds)
-        if self.syncer is not None:
-            await self.syncer.take_back_commits()
         await self._lease.release()
         return True
 

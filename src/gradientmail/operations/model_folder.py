@@ -91,7 +91,10 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     kept = {renamed[name] for name in frozen}
     stale = _stale(rest, new, kept, related=bool(trained))
     untrained = [one for name, one in rest.items() if name not in stale]
-    warnings = _warning(folder, rest, kept, stale), _copied_statistics(folder, rest, trained)
+    dropped = sum(math.prod(rest[name].tensor.shape) for name in stale)
+    is_renamed = bool(stale) and dropped == sum(spec.count for spec in new)  # nothing is lost
+    lack = "" if is_renamed else _warning(folder, rest, kept, stale)
+    warnings = lack, _copied_statistics(folder, rest, trained)
     return ModelFolder(stem, renamed, untrained, _other_files(folder), warnings)
 
 
@@ -280,7 +283,10 @@ def _stale(
     related |= (
         not rest or bool(frozen & rest.keys()) or sum(sizes.values()) == sum(s.count for s in new)
     )
-    missing = _missing(frozen, rest)
+    floats = (name for name in sizes if "F" in rest[name].tensor.dtype)
+    endings = {name.rpartition(".")[2] for name in floats} - {"weight", "bias", "inv_freq"}
+    moved = (name for name in frozen - rest.keys() if name.rpartition(".")[2] in endings)
+    missing = _missing(frozen, rest) or sorted(name for name in moved if not MASK.search(name))
     if related and not missing:
         return set(sizes)
     if related and sizes and all(s.count not in sizes.values() and len(s.shape) < 3 for s in new):

@@ -114,7 +114,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
     beats = await _beats(exchange, leases, records)
     learners = _learners(records, beats, now)
     older = await _read(exchange, range(0, recent.start, max(-(-recent.start // OLDER), 1)))
-    current = _since(records, min((one.joined for one in beats.values()), default=0.0))
+    current = _since(records, min((one.since for one in beats.values()), default=0.0))
     span = _span(current)
     rated = [one for one in records if any(part.metrics for part in one.participants)]
     training = [one for one in learners if one.state in ("live", "late")]
@@ -234,11 +234,8 @@ class _Lease:
     at: float | None = None
     """The time of the newest beat, if it was read and has one."""
     every: float = BEAT_SECONDS
-
-    @property
-    def joined(self) -> float:
-        """About when the learner took this lease; 0 if unknown."""
-        return self.at - (self.beats - 1) * self.every if self.at else 0.0
+    since: float = 0.0
+    """When the learner's process joined; 0 if unknown."""
 
 
 async def _beats(
@@ -255,7 +252,8 @@ async def _beats(
             )
             if data is not None:
                 beat = Beat.from_bytes(data)
-                leases[learner] = _Lease(number, beat.at, max(beat.every or 0.0, BEAT_SECONDS))
+                every = max(beat.every or 0.0, BEAT_SECONDS)
+                leases[learner] = _Lease(number, beat.at, every, beat.since or 0.0)
 
     active = {part.learner for record in records[-1:] for part in record.participants}
     await asyncio.gather(*map(read, sorted(leases, key=active.__contains__)[:MOST_BEATS]))
@@ -291,12 +289,12 @@ def _learner(
     seen = max(filter(None, signs), default=None)
     # Rounds from before a learner joined do not count as missed.
     came = found[0][0].round if found else float("inf")
-    joined = lease.joined if lease else 0.0
-    current = {record.round for record in _since([record for record, _ in found], joined)}
-    steps = _steps_per_second([one for one in found if one[0].round in current])
+    joined = lease.at - (lease.beats - 1) * lease.every if lease and lease.at else 0.0
     if len(found) >= FEW_ROUNDS:
         joined = now
     possible = [one for one in records if one.round >= came or (one.closed_at or now) > joined]
+    current = _since([record for record, _ in found], lease.since if lease else 0.0)
+    steps = _steps_per_second([one for one in found if one[0] in current])
     per_step = sum(p.tokens for _, p in found) / max(sum(p.steps for _, p in found), 1)
     rounds = [record.round for record, _ in found]
     return LearnerStatus(

@@ -9,7 +9,14 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from gradientmail.arguments import MOST_SECONDS, count_of, seconds_of, store_at, store_in_use
+from gradientmail.arguments import (
+    MOST_SECONDS,
+    count_of,
+    reopened,
+    seconds_of,
+    store_at,
+    store_in_use,
+)
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
@@ -69,7 +76,8 @@ class Barrier:
         self, *, mailbox: Mailbox | str | Path, learner_id: str, poll_interval: float = 1.0
     ) -> None:
         """Check the arguments; nothing is read or written."""
-        self._address, self._mailbox = mailbox, store_in_use(mailbox) or store_at(mailbox)
+        self._address = mailbox
+        self._mailbox = store_in_use(mailbox) or reopened(store_at(mailbox))
         self._learner = layout.check_learner_id(learner_id)
         self._poll_interval = seconds_of("poll_interval", poll_interval)
 

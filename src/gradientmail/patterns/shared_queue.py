@@ -18,7 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NoReturn, Self, override
 
-from gradientmail.arguments import count_of, store_at, store_in_use
+from gradientmail.arguments import count_of, reopened, store_at, store_in_use
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox, get_at_most
@@ -73,7 +73,7 @@ def shared_queue[V, T](
     if not callable(load):
         raise TypeError(f"load must be a function of one unit's value, not {load!r}")
     learner = layout.check_learner_id(learner_id)
-    store = store_in_use(mailbox) or store_at(mailbox)
+    store = store_in_use(mailbox) or reopened(store_at(mailbox))
     return SharedQueue(dict(units), store, learner, load, count_of("prefetch", prefetch), mailbox)
 
 

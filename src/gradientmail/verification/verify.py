@@ -213,7 +213,10 @@ class Verification:
         # Going back after damage leaves the payloads of up to P rounds without a record.
         newest, spare = layout.newest_commit(keys), len(run.fragments) if last >= 0 else 0
         if newest > last + 1 + spare and (key := layout.round_key(last + 1)) not in keys:
-            text = f"missing with all later ones, though the parameters of round {newest} are there"
+            text = (
+                f"missing with all later ones, though the parameters of round {newest} are there. "
+                "That is harmless only if a deleted run has left those"
+            )
             self._violations.append(Violation("records", key, text))
         if self._swept:
             doubtful = [one for one in doubtful if not stale(one.key, last, len(run.fragments))]

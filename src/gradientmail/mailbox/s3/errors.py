@@ -266,7 +266,8 @@ UNSUPPORTED_ADVICE = (
 )
 EXPIRED_ADVICE = (
     "no valid credentials: put them, or renew them, where boto3 looks for them (environment, "
-    "~/.aws, credential_process, instance role; for single sign-on: aws sso login)"
+    "~/.aws, credential_process, instance role; for single sign-on: aws sso login). If "
+    "AWS_ACCESS_KEY_ID is set, boto3 reads no file: start the process again with new keys"
 )
 ROLE_ADVICE = (
     "no valid credentials, because the service that issues them has refused: check the role's ARN "
