@@ -142,3 +142,52 @@ def test_a_frozen_table_that_transformers_renames_is_not_dropped(capsys, monkeyp
         assert "lambda_1" in capsys.readouterr().err
     else:  # an older transformers does not rename it
         assert_same(type(model).from_pretrained("out"), model)
+
+
+@pytest.mark.parametrize("held", [torch.float32, torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("stored", [torch.float32, torch.bfloat16, torch.float16])
+def test_frozen_tensors_of_another_model_get_a_warning(capsys, monkeypatch, held, stored):
+    monkeypatch.setitem(SIZES, "vocab_size", 300)
+    saved("LlamaForCausalLM").to(stored).save_pretrained("other")
+    model = saved("LlamaForCausalLM").to(stored)
+    model.save_pretrained("base")
+    model.to(held).model.requires_grad_(False)
+    assert train_and_export(model) == 0
+    assert "warning" not in capsys.readouterr().err
+    assert train_and_export(model, "other") == 0
+    assert "not the run's model: the untrained model.embed_tokens" in capsys.readouterr().err
+
+
+def test_a_frozen_random_half_of_an_adapter_is_compared(capsys):
+    import peft
+
+    for like in ("other", "adapter"):
+        model = peft.get_peft_model(saved("LlamaForCausalLM"), peft.LoraConfig(r=2))
+        model.save_pretrained(like)
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_("lora_B" in name)
+    for like in ("other", "adapter"):
+        assert train_and_export(model, like) == 0
+        assert ("lora_A" in capsys.readouterr().err) == (like == "other")
+
+
+def test_a_second_adapter_does_not_get_the_configuration_of_the_first(capsys):
+    import peft
+
+    model = peft.get_peft_model(saved("LlamaForCausalLM"), peft.LoraConfig(r=2))
+    model.add_adapter("second", peft.LoraConfig(r=2, lora_alpha=32))
+    model.set_adapter("second")
+    model.save_pretrained("adapter")
+    assert train_and_export(model, "adapter") == 2
+    assert "pass adapter/second as --like" in capsys.readouterr().err
+    assert train_and_export(model, "adapter/second") == 0
+
+
+def test_a_table_that_is_rebuilt_at_loading_is_not_missed(capsys):
+    from transformers import XGLMConfig, XGLMForCausalLM
+
+    sizes = {"vocab_size": 32, "d_model": 16, "ffn_dim": 16, "num_layers": 1, "attention_heads": 2}
+    model = XGLMForCausalLM(XGLMConfig(**sizes))
+    model.save_pretrained("base")
+    assert train_and_export(model) == 0
+    assert "lacks" not in capsys.readouterr().err

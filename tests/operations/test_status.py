@@ -348,3 +348,23 @@ def test_rates_leave_out_the_time_between_two_jobs_but_not_the_pauses_of_a_loop(
     status = run_virtual(main, limit_seconds=20_000)
     assert status.learners[0].steps_per_second == pytest.approx(8 / 108, rel=0.5)
     assert status.rounds_per_hour == pytest.approx(4 / 108 * 3600, rel=0.5)
+
+
+def test_a_job_that_has_just_started_again_is_not_at_a_standstill():
+    async def main():
+        world, said = World(DiLoCo(sync_every=4, fragments=2)), []
+        first, second = world.node("a"), world.node("b")
+        await first.join()
+        await first.train(20)
+        await first.close()
+        await asyncio.sleep(1000)
+        await second.join()
+        for pause in (1, 100):
+            await asyncio.sleep(pause)
+            now = second.clock.wall()
+            found = problems(await read_status(reading_exchange(world.archive), now), now)
+            said.append(any("No round was committed" in one for one in found))
+        await second.close()
+        return said
+
+    assert run_virtual(main, limit_seconds=20_000) == [False, True]

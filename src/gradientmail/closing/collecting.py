@@ -29,7 +29,7 @@ def judge(
 ) -> tuple[str, str] | None:
     """Check a snapshot's record. If it cannot be merged, return reason and detail; else None."""
     if run_id and record.run not in ("", run_id):
-        return "stale", "it belongs to a run that was in this mailbox before"
+        return "stale", "it belongs to another run than this node does"
     if record.steps <= 0 or record.tokens <= 0:
         return "zero_steps", (
             f"it counts {record.steps} steps and {record.tokens} samples, probably because its "

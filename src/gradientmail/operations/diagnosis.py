@@ -94,7 +94,7 @@ def _standstill(status: Status, now: float) -> Iterator[str]:
         return
     usual, waited = 3600 / status.rounds_per_hour, now - status.committed_at
     lives = any(one.state != "left" for one in status.learners)
-    if lives and waited > max(LATE_ROUNDS * usual, 60.0):
+    if lives and min(waited, now - status.joined_at) > max(LATE_ROUNDS * usual, 60.0):
         yield (
             f"No round was committed for {shown_seconds(waited)}, although one used to come every "
             f"{shown_seconds(usual)}: the logs of the learners say what they wait for"

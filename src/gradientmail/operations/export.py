@@ -12,6 +12,7 @@ from errno import ENOTDIR
 from pathlib import Path
 
 from gradientmail.errors import PayloadCorrupt, ProtocolError
+from gradientmail.events.base import shown_names
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.sealing import Payload
@@ -23,12 +24,18 @@ from gradientmail.operations.model_folder import (
     without_folder,
 )
 from gradientmail.operations.safetensors_file import Stored, Writer
-from gradientmail.run import Run
+from gradientmail.operations.stored_fingerprints import differs
+from gradientmail.run import Run, probable_statistics
 from gradientmail.schema import TensorSpec, is_spectral
 from gradientmail.watching.progress import Progress
 
 SHARD_BYTES = 5_000_000_000
 """An export to a folder is split into files with at most this many bytes of tensors."""
+OTHER_VALUES = (
+    "the export is not the run's model: the untrained {} of --like had other values when the run "
+    "was created. Pass the model that the run began with; if it has random parts that are frozen, "
+    "pass a folder that a node saved"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +77,7 @@ async def export(
     nearest = next(one for one in (folder, *folder.absolute().parents) if one.exists())
     staging = Path(tempfile.mkdtemp(prefix=".gradientmail-export-", dir=nearest.resolve()))
     try:
-        await _write_tensors(staging, files, commits, source)
+        other = await _write_tensors(staging, files, commits, source, run)
         if not is_file:
             _write_rest(staging, files, source)
         _move(staging, folder, replacing=None if is_file else source.stem)
@@ -80,7 +87,7 @@ async def export(
         raise
     finally:
         shutil.rmtree(staging, ignore_errors=True)  # some mounts forbid deletion
-    warnings = tuple(filter(None, (*source.warnings, commits.warning)))
+    warnings = tuple(filter(None, (*source.warnings, other, commits.warning)))
     return Exported(commits.round, len(tensors), len(source.untrained), warnings)
 
 
@@ -193,8 +200,16 @@ def _shards(stem: str, tensors: Sequence[Stored]) -> dict[str, list[Stored]]:
 
 
 async def _write_tensors(
-    folder: Path, files: Mapping[str, list[Stored]], commits: _Commits, source: ModelFolder
-) -> None:
+    folder: Path,
+    files: Mapping[str, list[Stored]],
+    commits: _Commits,
+    source: ModelFolder,
+    run: Run,
+) -> str:
+    """Write the files. Return a warning if copied tensors differ from the run's; else nothing."""
+    known, changing = dict(run.manifest.untrained), probable_statistics(run.manifest)
+    names = {stored: name for name, stored in source.renamed.items() if name not in changing}
+    other: list[str] = []
     metadata = {"format": "pt", "gradientmail.round": str(commits.round)}
     writers: dict[str, Writer] = {}
 
@@ -208,9 +223,13 @@ async def _write_tensors(
             writers |= {one.name: writer for one in tensors}
         await commits.read(write)
         for one in source.untrained:
-            writers[one.tensor.name].write(one.tensor.name, one.read())
+            name, data = one.tensor.name, one.read()
+            writers[name].write(name, data)
+            if differs(names.get(name, ""), one.tensor, data, known):
+                other.append(name)
         for writer in set(writers.values()):
             writer.finish()
+    return OTHER_VALUES.format(shown_names(sorted(other))) if other else ""
 
 
 def _write_rest(folder: Path, files: Mapping[str, list[Stored]], source: ModelFolder) -> None:

@@ -66,7 +66,7 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     stem = DIFFUSERS if any(folder.glob(f"{DIFFUSERS}*.safetensors")) else stem
     paths = _weight_files(folder, stem)
     stored = {_modern(one.tensor.name): one for path in paths for one in tensors_in(path)}
-    frozen = [name for name, _ in manifest.untrained if not is_adapter]
+    frozen = _frozen_adapter(folder, manifest) if is_adapter else [*dict(manifest.untrained)]
     names = [spec.name for spec in manifest.schema] + frozen
     renamed = _as_stored({n: _in_adapter(n, stored) if is_adapter else n for n in names}, stored)
     trained, new = list[Located](), list[TensorSpec]()
@@ -98,6 +98,22 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     return ModelFolder(stem, renamed, untrained, _other_files(folder), warnings)
 
 
+def _frozen_adapter(folder: Path, manifest: Manifest) -> list[str]:
+    """The frozen tensors of the LoRA adapter that the run trains, such as those of LoRA-FA.
+
+    Raises ``ValueError`` if PEFT has saved that adapter in a subfolder.
+    """
+    found = (re.search(r"\.lora_\w+\.([^.]+)\.weight$", spec.name) for spec in manifest.schema)
+    adapters = sorted({one[1] for one in found if one})
+    for adapter in adapters:
+        if (folder / adapter / "adapter_config.json").exists():
+            raise ValueError(
+                f"the run trains the adapter {adapter!r}: pass {folder / adapter} as --like"
+            )
+    endings = tuple(f".lora_{half}.{adapter}.weight" for adapter in adapters for half in "AB")
+    return [name for name, _ in manifest.untrained if name.endswith(endings)]
+
+
 def _in_adapter(name: str, stored: Collection[str]) -> str:
     """The name under which PEFT saves this parameter."""
     name = ADAPTER_NAME.sub(r"\1", name)
@@ -111,7 +127,8 @@ def _check_adapter(folder: Path, new: Sequence[TensorSpec], tied: Sequence[Locat
     if new:
         raise ValueError(
             f"the run trains an adapter that {folder} does not hold: it lacks "
-            f"{shown_names([spec.name for spec in new])}. {WAY_OUT}"
+            f"{shown_names([spec.name for spec in new])}. {WAY_OUT}. PEFT saves no trained tensor "
+            "outside the adapter: to keep those, call merge_and_unload first"
         )
     ties = re.search(
         rb'"ensure_weight_tying":\s*true', (folder / "adapter_config.json").read_bytes()
@@ -184,10 +201,9 @@ def _warning(folder: Path, rest: Collection[str], frozen: set[str], stale: set[s
 
 
 def _missing(frozen: set[str], stored: Collection[str]) -> list[str]:
-    """The ``frozen`` tensors that seem to be parameters, and are not among ``stored``."""
+    """The ``frozen`` weights and biases that are not among ``stored``."""
     public = {name for name in frozen if "._" not in f".{name}"}  # MLX saves no private arrays
-    lacking = public.difference(stored)
-    return sorted(x for x in lacking if x.endswith(("weight", "bias")) or WEIGHT.search(x))
+    return sorted(name for name in public.difference(stored) if name.endswith(("weight", "bias")))
 
 
 def _weight_files(folder: Path, stem: str) -> list[Path]:
@@ -283,16 +299,25 @@ def _stale(
     related |= (
         not rest or bool(frozen & rest.keys()) or sum(sizes.values()) == sum(s.count for s in new)
     )
-    floats = (name for name in sizes if "F" in rest[name].tensor.dtype)
-    endings = {name.rpartition(".")[2] for name in floats} - {"weight", "bias", "inv_freq"}
-    moved = (name for name in frozen - rest.keys() if name.rpartition(".")[2] in endings)
-    missing = _missing(frozen, rest) or sorted(name for name in moved if not MASK.search(name))
+    missing = _missing(frozen, rest) or _moved(frozen - rest.keys(), [rest[x] for x in sizes])
     if related and not missing:
         return set(sizes)
     if related and sizes and all(s.count not in sizes.values() and len(s.shape) < 3 for s in new):
         return set()  # ``new`` is an added head: no stored tensor can be an old copy of it
     lacking = shown_names(missing or [spec.name for spec in new])
     raise ValueError(f"the safetensors files of --like lack the run's {lacking}. {WAY_OUT}")
+
+
+def _moved(absent: set[str], unknown: Sequence[Located]) -> list[str]:
+    """The ``absent`` frozen tensors that may be among the ``unknown``, renamed or in parts."""
+    floats = [one.tensor.name for one in unknown if "F" in one.tensor.dtype]
+    endings = {name.rpartition(".")[2] for name in floats} - {"inv_freq", "masked_bias"}
+    are_experts = any(".experts." in name for name in floats)
+    return sorted(
+        name
+        for name in absent
+        if name.rpartition(".")[2] in endings or (are_experts and name.endswith("_proj"))
+    )
 
 
 def _modern(name: str) -> str:

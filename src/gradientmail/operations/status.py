@@ -90,6 +90,8 @@ class Status:
     """The stop request's kind (``round`` or ``samples``) and number, unless it is outdated."""
     damaged: tuple[int, ...]
     """The recent rounds whose records are missing or unreadable."""
+    joined_at: float = 0.0
+    """When the first of the present learners joined; 0 if unknown."""
 
     @property
     def stop_reached(self) -> bool:
@@ -114,7 +116,9 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
     beats = await _beats(exchange, leases, records)
     learners = _learners(records, beats, now)
     older = await _read(exchange, range(0, recent.start, max(-(-recent.start // OLDER), 1)))
-    current = _since(records, min((one.since for one in beats.values()), default=0.0))
+    present = (one.learner for one in learners if one.state not in ("left", "silent"))
+    joined_at = min((beats[who].since for who in present), default=0.0)
+    current = _since(records, joined_at)
     span = _span(current)
     rated = [one for one in records if any(part.metrics for part in one.participants)]
     training = [one for one in learners if one.state in ("live", "late")]
@@ -143,6 +147,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         grace_share=sum(one.grace_seconds for one in current[1:]) / span if span else 0.0,
         stop=await _stop(exchange, leases, newest - _rounds_after_stop(run, len(learners))),
         damaged=await _damaged(exchange, recent, records),
+        joined_at=joined_at,
     )
 
 
