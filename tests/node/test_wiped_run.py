@@ -265,6 +265,7 @@ def test_the_rounds_of_a_healthy_run_do_not_read_its_manifest(latency) -> None:
     async def main() -> None:
         node = World(DiLoCo(sync_every=4, fragments=2)).node("a", wrap=Counts)
         await node.join()
+        await node.train(30)
         reads.clear()
         await node.train(100)
         assert reads == []
@@ -461,4 +462,34 @@ def test_one_refused_read_of_the_manifest_is_no_damage() -> None:
         await node.close()
 
     refusals = []
+    run_virtual(main, limit_seconds=5000)
+
+
+@pytest.mark.parametrize("stuck", ["blobs/snapshots/0000000006/", "blobs/rounds/0000000006/"])
+def test_an_old_closer_does_not_commit_when_the_new_run_has_reached_its_round(stuck) -> None:
+    class Slow(WrappedMailbox):
+        async def around(self, call, act):
+            if call.operation == "put_if_absent" and call.key.startswith(stuck):
+                await awake.wait()
+            if call.key.startswith("leases/") and world.archive.deleted.count("manifest.json"):
+                raise MailboxRefused("so that the lease tells it nothing")
+            return await act()
+
+    async def main() -> None:
+        slow = {"lease_every": 999, "lease_timeout": 9999}
+        old, new = world.node("a", wrap=Slow, **slow), world.node("a", **slow)
+        await old.join()
+        await old.train(14)
+        await asyncio.sleep(1)
+        await wipe(world)
+        await new.join()
+        await new.train(12)
+        await asyncio.sleep(3)
+        assert world.archive.rounds() == 6
+        awake.set()
+        await asyncio.sleep(3)
+        assert world.archive.rounds() == 6
+        await asyncio.gather(old.kill(), new.kill())
+
+    awake, world = asyncio.Event(), World(DiLoCo(sync_every=4, fragments=2))
     run_virtual(main, limit_seconds=5000)

@@ -368,3 +368,16 @@ def test_a_job_that_has_just_started_again_is_not_at_a_standstill():
         return said
 
     assert run_virtual(main, limit_seconds=20_000) == [False, True]
+
+
+def test_watching_outlives_a_change_of_keys(monkeypatch, capsys):
+    faults = [KeyboardInterrupt(), gm.MailboxRefused("AccessDenied"), None]
+
+    def read(*arguments):
+        if fault := faults.pop():
+            raise fault
+        return read_status(*arguments)
+
+    monkeypatch.setattr(commands.status, "read_status", read)
+    assert commands.main(["status", str(RECORDED / "plain/run"), "--watch", "0.5"]) == 130
+    assert "The store refuses: AccessDenied" in capsys.readouterr().out

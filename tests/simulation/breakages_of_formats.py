@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.simulation.breakages import FAST, TURNS, TWO, Breakage, plan
+from tests.simulation.breakages import FAST, TWO, Breakage, plan
 
 from gradientmail.algorithm import outer_parts
 from gradientmail.algorithm.diloco import DiLoCo
@@ -18,7 +18,7 @@ from gradientmail.exchange.sealing import Payload, Sealed
 from gradientmail.handoff import Version
 from gradientmail.node import deltas, versions
 from gradientmail.node.node import Node
-from gradientmail.testing.plans import Formats
+from gradientmail.testing.plans import Fault, Formats
 from gradientmail.testing.vector import VectorBackend
 from gradientmail.verification import arithmetic
 from gradientmail.verification.reading import memory
@@ -216,7 +216,7 @@ BYTES = plan(E4M3, formats=Formats(compressed=(True, False)))
 BRAIN = plan(TWO, formats=Formats(parameters=("BF16",)))
 HALF = plan(replace(TWO, commit_dtype="BF16"), formats=Formats(parameters=("F16",)))
 AVERAGED = plan(WHOLE, formats=Formats(buffers=True))
-MISSED = replace(TURNS, algorithm=replace(FAST, commit_dtype="F4"))
+MISSED = plan(replace(FAST, commit_dtype="F4"), 2, Fault(40.0, "pause", 1, 80.0), seconds=150.0)
 PACKED = plan(replace(TWO, commit_dtype="F4"), formats=Formats(compressed=(True,)))
 
 

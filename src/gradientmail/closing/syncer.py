@@ -42,8 +42,11 @@ from gradientmail.watching.timing import (
     outlived,
 )
 
-CLAIM_SECONDS, RECORD_SECONDS = 2.0, 20.0
-"""The closer waits this many seconds at most to see its claim again, and a record that it knows."""
+CHECK_SECONDS, SWEEP_CHECK_SECONDS = 2.0, 20.0
+"""Before a commit and before a sweep, the closer reads the previous record again, to see that the
+run has not been replaced. It waits this many seconds at most."""
+TRUSTED_SECONDS = 10.0
+"""If a round takes longer than this from its quorum to its record, the check is repeated."""
 
 
 def may_close(accepted: int, quorum_size: int, *, everyone: bool) -> bool:
@@ -164,7 +167,7 @@ class Syncer:
                 quorum_at, pause = None, self._watch.poll_interval
             elif quorum_at is None:
                 quorum_at = now
-                await all_ended((self._look_around(collector), self._confirm_run(number, claim)))
+                await all_ended((self._look_around(collector), self._confirm_run(number)))
                 continue
             else:
                 ends = quorum_at + self._grace(collector)
@@ -207,10 +210,15 @@ class Syncer:
         if few or self._is_beginning(collector.number):
             await self._watch.refresh_leases()
 
-    async def _confirm_run(self, number: int, claim: int) -> None:
-        """Make sure that the commit does not go into a new run that has replaced this one."""
-        has_claim = await _within(CLAIM_SECONDS, self._node.exchange.has_claim(number, claim))
-        await self._watch.confirm_run(doubted=has_claim is False)  # a slow answer is no reason
+    async def _confirm_run(self, number: int) -> bool:
+        """Return False if the commit would go into a new run that has replaced this one."""
+        follows = await _within(CHECK_SECONDS, self._follows_known(number))
+        return await self._watch.confirm_run(doubted=follows is False)  # a slow answer is no reason
+
+    async def _follows_known(self, number: int) -> bool:
+        """Whether the mailbox holds the record before round ``number`` as this node knows it."""
+        known = self._watch.progress.history.get(number - 1)
+        return known is not None and known == await self._node.exchange.readable_round(number - 1)
 
     def _is_beginning(self, number: int) -> bool:
         """Whether the run has too few timing estimates to compute the regular grace."""
@@ -283,7 +291,8 @@ class Syncer:
                 self._estimates(closing),
                 merged=merged,
             )
-            if not await self._watch.confirm_run():
+            is_old = closing.grace_seconds + self._node.clock.now() - began > TRUSTED_SECONDS
+            if not await (self._confirm_run(number) if is_old else self._watch.confirm_run()):
                 return
             stored = await self._node.exchange.commit(record)
             if self._watch.next_round == number:
@@ -375,14 +384,9 @@ class Syncer:
 
     async def _sweep_thoroughly(self, number: int) -> None:
         """Sweep by listing, unless that would delete the payloads of a run that replaced ours."""
-        # The record before is smaller than the manifest, and this node has not just written it.
-        known = self._watch.progress.history.get(number - 1)
-        exchange = self._node.exchange
-        doubted = known is None or known != await _within(
-            RECORD_SECONDS, exchange.readable_round(number - 1)
-        )
-        if await self._watch.confirm_run(doubted=doubted):
-            await sweep_thoroughly(exchange, number, len(self._node.run.fragments))
+        follows = await _within(SWEEP_CHECK_SECONDS, self._follows_known(number))
+        if await self._watch.confirm_run(doubted=not follows):
+            await sweep_thoroughly(self._node.exchange, number, len(self._node.run.fragments))
 
     async def _swept(self) -> None:
         """Wait for the previous commit's sweep."""

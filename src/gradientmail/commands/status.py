@@ -20,7 +20,7 @@ from gradientmail.commands.base import (
     open_store,
     table,
 )
-from gradientmail.errors import MailboxUnavailable, ProtocolError
+from gradientmail.errors import MailboxRefused, MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.operations.diagnosis import ALL_LEFT, problems, shown_seconds
@@ -98,6 +98,11 @@ def run(arguments: argparse.Namespace) -> int:
                 show(_read(exchange, arguments)[0])
             except (MailboxUnavailable, TimeoutError) as error:
                 problem = f"The store does not answer: {error}"
+                show(_as_json(arguments.url, None, [problem]) if arguments.json else problem)
+            except MailboxRefused as error:
+                if not exchange.run_id:  # once it has worked, the keys may just be changing
+                    raise
+                problem = f"The store refuses: {error}"
                 show(_as_json(arguments.url, None, [problem]) if arguments.json else problem)
             time.sleep(arguments.watch)
 
