@@ -74,5 +74,16 @@ class MissingExtra(GradientMailError, ImportError):
         )
         self.extra, self.name, self._too_old = extra, module, too_old
 
+    def __str__(self) -> str:
+        """The message. If the module is there but its import failed, it quotes that error."""
+        cause, text = self.__cause__, super().__str__()
+        lacking = cause.name or "" if isinstance(cause, ModuleNotFoundError) else ""
+        if isinstance(cause, ImportError) and lacking.partition(".")[0] != self.name:
+            return text.replace(
+                "is not installed; install it with: pip install",
+                f"cannot be imported ({cause}); repair it with: pip install -U",
+            )
+        return text
+
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self.extra, self.name, self._too_old), vars(self)

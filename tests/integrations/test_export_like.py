@@ -155,7 +155,7 @@ def test_frozen_tensors_of_another_model_get_a_warning(capsys, monkeypatch, held
     assert train_and_export(model) == 0
     assert "warning" not in capsys.readouterr().err
     assert train_and_export(model, "other") == 0
-    assert "not the run's model: the untrained model.embed_tokens" in capsys.readouterr().err
+    assert "warning: the untrained model.embed_tokens" in capsys.readouterr().err
 
 
 def test_a_frozen_random_half_of_an_adapter_is_compared(capsys):
@@ -191,3 +191,14 @@ def test_a_table_that_is_rebuilt_at_loading_is_not_missed(capsys):
     model.save_pretrained("base")
     assert train_and_export(model) == 0
     assert "lacks" not in capsys.readouterr().err
+
+
+def test_resized_embeddings_in_an_adapter_are_compared(capsys):
+    import peft
+
+    for like in ("other", "adapter"):
+        model = peft.get_peft_model(saved("LlamaForCausalLM"), peft.LoraConfig(r=2))
+        model.save_pretrained(like, save_embedding_layers=True)
+    for like in ("other", "adapter"):
+        assert train_and_export(model, like) == 0
+        assert ("embed_tokens" in capsys.readouterr().err) == (like == "other")

@@ -382,3 +382,25 @@ def test_a_mistyped_like_is_not_blamed_on_the_target(run, tmp_path, capsys):
     (tmp_path / "out/adapter_config.json").write_text("{}")
     assert main(["export", str(run), str(tmp_path / "out"), "--like", str(tmp_path / "typo")])
     assert "typo: not a folder" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("dtype", [torch.int64, torch.int8, torch.bool, torch.float64])
+def test_copied_buffers_of_any_dtype_are_compared(tmp_path, capsys, dtype):
+    for like in ("other", "own"):
+        model = torch.nn.Linear(2, 2)
+        model.register_buffer("mask", (torch.randn(2000) * 2).round().to(dtype))
+        (tmp_path / like).mkdir()
+        save_file(model.state_dict(), tmp_path / like / "model.safetensors")
+    gm.Session(model, tmp_path / "run", callbacks=()).close()
+    for like in ("other", "own"):
+        paths = [str(tmp_path / name) for name in ("run", "out", like)]
+        assert main(["export", *paths[:2], "--like", paths[2]]) == 0
+        assert ("untrained mask" in capsys.readouterr().err) == (like == "other")
+
+
+def test_an_adapter_of_mlx_lm_keeps_its_file_name(run, tmp_path):
+    (like := tmp_path / "like").mkdir()
+    (like / "adapter_config.json").write_text("{}")
+    save_file(aligned(run), like / "adapters.safetensors")
+    assert main(["export", str(run), str(tmp_path / "out"), "--like", str(like)]) == 0
+    assert same(load_file(tmp_path / "out/adapters.safetensors"), aligned(run))

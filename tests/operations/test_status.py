@@ -350,7 +350,7 @@ def test_rates_leave_out_the_time_between_two_jobs_but_not_the_pauses_of_a_loop(
     assert status.rounds_per_hour == pytest.approx(4 / 108 * 3600, rel=0.5)
 
 
-def test_a_job_that_has_just_started_again_is_not_at_a_standstill():
+def test_a_standstill_says_if_the_job_has_just_started_again():
     async def main():
         world, said = World(DiLoCo(sync_every=4, fragments=2)), []
         first, second = world.node("a"), world.node("b")
@@ -363,11 +363,12 @@ def test_a_job_that_has_just_started_again_is_not_at_a_standstill():
             await asyncio.sleep(pause)
             now = second.clock.wall()
             found = problems(await read_status(reading_exchange(world.archive), now), now)
-            said.append(any("No round was committed" in one for one in found))
+            said.append(any("normal after a restart" in one for one in found))
+            assert any("No round was committed" in one for one in found)
         await second.close()
         return said
 
-    assert run_virtual(main, limit_seconds=20_000) == [False, True]
+    assert run_virtual(main, limit_seconds=20_000) == [True, False]
 
 
 def test_watching_outlives_a_change_of_keys(monkeypatch, capsys):
@@ -381,3 +382,20 @@ def test_watching_outlives_a_change_of_keys(monkeypatch, capsys):
     monkeypatch.setattr(commands.status, "read_status", read)
     assert commands.main(["status", str(RECORDED / "plain/run"), "--watch", "0.5"]) == 130
     assert "The store refuses: AccessDenied" in capsys.readouterr().out
+
+
+def test_a_learner_has_not_missed_the_rounds_while_it_was_away():
+    async def main():
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        stays, goes, back = (world.node(name) for name in "abb")
+        await stays.join()
+        await goes.join()
+        await asyncio.gather(stays.train(20), goes.train(20))
+        await asyncio.gather(goes.close(), stays.train(32))
+        await back.join()
+        await asyncio.gather(stays.train(10), back.train(10))
+        status = await read_status(reading_exchange(world.archive), stays.clock.wall())
+        await asyncio.gather(stays.kill(), back.kill())
+        return status
+
+    assert [one.state for one in run_virtual(main, limit_seconds=2000).learners] == ["live"] * 2

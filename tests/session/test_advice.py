@@ -4,6 +4,7 @@ import asyncio
 import copy
 import os
 import shutil
+import sys
 import threading
 from contextlib import nullcontext
 from functools import partial
@@ -18,6 +19,7 @@ import gradientmail as gm
 from gradientmail import commands
 from gradientmail.mailbox import blocking
 from gradientmail.patterns.barrier import Barrier
+from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.testing.virtual_time import run_virtual
 
 
@@ -167,8 +169,9 @@ def test_a_mailbox_whose_folder_was_deleted_between_sessions_holds_a_new_run(tmp
 @pytest.mark.timeout(20)
 def test_a_barrier_also_opens_a_deleted_folder_again(tmp_path):
     box = gm.FilesystemMailbox(tmp_path / "run")
+    barrier = Barrier(mailbox=box, learner_id="a")
     shutil.rmtree(box.path)
-    Barrier(mailbox=box, learner_id="a").wait("start", parties=1)
+    barrier.wait("start", parties=1)
     assert (tmp_path / "run/barriers").is_dir()
 
 
@@ -196,8 +199,49 @@ def test_a_barrier_beside_a_session_outlasts_a_brief_refusal(monkeypatch, lasts)
         assert Barrier(mailbox=box, learner_id="a").wait("start", parties=1) == {"a"}
 
 
-@pytest.mark.parametrize("path", ["gpu1:~/run", "minio:9000/b/run", "store.com/b/run", ":s3:b/x"])
+@pytest.mark.parametrize(
+    "path", ["gpu1:~/run", "minio:9000/b/run", "store.com/b/run", ":s3:b/x", "\u202a/run"]
+)
 def test_a_remote_address_that_becomes_a_folder_gets_a_warning(tmp_path, monkeypatch, caplog, path):
     monkeypatch.chdir(tmp_path)
     gm.FilesystemMailbox(path)
     assert "taken literally" in caplog.text
+
+
+def test_a_queue_that_was_entered_before_the_session_outlasts_a_brief_refusal():
+    class Rotating(gm.MemoryMailbox):
+        async def put_if_absent(self, key, data, /):
+            if refusals and key.startswith("units/"):
+                raise refusals.pop()
+            return await super().put_if_absent(key, data)
+
+    box, refusals, work = Rotating(), [], dict.fromkeys("abcdefgh")
+    with shared_queue(work, mailbox=box, learner_id="a", load=str, prefetch=1) as queue:
+        units = iter(queue)
+        next(units)
+        with gm.Session({"w": np.zeros(2, np.float32)}, box):
+            refusals.append(gm.MailboxRefused("AccessDenied"))
+            assert len(list(units)) == 7
+    assert not refusals
+
+
+def test_a_package_whose_import_fails_is_not_called_missing(tmp_path, monkeypatch):
+    (tmp_path / "boto3.py").write_text("from os import DEFAULT_CHECKSUM_ALGORITHM")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "boto3", raising=False)
+    with pytest.raises(gm.MissingExtra, match=r"cannot be imported \(cannot import name 'DEF"):
+        gm.open_mailbox("s3://bucket/run?endpoint=http://127.0.0.1:1")
+
+
+@pytest.mark.parametrize(("frozen", "compared"), [(100, True), (1000, False)])
+def test_fingerprints_never_make_a_manifest_too_large(monkeypatch, caplog, frozen, compared):
+    def model():
+        rest = (torch.nn.Linear(40, 40, bias=False).requires_grad_(False) for _ in range(frozen))
+        return torch.nn.Sequential(torch.nn.Linear(2, 2), *rest)
+
+    for module in ("exchange.exchange", "node.node"):
+        monkeypatch.setattr(f"gradientmail.{module}.MANIFEST_LIMIT", 10_000, raising=False)
+    box = gm.MemoryMailbox()
+    gm.Session(model(), box).close()
+    gm.align(model(), box)
+    assert ("1.weight" in caplog.text) == compared

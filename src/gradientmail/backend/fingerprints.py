@@ -133,3 +133,15 @@ def _is_float16_copy(ours: list[str], theirs: list[str]) -> bool:
 
 def _hashed(shape: Sequence[int], values: Sequence[int]) -> str:
     return hashlib.sha256(f"{list(shape)}{list(values)}".encode()).hexdigest()[:16]
+
+
+def fitting(entries: Mapping[str, str], limit: int) -> tuple[tuple[str, str], ...]:
+    """The sorted entries, if their JSON has at most about ``limit`` bytes.
+
+    Otherwise only each tensor's first hash is returned, or nothing if those are too large too.
+    """
+    first = {key: value for key, value in entries.items() if not key.endswith((END, SKETCH))}
+    for chosen in (entries, first):
+        if sum(len(key) + len(value) + 8 for key, value in chosen.items()) <= limit:
+            return tuple(sorted(chosen.items()))
+    return ()

@@ -372,7 +372,8 @@ _WHY_DROPPED = {
     "late": "rounds closed without it. To lose none, quorum_size must be the number of nodes, and "
     "they must wait at a Barrier before their first step",
     "missed": "most rounds of a fragment closed without it. Its steps or its link may be too slow, "
-    "or it has paused. In the next run, raise quorum_size or sync_every",
+    "or it has paused, or its calls to the mailbox have failed. If it is too slow, raise "
+    "quorum_size or sync_every in the next run",
     "repair": "parameters were not finite, which ends a flush for all later fragments",
     "timeout": "close has given up waiting for a round. The mailbox may have failed or been slow, "
     "or another node may have paused. To wait longer, raise lease_timeout",

@@ -60,8 +60,8 @@ def require_zstandard() -> Any:
     """Return the zstandard module; raise ``MissingExtra`` if it is not installed."""
     try:
         import zstandard
-    except ImportError:
-        raise MissingExtra("zstd", "zstandard") from None
+    except ImportError as error:
+        raise MissingExtra("zstd", "zstandard") from error
     return zstandard
 
 

@@ -17,27 +17,30 @@ from gradientmail.runtime.loop_thread import LoopThread
 STOP_SECONDS = 0.8
 """Seconds that ``stop`` waits for cancelled calls to end."""
 REFUSED_SECONDS = 30.0
-"""If an open session has the store, a refused call is retried for this many seconds. The session
-survives such a refusal, and an error here would end its loop."""
+"""While a session is open, a refusal by a store that has worked is retried for this many seconds.
+The session survives such a refusal, and an error here would end its loop."""
 
 
 class _Patient(WrappedMailbox):
     """Takes a refusal for an outage at first, as happens while keys or policies are replaced."""
 
-    def __init__(self, mailbox: Mailbox, clock: Clock) -> None:
+    def __init__(self, mailbox: Mailbox, clock: Clock, *, has_worked: bool) -> None:
         super().__init__(mailbox)
-        self._clock = clock
+        self._clock, self._has_worked = clock, has_worked
         self._refused_at: dict[str, float] = {}
 
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         try:
             answer = await act()
         except MailboxRefused as error:
+            if not (self._has_worked and open_sessions.is_any_open()):
+                raise
             now = self._clock.now()
             if now - self._refused_at.setdefault(call.operation, now) >= REFUSED_SECONDS:
                 raise
             raise MailboxUnavailable(str(error)) from error
         self._refused_at.pop(call.operation, None)
+        self._has_worked = True
         return answer
 
 
@@ -50,8 +53,7 @@ class Store:
         A call that hangs is logged, unless its key starts with one of ``slow_prefixes``.
         """
         self.clock, is_in_use = MonotonicClock(), open_sessions.is_in_use(mailbox)
-        if is_in_use:
-            mailbox = _Patient(mailbox, self.clock)
+        mailbox = _Patient(mailbox, self.clock, has_worked=is_in_use)
         watched = OverdueMailbox(
             mailbox, clock=self.clock, slow_prefixes=slow_prefixes, on_overdue=self._on_overdue
         )

@@ -12,7 +12,9 @@ OPTION_ADVICE = "put ? before the first option of the URL: s3://bucket/prefix?re
 VARIABLE = r"\$[A-Za-z_]\w*|\$[{(][^/]*[})]|\{[A-Za-z_][\w.]*\}|%[A-Z_]{3,}%|%[jJ]\b|<[\w-]+>"
 """Matches the placeholders of shells, format strings, Slurm and manuals."""
 VARIABLE_ADVICE = "expand the variable first, with os.path.expandvars or an f-string"
-PASTED = r"[\u00a0\u200b\u2060\ufeff]|[\"'`\u2019\u201d\\*]$| --[a-z]+|/manifest\.json$"
+INVISIBLE = r"[\u00a0\u00ad\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]"
+"""Matches invisible characters, but no joiners: Persian and emoji need those."""
+PASTED = rf"{INVISIBLE}|[\"'`\u2019\u201d\\*]$| --[a-z]+|/manifest\.json$"
 """Matches text that gets copied along with an address, such as quotes and invisible characters."""
 REMOTE = (
     r":?[A-Za-z][\w-]+:(?=[A-Za-z~]|\d{4,5}/)"

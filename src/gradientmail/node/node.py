@@ -14,6 +14,7 @@ from typing import Any, cast
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.partition import partition
 from gradientmail.backend.base import Backend, Parameters
+from gradientmail.backend.fingerprints import fitting
 from gradientmail.closing.syncer import Syncer
 from gradientmail.context import Context
 from gradientmail.errors import (
@@ -38,7 +39,7 @@ from gradientmail.events.reporting import Failures, called
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease import Lease
-from gradientmail.exchange.records import Manifest, Ref, RoundRecord
+from gradientmail.exchange.records import MANIFEST_LIMIT, Manifest, Ref, RoundRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.handoff import Handoff, Version
 from gradientmail.mailbox.base import Cautious, Mailbox
@@ -254,7 +255,7 @@ class Node:
                 init=init,
                 created_by=self.settings.learner,
                 averaged=tuple(sorted(averaged)),
-                untrained=tuple(sorted((untrained or {}).items())),
+                untrained=fitting(untrained or {}, MANIFEST_LIMIT // 2),
                 created_at=self._clock.wall(),
             )
 

@@ -94,10 +94,16 @@ def _standstill(status: Status, now: float) -> Iterator[str]:
         return
     usual, waited = 3600 / status.rounds_per_hour, now - status.committed_at
     lives = any(one.state != "left" for one in status.learners)
-    if lives and min(waited, now - status.joined_at) > max(LATE_ROUNDS * usual, 60.0):
+    if lives and waited > (longest := max(LATE_ROUNDS * usual, 60.0)):
+        advice = "the logs of the learners say what they wait for"
+        if (age := max(now - status.joined_at, 0.0)) < longest:
+            advice = (
+                f"the learners started only {shown_seconds(age)} ago. That is normal after a "
+                "restart, unless they keep restarting"
+            )
         yield (
             f"No round was committed for {shown_seconds(waited)}, although one used to come every "
-            f"{shown_seconds(usual)}: the logs of the learners say what they wait for"
+            f"{shown_seconds(usual)}: {advice}"
         )
 
 

@@ -32,9 +32,9 @@ from gradientmail.watching.progress import Progress
 SHARD_BYTES = 5_000_000_000
 """An export to a folder is split into files with at most this many bytes of tensors."""
 OTHER_VALUES = (
-    "the export is not the run's model: the untrained {} of --like had other values when the run "
-    "was created. Pass the model that the run began with; if it has random parts that are frozen, "
-    "pass a folder that a node saved"
+    "the untrained {} of --like had other values when the run was created. That is right only if "
+    "training changes them, and a node saved that folder. Otherwise the export is not the run's "
+    "model: pass the model that the run began with, including its random parts"
 )
 
 

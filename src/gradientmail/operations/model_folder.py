@@ -36,6 +36,8 @@ STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 """The names of batch norm's buffers end like this. A manifest does not list them as untrained."""
 DIFFUSERS = "diffusion_pytorch_model"
 """The name of diffusers' files of weights, without a suffix."""
+MLX_LM = "adapters"
+"""The name of the file in which mlx-lm saves an adapter, without a suffix."""
 INNER_FILES = ("additional_chat_templates/*", "[0-9]_*/*.json")
 """Files in subfolders that belong to a model: chat templates, modules of sentence-transformers."""
 WEIGHT = re.compile(r"(^|\.)(weight|bias)\w*$|(^|\.)[a-z]\w*_(embed|embedding|proj|token|weight)$")
@@ -63,10 +65,13 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     """Compare ``folder`` with the run's tensors; ``ValueError`` if they cannot be matched."""
     is_adapter = (folder / "adapter_config.json").exists()
     stem = "adapter_model" if is_adapter else "model"
+    stem = MLX_LM if is_adapter and (folder / f"{MLX_LM}.safetensors").exists() else stem
     stem = DIFFUSERS if any(folder.glob(f"{DIFFUSERS}*.safetensors")) else stem
     paths = _weight_files(folder, stem)
     stored = {_modern(one.tensor.name): one for path in paths for one in tensors_in(path)}
-    frozen = _frozen_adapter(folder, manifest) if is_adapter else [*dict(manifest.untrained)]
+    frozen = (
+        _frozen_adapter(folder, manifest, stored) if is_adapter else [*dict(manifest.untrained)]
+    )
     names = [spec.name for spec in manifest.schema] + frozen
     renamed = _as_stored({n: _in_adapter(n, stored) if is_adapter else n for n in names}, stored)
     trained, new = list[Located](), list[TensorSpec]()
@@ -98,8 +103,8 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     return ModelFolder(stem, renamed, untrained, _other_files(folder), warnings)
 
 
-def _frozen_adapter(folder: Path, manifest: Manifest) -> list[str]:
-    """The frozen tensors of the LoRA adapter that the run trains, such as those of LoRA-FA.
+def _frozen_adapter(folder: Path, manifest: Manifest, stored: Collection[str]) -> list[str]:
+    """The frozen tensors that belong in an adapter's file: halves of LoRA, resized embeddings.
 
     Raises ``ValueError`` if PEFT has saved that adapter in a subfolder.
     """
@@ -111,7 +116,7 @@ def _frozen_adapter(folder: Path, manifest: Manifest) -> list[str]:
                 f"the run trains the adapter {adapter!r}: pass {folder / adapter} as --like"
             )
     endings = tuple(f".lora_{half}.{adapter}.weight" for adapter in adapters for half in "AB")
-    return [name for name, _ in manifest.untrained if name.endswith(endings)]
+    return [name for name, _ in manifest.untrained if name.endswith(endings) or name in stored]
 
 
 def _in_adapter(name: str, stored: Collection[str]) -> str:

@@ -33,6 +33,8 @@ SILENT_BEATS = 3
 """A learner without a beat or a contribution for this many such intervals is silent."""
 FEW_ROUNDS = 4
 """A new learner may miss this many rounds before it counts as late."""
+WAITING = 3
+"""After a restart, about this many rounds close in a burst."""
 OVERRUN = 8
 """Learners that read a stop request late may publish this many rounds after the stop."""
 
@@ -298,10 +300,11 @@ def _learner(
     if len(found) >= FEW_ROUNDS:
         joined = now
     possible = [one for one in records if one.round >= came or (one.closed_at or now) > joined]
-    current = _since([record for record, _ in found], lease.since if lease else 0.0)
+    since, rounds = lease.since if lease else 0.0, [record.round for record, _ in found]
+    possible = [one for one in possible if one.round in rounds or (one.closed_at or now) > since]
+    current = _since([record for record, _ in found], since)
     steps = _steps_per_second([one for one in found if one[0] in current])
     per_step = sum(p.tokens for _, p in found) / max(sum(p.steps for _, p in found), 1)
-    rounds = [record.round for record, _ in found]
     return LearnerStatus(
         learner=who,
         state="left" if lease is None else _state(rounds, possible, seen, now, lease.every),
@@ -353,10 +356,14 @@ def _state(
 def _since(records: Sequence[RoundRecord], joined: float) -> Sequence[RoundRecord]:
     """The records after ``joined``, so that rates leave out the time between two jobs.
 
-    If those are too few for a rate, it returns the earlier ones.
+    The first of them may have waited for a takeover, and are left out too. If too few remain for a
+    rate, it returns the earlier ones.
     """
     later = [record for record in records if (record.closed_at or 0.0) > joined]
-    return later if len(later) > 1 else records[: len(records) - len(later)]
+    earlier = records[: len(records) - len(later)]
+    if len(earlier) < 2:
+        return later
+    return later[WAITING:] if len(later) > WAITING + 1 else earlier
 
 
 def _span(records: Sequence[RoundRecord]) -> float | None:

@@ -98,7 +98,7 @@ class Barrier:
         layout.arrival_key(name, self._learner)
         wanted = count_of("parties", parties)
         seconds = math.inf if timeout is None else _not_negative(timeout)
-        mailbox = store_in_use(self._address) or self._mailbox
+        mailbox = store_in_use(self._address) or reopened(self._mailbox)
         store = Store(mailbox, f"gradientmail-barrier-{self._learner}")
         meeting = Meeting(
             store.mailbox, store.clock, name, self._learner, wanted, self._poll_interval

@@ -62,6 +62,12 @@ def _text(address: object) -> object:
     return os.fspath(address) if isinstance(address, os.PathLike) else address
 
 
+def is_any_open() -> bool:
+    """Whether this process has an open session."""
+    with _lock:
+        return bool(_sessions)
+
+
 def is_in_use(store: object) -> bool:
     """Whether an open session has this store. Such a store has answered before."""
     with _lock:

@@ -98,8 +98,8 @@ def require_boto3() -> None:
     try:
         import boto3
         from botocore.response import StreamingBody
-    except ImportError:
-        raise MissingExtra("s3", "boto3") from None
+    except ImportError as error:
+        raise MissingExtra("s3", "boto3") from error
     if not hasattr(StreamingBody, "readinto"):  # the newest feature that the mailbox uses
         raise MissingExtra("s3", "boto3", too_old=boto3.__version__)
 
