@@ -393,3 +393,12 @@ def test_a_run_that_could_never_delete_is_no_recording(since) -> None:
 
 def test_a_recording_has_its_newest_rounds_read_whatever_since_is(copied) -> None:
     assert asyncio.run(check(FilesystemMailbox(copied), None, since=10**6)).rounds > 0
+
+
+def test_a_backend_whose_import_fails_is_not_called_missing(tmp_path, monkeypatch, capsys):
+    def broken():
+        raise MissingExtra("torch", "torch") from ImportError("libcudnn.so.9: no such file")
+
+    monkeypatch.setattr("gradientmail.backend.TorchBackend", broken)
+    assert main(["verify", str(tmp_path), "--backend", "torch"]) == 1
+    assert "torch cannot be imported (libcudnn" in capsys.readouterr().err

@@ -202,3 +202,10 @@ def test_resized_embeddings_in_an_adapter_are_compared(capsys):
     for like in ("other", "adapter"):
         assert train_and_export(model, like) == 0
         assert ("embed_tokens" in capsys.readouterr().err) == (like == "other")
+
+
+def test_a_frozen_teacher_is_not_exported_in_place_of_its_student(capsys):
+    teacher = saved("BertModel").requires_grad_(False)
+    student = type(teacher).from_pretrained("base", add_pooling_layer=False)
+    assert train_and_export(torch.nn.ModuleDict({"teacher": teacher, "student": student})) == 2
+    assert "a student and its teacher" in capsys.readouterr().err

@@ -399,3 +399,19 @@ def test_a_learner_has_not_missed_the_rounds_while_it_was_away():
         return status
 
     assert [one.state for one in run_virtual(main, limit_seconds=2000).learners] == ["live"] * 2
+
+
+def test_the_flush_of_a_handover_is_not_the_runs_pace():
+    async def main():
+        world = World(DiLoCo(sync_every=8, fragments=8, flush_on_close=True))
+        old, new = world.node("a", step_seconds=60), world.node("b", step_seconds=60)
+        await old.join()
+        await old.train(30)
+        await asyncio.sleep(5)
+        await new.join()
+        await old.close()
+        status = await read_status(reading_exchange(world.archive), new.clock.wall())
+        await new.kill()
+        return status
+
+    assert 28 < run_virtual(main, limit_seconds=20_000).rounds_per_hour < 45  # 30, and the flush

@@ -130,10 +130,10 @@ def choose(wanted: str) -> tuple[str, Backend | None]:
         try:
             return name, getattr(backends, cls)()
         except ImportError as error:
+            if wanted == name and isinstance(error, MissingExtra):
+                raise
             if wanted == name:
-                raise (
-                    error if isinstance(error, MissingExtra) else MissingExtra(name, name)
-                ) from None
+                raise MissingExtra(name, name) from None
     return "none", None
 
 

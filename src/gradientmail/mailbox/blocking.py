@@ -32,6 +32,9 @@ class _Patient(WrappedMailbox):
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         try:
             answer = await act()
+        except MailboxUnavailable:
+            self._refused_at.pop(call.operation, None)
+            raise
         except MailboxRefused as error:
             if not (self._has_worked and open_sessions.is_any_open()):
                 raise

@@ -74,6 +74,7 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     )
     names = [spec.name for spec in manifest.schema] + frozen
     renamed = _as_stored({n: _in_adapter(n, stored) if is_adapter else n for n in names}, stored)
+    _refuse_a_frozen_twin(manifest, renamed, stored)
     trained, new = list[Located](), list[TensorSpec]()
     for spec in manifest.schema:
         if (old := stored.pop(renamed[spec.name], None)) is None:
@@ -263,17 +264,35 @@ def _as_stored(names: Mapping[str, str], stored: Collection[str]) -> dict[str, s
     One prefix is added to all of them, or removed from all that have it. Prefixes differ because a
     model may be trained inside another module, and may be saved with or without its head.
     """
-    votes = Counter({("", ""): 0})
-    for name in names.values():
-        votes.update((prefix, "") for prefix, rest in _splits(name) if rest in stored)
-    ours = set(names.values())
-    for name in stored:
-        votes.update(("", prefix) for prefix, rest in _splits(name) if prefix and rest in ours)
+    votes = _votes(names.values(), stored)
     removed, added = max(votes, key=votes.__getitem__)
     found = {key: added + name.removeprefix(removed) for key, name in names.items()}
     if len(set(found.values())) < len(found):
         raise ValueError(f"several tensors of the run would get the same name. {WAY_OUT}")
     return found
+
+
+def _votes(names: Collection[str], stored: Collection[str]) -> Counter[tuple[str, str]]:
+    """By the prefix to remove and the prefix to add, how many ``names`` are then in ``stored``."""
+    votes, ours = Counter({("", ""): 0}), set(names)
+    for name in names:
+        votes.update((prefix, "") for prefix, rest in _splits(name) if rest in stored)
+    for name in stored:
+        votes.update(("", prefix) for prefix, rest in _splits(name) if prefix and rest in ours)
+    return votes
+
+
+def _refuse_a_frozen_twin(
+    manifest: Manifest, renamed: Mapping[str, str], stored: Collection[str]
+) -> None:
+    """Refuse if a frozen copy of the model, such as a teacher, has taken the stored names."""
+    names = [spec.name for spec in manifest.schema]
+    found = sum(renamed[name] in stored for name in names)
+    if max(_votes(names, stored).values()) > max(found, len(names) / 2):
+        raise ValueError(
+            "both the trained and the frozen tensors of the run fit the folder of --like, as a "
+            f"student and its teacher do. {WAY_OUT} on the trained part"
+        )
 
 
 def _splits(name: str) -> list[tuple[str, str]]:

@@ -33,8 +33,6 @@ SILENT_BEATS = 3
 """A learner without a beat or a contribution for this many such intervals is silent."""
 FEW_ROUNDS = 4
 """A new learner may miss this many rounds before it counts as late."""
-WAITING = 3
-"""After a restart, about this many rounds close in a burst."""
 OVERRUN = 8
 """Learners that read a stop request late may publish this many rounds after the stop."""
 
@@ -120,8 +118,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
     older = await _read(exchange, range(0, recent.start, max(-(-recent.start // OLDER), 1)))
     present = (one.learner for one in learners if one.state not in ("left", "silent"))
     joined_at = min((beats[who].since for who in present), default=0.0)
-    current = _since(records, joined_at)
-    span = _span(current)
+    span = _span(records, joined_at)
     rated = [one for one in records if any(part.metrics for part in one.participants)]
     training = [one for one in learners if one.state in ("live", "late")]
     rates = [one.tokens_per_second for one in training if one.tokens_per_second is not None]
@@ -137,7 +134,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         created_at=manifest.created_at,
         round=newest,
         committed_at=records[-1].closed_at if records else None,
-        rounds_per_hour=3600 * (len(current) - 1) / span if span else None,
+        rounds_per_hour=3600 * (len(records) - 1) / span if span else None,
         tokens_per_second=sum(rates) if rates else None,
         samples=records[-1].samples if records else None,
         loss=mean_loss(rated[-len(run.fragments) :]),
@@ -146,7 +143,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         losses=tuple((number, loss) for number, loss in losses if loss is not None),
         metrics=mean_metrics(rated[-len(run.fragments) :]),
         first_cosine=await _first_cosine(exchange, learners) if is_young else None,
-        grace_share=sum(one.grace_seconds for one in current[1:]) / span if span else 0.0,
+        grace_share=sum(one.grace_seconds for one in records[1:]) / span if span else 0.0,
         stop=await _stop(exchange, leases, newest - _rounds_after_stop(run, len(learners))),
         damaged=await _damaged(exchange, recent, records),
         joined_at=joined_at,
@@ -302,8 +299,7 @@ def _learner(
     possible = [one for one in records if one.round >= came or (one.closed_at or now) > joined]
     since, rounds = lease.since if lease else 0.0, [record.round for record, _ in found]
     possible = [one for one in possible if one.round in rounds or (one.closed_at or now) > since]
-    current = _since([record for record, _ in found], since)
-    steps = _steps_per_second([one for one in found if one[0] in current])
+    steps = _steps_per_second(found, since)
     per_step = sum(p.tokens for _, p in found) / max(sum(p.steps for _, p in found), 1)
     return LearnerStatus(
         learner=who,
@@ -317,9 +313,13 @@ def _learner(
     )
 
 
-def _steps_per_second(found: Sequence[tuple[RoundRecord, Participant]]) -> float | None:
+def _steps_per_second(
+    found: Sequence[tuple[RoundRecord, Participant]], since: float = 0.0
+) -> float | None:
     """A learner's step rate between its contributions. It includes pauses, but no restart."""
     timed = [(record.closed_at, part.local_step) for record, part in found if record.closed_at]
+    times = _without_absence([time for time, _ in timed], since)
+    timed = list(zip(times, (step for _, step in timed), strict=True))
     spans = [(t1 - t0, s1 - s0) for (t0, s0), (t1, s1) in pairwise(timed) if s1 > s0 and t1 > t0]
     # After a takeover, the first rounds close in a burst. So the rate is measured from several
     # starting points to the end.
@@ -353,19 +353,16 @@ def _state(
     return "live" if 2 * len(rounds) >= len(possible) else "late"
 
 
-def _since(records: Sequence[RoundRecord], joined: float) -> Sequence[RoundRecord]:
-    """The records after ``joined``, so that rates leave out the time between two jobs.
+def _without_absence(times: Sequence[float], joined: float) -> list[float]:
+    """Close the gap between the last of ``times`` before ``joined``, and ``joined``.
 
-    The first of them may have waited for a takeover, and are left out too. If too few remain for a
-    rate, it returns the earlier ones.
+    So rates leave out the time between two jobs, but not the pauses of a running loop.
     """
-    later = [record for record in records if (record.closed_at or 0.0) > joined]
-    earlier = records[: len(records) - len(later)]
-    if len(earlier) < 2:
-        return later
-    return later[WAITING:] if len(later) > WAITING + 1 else earlier
+    absent = joined - max((time for time in times if time <= joined), default=joined)
+    return [time - absent if time > joined else time for time in times]
 
 
-def _span(records: Sequence[RoundRecord]) -> float | None:
-    times = [record.closed_at for record in records if record.closed_at is not None]
+def _span(records: Sequence[RoundRecord], joined: float) -> float | None:
+    closed = [record.closed_at for record in records if record.closed_at is not None]
+    times = _without_absence(closed, joined)
     return times[-1] - times[0] if len(times) == len(records) > 1 and times[-1] > times[0] else None
