@@ -162,10 +162,10 @@ def reopened(store: Mailbox, *, create: bool = True, announce: Callback = log_ev
 
     The old one would take that for an outage, and wait for ever.
     """
+    if type(store) is not FilesystemMailbox:
+        return store
     with reported_if_overdue(lambda s: announce(StoreOverdue(operation="open", seconds=s))):
-        if type(store) is FilesystemMailbox and store.was_deleted():
-            return FilesystemMailbox(store.path, create=create)
-    return store
+        return FilesystemMailbox(store.path, create=create) if store.was_deleted() else store
 
 
 def store_in_use(address: object) -> Mailbox | None:

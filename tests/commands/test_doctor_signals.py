@@ -1,4 +1,4 @@
-"""A doctor that is told to end, as by ``timeout`` or a dropped ssh session, tidies up."""
+"""The doctor removes its objects after SIGTERM or SIGHUP."""
 
 import signal
 import subprocess

@@ -245,3 +245,16 @@ def test_fingerprints_never_make_a_manifest_too_large(monkeypatch, caplog, froze
     gm.Session(model(), box).close()
     gm.align(model(), box)
     assert ("1.weight" in caplog.text) == compared
+
+
+def test_an_outage_between_two_refusals_starts_the_patience_again(monkeypatch):
+    class Rotating(gm.MemoryMailbox):
+        async def put_if_absent(self, key, data, /):
+            if key.startswith("barriers/") and errors:
+                raise errors.pop()("AccessDenied")
+            return await super().put_if_absent(key, data)
+
+    monkeypatch.setattr(blocking, "REFUSED_SECONDS", 0.1)
+    box, errors = Rotating(), [gm.MailboxRefused, gm.MailboxUnavailable, gm.MailboxRefused]
+    with gm.Session({"w": np.zeros(2, np.float32)}, box):
+        assert Barrier(mailbox=box, learner_id="a").wait("start", parties=1) == {"a"}

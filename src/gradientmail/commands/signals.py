@@ -1,4 +1,4 @@
-"""Lets a command remove its unfinished work when it is told to end."""
+"""Lets a command remove its unfinished work after SIGTERM or SIGHUP."""
 
 import signal
 import sys

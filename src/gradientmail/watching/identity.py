@@ -2,7 +2,7 @@
 
 The manifest tells the runs apart, but it is large. So a node reads it again only if it has a
 reason: one of its objects has vanished, it was suspended or cut off, or a record is unexpected.
-Until then, the run's id in its records keeps the new run from using them.
+Until the node notices, the new run refuses its records, because they name the old run.
 """
 
 import asyncio
