@@ -5,6 +5,7 @@
 import asyncio
 import errno
 import os
+import pickle
 import shutil
 import struct
 import subprocess
@@ -659,3 +660,13 @@ def test_the_mask_of_an_acl_is_not_taken_for_the_groups_permissions(tmp_path, gr
     finally:
         os.umask(before)
     assert (tmp_path / "a").stat().st_mode >> 3 & 7 == group
+
+
+def test_a_pickled_mailbox_opens_the_same_folder(tmp_path):
+    box = FilesystemMailbox(tmp_path / "run")
+    reader = pickle.dumps(FilesystemMailbox(tmp_path / "run", create=False))
+    assert asyncio.run(pickle.loads(pickle.dumps(box)).put_if_absent("a", b"1"))
+    assert bytes(asyncio.run(pickle.loads(reader).get("a"))) == b"1"
+    (tmp_path / "run").rename(tmp_path / "moved")
+    with pytest.raises(FileNotFoundError):  # a reader makes no folder
+        pickle.loads(reader)

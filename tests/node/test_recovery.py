@@ -301,6 +301,36 @@ def test_two_creators_at_once_adopt_one_manifest_and_the_loser_cleans_up() -> No
     run_virtual(main, limit_seconds=500)
 
 
+def test_a_creator_that_has_lost_the_race_stops_uploading_a_large_model() -> None:
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=4, fragments=4))
+        held, reached, uploads = asyncio.Event(), asyncio.Event(), []
+        models = [{name: np.full(2**18, seed, "float32") for name in "abcd"} for seed in (1, 2)]
+        slow, quick = world.node("slow", model=models[0]), world.node("quick", model=models[1])
+        put = slow.mailbox.put_if_absent
+
+        async def late(key: str, data: bytes) -> bool:
+            if key.startswith("blobs/init/"):
+                uploads.append(key)
+                reached.set()
+                await held.wait()
+            return await put(key, data)
+
+        slow.mailbox.put_if_absent = late  # type: ignore[method-assign,assignment]
+        joining = asyncio.ensure_future(slow.join())
+        await reached.wait()
+        await quick.join()
+        held.set()
+        await joining
+        assert len(uploads) == 1
+        assert all((array == 2).all() for array in models[0].values())
+        init = world.archive.now("blobs/init/")
+        assert sorted(init) == sorted(ref["key"] for ref in manifest(world.archive)["init"])
+        await asyncio.gather(slow.kill(), quick.kill())
+
+    run_virtual(main, limit_seconds=500)
+
+
 def test_a_creator_killed_before_the_manifest_is_replaced_after_the_stall() -> None:
     async def main() -> None:
         world = World(ALGORITHM)

@@ -1,10 +1,11 @@
 """Credentials that fail locally are named as the cause, kept secret, and looked up again."""
 
 import traceback
+from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
 import pytest
-from botocore.credentials import DeferredRefreshableCredentials
+from botocore.credentials import AssumeRoleCredentialFetcher, DeferredRefreshableCredentials
 from botocore.exceptions import ClientError
 from tests.s3.conftest import BUCKET
 
@@ -131,3 +132,38 @@ def test_new_keys_are_found_after_the_very_first_request_was_denied(monkeypatch)
     monkeypatch.setattr("gradientmail.mailbox.s3.requests.make_client", make)
     requests = Requests(BUCKET, {}, endpoint_url=None, checksums="when_required")
     assert requests.call("looking", "head_object") == "found"
+
+
+def test_a_role_that_cannot_be_renewed_takes_the_new_key(moto, tmp_path, monkeypatch, caplog):
+    """Otherwise each request retries the renewal, and botocore logs a traceback each time."""
+    keys = tmp_path / "credentials"
+    keys.write_text("[default]\naws_access_key_id=old\naws_secret_access_key=s\n")
+    role = "[profile r]\nrole_arn=arn:aws:iam::123456789012:role/r\nsource_profile=default\n"
+    (tmp_path / "config").write_text(role)
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(keys))
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.setenv("AWS_PROFILE", "r")
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    asked = []
+
+    def assume_role(fetcher):
+        asked.append(fetcher._source_credentials.access_key)
+        if asked[-1] == "old" and len(asked) > 1:
+            raise answer(403, "InvalidClientTokenId")
+        ends = datetime.now(UTC) + timedelta(minutes=14 if asked[-1] == "old" else 60)
+        found = {"AccessKeyId": "a", "SecretAccessKey": "s", "SessionToken": "t"}
+        return {"Credentials": found | {"Expiration": ends}}
+
+    monkeypatch.setattr(AssumeRoleCredentialFetcher, "_get_credentials", assume_role)
+    options = {"connections": 1, "addressing": "auto", "checksums": "when_required"}
+    requests = Requests(BUCKET, {}, endpoint_url=moto, region="us-east-1", **options)
+    assert not requests.exists("no-key")
+    keys.write_text("[default]\naws_access_key_id=newer\naws_secret_access_key=s\n")
+    caplog.clear()
+    for _ in range(5):
+        assert not requests.exists("no-key")
+    assert asked[-1] == "newer"
+    assert not [record for record in caplog.records if record.exc_info]
+    client = requests.client()
+    keys.write_text("[default]\naws_access_key_id=for-other-work\naws_secret_access_key=s\n")
+    assert requests.client() is client  # credentials that work are kept

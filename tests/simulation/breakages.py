@@ -79,8 +79,8 @@ def commits_over_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
 def sweeps_a_round_early(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = syncer.sweep_thoroughly
 
-    async def early(exchange: Exchange, number: int, fragments: int) -> None:
-        await whole(exchange, number + 1, fragments)
+    async def early(exchange: Exchange, number: int, *rest: int) -> None:
+        await whole(exchange, number + 1, *rest)
 
     monkeypatch.setattr(syncer, "sweep_thoroughly", early)
 
@@ -114,8 +114,7 @@ def _sweep_with_history(whole: Any) -> Any:
 
 
 def sweeps_too_wide(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def everything(exchange: Exchange, number: int, fragments: int) -> None:
-        del number, fragments
+    async def everything(exchange: Exchange, *_: int) -> None:
         await exchange.delete(await exchange.keys(layout.SNAPSHOTS))
 
     monkeypatch.setattr(syncer, "sweep_thoroughly", everything)
@@ -125,7 +124,7 @@ def never_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     async def nothing(self: Syncer, closing: Any) -> None:
         """Leave it all."""
 
-    async def not_thoroughly(exchange: Exchange, number: int, fragments: int) -> None:
+    async def not_thoroughly(exchange: Exchange, *_: int) -> None:
         """Leave it all."""
 
     monkeypatch.setattr(Syncer, "_sweep", nothing)
@@ -133,7 +132,7 @@ def never_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def never_sweeps_thoroughly(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def not_thoroughly(exchange: Exchange, number: int, fragments: int) -> None:
+    async def not_thoroughly(exchange: Exchange, *_: int) -> None:
         """Leave what a crash left."""
 
     monkeypatch.setattr(syncer, "sweep_thoroughly", not_thoroughly)

@@ -7,7 +7,8 @@ initial payloads and the round records stay.
 Usually the closer deletes keys that it already knows, which needs no listing. A thorough sweep
 lists three prefixes to find the rest: late snapshots, leftovers of a crash, and the payloads of a
 closer that lost a race. A thorough sweep runs when a node becomes the closer, after it has seen
-late snapshots, and every 4·P rounds.
+late snapshots, and every 4·P rounds. If the store lists slowly, most of these sweeps list only the
+recent rounds.
 """
 
 from collections.abc import Iterable
@@ -18,6 +19,8 @@ from gradientmail.exchange.records import RoundRecord
 
 RACERS = 4
 """A sweep also deletes this many claims on the previous round, without listing them first."""
+WHOLE_SHARE = 0.01
+"""Sweeps that list all rounds take about this share of a closer's time at most."""
 
 
 def known_keys(
@@ -60,8 +63,9 @@ def stale(key: str, number: int, fragments: int) -> bool:
     return (own := round_of(key)) is not None and own + kept <= number
 
 
-async def sweep_thoroughly(exchange: Exchange, number: int, fragments: int) -> None:
-    """List and delete everything that the commit of round ``number`` made unnecessary."""
-    for prefix in (layout.SNAPSHOTS, layout.BLOBS, layout.CLAIMS):
-        keys = await exchange.keys(prefix)
+async def sweep_thoroughly(exchange: Exchange, number: int, fragments: int, since: int = 0) -> None:
+    """Delete everything from round ``since`` on that the commit of ``number`` made unnecessary."""
+    blobs = (layout.BLOBS_ROUNDS, layout.BLOBS_SNAPSHOTS) if since > 0 else (layout.BLOBS,)
+    for prefix in (layout.SNAPSHOTS, *blobs, layout.CLAIMS):
+        keys = await exchange.keys(prefix, since)
         await exchange.delete(key for key in keys if stale(key, number, fragments))

@@ -17,7 +17,7 @@ from gradientmail.closing.collecting import Collector
 from gradientmail.closing.committing import Closing, Committer, all_ended
 from gradientmail.closing.election import Election
 from gradientmail.closing.outer_state import Holding
-from gradientmail.closing.sweeping import known_keys, stale, sweep_thoroughly
+from gradientmail.closing.sweeping import WHOLE_SHARE, known_keys, stale, sweep_thoroughly
 from gradientmail.context import Context
 from gradientmail.errors import MailboxRefused
 from gradientmail.events import (
@@ -29,6 +29,7 @@ from gradientmail.events import (
 )
 from gradientmail.events.reporting import Failures, in_words
 from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import LISTED_ROUNDS
 from gradientmail.exchange.lease import sweep_beats
 from gradientmail.exchange.records import Estimates, RoundRecord
 from gradientmail.runtime.clock import Flag, wait_any, wait_or_sleep
@@ -77,6 +78,8 @@ class Syncer:
         self._collectors: dict[int, Collector] = {}
         """The collector of each open round. A round opens while the previous one is committing."""
         self._sweeping: asyncio.Future[bool] | None = None
+        self._whole_sweep_at = -math.inf
+        """From this time on, a thorough sweep may list all rounds again."""
 
     def stop(self) -> None:
         """Stop soon: abandon a round that is collecting, but finish one that is committing."""
@@ -385,8 +388,14 @@ class Syncer:
     async def _sweep_thoroughly(self, number: int) -> None:
         """Sweep by listing, unless that would delete the payloads of a run that replaced ours."""
         follows = await _within(SWEEP_CHECK_SECONDS, self._follows_known(number))
-        if await self._watch.confirm_run(doubted=not follows):
-            await sweep_thoroughly(self._node.exchange, number, len(self._node.run.fragments))
+        if not await self._watch.confirm_run(doubted=not follows):
+            return
+        began, fragments = self._node.clock.now(), len(self._node.run.fragments)
+        # A commit's payloads stay for 2·P rounds, and 4·P rounds may lie between two sweeps.
+        since = number - 6 * fragments - LISTED_ROUNDS if began < self._whole_sweep_at else 0
+        await sweep_thoroughly(self._node.exchange, number, fragments, since)
+        if since <= 0:
+            self._whole_sweep_at = began + (self._node.clock.now() - began) / WHOLE_SHARE
 
     async def _swept(self) -> None:
         """Wait for the previous commit's sweep."""

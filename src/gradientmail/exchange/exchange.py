@@ -41,6 +41,9 @@ REPAIR = (
     "do without one"
 )
 """Error messages end with this advice when an object of the run cannot be read."""
+LISTED_ROUNDS = 32
+"""Frequent listings begin this many rounds back. A bucket with versions keeps a marker for each
+deleted key, so a listing from round 0 would slow down as the run grows."""
 CREATIONS = 5
 """A write is tried this many times if the store says that the key exists but returns no object."""
 
@@ -345,9 +348,9 @@ class Exchange:
         key = layout.snapshot_key(record.round, record.learner)
         return await self.mailbox.put_if_absent(key, record.to_bytes())
 
-    async def snapshots(self) -> list[tuple[int, str]]:
-        """List the round and learner of every snapshot record, even if its round has closed."""
-        keys = await self.mailbox.list(layout.SNAPSHOTS)
+    async def snapshots(self, since: int = 0) -> list[tuple[int, str]]:
+        """List the round and learner of each snapshot record from round ``since`` on."""
+        keys = await self.keys(layout.SNAPSHOTS, since)
         parsed = (layout.parse_snapshot_key(key) for key in keys)
         return [found for found in parsed if found is not None]
 
@@ -382,9 +385,9 @@ class Exchange:
 
     # Removal
 
-    async def keys(self, prefix: str) -> Sequence[str]:
-        """All keys under ``prefix``."""
-        return await self.mailbox.list(prefix)
+    async def keys(self, prefix: str, since: int = 0) -> Sequence[str]:
+        """All keys under ``prefix``. If it is cut by round, ``since`` is the first round listed."""
+        return await self.mailbox.list(prefix, after=layout.before_round(prefix, since))
 
     async def delete(self, keys: Iterable[str]) -> None:
         """Delete objects, ignoring any that are missing."""

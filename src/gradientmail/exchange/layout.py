@@ -147,6 +147,11 @@ def _stored(sha256: str, ext: str) -> str:
     return sha256 + ext
 
 
+def before_round(prefix: str, r: int) -> str:
+    """A listing's ``after`` that skips the rounds before ``r``, if ``prefix`` is cut by round."""
+    return prefix + _long(r, "round") if r > 0 else ""
+
+
 # Records
 
 

@@ -38,6 +38,8 @@ FIRST_REPORT_POLLS = 5
 """A node reports its wait for the creator after this many polls, and then at doubling intervals."""
 SLOWEST_UPLOAD = 2**20
 """The slowest upload rate expected of a run's creator, in bytes per second."""
+CHECKED_BYTES = 2**20
+"""After an upload of this many bytes, a creator checks that no other node has created the run."""
 FIRST_REPORT_SECONDS, REPORT_SECONDS = 2.0, 30.0
 """The first and the longest interval between reports of the download, in seconds."""
 
@@ -153,12 +155,16 @@ async def create_run(
     this node if another node's manifest was stored first.
     """
     payloads: list[Payload] = []
+    stored: Manifest | None = None
     for fragment, buffer in zip(fragments, buffers, strict=True):
         key_of = partial(layout.init_blob_key, fragment.index)
         sealed = await exchange.seal(Sealing(buffer, fragment.theta), key_of)
         payloads.append(await exchange.store(sealed))
-    await find_manifest(exchange)  # a node of a deleted run may have committed during the uploads
-    stored = await exchange.create_manifest(manifest(tuple(payload.ref for payload in payloads)))
+        if buffer.nbytes >= CHECKED_BYTES and (stored := await exchange.manifest()):
+            break
+    if stored is None:
+        await find_manifest(exchange)  # a node of a deleted run may have committed meanwhile
+        stored = await exchange.create_manifest(manifest(tuple(one.ref for one in payloads)))
     used = {ref.key for ref in stored.init}
     there = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))
     await exchange.delete(key for key in there if key not in used)

@@ -18,7 +18,7 @@ from gradientmail.events import (
 )
 from gradientmail.events.reporting import Failures
 from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.exchange import LISTED_ROUNDS, Exchange
 from gradientmail.exchange.records import Estimates, RoundRecord
 from gradientmail.runtime.clock import Clock, Flag, Signal, wait_or_sleep
 from gradientmail.watching.identity import RunIdentity
@@ -227,7 +227,7 @@ class Watch:
     async def list_snapshots(self, number: int) -> None:
         """List and read the round's snapshots, including those of unknown learners."""
         self._snapshots_listed = self._clock.now()
-        listed = await self._exchange.snapshots()
+        listed = await self._exchange.snapshots(number - LISTED_ROUNDS)
         self.late_snapshots = any(found < self.next_round for found, _ in listed)
         seen = self.snapshots.get(number, {})
         missing = [who for found, who in listed if found == number and who not in seen]

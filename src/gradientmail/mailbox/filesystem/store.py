@@ -26,6 +26,7 @@ from collections.abc import Buffer, Iterable, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import (
@@ -110,7 +111,7 @@ class FilesystemMailbox:
                 f"(if the folder's name really begins with ~, write ./{os.fspath(path)})"
             )
         warn_of_path(os.fspath(path))
-        self.path = located(os.fspath(path))
+        self.path, self._creates = located(os.fspath(path)), create
         self._staging = Staging(self.path)
         self._pool = HOST
         self._known_folders: set[str] = set()
@@ -139,6 +140,15 @@ class FilesystemMailbox:
     def __repr__(self) -> str:
         """The constructor call that opens this mailbox."""
         return f"FilesystemMailbox({self.path!r})"
+
+    def __getstate__(self) -> dict[str, Any]:
+        """The attributes without the memory pool, which belongs to this process."""
+        return {name: one for name, one in vars(self).items() if name != "_pool"}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Open the folder anew: another machine may have mounted it differently."""
+        vars(self).update(state)
+        FilesystemMailbox.__init__(self, self.path, create=self._creates)
 
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         """Create ``key`` with ``data`` and flush it to disk. Return False if the key exists."""

@@ -11,6 +11,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import urlsplit
+from weakref import WeakKeyDictionary
 
 from gradientmail.errors import MissingExtra
 from gradientmail.mailbox.s3.answers import AnswerCheck, drop_error_namespace, keep_words
@@ -40,6 +41,9 @@ PARAMETERS = (
 SECRET_PARAMETERS = ("SSECustomerKey",)
 KEY_BYTES = 32
 """The length of an ``SSECustomerKey`` in bytes."""
+
+_credentials: WeakKeyDictionary[Any, tuple[Any, object]] = WeakKeyDictionary()
+"""By client, its temporary credentials and the ``credentials_stamp`` from before their lookup."""
 
 
 def did_you_mean(name: object, known: Sequence[str]) -> str:
@@ -116,6 +120,16 @@ def credentials_stamp() -> object:
     return stamps
 
 
+def renews_from_old_keys(client: Any) -> bool:
+    """Whether the client's temporary credentials are due for renewal, and their files have changed.
+
+    If a role's source key is revoked, botocore raises nothing for five minutes. It retries the
+    renewal with each request, and logs a traceback each time.
+    """
+    credentials, stamp = _credentials.get(client, (None, None))
+    return credentials is not None and credentials.refresh_needed() and stamp != credentials_stamp()
+
+
 def make_client(
     *,
     endpoint_url: str | None,
@@ -132,9 +146,10 @@ def make_client(
     import botocore.auth
     import botocore.session
     from botocore.config import Config
+    from botocore.credentials import RefreshableCredentials
 
     botocore.auth.AUTH_TYPE_MAPS.setdefault(SIGNATURE, _signature())
-    session = botocore.session.get_session()
+    session, stamp = botocore.session.get_session(), credentials_stamp()
     session.register_component("data_loader", _loader())
     session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_time)
     client = boto3.session.Session(botocore_session=session).client(
@@ -154,6 +169,9 @@ def make_client(
         ),
     )
     _register_hooks(client.meta.events, checksums)
+    # ``get_credentials`` would search again if there are none, which can take seconds.
+    if isinstance(credentials := getattr(session, "_credentials", None), RefreshableCredentials):
+        _credentials[client] = credentials, stamp
     return client
 
 

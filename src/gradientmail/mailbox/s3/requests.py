@@ -15,7 +15,13 @@ from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import Abandoned
 from gradientmail.mailbox.s3.answers import Content, content_of
-from gradientmail.mailbox.s3.client import KEY_BYTES, credentials_stamp, make_client, taken_by
+from gradientmail.mailbox.s3.client import (
+    KEY_BYTES,
+    credentials_stamp,
+    make_client,
+    renews_from_old_keys,
+    taken_by,
+)
 from gradientmail.mailbox.s3.errors import (
     CODES,
     KEY_VARIABLE,
@@ -441,9 +447,9 @@ class Requests:
         return {name: value for name, value in self._parameters.items() if name in taken}
 
     def client(self) -> Any:
-        """The boto3 client, made when it is first needed."""
+        """The boto3 client, made when it is first needed, and again if its keys were replaced."""
         with self._lock:
-            if self._client is None:
+            if self._client is None or renews_from_old_keys(self._client):
                 try:
                     self._client = make_client(**self._options)
                 except (AttributeError, TypeError) as error:
