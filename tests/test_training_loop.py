@@ -218,7 +218,7 @@ def one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     "heading", [heading for heading, blocks in snippets().items() if heading and blocks]
 )
 def test_the_code_runs_as_printed(
-    heading: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    heading: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog
 ) -> None:
     # An earlier snippet's process group may be garbage. A forked worker that collects it hangs.
     gc.collect()
@@ -229,4 +229,6 @@ def test_the_code_runs_as_printed(
     for block in (*snippets()[INTRODUCTION], *snippets()[heading]):
         exec(block, names)
     assert heading in CHECKS, f"say in CHECKS what the code under {heading!r} does"
+    if "algorithm=algorithm" in block and "gm.DiLoCo" not in block:
+        assert "dropped" not in caplog.text
     CHECKS[heading](names)
