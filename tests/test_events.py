@@ -285,7 +285,8 @@ SENTENCES: list[tuple[Event, str]] = [
         (
             "the last 4 deltas of b were the same as those before them: its parameters do not "
             "change from step to step, and it adds nothing to the run. Does the optimizer train "
-            "the very model that the session was given?"
+            "the very model that the session was given? If the loop skips steps whose gradients "
+            "are not finite, see docs/errors.md"
         ),
     ),
     (

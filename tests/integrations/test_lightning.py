@@ -147,6 +147,25 @@ def test_a_loop_that_clears_its_gradients_gets_the_warning_too(caplog):
     assert caplog.text.count("outside the callback's submodule") == 1
 
 
+def test_an_optimizer_that_has_state_from_the_start_causes_no_warning(caplog):
+    class WithTeacher(Module):
+        def __init__(self):
+            super().__init__()
+            self.teacher = torch.nn.Linear(1, 1)
+
+        def configure_optimizers(self):
+            return torch.optim.Adagrad(self.parameters())
+
+    fitted(GradientMailCallback(RUN, submodule="model", **LOCKSTEP), module=WithTeacher())
+    assert "outside the callback's submodule" not in caplog.text
+
+
+def test_a_submodule_is_a_name_or_none():
+    fitted(GradientMailCallback(RUN, submodule=None, **LOCKSTEP))
+    with pytest.raises(TypeError, match='submodule must be the name of an attribute, such as "'):
+        GradientMailCallback(RUN, submodule=Module())
+
+
 def test_two_submodules_may_have_a_run_each(caplog):
     body = GradientMailCallback(RUN, submodule="model.model", **LOCKSTEP)
     trainer = fitted(body, GradientMailCallback("head", submodule="model.lm_head", **LOCKSTEP))

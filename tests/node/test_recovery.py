@@ -390,7 +390,7 @@ def test_a_creator_whose_line_is_slow_is_not_taken_for_dead() -> None:
 
 
 @pytest.mark.parametrize(
-    ("every", "outage", "seconds"), [(None, 0, 5.5), (5, 0, 10.5), (12, 0, 24.5), (5, 12, 22.5)]
+    ("every", "outage", "seconds"), [(None, 0, 5.5), (5, 0, 10.5), (12, 0, 24.5), (5, 12, 18.5)]
 )
 def test_a_dead_creator_of_a_large_model_is_replaced_when_its_lease_ends(every, outage, seconds):
     class Away(WrappedMailbox):
@@ -412,6 +412,21 @@ def test_a_dead_creator_of_a_large_model_is_replaced_when_its_lease_ends(every, 
         return asyncio.get_running_loop().time()
 
     assert run_virtual(main, limit_seconds=500) == pytest.approx(seconds, abs=0.5)
+
+
+@pytest.mark.parametrize(("claims", "latency", "most"), [(1, 0.6, 60), (60, 0.05, 20)])
+def test_slow_polls_and_many_dead_creators_do_not_stop_a_takeover(claims, latency, most):
+    async def main():
+        world = World(DiLoCo(sync_every=8, fragments=1))
+        for attempt in range(1, claims + 1):
+            world.archive.plant(f"claims/manifest/{attempt:03d}.json", b'{"learner":"dead"}')
+        model = {"w": np.zeros(2**25, np.float32)}  # its upload may take 128 s
+        node = world.node("a", model=model, connection=Connection(latency_seconds=latency))
+        await node.join()
+        await node.kill()
+        return asyncio.get_running_loop().time()
+
+    assert run_virtual(main, limit_seconds=500) < most
 
 
 def test_a_restarted_creator_finds_its_own_claim_and_goes_on() -> None:

@@ -371,13 +371,14 @@ class Exchange:
         """Whether this claim on round ``number`` exists."""
         return await self._small(layout.claim_key(number, attempt)) is not None
 
-    async def last_claim(self, number: int | None) -> tuple[int, str | None] | None:
+    async def last_claim(self, number: int | None, known: int = 1) -> tuple[int, str | None] | None:
         """Return the newest claim's number (from 1) and learner, or None if there is no claim.
 
         If the claim cannot be decoded, the learner is None, and the claimant never counts as live.
+        The claims before number ``known`` are not read.
         """
         newest: tuple[int, str | None] | None = None
-        attempt = 1
+        attempt = max(known, 1)
         while (data := await self._small(layout.claim_key(number, attempt))) is not None:
             newest = (attempt, _learner_of(data))
             attempt += 1

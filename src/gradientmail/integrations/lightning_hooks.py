@@ -1,6 +1,6 @@
 """The hooks that the callbacks for ``lightning`` and ``pytorch_lightning`` share."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,7 @@ class LightningHooks:
         mailbox: Mailbox | str | Path,
         *,
         count: Count = "auto",
-        submodule: str = "",
+        submodule: str | None = "",
         **options: Any,
     ) -> None:
         """Keep the arguments; the node joins when the training starts.
@@ -44,8 +44,13 @@ class LightningHooks:
                 with ``flush_on_close=True``.
 
         """
+        if not isinstance(submodule, str | None):
+            raise TypeError(
+                'submodule must be the name of an attribute, such as "model", not a '
+                f"{type(submodule).__name__}; leave it out to exchange the whole module"
+            )
         self._member = Membership(mailbox, count, options)
-        self._submodule = submodule
+        self._submodule = submodule or ""
         self._state: dict[str, Any] = {}
         """The session's state while no session is open: before joining, or after an exception."""
         self._losses: list[Any] = []
@@ -96,7 +101,7 @@ class LightningHooks:
     def _note_step(self, optimizer: Any, *_: object) -> None:
         self._stepped = True
         if self._submodule:  # now, since the loop may clear the gradients before its batch ends
-            self._trained |= _trained([optimizer])
+            self._trained |= {id(one) for one in _parameters(optimizer) if one.grad is not None}
 
     def _unhook(self) -> None:
         self._stepped = False
@@ -147,8 +152,13 @@ class LightningHooks:
             and callbacks[:1] == [self]
             and all(x._submodule for x in callbacks)
         ):
-            trained = self._trained | _trained(trainer.optimizers)
-            left = trained.difference(*(one._covered for one in callbacks))
+            covered = set[int]().union(*(one._covered for one in callbacks))
+            left = (self._trained - covered) | {
+                id(one)
+                for optimizer in trainer.optimizers
+                for one in _parameters(optimizer)
+                if id(one) not in covered and _was_trained(one, optimizer)
+            }
             self._covered |= left
             if names := [name for name, one in pl_module.named_parameters() if id(one) in left]:
                 logger.warning(OUTSIDE, shown_names(names))
@@ -191,15 +201,14 @@ class LightningHooks:
         self._state = state_dict
 
 
-def _trained(optimizers: Iterable[Any]) -> set[int]:
-    """The ``id`` of each of their parameters that has a gradient or optimizer state."""
-    return {
-        id(one)
-        for optimizer in optimizers
-        for group in optimizer.param_groups
-        for one in group["params"]
-        if one.grad is not None or one in getattr(optimizer, "state", ())
-    }
+def _parameters(optimizer: Any) -> Iterator[Tensor]:
+    return (one for group in optimizer.param_groups for one in group["params"])
+
+
+def _was_trained(parameter: Tensor, optimizer: Any) -> bool:
+    """Whether it has a gradient or optimizer state. Adagrad has state from step 0 on."""
+    state = getattr(optimizer, "state", {}).get(parameter)
+    return parameter.grad is not None or bool(state and state.get("step", 1))
 
 
 def _saves_on_exception(saver: Any) -> bool:

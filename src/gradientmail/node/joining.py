@@ -33,7 +33,7 @@ STALLED_POLLS = 30
 ABSENT_SECONDS = 5.0
 """A creator has left after this many seconds without a lease. A mount may show a lease late."""
 OUTAGE_SECONDS = 5.0
-"""A poll that takes this many seconds was an outage or a pause, which counts against no lease."""
+"""A poll counts as this many seconds at most against a lease: the rest may be an outage."""
 FIRST_REPORT_POLLS = 5
 """A node reports its wait for the creator after this many polls, and then at doubling intervals."""
 SLOWEST_UPLOAD = 2**20
@@ -68,13 +68,14 @@ async def find_run(
     nodes use.
     """
     patience = max(STALLED_POLLS * poll_interval, largest / SLOWEST_UPLOAD)
-    uploads, lease = _Unchanged(clock), _Unchanged(clock, poll_interval + OUTAGE_SECONDS)
+    longest = poll_interval + min(OUTAGE_SECONDS, lease_timeout / 4)
+    uploads, lease, attempt = _Unchanged(clock), _Unchanged(clock, longest), 0
     for polls in itertools.count(1):
         manifest = await find_manifest(exchange)
         if manifest is not None:
             return manifest
         count = sum(map(_is_init, await exchange.keys(layout.BLOBS_INIT)))
-        attempt, creator = await exchange.last_claim(None) or (0, None)
+        attempt, creator = await exchange.last_claim(None, attempt) or (0, None)
         if creator == learner:
             break
         beats = sorted(await exchange.keys(layout.beats_prefix(creator))) if creator else []
@@ -93,7 +94,7 @@ async def find_run(
 
 
 class _Unchanged:
-    """A timer that restarts when a value changes, or when calls are over ``most`` seconds apart."""
+    """A timer that restarts when a value changes. It counts up to ``most`` seconds per call."""
 
     def __init__(self, clock: Clock, most: float = math.inf) -> None:
         self._clock, self._most = clock, most
@@ -102,7 +103,8 @@ class _Unchanged:
 
     def seconds(self, value: object) -> float:
         now = self._clock.now()
-        if value != self._value or now - self._asked > self._most:
+        self._since += max(now - self._asked - self._most, 0.0)
+        if value != self._value:
             self._value, self._since = value, now
         self._asked = now
         return now - self._since
