@@ -357,8 +357,16 @@ def test_a_long_wait_is_logged_with_who_has_arrived(tmp_path, monkeypatch, caplo
     box = gm.FilesystemMailbox(tmp_path)
     waiting = started(lambda: barrier(box, "a").wait("start", parties=2, timeout=100))
     try:
-        until(lambda: "for 2 learners; arrived: a." in caplog.text)
+        until(lambda: "; 1 of 2 learners have arrived (a)." in caplog.text)
     finally:
         barrier(box, "b").wait("start", parties=2)
     assert waiting.result() == {"a", "b"}
     assert f"barrier 'start' in {box!r} has waited" in caplog.text
+
+
+def test_a_node_whose_arrival_was_deleted_arrives_again():
+    box = gm.MemoryMailbox()
+    waiting = started(lambda: barrier(box, "a").wait("start", parties=2, timeout=10))
+    until(lambda: keys(box))
+    asyncio.run(box.delete(keys(box)))  # a launch script clears the last attempt
+    assert barrier(box, "b").wait("start", parties=2, timeout=10) == waiting.result() == {"a", "b"}

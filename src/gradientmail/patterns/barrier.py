@@ -30,8 +30,8 @@ GRACE_SECONDS = 1.0
 """After the timeout, ``wait`` allows this many more seconds for a pending store call to finish."""
 WARN_SECONDS = 30.0
 WAITING = (
-    "barrier %r%s has waited %g s for %d learners; arrived: %s. Each needs the same mailbox "
-    "address and an id of its own"
+    "barrier %r%s has waited %g s; %d of %d learners have arrived (%s). Each needs the same "
+    "mailbox address and an id of its own"
 )
 DEADLOCK = (
     "barrier %r has waited %g s, and may wait for ever: this run has overlap_steps and a "
@@ -60,11 +60,12 @@ class Meeting:
     async def complete(self, seconds: float) -> bool:
         """Arrive, then poll until all parties have arrived; False if ``seconds`` pass first."""
         ends = self.clock.now() + seconds
-        # The result does not matter. False means that this learner has already arrived: in a
-        # retried request, an earlier wait or an earlier process.
-        await self.mailbox.put_if_absent(layout.arrival_key(self.name, self.learner), b"")
-        self.present = True
         while True:
+            if self.learner not in self.arrived:  # at first, or if the mailbox was cleared
+                # The result does not matter. False means that this learner has already arrived: in
+                # a retried request, an earlier wait or an earlier process.
+                await self.mailbox.put_if_absent(layout.arrival_key(self.name, self.learner), b"")
+                self.present = True
             self.is_listing = True
             keys = await self.mailbox.list(layout.arrivals_prefix(self.name))
             self.is_listing = False
@@ -146,7 +147,7 @@ class Barrier:
 def _report(meeting: Meeting, where: str, seconds: float) -> None:
     """Log a long wait, and do so again when it has doubled. The loop's end stops that."""
     who, here = shown_names(sorted(meeting.arrived)) or "nobody", f" in {where}" if where else ""
-    logger.info(WAITING, meeting.name, here, seconds, meeting.parties, who)
+    logger.info(WAITING, meeting.name, here, seconds, len(meeting.arrived), meeting.parties, who)
     if open_sessions.holds_up_steps(meeting.learner, meeting.arrived | {meeting.learner}):
         logger.warning(DEADLOCK, meeting.name, seconds)
     asyncio.get_running_loop().call_later(seconds, _report, meeting, where, 2 * seconds)
