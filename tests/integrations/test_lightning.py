@@ -1,5 +1,6 @@
 """The callback for Lightning. A test marked ``trap`` also shows that the obvious one fails."""
 
+import copy
 import inspect
 import pickle
 from pathlib import Path
@@ -164,6 +165,18 @@ def test_a_submodule_is_a_name_or_none():
     fitted(GradientMailCallback(RUN, submodule=None, **LOCKSTEP))
     with pytest.raises(TypeError, match='submodule must be the name of an attribute, such as "'):
         GradientMailCallback(RUN, submodule=Module())
+
+
+def test_a_submodule_that_is_replaced_during_the_training_is_named(caplog):
+    class Replacing(Module):
+        def on_train_epoch_start(self):
+            if self.current_epoch == 1:
+                self.model = copy.deepcopy(self.model)
+                self.optimizers().param_groups[0]["params"] = list(self.model.parameters())
+
+    fitted(GradientMailCallback(RUN, submodule="model", **LOCKSTEP), module=Replacing())
+    assert caplog.text.count("were not in the submodule when the training began") == 1
+    assert "leave out submodule=" not in caplog.text
 
 
 def test_two_submodules_may_have_a_run_each(caplog):

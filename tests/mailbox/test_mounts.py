@@ -207,3 +207,15 @@ def test_a_mount_point_with_what_looks_like_a_line_break(tmp_path, monkeypatch):
     table = f"1 2 {os.major(device)}:{os.minor(device)} / /mnt/\x85sa rw - nfs4 host:/a rw\n"
     monkeypatch.setattr(Path, "read_text", lambda *_, **__: table)
     assert mount_of(tmp_path) == ("nfs4", "host:/a")
+
+
+def test_a_root_whose_link_was_changed_says_so(tmp_path):
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+    (link := tmp_path / "latest").symlink_to("first")
+    box = FilesystemMailbox(link)
+    asyncio.run(box.put_if_absent("a/b", b"x"))
+    link.unlink()
+    link.symlink_to("second")
+    with pytest.raises(MailboxUnavailable, match=r"led to .*first, and now leads to .*second"):
+        asyncio.run(box.put_if_absent("a/c", b"x"))

@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 
+import pytest
 from tests.node.history import record
 from tests.node.worlds import World
 
@@ -41,3 +42,21 @@ def test_a_run_that_stands_still_does_not_repeat_its_last_speed():
     rounds = run_virtual(main, limit_seconds=2000)
     assert rounds
     assert rounds == sorted(set(rounds))
+
+
+def test_a_restarted_node_reports_only_rounds_since_it_joined():
+    async def main():
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        first = world.node("a", step_seconds=0.5, samples=1000)
+        await first.join()
+        await first.train(40)
+        await first.close()
+        earlier, node = world.archive.rounds(), world.node("a", step_seconds=10, samples=1)
+        await node.join()
+        await node.train(10)
+        await node.close()
+        return earlier, [one for one in node.events if isinstance(one, TrainingProgress)]
+
+    earlier, reports = run_virtual(main, limit_seconds=2000)
+    assert reports[0].round >= earlier
+    assert max(one.samples_per_second or 0 for one in reports) == pytest.approx(0.1, rel=0.2)

@@ -265,13 +265,14 @@ def test_creators_that_race_make_one_run(seed: int) -> None:
     run_virtual(main, limit_seconds=500)
 
 
-def test_two_creators_at_once_adopt_one_manifest_and_the_loser_cleans_up() -> None:
+@pytest.mark.parametrize("name", ["slow", "quick"])
+def test_two_creators_at_once_adopt_one_manifest_and_the_loser_cleans_up(name) -> None:
     """The claimant stalls before its manifest; another creates the run; the first wakes."""
 
     async def main() -> None:
         world = World(ALGORITHM)
         held, reached = asyncio.Event(), asyncio.Event()
-        slow, quick = world.node("slow"), world.node("quick")
+        slow, quick = world.node(name), world.node("quick")
         put = slow.mailbox.put_if_absent
 
         async def late(key: str, data: bytes) -> bool:
@@ -286,7 +287,7 @@ def test_two_creators_at_once_adopt_one_manifest_and_the_loser_cleans_up() -> No
         started = asyncio.get_running_loop().time()
         await quick.join()
         # 30 polls with an unchanged count of uploads.
-        assert 7.5 <= asyncio.get_running_loop().time() - started <= 9
+        assert name == "quick" or 7.5 <= asyncio.get_running_loop().time() - started <= 9
         assert manifest(world.archive)["created_by"] == "quick"
         held.set()
         await joining
@@ -294,6 +295,9 @@ def test_two_creators_at_once_adopt_one_manifest_and_the_loser_cleans_up() -> No
         init = world.archive.now("blobs/init/")
         assert sorted(init) == sorted(ref["key"] for ref in manifest(world.archive)["init"])
         assert happened(slow, RunCreated) == []
+        if name == "quick":  # one of the two has lost the id
+            await asyncio.gather(slow.kill(), quick.kill())
+            return
         await asyncio.gather(slow.train(8), quick.train(8))
         await asyncio.gather(slow.close(), quick.close())
         check_history(world.archive)
@@ -328,6 +332,26 @@ def test_a_creator_that_has_lost_the_race_stops_uploading_a_large_model() -> Non
         assert sorted(init) == sorted(ref["key"] for ref in manifest(world.archive)["init"])
         await asyncio.gather(slow.kill(), quick.kill())
 
+    run_virtual(main, limit_seconds=500)
+
+
+def test_a_creator_uploads_again_what_was_deleted_meanwhile() -> None:
+    """A launch script on another machine clears the address."""
+
+    class Cleared(WrappedMailbox):
+        async def around(self, call, act):
+            result = await act()
+            if call.key.startswith("blobs/init/001") and not world.archive.deleted:
+                await world.archive.delete(world.archive.now("blobs/"))
+            return result
+
+    async def main() -> None:
+        for node in (world.node("a", wrap=Cleared), world.node("b")):
+            await node.join()
+            await node.kill()
+        assert same(*map(model_of, world.nodes))
+
+    world = World(ALGORITHM)
     run_virtual(main, limit_seconds=500)
 
 

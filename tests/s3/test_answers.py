@@ -9,6 +9,7 @@ from tests.s3.fault_proxy import Fault, FaultProxy, Message
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.s3 import requests, transfers
+from gradientmail.mailbox.s3.answers import content_of
 from gradientmail.mailbox.s3.client import make_client
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.testing.mailbox_races import content
@@ -248,3 +249,10 @@ def test_listings_of_stores_that_do_not_encode_keys(proxy: FaultProxy) -> None:
         assert list(await mailbox(proxy).list("")) == keys
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("etag", "condition"), [('"1"', '"1"'), ('W/"1"', None)])
+def test_a_weak_etag_is_no_condition_for_further_ranges(etag, condition):
+    """``If-Match`` compares strongly, so it would fail each time."""
+    answer = {"ContentLength": 1, "ContentRange": "bytes 0-0/9", "Body": None, "ETag": etag}
+    assert content_of(answer).etag == condition

@@ -93,6 +93,10 @@ def test_any_denial_looks_for_new_keys(code, monkeypatch):
         (answer(400, "InvalidArgument", "requires x-amz-server-side-encryption"), "SSEKMSKeyId"),
         (answer(400, "InvalidArgument", "Credential access key has length 3"), "is malformed"),
         (answer(400, "AuthorizationHeaderMalformed", "a non-empty Access Key"), "is malformed"),
+        (answer(402, "PaymentRequired"), "provider"),
+        (answer(403, "NotEntitled", "Please enable R2"), "provider"),
+        (answer(403, "StorageLimitExceeded", "You have reached your limit"), "quota is used up"),
+        (answer(400, "InvalidRequest", "Object is WORM protected"), "forbids deleting"),
     ],
 )
 def test_the_advice_follows_the_stores_words(error, advice):
@@ -167,3 +171,12 @@ def test_a_role_that_cannot_be_renewed_takes_the_new_key(moto, tmp_path, monkeyp
     client = requests.client()
     keys.write_text("[default]\naws_access_key_id=for-other-work\naws_secret_access_key=s\n")
     assert requests.client() is client  # credentials that work are kept
+
+
+@pytest.mark.parametrize("bundle", ["/no/such/authority.pem", __file__])
+def test_a_certificate_file_that_cannot_be_used_is_named(moto, monkeypatch, bundle):
+    monkeypatch.setenv("AWS_CA_BUNDLE", bundle)
+    options = {"region": None, "connections": 1, "addressing": "auto", "checksums": "when_required"}
+    requests = Requests(BUCKET, {}, endpoint_url=moto.replace("http:", "https:"), **options)
+    with pytest.raises(gm.MailboxRefused, match=r"cannot be read.*AWS_CA_BUNDLE"):
+        requests.exists("no-key")

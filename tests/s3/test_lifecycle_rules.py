@@ -1,6 +1,7 @@
 """A rule should delete old versions soon, and must not delete the objects of a run."""
 
 import asyncio
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -46,3 +47,20 @@ def test_a_rule_that_will_delete_the_run(header, expected):
         found = asyncio.run(box.cautions())
     assert [one.subject for one in found] == expected
     assert all("30 Dec 2026" in one.detail for one in found)
+
+
+@pytest.mark.parametrize("in_parts", [False, True])
+@pytest.mark.parametrize("asked_first", [False, True])
+def test_a_rule_for_payloads_alone_is_reported_once(caplog, in_parts, asked_first):
+    box = S3Mailbox("tests", "p", endpoint_url="http://127.0.0.1:9", region="us-east-1")
+    box._here().proved, requests = True, box._here().requests
+    header = {"Expiration": 'expiry-date="Wed, 30 Dec 2026 00:00:00 GMT"'}
+    requests.call = lambda *_, **given: {"ETag": "1"} | (header if "blobs" in given["Key"] else {})
+    found = asyncio.run(box.cautions()) if asked_first else ()
+    for name in ("blobs/1", "blobs/2", "leases/1"):
+        if in_parts:
+            requests.complete(name, "upload", [], threading.Event(), condition=False)
+        else:
+            requests.put(name, b"")
+    found = found if asked_first else asyncio.run(box.cautions())
+    assert f"{found}{caplog.text}".count("30 Dec 2026") == 1

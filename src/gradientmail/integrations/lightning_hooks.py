@@ -18,6 +18,10 @@ OUTSIDE = (
     "the optimizer trains %s, outside the callback's submodule: each node trains its own, and "
     "align does not load them. To exchange them, leave out submodule="
 )
+REPLACED = (
+    "the optimizer trains %s, which were not in the submodule when the training began: the run "
+    "does not exchange them. Replace or extend the submodule before fit, or in setup"
+)
 
 
 class LightningHooks:
@@ -160,8 +164,11 @@ class LightningHooks:
                 if id(one) not in covered and _was_trained(one, optimizer)
             }
             self._covered |= left
-            if names := [name for name, one in pl_module.named_parameters() if id(one) in left]:
-                logger.warning(OUTSIDE, shown_names(names))
+            names = [name for name, one in pl_module.named_parameters() if id(one) in left]
+            inside = tuple(f"{one._submodule}." for one in callbacks)
+            for text, is_inside in ((OUTSIDE, False), (REPLACED, True)):
+                if named := [name for name in names if name.startswith(inside) == is_inside]:
+                    logger.warning(text, shown_names(named))
 
     def _log(self, trainer: Any) -> None:
         for one in trainer.loggers if trainer.is_global_zero else ():

@@ -95,8 +95,8 @@ class Courier:
         self._told_at = node.clock.now()
         """The time at which the oldest unread news was posted to the learner."""
         self._summary_at, self._summary_pause = node.clock.now(), FIRST_SUMMARY_SECONDS
-        self._summed = -1
-        """The newest round in the last progress report."""
+        self._joined = self._summed = node.watch.next_round - 1
+        """The newest round at joining, and the newest one in the last progress report."""
         node.watch.explain = self._explain
 
     async def run(self) -> None:
@@ -141,7 +141,7 @@ class Courier:
             return
         self._summary_at, self._summed = now, max(history)
         self._summary_pause = min(2 * self._summary_pause, SUMMARY_SECONDS)
-        records = [history[number] for number in sorted(history)]
+        records = [history[number] for number in sorted(history) if number > self._joined]
         self._node.announce(
             TrainingProgress(
                 round=records[-1].round,

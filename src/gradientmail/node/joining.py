@@ -156,21 +156,31 @@ async def create_run(
     payloads that the manifest does not name are deleted. They come from creators that died, or from
     this node if another node's manifest was stored first.
     """
-    payloads: list[Payload] = []
-    stored: Manifest | None = None
-    for fragment, buffer in zip(fragments, buffers, strict=True):
-        key_of = partial(layout.init_blob_key, fragment.index)
-        sealed = await exchange.seal(Sealing(buffer, fragment.theta), key_of)
-        payloads.append(await exchange.store(sealed))
-        if buffer.nbytes >= CHECKED_BYTES and (stored := await exchange.manifest()):
-            break
+    payloads: dict[int, Payload] = {}
+
+    async def upload(wanted: Sequence[Fragment]) -> Manifest | None:
+        """Upload these fragments. Return the manifest if another node has created the run."""
+        for fragment in wanted:
+            buffer, key_of = buffers[fragment.index], partial(layout.init_blob_key, fragment.index)
+            sealed = await exchange.seal(Sealing(buffer, fragment.theta), key_of)
+            payloads[fragment.index] = await exchange.store(sealed)
+            if buffer.nbytes >= CHECKED_BYTES and (found := await exchange.manifest()):
+                return found
+        return None
+
+    if (stored := await upload(fragments)) is None:
+        # During the uploads, a launch script may have cleared the address, or a node of a deleted
+        # run may have committed.
+        kept = set(await exchange.keys(layout.BLOBS_INIT))
+        lost = [one for one in fragments if payloads[one.index].ref.key not in kept]
+        stored = await find_manifest(exchange) or await upload(lost)
     if stored is None:
-        await find_manifest(exchange)  # a node of a deleted run may have committed meanwhile
-        stored = await exchange.create_manifest(manifest(tuple(one.ref for one in payloads)))
+        refs = tuple(one.ref for one in payloads.values())
+        stored = await exchange.create_manifest(manifest(refs))
     used = {ref.key for ref in stored.init}
     there = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))
     await exchange.delete(key for key in there if key not in used)
-    return stored, payloads
+    return stored, list(payloads.values())
 
 
 async def report_downloads(

@@ -266,7 +266,8 @@ class Node:
         stored, self._created = await create_run(
             self.exchange, manifest=manifest, fragments=fragments, buffers=buffers
         )
-        if stored.created_by == self.settings.learner:
+        is_own = stored.init == tuple(one.ref for one in self._created)  # a restart shares the id
+        if is_own and stored.created_by == self.settings.learner:
             parameters = sum(spec.count for spec in schema)
             made, asked = len(fragments), algorithm.fragments
             self._announce(

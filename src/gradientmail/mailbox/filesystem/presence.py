@@ -38,6 +38,16 @@ class Presence:
         """Whether the root lay on a mount that is away now."""
         return self.outside is not None and not self.has(self._mount_point)
 
+    def relinked(self) -> str:
+        """If a link now leads to another existing folder, say so with advice; else empty."""
+        now = os.path.realpath(self._root)
+        if now == self._real or not (Path(now).is_dir() and Path(self._real).is_dir()):
+            return ""
+        return (
+            f"the mailbox folder {self._root} led to {self._real}, and now leads to {now}: change "
+            "the link back, and the run goes on. Or start the node again with the real path"
+        )
+
     def witness(self, key: str) -> None:
         """Note that the root holds an object with this key."""
         if len(self._witnesses) < WITNESSES:

@@ -434,9 +434,10 @@ class FilesystemMailbox:
                 self._open_staging()
                 return
         raise MailboxUnavailable(
-            f"the mailbox folder {self.path} was deleted or is not mounted: bring it back, and the "
-            "run goes on. If you have moved it to another disk, or to begin a new run there, start "
-            "all its processes again"
+            self._presence.relinked()
+            or f"the mailbox folder {self.path} was deleted or is not mounted: bring it back, and "
+            "the run goes on. If you have moved it to another disk, or to begin a new run there, "
+            "start all its processes again"
         )
 
 

@@ -120,6 +120,8 @@ def content_of(answer: Any) -> Content | None:
     """
     length, told = answer.get("ContentLength"), answer.get("ContentRange")
     body, etag = answer["Body"], answer.get("ETag")
+    if etag and etag.startswith("W/"):  # a proxy has weakened it, and ``If-Match`` would fail
+        etag = None
     if told is None or length == 0:
         status = answer["ResponseMetadata"]["HTTPStatusCode"]
         whole = length is not None and (length == 0 or status != 206)

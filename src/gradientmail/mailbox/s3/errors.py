@@ -162,7 +162,7 @@ ADVICE = {
     "EntityTooLarge": "the store takes no object of this size",
     "MissingContentLength": "a proxy on the way drops Content-Length: bypass it",
     **_all(
-        "QuotaExceeded XMinioAdminBucketQuotaExceeded",
+        "QuotaExceeded XMinioAdminBucketQuotaExceeded StorageLimitExceeded",
         "the quota is used up: free space or raise it",
     ),
     **_all(
@@ -175,7 +175,7 @@ ADVICE = {
         "kms:Decrypt",
     ),
     **_all(
-        "AccountProblem AllAccessDisabled NotSignedUp UserSuspended",
+        "AccountProblem AllAccessDisabled NotSignedUp NotEntitled UserSuspended",
         "the account or the bucket is disabled: ask the store's provider",
     ),
     "InvalidStorageClass": "the store has no such class: pass another StorageClass, or none",
@@ -236,6 +236,7 @@ ADVICE_BY_WORDS = {
     "explicit deny": "more permissions cannot override that denial: ask the policy's owner. If it "
     "demands encryption or an ACL, pass them as parameters (ServerSideEncryption=aws:kms)",
     "no VPC endpoint policy": "the policy of the VPC endpoint must allow this bucket",
+    "WORM protected": ADVICE["ObjectLockedByBucketPolicy"],
     "quota": ADVICE["QuotaExceeded"],
     "cap exceeded": "the account has reached a cap on its usage: raise the cap in the provider's "
     "settings, or wait until it is reset",
@@ -254,6 +255,7 @@ ADVICE_BY_STATUS = {
     301: ADVICE["PermanentRedirect"],
     400: "the store does not accept this request. If it is not AWS S3, pass "
     f"{NO_CHECKSUMS}; check region and endpoint, too",
+    402: "the store wants a payment: see the account's billing at the store's provider",
     403: "these credentials may not do that: a run needs to get, put, delete and list objects "
     "under its prefix",
     404: "nothing is there: check bucket and endpoint. The endpoint must not end in the bucket",
@@ -314,8 +316,13 @@ TLS_ADVICE = {
         "the server answers without TLS: change the endpoint from https:// to http://"
     ),
     "ALERT_CERTIFICATE_REQUIRED": CLIENT_CERTIFICATE_ADVICE,
+    **dict.fromkeys(
+        ("No such file or directory", "Is a directory", "[Errno 13]", "[X509"),
+        "the file of trusted certificates cannot be read: check AWS_CA_BUNDLE, REQUESTS_CA_BUNDLE "
+        "and ca_bundle in ~/.aws/config",
+    ),
 }
-"""Advice on permanent TLS errors, by OpenSSL's names for them."""
+"""Advice on permanent TLS errors, by OpenSSL's or the system's words for them."""
 
 
 def code_of(error: BaseException) -> tuple[str, int]:
@@ -460,7 +467,7 @@ def _advice(error: BaseException, meaning: Meaning) -> str:
     return (
         _by_phrase(ADVICE_BY_WORDS, error)
         or (UNSUPPORTED_ADVICE if meaning is Meaning.UNSUPPORTED else "")
-        or _by_phrase(TLS_ADVICE, error)
+        or ("" if status else _by_phrase(TLS_ADVICE, error))
         or ADVICE.get(code)
         or ADVICE_BY_STATUS.get(status, OTHER_ADVICE)
     )

@@ -83,7 +83,8 @@ class Requests:
         self.keeps_versions = False
         """Whether the response to the last put showed that the bucket keeps versions."""
         self.expiration = ""
-        """The header of that response that says when a lifecycle rule will delete the object."""
+        """The first header that has said when a lifecycle rule will delete a stored object."""
+        self.on_expiration: Callable[[str], None] = lambda _: None
 
     # Objects
 
@@ -116,10 +117,18 @@ class Requests:
                 )
             if not isinstance(answer, Meaning):
                 self.keeps_versions = answer.get("VersionId") not in (None, "", "null")
-                self.expiration = answer.get("Expiration") or ""
+                self._note_expiration(answer)
                 return True
             self._sleep(pause or 0.0)  # a conflict, or the object was deleted before the read
         raise self._in_the_way(name)
+
+    def _note_expiration(self, answer: Mapping[str, Any]) -> None:
+        header = answer.get("Expiration") or ""
+        with self._lock:
+            if self.expiration or "expiry-date=" not in header:
+                return
+            self.expiration = header
+        self.on_expiration(header)
 
     def lost_race(self, name: str, error: MailboxUnavailable) -> bool:
         """Whether a put was throttled because another writer created the object.
@@ -293,6 +302,7 @@ class Requests:
                     return True
                 raise MailboxUnavailable(f"putting {name!r} in {self.where}: the upload has ended")
             if answer is not Meaning.EXISTS:
+                self._note_expiration(answer)
                 return True
             if self.exists(name):
                 return False

@@ -45,7 +45,12 @@ from gradientmail.mailbox.s3.parts import MAX_WHOLE_BYTES, WHOLE_BYTES, Body, na
 from gradientmail.mailbox.s3.probe import broken_condition, tidy
 from gradientmail.mailbox.s3.requests import COMPLETION_PAUSES_SECONDS, Damaged, Requests
 from gradientmail.mailbox.s3.transfers import Changed, fetch, send, side_by_side
-from gradientmail.mailbox.s3.versions import class_cautions, expiration_cautions, version_cautions
+from gradientmail.mailbox.s3.versions import (
+    class_cautions,
+    expiration_cautions,
+    log_expiration,
+    version_cautions,
+)
 from gradientmail.mailbox.typos import warn_of_spelling, warn_of_typos
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.lanes import Lanes
@@ -273,6 +278,7 @@ class S3Mailbox:
             await here.lanes.run(self._prove, here)
         kept = await here.lanes.run(version_cautions, here.requests, self._base)
         billed = class_cautions(self._options["parameters"].get("StorageClass"))
+        here.requests.on_expiration = log_expiration  # a rule may cover only the payloads
         return (*kept, *billed, *expiration_cautions(here.requests.expiration))
 
     async def ask_store(self, doing: str, operation: str, /, **parameters: object) -> Any:

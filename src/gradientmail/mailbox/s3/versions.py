@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from gradientmail.errors import GradientMailError
+from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.s3.requests import Requests
 
@@ -40,11 +41,17 @@ def expiration_cautions(header: str) -> Sequence[Caution]:
     if (found := re.search(r'expiry-date="([^"]{1,40})"', header)) is None:
         return ()
     detail = (
-        f"a lifecycle rule of the bucket deletes the objects written now at {found[1]}. Once it "
-        "has deleted a run's manifest, no node can join or load that run"
+        f"a lifecycle rule of the bucket deletes objects written now at {found[1]}. Once it has "
+        "deleted a run's manifest or parameters, no node can join or load that run"
     )
     advice = "exempt the run's prefix from that rule, or export the model before then"
     return (Caution("expiration", detail, advice),)
+
+
+def log_expiration(header: str) -> None:
+    """Log the ``expiration_cautions`` of a header that came after the cautions were reported."""
+    for one in expiration_cautions(header):
+        log_events(MailboxCaution(subject=one.subject, detail=one.detail, advice=one.advice))
 
 
 def version_cautions(requests: Requests, base: str) -> Sequence[Caution]:
