@@ -137,3 +137,25 @@ def test_a_misplaced_secret_is_refused_and_hidden(form, option):
 def test_a_prefix_may_name_hyperparameters():
     assert parse_s3_url("s3://b/lr=1&max_tokens=5;key=2").prefix == "lr=1&max_tokens=5;key=2"
     assert parse_s3_url("s3://b/x%26secret=1").prefix == "x&secret=1"
+
+
+@pytest.mark.parametrize(
+    ("address", "said"),
+    [
+        ("s3://s3://b/runs/a", "has the scheme twice"),
+        ("s3://arn:aws:s3::1:accesspoint/x.mrap/a", "Multi-Region Access Point"),
+        ("arn:aws:s3::1:accesspoint/x.mrap", "Multi-Region Access Point"),
+        ("https://eu-west-1.console.aws.amazon.com/s3/buckets/b?prefix=a/", "/a.region=eu-west-1'"),
+    ],
+)
+def test_the_error_fits_the_address(address, said):
+    with pytest.raises(ValueError, match=said):
+        open_mailbox(address)
+
+
+def test_a_share_that_is_not_mounted_gets_a_warning(tmp_path, caplog):
+    open_mailbox(f"/{tmp_path}")
+    assert not caplog.text
+    with pytest.raises(FileNotFoundError):
+        open_mailbox("//no-such-nas/share/runs", create=False)
+    assert "mount the share" in caplog.text

@@ -1,6 +1,7 @@
 """``gradientmail stop``: all learners end with one model, and the run can go on later."""
 
 import asyncio
+import time
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ from tests.session.models import QUICK
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.exchange import layout
+from gradientmail.exchange.records import Beat
 from gradientmail.operations.stop import stop
 from gradientmail.run import read_run
 from gradientmail.testing.simulated import Connection
@@ -129,3 +131,12 @@ def test_a_request_to_a_run_without_learners_says_so(tmp_path, capsys):
     gm.Session({"w": np.zeros(2, np.float32)}, tmp_path).close()
     assert main(["stop", str(tmp_path)]) == 0
     assert "No learner is in the run now" in capsys.readouterr().out
+
+
+def test_the_leases_of_killed_learners_do_not_count(tmp_path, capsys):
+    gm.Session({"w": np.zeros(2, np.float32)}, tmp_path).close()
+    box = gm.FilesystemMailbox(tmp_path)
+    for name, at, is_empty in (("killed", time.time() - 3600, True), ("live", time.time(), False)):
+        asyncio.run(box.put_if_absent(layout.beat_key(name, 1), Beat(at=at).to_bytes()))
+        assert main(["stop", str(tmp_path)]) == 0
+        assert ("No learner is in the run now" in capsys.readouterr().out) == is_empty

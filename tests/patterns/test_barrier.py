@@ -329,8 +329,9 @@ def test_a_mount_that_hangs_at_the_first_look_does_not_outlast_the_timeout(tmp_p
         (1, 0, 2, 0, False),
     ],
 )
+@pytest.mark.parametrize("name", ["a", "not-the-sessions-id"])
 def test_a_barrier_that_may_hold_up_the_steps_of_others_says_so(
-    monkeypatch, caplog, steps, commits, quorum, other, warns
+    monkeypatch, caplog, steps, commits, quorum, other, warns, name
 ):
     monkeypatch.setattr("gradientmail.patterns.barrier.WARN_SECONDS", 0.2, raising=False)
     box, algorithm = gm.MemoryMailbox(), gm.DiLoCo(2, 1, overlap_steps=0, quorum_size=quorum)
@@ -347,7 +348,7 @@ def test_a_barrier_that_may_hold_up_the_steps_of_others_says_so(
         for _ in range(steps):
             a.step(samples=1)
         with pytest.raises(TimeoutError):
-            barrier(box, "a").wait("epoch", parties=3, timeout=1)
+            barrier(box, name).wait("epoch", parties=3, timeout=1)
     assert ("may wait for ever" in caplog.text) == warns
 
 

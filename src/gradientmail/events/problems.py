@@ -383,7 +383,8 @@ _WHY_DROPPED = {
     "quorum_size or sync_every in the next run",
     "repair": "parameters were not finite, which ends a flush for all later fragments",
     "timeout": "close has given up waiting for a round. The mailbox may have failed or been slow, "
-    "or another node may have paused. To wait longer, raise lease_timeout",
+    "or another node may have paused. To wait longer, raise lease_timeout. Its published steps "
+    "still count if another node closes their rounds; gm.align then loads them",
     "interrupted": "a signal has ended close during its flush. To let the flush finish, have the "
     "signal's handler only set a flag",
     "unflushed": "each fragment loses the steps since its last round. For a short run, give DiLoCo "

@@ -1,5 +1,6 @@
 """Warns if a folder or prefix looks mistyped. This is no error, since a run may be stored there."""
 
+import os
 import re
 from functools import cache
 from unicodedata import is_normalized
@@ -42,6 +43,8 @@ def warn_of_path(path: str) -> None:
     warn_of_typos(path)
     if found := re.match(REMOTE, path):
         _warn(found[0], REMOTE_ADVICE)
+    if (found := re.match(r"//[^/]+/", path)) and not os.path.lexists(found[0]):
+        _warn(found[0], "mount the share first, and pass a path below its mount point")
 
 
 def warn_of_spelling(prefix: str) -> None:

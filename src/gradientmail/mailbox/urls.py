@@ -168,6 +168,13 @@ def _refuse_address(text: str) -> None:
                 f"this is a link to {why}. Use a bucket (s3://bucket/prefix) or a folder on a "
                 "network mount; docs/mailboxes.md lists stores"
             )
+    if re.match(r"(s3://)?arn:[\w-]+:s3::\d+:accesspoint/", text):
+        raise ValueError(
+            "this is a Multi-Region Access Point. Its buckets are copies that lag, so it cannot "
+            "create an object only once; use one of them: s3://bucket/prefix"
+        )
+    if text.startswith("s3://s3://"):
+        raise ValueError(f"{_shown(text)} has the scheme twice; write s3://bucket/prefix")
     address = text if ":accesspoint/" in text else text.removeprefix("s3://")
     if meant := mailbox_url(_masked(address)):
         raise ValueError(

@@ -1,11 +1,12 @@
 """Asks all learners of a run to end at one round."""
 
 import math
+import time
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.operations.status import newest_round
+from gradientmail.operations.status import newest_round, read_status
 from gradientmail.run import Run
 
 NOTICE, NOTICE_SECONDS = 4, 3.0
@@ -55,7 +56,8 @@ async def stop(
             "; a node of an older version closed the newest round, and nodes of that version "
             "ignore stop requests"
         )
-    if not any(layout.beats_among(await exchange.keys(layout.LEASES))):
+    status = await read_status(exchange, time.time())
+    if status is not None and all(one.state in ("left", "silent") for one in status.learners):
         text += ". No learner is in the run now, so that applies to those that start next"
     return f"the learners end {text}"
 

@@ -148,7 +148,7 @@ def _report(meeting: Meeting, where: str, seconds: float) -> None:
     """Log a long wait, and do so again when it has doubled. The loop's end stops that."""
     who, here = shown_names(sorted(meeting.arrived)) or "nobody", f" in {where}" if where else ""
     logger.info(WAITING, meeting.name, here, seconds, len(meeting.arrived), meeting.parties, who)
-    if open_sessions.holds_up_steps(meeting.learner, meeting.arrived | {meeting.learner}):
+    if open_sessions.holds_up_steps(meeting.learner, meeting.arrived):
         logger.warning(DEADLOCK, meeting.name, seconds)
     asyncio.get_running_loop().call_later(seconds, _report, meeting, where, 2 * seconds)
 

@@ -73,10 +73,11 @@ def is_any_open() -> bool:
 
 
 def holds_up_steps(learner: str, beside: frozenset[str]) -> bool:
-    """``OpenSession.holds_up_steps`` of the session with this learner id; False without one."""
+    """``OpenSession.holds_up_steps`` of the session with this id, or of any if none has it."""
     with _lock:
-        sessions = [one for one in _sessions.values() if one.learner_id == learner]
-    return any(one.holds_up_steps(beside) for one in sessions)
+        sessions = list(_sessions.values())
+    own = [one for one in sessions if one.learner_id == learner] or sessions
+    return any(one.holds_up_steps(beside | {one.learner_id}) for one in own)
 
 
 def is_in_use(store: object) -> bool:

@@ -78,7 +78,8 @@ def mailbox_url(address: str) -> str | None:
         if found := re.fullmatch(form, spaced):
             said = {name: values[0] for name, values in parse_qs(query).items()}
             known = said | {name: unquote(text) for name, text in found.groupdict().items() if text}
-            known.setdefault("region", "REGION")
+            console = re.search(r"(?<![\w-])([a-z]{2}(-[a-z]+)+-\d)\.console\.", plain)
+            known.setdefault("region", console[1] if console else "REGION")
             if "owner_id" in known:  # the console's page of an access point
                 region = known["region"]
                 area = "-cn" * region.startswith("cn-") + "-us-gov" * region.startswith("us-gov-")
