@@ -38,9 +38,14 @@ def test_pytorch():
     assert math.isfinite(last_loss(TORCH, model, optimizer, train))
 
 
-def test_mlx():
+@pytest.mark.parametrize("several", [False, True])
+def test_mlx(several):
     mx, nn = pytest.importorskip("mlx.core"), pytest.importorskip("mlx.nn")
-    model, optimizer = nn.Linear(4, 1), pytest.importorskip("mlx.optimizers").Adam(0.01)
+    optimizers = pytest.importorskip("mlx.optimizers")
+    model, optimizer = nn.Linear(4, 1), optimizers.Adam(0.01)
+    if several:
+        both = [optimizers.Adam(0.01), optimizer]
+        optimizer = optimizers.MultiOptimizer(both, [lambda _, weight: weight.ndim > 1])
 
     def train(factor):
         loss, found = nn.value_and_grad(model, lambda: factor * model(mx.ones(4)).square().sum())()
@@ -49,3 +54,21 @@ def test_mlx():
         return loss
 
     assert math.isfinite(last_loss(MLX, model, optimizer, train))
+
+
+@pytest.mark.parametrize("resets", [False, True])
+def test_closing_counts_the_steps_that_a_spoiled_optimizer_has_cost(resets):
+    model, events = torch.nn.Linear(4, 1), []
+    optimizer = torch.optim.Adam(model.parameters())
+    names = {"gm": gm, "optimizer": optimizer}
+    exec(TORCH, names)
+    options = {"algorithm": gm.DiLoCo(4, 2, overlap_steps=0, flush_on_close=True)}
+    options |= {"callbacks": [events.append, *names["callbacks"] * resets], "poll_interval": 0.01}
+    with gm.Session(model, gm.MemoryMailbox(), **options) as session:
+        for number in range(60):
+            optimizer.zero_grad()
+            ((math.nan if number == 8 else 1) * model(torch.ones(4)).sum()).backward()
+            optimizer.step()
+            session.step(samples=1)
+    dropped = [one for one in events if isinstance(one, gm.events.StepsDropped)]
+    assert [(one.cause, one.steps >= 50) for one in dropped] == [("repair", True)] * (not resets)

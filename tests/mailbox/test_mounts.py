@@ -219,3 +219,12 @@ def test_a_root_whose_link_was_changed_says_so(tmp_path):
     link.symlink_to("second")
     with pytest.raises(MailboxUnavailable, match=r"led to .*first, and now leads to .*second"):
         asyncio.run(box.put_if_absent("a/c", b"x"))
+
+
+def test_a_root_with_a_character_that_the_mount_forbids(tmp_path, monkeypatch):
+    def mkdir(path, *_):
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)  # as exFAT says
+
+    monkeypatch.setattr(os, "mkdir", mkdir)
+    with pytest.raises(ValueError, match="refuses a character of this name"):
+        FilesystemMailbox(tmp_path / "run-12:30")

@@ -139,4 +139,4 @@ def test_the_leases_of_killed_learners_do_not_count(tmp_path, capsys):
     for name, at, is_empty in (("killed", time.time() - 3600, True), ("live", time.time(), False)):
         asyncio.run(box.put_if_absent(layout.beat_key(name, 1), Beat(at=at).to_bytes()))
         assert main(["stop", str(tmp_path)]) == 0
-        assert ("No learner is in the run now" in capsys.readouterr().out) == is_empty
+        assert ("no learner has given a sign" in capsys.readouterr().out) == is_empty

@@ -93,6 +93,7 @@ def test_any_denial_looks_for_new_keys(code, monkeypatch):
         (answer(400, "InvalidArgument", "requires x-amz-server-side-encryption"), "SSEKMSKeyId"),
         (answer(400, "InvalidArgument", "Credential access key has length 3"), "is malformed"),
         (answer(400, "AuthorizationHeaderMalformed", "a non-empty Access Key"), "is malformed"),
+        (answer(400, "XMinioInvalidObjectName", "unsupported characters"), "plainer prefix"),
         (answer(402, "PaymentRequired"), "provider"),
         (answer(403, "NotEntitled", "Please enable R2"), "provider"),
         (answer(403, "StorageLimitExceeded", "You have reached your limit"), "quota is used up"),

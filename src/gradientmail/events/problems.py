@@ -381,7 +381,8 @@ _WHY_DROPPED = {
     "missed": "most rounds of a fragment closed without it. Its steps or its link may be too slow, "
     "or it has paused, or its calls to the mailbox have failed. If it is too slow, raise "
     "quorum_size or sync_every in the next run",
-    "repair": "parameters were not finite, which ends a flush for all later fragments",
+    "repair": "parameters were not finite. That drops a fragment's steps since its last commit, "
+    "and ends a flush for all later fragments. docs/errors.md shows how to reset the optimizer",
     "timeout": "close has given up waiting for a round. The mailbox may have failed or been slow, "
     "or another node may have paused. To wait longer, raise lease_timeout. Its published steps "
     "still count if another node closes their rounds; gm.align then loads them",

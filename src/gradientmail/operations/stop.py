@@ -57,8 +57,14 @@ async def stop(
             "ignore stop requests"
         )
     status = await read_status(exchange, time.time())
-    if status is not None and all(one.state in ("left", "silent") for one in status.learners):
+    states = {one.state for one in status.learners} if status is not None else set[str]()
+    if states <= {"left"}:
         text += ". No learner is in the run now, so that applies to those that start next"
+    elif "silent" in states and states <= {"left", "silent", "unknown"}:
+        text += (
+            ". By this machine's clock, no learner has given a sign of life for minutes. If they "
+            "have died, the request applies to those that start next"
+        )
     return f"the learners end {text}"
 
 

@@ -36,7 +36,8 @@ WAITING = (
 DEADLOCK = (
     "barrier %r has waited %g s, and may wait for ever: this run has overlap_steps and a "
     "quorum_size above 1, so another node may be waiting in session.step or close for this node's "
-    "steps. With these options, use a barrier only before the run's first step or outside sessions"
+    "steps. With these options, use a barrier only outside sessions, or at a start that all nodes "
+    "make together"
 )
 
 

@@ -7,7 +7,6 @@ set. ``carry`` does not apply on loading: it needs the last snapshot, and the st
 """
 
 import hashlib
-import operator
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -174,7 +173,8 @@ class Checkpoint:
         )
         steps = counts.local_step - self.learner.resumed_at + max(held)
         missed = list(map(sum, zip(self.learner.missed, counts.steps, away, strict=True)))
-        lost = min(max(map(operator.add, missed, self.learner.overrun)), steps)
+        spoiled = self.learner.spoiled
+        lost = min(max(map(sum, zip(missed, self.learner.overrun, spoiled, strict=True))), steps)
         if not lost or (max(missed) <= MISSED_SHARE * steps and lost <= DROPPED_SHARE * steps):
             return None
         cause = "late" if algorithm.overlap_steps == 0 else "rounds"
@@ -182,7 +182,9 @@ class Checkpoint:
             cause = "timeout"
         elif 2 * max(away) >= lost:
             cause = "restart"
-        elif self.learner.was_repaired and max(counts.steps) > MISSED_SHARE * steps:
+        elif 2 * max(spoiled) >= lost or (
+            self.learner.was_repaired and max(counts.steps) > MISSED_SHARE * steps
+        ):
             cause = "repair"
         return StepsDropped(learner=self.name, steps=lost, of=steps, cause=cause)
 

@@ -101,8 +101,8 @@ class Learner:
         self._base_steps = [0] * fragments
         self._base_tokens = [0] * fragments
         self._overwritten_at = [0] * fragments
-        self.missed, self.overrun = [0] * fragments, [0] * fragments
-        """By fragment, this session's steps that commits without and with this learner dropped."""
+        self.missed, self.overrun, self.spoiled = ([0] * fragments for _ in range(3))
+        """By fragment, steps dropped by commits without this learner, with it, and by repairs."""
         self._last_published = self._furthest = -1
         """The last published round, and the highest one ever. A repair lowers only the former."""
         self._published_at = 0
@@ -414,6 +414,7 @@ class Learner:
             if bad & version.arrays.keys():
                 self._parameters.apply(self._parameters.stage(version.arrays))
                 self.versions[fragment] = replace(version)  # a new object: see ``Origin.anchor``
+                self.spoiled[fragment] += self.local_step - self._base_steps[fragment]
                 self._base_steps[fragment] = self.local_step
                 self._base_tokens[fragment] = self._tokens
                 self._overwritten_at[fragment] = self.local_step

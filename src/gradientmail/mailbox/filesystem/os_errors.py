@@ -30,6 +30,9 @@ UNAVAILABLE = _codes(
 NAMING = _codes("ENAMETOOLONG EILSEQ")
 """Errors for a key with a part that is too long, or has characters that the file system refuses."""
 
+FORBIDDEN_BY_WINDOWS = '"*:<>?\\|'
+"""The FUSE driver of exFAT answers ``ENOENT`` to a new name with one of these characters."""
+
 CONFLICT = _codes("ENOTDIR EISDIR ELOOP")
 """Errors of a put that finds a file where it needs a folder, or a folder or link under its key."""
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from gradientmail.mailbox.base import Caution
-from gradientmail.mailbox.filesystem.os_errors import SHARE_RUN
+from gradientmail.mailbox.filesystem.os_errors import FORBIDDEN_BY_WINDOWS, SHARE_RUN
 
 WRITTEN = ("rounds", "blobs")
 """Nodes write into these folders of a run. They are checked without being listed, since ``rounds``
@@ -72,6 +72,11 @@ def _make(folder: str) -> None:
     except PermissionError:
         if os.path.isdir(folder):
             raise FileExistsError(folder) from None
+        raise
+    except FileNotFoundError as error:
+        above, name = os.path.split(folder)
+        if set(name) & set(FORBIDDEN_BY_WINDOWS) and os.path.isdir(above):
+            raise OSError(errno.EILSEQ, os.strerror(errno.EILSEQ), folder) from error
         raise
 
 

@@ -17,7 +17,11 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
-from gradientmail.mailbox.filesystem.os_errors import NO_HARD_LINKS, UNAVAILABLE
+from gradientmail.mailbox.filesystem.os_errors import (
+    FORBIDDEN_BY_WINDOWS,
+    NO_HARD_LINKS,
+    UNAVAILABLE,
+)
 from gradientmail.mailbox.filesystem.permissions import widen
 from gradientmail.mailbox.filesystem.synchronized import cloud_mount
 
@@ -31,7 +35,6 @@ TURN_SECONDS = 2.0
 """A writer with hard links waits up to this many seconds for another writer's turn to end."""
 TURN_POLLS, TURN_POLL_SECONDS = 200, 0.01
 """Meanwhile it polls at most this often, with pauses of this many seconds."""
-FORBIDDEN_BY_WINDOWS = '"*:<>?\\|'
 REFUSALS = 3
 """``EPERM`` counts as a real refusal once a step has met it this many times."""
 

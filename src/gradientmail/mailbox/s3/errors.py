@@ -181,6 +181,8 @@ ADVICE = {
     "InvalidStorageClass": "the store has no such class: pass another StorageClass, or none",
     "InvalidObjectState": "the object is archived: restore it, and exempt the run from archiving. "
     "Pass no StorageClass that archives, such as GLACIER",
+    "XMinioInvalidObjectName": "the store takes no such name: use a plainer prefix, with parts of "
+    "255 bytes at most",
     "KeyTooLongError": "the store takes no key of this length: use a shorter prefix",
 }
 """Advice on a code that means ``REFUSED`` or ``EXPIRED``."""
