@@ -395,13 +395,14 @@ class Session:
             self._host.handoff.fail(error)  # in case a step waits
         self._drop(error)
 
-    def holds_up_steps(self, beside: frozenset[str]) -> bool:
-        """Whether learners other than ``beside`` are live, and may wait for this one's steps."""
+    def held_up(self) -> frozenset[str]:
+        """The live learners, this one included, if they may wait for this one's steps."""
         waits = self._algorithm.overlap_steps is not None and self._algorithm.quorum_size > 1
         watch = self._host.node.watch if self._has_host else None
-        if not waits or watch is None or watch.roster.present <= beside:
-            return False
-        return self._host.learner.local_step > 0 or self._host.learner.rounds_seen >= 0
+        if not waits or watch is None:
+            return frozenset()
+        has_begun = self._host.learner.local_step > 0 or self._host.learner.rounds_seen >= 0
+        return watch.roster.present if has_begun else frozenset()
 
     def check_lease(self) -> None:
         """Check soon whether the learner id is still this session's."""

@@ -161,6 +161,18 @@ def test_an_optimizer_that_has_state_from_the_start_causes_no_warning(caplog):
     assert "outside the callback's submodule" not in caplog.text
 
 
+def test_a_part_that_is_frozen_on_resuming_causes_no_warning(caplog):
+    class WithAdam(Module):
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters())
+
+    fitted(module=WithAdam(), max_epochs=1).save_checkpoint("first.ckpt")
+    (module := WithAdam()).model.lm_head.requires_grad_(False)
+    callback = GradientMailCallback(RUN, submodule="model.model", **LOCKSTEP)
+    fitted(callback, module=module, resume="first.ckpt")
+    assert "outside the callback's submodule" not in caplog.text
+
+
 def test_a_submodule_is_a_name_or_none():
     fitted(GradientMailCallback(RUN, submodule=None, **LOCKSTEP))
     with pytest.raises(TypeError, match='submodule must be the name of an attribute, such as "'):

@@ -2,6 +2,7 @@
 
 import contextlib
 import gc
+import signal
 from pathlib import Path
 
 import torch
@@ -34,6 +35,22 @@ def with_transformers():
     return trainer.model
 
 
+class Requeued(Module):
+    """Saves in a signal handler, as Lightning does on Slurm. The ranks are at different points."""
+
+    def on_train_batch_start(self, *_):
+        self.interrupt_at(1, 8)
+
+    def on_before_zero_grad(self, *_):
+        self.interrupt_at(0, 7)
+
+    def interrupt_at(self, rank, step):
+        if (self.global_rank, self.global_step) == (rank, step):
+            (callback,) = (one for one in self.trainer.callbacks if hasattr(one, "session"))
+            signal.signal(signal.SIGUSR1, lambda *_: callback.state_dict())
+            signal.raise_signal(signal.SIGUSR1)
+
+
 def with_lightning():
     """Interrupted after the checkpoint of step 6, and resumed until step 10."""
 
@@ -47,7 +64,8 @@ def with_lightning():
     with contextlib.suppress(ZeroDivisionError):
         fit(LOCKSTEP, module=Module(fails_at=7))
     dist.barrier()
-    return fit(JOINING, resume="checkpoints/epoch=1-step=6.ckpt").lightning_module.model
+    trainer = fit(JOINING, resume="checkpoints/epoch=1-step=6.ckpt", module=Requeued())
+    return trainer.lightning_module.model
 
 
 def with_snippet(heading):

@@ -3,7 +3,9 @@
 # ruff: noqa: PTH115, PTH208 - system calls are what is tested.
 
 import asyncio
+import copy
 import errno
+import multiprocessing
 import os
 import pickle
 import shutil
@@ -662,11 +664,16 @@ def test_the_mask_of_an_acl_is_not_taken_for_the_groups_permissions(tmp_path, gr
     assert (tmp_path / "a").stat().st_mode >> 3 & 7 == group
 
 
-def test_a_pickled_mailbox_opens_the_same_folder(tmp_path):
+def test_a_mailbox_is_pickled_for_a_child_process_but_not_for_a_checkpoint(tmp_path):
     box = FilesystemMailbox(tmp_path / "run")
-    reader = pickle.dumps(FilesystemMailbox(tmp_path / "run", create=False))
-    assert asyncio.run(pickle.loads(pickle.dumps(box)).put_if_absent("a", b"1"))
-    assert bytes(asyncio.run(pickle.loads(reader).get("a"))) == b"1"
-    (tmp_path / "run").rename(tmp_path / "moved")
-    with pytest.raises(FileNotFoundError):  # a reader makes no folder
-        pickle.loads(reader)
+    with pytest.raises(TypeError, match="pass its path"):
+        pickle.dumps(box)
+    assert copy.copy(box).path == box.path
+    child = multiprocessing.get_context("spawn").Process(target=put_one, args=(box,))
+    child.start()
+    child.join()
+    assert bytes(asyncio.run(box.get("a"))) == b"1"
+
+
+def put_one(box):
+    asyncio.run(box.put_if_absent("a", b"1"))

@@ -8,6 +8,7 @@ from tests.node.worlds import Archive, World
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.exchange import layout
 from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.verification.reading import reading_exchange
 
 ALGORITHM = DiLoCo(sync_every=2, fragments=2)
 
@@ -83,5 +84,17 @@ def test_recent_leftovers_are_swept_soon_and_old_ones_later_if_listings_are_slow
         await train_to(archive, node, 450)
         await node.kill()
         assert old not in archive.now()
+
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_looking_for_damage_walks_over_no_old_markers():
+    async def main():
+        archive, node = await lone_node(0.0)
+        await train_to(archive, node, 50)
+        await node.kill()
+        before = archive.walked
+        assert not await reading_exchange(archive).damage_of(archive.rounds())
+        assert archive.walked == before
 
     run_virtual(main, limit_seconds=5000)

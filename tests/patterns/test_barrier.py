@@ -340,7 +340,8 @@ def test_a_barrier_that_may_hold_up_the_steps_of_others_says_so(
         model = {"w": np.zeros(2, np.float32)}
         return gm.Session(model, box, algorithm=algorithm, learner_id=name, poll_interval=0.01)
 
-    barrier(box, "without-a-session").wait("epoch", parties=1)
+    if name == "a":
+        barrier(box, "without-a-session").wait("epoch", parties=1)
     with session("earlier") as earlier:
         for _ in range(2 * commits):
             earlier.step(samples=1)
@@ -371,3 +372,18 @@ def test_a_node_whose_arrival_was_deleted_arrives_again():
     until(lambda: keys(box))
     asyncio.run(box.delete(keys(box)))  # a launch script clears the last attempt
     assert barrier(box, "b").wait("start", parties=2, timeout=10) == waiting.result() == {"a", "b"}
+
+
+def test_no_deadlock_is_feared_if_as_many_have_arrived_as_are_live(monkeypatch, caplog):
+    monkeypatch.setattr("gradientmail.patterns.barrier.WARN_SECONDS", 0.2)
+    box, algorithm = gm.MemoryMailbox(), gm.DiLoCo(2, 1, overlap_steps=0, quorum_size=3)
+    options = {"algorithm": algorithm, "poll_interval": 0.01}
+    barrier(box, "rank1").wait("start", parties=1)
+    with (
+        gm.Session({"w": np.zeros(2, np.float32)}, box, learner_id="b", **options),
+        gm.Session({"w": np.zeros(2, np.float32)}, box, learner_id="a", **options) as a,
+    ):
+        a.step(samples=1)
+        with pytest.raises(TimeoutError):
+            barrier(box, "rank0").wait("start", parties=3, timeout=1)
+    assert "may wait for ever" not in caplog.text

@@ -312,16 +312,17 @@ def test_an_error_reaches_a_slow_rank_as_itself(tmp_path):
         assert [type(one) for one in launch.outcomes()] == [ValueError] * 3
 
 
-def without_a_group(folder):
+def without_a_group(folder, unwrapped):
     logged, model = log(), Training("ddp").model
     if dist.get_rank() == 0:
-        gm.Session(model, folder, **QUICK).close()
+        gm.Session(model.module if unwrapped else model, folder, **QUICK).close()
     with gm.Session(net(), folder, **QUICK) as session:
         return session.learner_id, [record.getMessage() for record in logged]
 
 
-def test_without_a_group_a_process_is_a_node_and_ddp_gets_a_hint(tmp_path):
-    (first, (hint,)), (second, nothing) = on_ranks(2, without_a_group, tmp_path)
+@pytest.mark.parametrize("unwrapped", [False, True])
+def test_without_a_group_a_process_is_a_node_and_ddp_gets_a_hint(tmp_path, unwrapped):
+    (first, (hint,)), (second, nothing) = on_ranks(2, without_a_group, tmp_path, unwrapped)
     assert first != second
     assert "group=torch.distributed.group.WORLD" in hint
     assert nothing == []

@@ -1,12 +1,17 @@
 """A rule should delete old versions soon, and must not delete the objects of a run."""
 
 import asyncio
+import json
+import re
 import threading
 from types import SimpleNamespace
 
 import pytest
+from tests.s3.conftest import BUCKET
 from tests.s3.fault_proxy import Fault, FaultProxy
 
+from gradientmail.commands import main
+from gradientmail.mailbox.s3.requests import Requests
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.s3.versions import version_cautions
 
@@ -64,3 +69,30 @@ def test_a_rule_for_payloads_alone_is_reported_once(caplog, in_parts, asked_firs
             requests.put(name, b"")
     found = found if asked_first else asyncio.run(box.cautions())
     assert f"{found}{caplog.text}".count("30 Dec 2026") == 1
+
+
+def test_an_earlier_date_is_reported_too(caplog):
+    box = S3Mailbox("tests", "p", endpoint_url="http://127.0.0.1:9", region="us-east-1")
+    box._here().proved, requests = True, box._here().requests
+    requests.call = lambda *_, Key, **__: {"Expiration": f'expiry-date="{Key} 00:00:00 GMT"'}
+    asyncio.run(box.cautions())
+    for date in ("Mon, 27 Dec 2027", "Mon, 28 Dec 2026", "Tue, 29 Dec 2026", "soon"):
+        requests.put(date, b"")
+    assert re.findall(r"\d+ Dec \d+", caplog.text) == ["27 Dec 2027", "28 Dec 2026"]
+
+
+def test_the_doctor_reports_a_rule_for_large_objects(moto, prefix, monkeypatch, capsys):
+    call = Requests.call
+
+    def expiring(self, doing, operation, *rest, **given):
+        answer = call(self, doing, operation, *rest, **given)
+        if operation == "complete_multipart_upload" or len(given.get("Body", b"")) > 2**20:
+            answer["Expiration"] = 'expiry-date="Wed, 30 Dec 2026 00:00:00 GMT"'
+        return answer
+
+    monkeypatch.setattr(Requests, "call", expiring)
+    monkeypatch.setattr("gradientmail.commands.checks.RACES", 1)
+    url = f"s3://{BUCKET}/{prefix}?endpoint={moto}&region=us-east-1"
+    main(["doctor", url, "--json", "--large", "2", "--samples", "1", "--keys", "2"])
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    assert [one["state"] for one in findings if one["check"] == "expiration"] == ["warning"]

@@ -106,6 +106,8 @@ async def examine(store: Examination, extent: Extent) -> Report:
             return Report(tuple(findings))
         if name == [*ESSENTIAL][-1]:  # before the slow checks, which may use up the time
             findings += await _cautions(store.boxes[0], ends - clock())
+    again = await _cautions(store.boxes[0], ends - clock())  # a rule may cover only large objects
+    findings += [one for one in again if one.check == "expiration" and one not in findings]
     measured: tuple[Latency, ...] = ()
     with suppress(TimeoutError, GradientMailError, OSError):
         async with asyncio.timeout(max(ends - clock(), 0.0)):

@@ -270,7 +270,7 @@ class Exchange:
         newest = -1
         # List first: a live run may commit the round at any moment. Only a warning depends on it.
         with suppress(MailboxRefused, OSError):
-            newest = layout.newest_commit(await self.keys(layout.BLOBS_ROUNDS))
+            newest = layout.newest_commit(await self.keys(layout.BLOBS_ROUNDS, number))
         try:
             if await self.round(number) is None and newest > number:
                 return (

@@ -213,9 +213,10 @@ def _parameters(optimizer: Any) -> Iterator[Tensor]:
 
 
 def _was_trained(parameter: Tensor, optimizer: Any) -> bool:
-    """Whether it has a gradient or optimizer state. Adagrad has state from step 0 on."""
+    """Whether it has a gradient, or is trainable and has state from a step of the optimizer."""
     state = getattr(optimizer, "state", {}).get(parameter)
-    return parameter.grad is not None or bool(state and state.get("step", 1))
+    has_stepped = parameter.requires_grad and state and state.get("step", 1)
+    return parameter.grad is not None or bool(has_stepped)
 
 
 def _saves_on_exception(saver: Any) -> bool:

@@ -1,7 +1,9 @@
 """A trainer's part in a run, whatever the framework: joining, counting, state, metrics, leaving."""
 
 import inspect
+import signal
 import threading
+import traceback
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
@@ -53,12 +55,13 @@ class Membership:
         self._options: dict[str, Any] = {**options, "callbacks": (*callbacks, self._note)}
         self._samples: int | Tensor = 0
         self._metrics: dict[str, float] = {}
+        self._ranks = 1
         self.session: Session | None = None
         """The open session; None before and after the training."""
 
     def join(self, model: nn.Module, *, ranks: int) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node."""
-        self._samples = 0
+        self._samples, self._ranks = 0, ranks
         self._metrics.clear()
         options = dict(self._options)
         if ranks > 1:
@@ -100,8 +103,14 @@ class Membership:
             )
 
     def state(self) -> dict[str, Any]:
-        """The state for a checkpoint. It is empty except on rank 0 of an open session."""
-        return {} if self.session is None else self.session.state_dict()
+        """The state for a checkpoint. It is empty except on rank 0 of an open session.
+
+        It is also empty if several ranks save in a signal handler, as Lightning does on Slurm. The
+        signal reaches each rank at another point, so they cannot call the session together.
+        """
+        if self.session is None or (self._ranks > 1 and _is_handling_signal()):
+            return {}
+        return self.session.state_dict()
 
     def count(self, batch: object) -> None:
         """Add a micro-batch to the next step. The sum stays on the batch's device until then."""
@@ -142,3 +151,15 @@ class Membership:
 
     def _note(self, event: Event) -> None:
         self._metrics.update(metrics_of(event))
+
+
+def _is_handling_signal() -> bool:
+    """Whether an installed signal handler is among the callers."""
+    installed = filter(callable, map(signal.getsignal, signal.valid_signals()))
+    handlers = [getattr(one, "func", one) for one in installed]  # inside a ``partial``
+    codes = [getattr(one, "__code__", None) or _code_of_call(one) for one in handlers]
+    return any(frame.f_code in codes for frame, _ in traceback.walk_stack(inspect.currentframe()))
+
+
+def _code_of_call(handler: Any) -> object:
+    return getattr(type(handler).__call__, "__code__", None)

@@ -3,6 +3,7 @@
 This module imports PyTorch only in a program that uses process groups.
 """
 
+import gc
 import logging
 import sys
 from collections.abc import Iterable
@@ -88,14 +89,22 @@ def _meshes(model: Any) -> list[Any]:
 def suggest_group(model: Any) -> None:
     """For a session without ``group``, log a warning if DDP replicates the model over ranks."""
     nn = sys.modules.get("torch.nn")
-    if nn is None or not _distributed() or not isinstance(model, nn.Module):
+    if nn is None or not (dist := _distributed()) or not isinstance(model, nn.Module):
         return
-    wrappers = (m for m in model.modules() if isinstance(m, nn.parallel.DistributedDataParallel))
-    ranks = max((wrapper.process_group.size() for wrapper in wrappers), default=1)
+    # The model may lie inside the wrapper, and has no reference to it.
+    known = gc.get_objects() if dist.get_world_size() > 1 else []
+    own, kind = set(map(id, model.parameters())), nn.parallel.DistributedDataParallel
+    wrappers = (one for one in (*model.modules(), *known) if issubclass(type(one), kind))
+    replicated = (
+        wrapper
+        for wrapper in wrappers
+        if "_modules" in vars(wrapper) and not own.isdisjoint(map(id, wrapper.parameters()))
+    )
+    ranks = max((wrapper.process_group.size() for wrapper in replicated), default=1)
     if ranks > 1:
         logger.warning(
-            "the model is a DistributedDataParallel over %d ranks, and this session writes commits "
-            "into this rank's copy only. To make the ranks one node, make the Session on every "
-            "rank, with group=torch.distributed.group.WORLD",
+            "DistributedDataParallel replicates the model over %d ranks, and this session writes "
+            "commits into this rank's copy only. To make the ranks one node, make the Session on "
+            "every rank, with group=torch.distributed.group.WORLD",
             ranks,
         )

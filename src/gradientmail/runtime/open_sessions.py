@@ -28,8 +28,8 @@ class OpenSession(Protocol):
         """The session's id in its run."""
         ...
 
-    def holds_up_steps(self, beside: frozenset[str]) -> bool:
-        """Whether learners other than ``beside`` are live, and may wait for this one's steps."""
+    def held_up(self) -> frozenset[str]:
+        """The live learners, this one included, if they may wait for this one's steps."""
         ...
 
     def give_way(self) -> None:
@@ -72,12 +72,16 @@ def is_any_open() -> bool:
         return bool(_sessions)
 
 
-def holds_up_steps(learner: str, beside: frozenset[str]) -> bool:
-    """``OpenSession.holds_up_steps`` of the session with this id, or of any if none has it."""
+def holds_up_steps(learner: str, arrived: frozenset[str]) -> bool:
+    """Whether a learner that has not ``arrived`` at a barrier may wait for this one's steps.
+
+    If no session has the id ``learner``, the barrier's ids are of another kind, and only count.
+    """
     with _lock:
         sessions = list(_sessions.values())
-    own = [one for one in sessions if one.learner_id == learner] or sessions
-    return any(one.holds_up_steps(beside | {one.learner_id}) for one in own)
+    if own := [one for one in sessions if one.learner_id == learner]:
+        return any(one.held_up() - arrived - {learner} for one in own)
+    return any(len(one.held_up()) > len(arrived | {learner}) for one in sessions)
 
 
 def is_in_use(store: object) -> bool:

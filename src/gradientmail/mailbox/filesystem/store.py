@@ -25,8 +25,9 @@ import threading
 from collections.abc import Buffer, Iterable, Sequence
 from contextlib import suppress
 from itertools import pairwise
+from multiprocessing.context import get_spawning_popen
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import (
@@ -141,12 +142,23 @@ class FilesystemMailbox:
         """The constructor call that opens this mailbox."""
         return f"FilesystemMailbox({self.path!r})"
 
+    def __copy__(self) -> Self:
+        """A copy that shares what this mailbox knows of its folder."""
+        copied = object.__new__(type(self))
+        vars(copied).update(vars(self))
+        return copied
+
     def __getstate__(self) -> dict[str, Any]:
-        """The attributes without the memory pool, which belongs to this process."""
+        """The state for a child process. In a checkpoint, loading it would open the folder."""
+        if get_spawning_popen() is None:
+            raise TypeError(
+                "a FilesystemMailbox is pickled only for a child process that is being started; "
+                "elsewhere, pass its path"
+            )
         return {name: one for name, one in vars(self).items() if name != "_pool"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Open the folder anew: another machine may have mounted it differently."""
+        """Open the folder anew."""
         vars(self).update(state)
         FilesystemMailbox.__init__(self, self.path, create=self._creates)
 

@@ -2,11 +2,13 @@
 
 import base64
 import hashlib
+import math
 import threading
 import time
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from email.utils import parsedate
 from functools import partial
 from random import Random
 from typing import Any, NoReturn
@@ -83,7 +85,7 @@ class Requests:
         self.keeps_versions = False
         """Whether the response to the last put showed that the bucket keeps versions."""
         self.expiration = ""
-        """The first header that has said when a lifecycle rule will delete a stored object."""
+        """The header with the earliest date at which a lifecycle rule will delete an object."""
         self.on_expiration: Callable[[str], None] = lambda _: None
 
     # Objects
@@ -125,7 +127,7 @@ class Requests:
     def _note_expiration(self, answer: Mapping[str, Any]) -> None:
         header = answer.get("Expiration") or ""
         with self._lock:
-            if self.expiration or "expiry-date=" not in header:
+            if _expiry(header) >= _expiry(self.expiration):
                 return
             self.expiration = header
         self.on_expiration(header)
@@ -528,6 +530,11 @@ class Requests:
     def _sleep(self, pause: float, abandoned: threading.Event | None = None) -> bool:
         """Wait a random 50 to 100 % of ``pause``; return True if ``abandoned`` ended the wait."""
         return (abandoned or threading.Event()).wait(pause * self._random.uniform(0.5, 1.0))
+
+
+def _expiry(header: str) -> tuple[float, ...]:
+    """The date in an ``x-amz-expiration`` header, for comparing; infinity if it has none."""
+    return parsedate(header.partition('expiry-date="')[2].partition('"')[0]) or (math.inf,)
 
 
 def _base64(digest: bytes) -> str:
