@@ -955,7 +955,7 @@ def test_a_flush_that_ends_at_a_fragment_without_steps_is_told() -> None:
         model["a"][0] = np.nan
         s._host.handoff.repairs.append((2, 11, ()))
     (told,) = heard.of(events.StepsDropped)
-    assert (told.steps, told.of) == (3, 11)
+    assert (told.steps, told.of) == (7, 11)  # the repair drops 7 steps, and the flush's end 3
     assert "parameters were not finite" in str(told)
 
 

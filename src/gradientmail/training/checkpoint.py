@@ -132,7 +132,7 @@ class Checkpoint:
                     of=steps,
                     saved=saved and min(counts.steps) >= last,
                 )
-            return self._unpublished(steps, saved=saved)
+            return self._unpublished(steps, saved=saved) or self._outrun(steps, saved=saved)
         is_whole = not (any(self.learner.missed) or self.learner.was_repaired)
         every = -(-self.run.algorithm.sync_every // fragments)
         return NothingShared(
@@ -161,6 +161,17 @@ class Checkpoint:
             return None
         most = min(max(left), of)
         return StepsDropped(learner=self.name, steps=most, of=of, cause="unflushed", saved=saved)
+
+    def _outrun(self, of: int, *, saved: bool) -> StepsDropped | None:
+        """Return a warning if a fragment has lost most of ``of`` steps, for whatever reasons."""
+        learner = self.learner
+        kinds = [learner.missed, learner.overrun, learner.spoiled]
+        if not (saved or learner.resumed_at):
+            kinds.append(list(learner.counts().steps))
+        lost = min(max(sum(kind[p] for kind in kinds) for p in range(len(learner.missed))), of)
+        cause = "repair" if 2 * max(learner.spoiled) >= lost else "quick"
+        event = StepsDropped(learner=self.name, steps=lost, of=of, cause=cause)
+        return event if lost > of / 2 and (cause == "repair" or any(learner.overrun)) else None
 
     def unflushed(self, *, gave_up: bool = False) -> StepsDropped | None:
         """Return a warning if many of the session's steps are in no round despite its flush.

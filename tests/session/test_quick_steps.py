@@ -1,0 +1,40 @@
+"""A loop that is much quicker than its rounds loses steps, and is told so even without a flush."""
+
+import asyncio
+import threading
+
+import numpy as np
+import pytest
+from tests.patterns.waiting import until
+
+import gradientmail as gm
+from gradientmail.mailbox.wrapped import WrappedMailbox
+
+
+@pytest.mark.parametrize(("meanwhile", "expected"), [(50, [("quick", 51)]), (1, [])])
+def test_steps_made_while_a_commit_is_under_way(meanwhile, expected):
+    class Held(WrappedMailbox):
+        async def around(self, call, act):
+            while call.operation == "put_if_absent" and call.key.startswith("rounds/"):
+                if released.is_set():
+                    break
+                await asyncio.sleep(0.005)
+            return await act()
+
+    def train(steps):
+        for _ in range(steps):
+            model["w"] += 1
+            session.step(samples=1)
+
+    released, events, model = threading.Event(), [], {"w": np.zeros(2, np.float32)}
+    options = {"algorithm": gm.DiLoCo(8, 1), "carry": 0, "poll_interval": 0.01}
+    with gm.Session(
+        model, Held(gm.MemoryMailbox()), callbacks=[events.append], **options
+    ) as session:
+        train(8 + meanwhile)
+        released.set()
+        until(lambda: session._host.handoff.arrivals)
+        train(2)
+    dropped = [one for one in events if isinstance(one, gm.events.StepsDropped)]
+    assert [(one.cause, one.steps) for one in dropped] == expected
+    assert all("poll_interval" in str(one) for one in dropped)
