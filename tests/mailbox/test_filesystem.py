@@ -668,7 +668,7 @@ def test_a_mailbox_is_pickled_for_a_child_process_but_not_for_a_checkpoint(tmp_p
     box = FilesystemMailbox(tmp_path / "run")
     with pytest.raises(TypeError, match="pass its path"):
         pickle.dumps(box)
-    assert copy.copy(box).path == box.path
+    assert copy.copy(box).path == copy.deepcopy(box).path == box.path
     child = multiprocessing.get_context("spawn").Process(target=put_one, args=(box,))
     child.start()
     child.join()

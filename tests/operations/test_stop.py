@@ -12,10 +12,12 @@ import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Beat
+from gradientmail.operations.status import read_status
 from gradientmail.operations.stop import stop
 from gradientmail.run import read_run
 from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.verification.reading import reading_exchange
 
 
 @pytest.mark.each_value
@@ -140,3 +142,16 @@ def test_the_leases_of_killed_learners_do_not_count(tmp_path, capsys):
         asyncio.run(box.put_if_absent(layout.beat_key(name, 1), Beat(at=at).to_bytes()))
         assert main(["stop", str(tmp_path)]) == 0
         assert ("no learner has given a sign" in capsys.readouterr().out) == is_empty
+
+
+@pytest.mark.parametrize("dead", [0, 70])
+def test_an_unread_lease_is_not_called_silent(tmp_path, dead):
+    """The last commit is ten minutes old, and its learner still renews its lease."""
+    options = {"algorithm": gm.DiLoCo(1, 1, overlap_steps=0), "learner_id": "z", **QUICK}
+    with gm.Session({"w": np.zeros(2, np.float32)}, tmp_path, **options) as session:
+        session.step(samples=1)
+    box, now = gm.FilesystemMailbox(tmp_path), time.time() + 600
+    for name, at in (("z", now), *((f"n{i}", now - 900) for i in range(dead))):
+        asyncio.run(box.put_if_absent(layout.beat_key(name, 1), Beat(at=at).to_bytes()))
+    status = asyncio.run(read_status(reading_exchange(box), now))
+    assert status.learners[-1].state == "live"

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 from botocore.credentials import AssumeRoleCredentialFetcher, DeferredRefreshableCredentials
-from botocore.exceptions import ClientError
+from botocore.exceptions import ClientError, InvalidConfigError
 from tests.s3.conftest import BUCKET
 
 import gradientmail as gm
@@ -94,6 +94,7 @@ def test_any_denial_looks_for_new_keys(code, monkeypatch):
         (answer(400, "InvalidArgument", "Credential access key has length 3"), "is malformed"),
         (answer(400, "AuthorizationHeaderMalformed", "a non-empty Access Key"), "is malformed"),
         (answer(400, "XMinioInvalidObjectName", "unsupported characters"), "plainer prefix"),
+        (InvalidConfigError(error_msg="Invalid CA bundle: it is empty"), "REQUESTS_CA_BUNDLE"),
         (answer(402, "PaymentRequired"), "provider"),
         (answer(403, "NotEntitled", "Please enable R2"), "provider"),
         (answer(403, "StorageLimitExceeded", "You have reached your limit"), "quota is used up"),

@@ -38,3 +38,15 @@ def test_steps_made_while_a_commit_is_under_way(meanwhile, expected):
     dropped = [one for one in events if isinstance(one, gm.events.StepsDropped)]
     assert [(one.cause, one.steps) for one in dropped] == expected
     assert all("poll_interval" in str(one) for one in dropped)
+
+
+@pytest.mark.parametrize("overrun", [0, 1])
+def test_a_fragment_that_ends_with_most_of_its_steps_is_advised_to_flush(overrun):
+    events, model = [], {name: np.zeros(2, np.float32) for name in "abcdefgh"}
+    options = {"algorithm": gm.DiLoCo(16, 8, overlap_steps=0), "poll_interval": 0.01}
+    with gm.Session(model, gm.MemoryMailbox(), callbacks=[events.append], **options) as session:
+        for _ in range(26):
+            session.step(samples=1)
+        session._host.learner.overrun[0] += overrun
+    dropped = [one for one in events if isinstance(one, gm.events.StepsDropped)]
+    assert [(one.cause, one.steps) for one in dropped] == [("unflushed", 14)]

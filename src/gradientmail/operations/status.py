@@ -21,7 +21,7 @@ RECENT = 24
 LONGEST_GAP = 100
 """An invalid record after more than this many missing ones is a stray object, not the run's end."""
 MOST_BEATS = 64
-"""At most this many beats are read. Those of learners in the newest round are skipped first."""
+"""At most this many beats are read. Learners of the newest round come last, unless it is old."""
 YOUNG = 500
 """The cosines of a run's first rounds are checked only until the run reaches this round."""
 OLDER = 16
@@ -110,7 +110,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
     recent = range(newest + 1)[-RECENT:]
     records = await _read(exchange, recent)
     leases = await exchange.keys(layout.LEASES)
-    beats = await _beats(exchange, leases, records)
+    beats = await _beats(exchange, leases, records, now)
     learners = _learners(records, beats, now)
     older = await _read(exchange, range(0, recent.start, max(-(-recent.start // OLDER), 1)))
     present = (one.learner for one in learners if one.state not in ("left", "silent"))
@@ -240,7 +240,7 @@ class _Lease:
 
 
 async def _beats(
-    exchange: Exchange, keys: Sequence[str], records: Sequence[RoundRecord]
+    exchange: Exchange, keys: Sequence[str], records: Sequence[RoundRecord], now: float
 ) -> dict[str, _Lease]:
     """The lease of each learner that has one among ``keys``."""
     leases = {learner: _Lease(number) for learner, number in sorted(layout.beats_among(keys))}
@@ -252,7 +252,11 @@ async def _beats(
             leases[learner] = _Lease(number, beat.at, every, beat.since or 0.0)
 
     active = {part.learner for record in records[-1:] for part in record.participants}
-    await asyncio.gather(*map(read, sorted(leases, key=active.__contains__)[:MOST_BEATS]))
+    is_old = any(now - (one.closed_at or now) > SILENT_BEATS * BEAT_SECONDS for one in records[-1:])
+    ordered = sorted(leases, key=lambda who: (who in active) != is_old)
+    await asyncio.gather(*map(read, ordered[:MOST_BEATS]))
+    if is_old:  # an old round is no sign of life, and an unread beat no sign of death
+        leases |= {who: _Lease(leases[who].beats, every=math.inf) for who in ordered[MOST_BEATS:]}
     return leases
 
 
@@ -349,7 +353,7 @@ def _state(
     It contributed to ``rounds``, and could have contributed to ``possible``. ``seen`` is the time
     of its last sign of life, and ``every`` the interval between its beats.
     """
-    if seen is None:
+    if seen is None or every == math.inf:
         return "unknown"
     missed = sum((record.closed_at or 0) > seen for record in possible)
     usual = max((b - a for a, b in pairwise(rounds)), default=RECENT)

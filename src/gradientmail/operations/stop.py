@@ -60,7 +60,7 @@ async def stop(
     states = {one.state for one in status.learners} if status is not None else set[str]()
     if states <= {"left"}:
         text += ". No learner is in the run now, so that applies to those that start next"
-    elif "silent" in states and states <= {"left", "silent", "unknown"}:
+    elif states <= {"left", "silent"}:
         text += (
             ". By this machine's clock, no learner has given a sign of life for minutes. If they "
             "have died, the request applies to those that start next"

@@ -163,15 +163,16 @@ class Checkpoint:
         return StepsDropped(learner=self.name, steps=most, of=of, cause="unflushed", saved=saved)
 
     def _outrun(self, of: int, *, saved: bool) -> StepsDropped | None:
-        """Return a warning if a fragment has lost most of ``of`` steps, for whatever reasons."""
+        """Return a warning if a fragment has lost most of ``of`` steps, with the main cause."""
         learner = self.learner
-        kinds = [learner.missed, learner.overrun, learner.spoiled]
+        kinds = {"missed": learner.missed, "quick": learner.overrun, "repair": learner.spoiled}
         if not (saved or learner.resumed_at):
-            kinds.append(list(learner.counts().steps))
-        lost = min(max(sum(kind[p] for kind in kinds) for p in range(len(learner.missed))), of)
-        cause = "repair" if 2 * max(learner.spoiled) >= lost else "quick"
+            kinds["unflushed"] = list(learner.counts().steps)
+        totals = [sum(kind[p] for kind in kinds.values()) for p in range(len(learner.missed))]
+        lost, worst = min(max(totals), of), totals.index(max(totals))
+        cause = max(kinds, key=lambda name: kinds[name][worst])
         event = StepsDropped(learner=self.name, steps=lost, of=of, cause=cause)
-        return event if lost > of / 2 and (cause == "repair" or any(learner.overrun)) else None
+        return event if lost > of / 2 else None
 
     def unflushed(self, *, gave_up: bool = False) -> StepsDropped | None:
         """Return a warning if many of the session's steps are in no round despite its flush.

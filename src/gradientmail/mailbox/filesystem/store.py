@@ -148,6 +148,10 @@ class FilesystemMailbox:
         vars(copied).update(vars(self))
         return copied
 
+    def __deepcopy__(self, _: object) -> Self:
+        """The same as ``copy.copy``: a copy opens the same folder in any case."""
+        return self.__copy__()
+
     def __getstate__(self) -> dict[str, Any]:
         """The state for a child process. In a checkpoint, loading it would open the folder."""
         if get_spawning_popen() is None:

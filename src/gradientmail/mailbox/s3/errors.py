@@ -309,6 +309,10 @@ UPLOADS_ADVICE = (
     "allow s3:AbortMultipartUpload and s3:ListBucketMultipartUploads, or add a lifecycle rule with "
     "AbortIncompleteMultipartUpload (docs/mailboxes.md has the command)"
 )
+CA_ADVICE = (
+    "the file of trusted certificates cannot be read: check AWS_CA_BUNDLE, REQUESTS_CA_BUNDLE and "
+    "ca_bundle in ~/.aws/config"
+)
 TLS_ADVICE = {
     "CERTIFICATE_VERIFY_FAILED": (
         "the server's certificate is not trusted here: check the endpoint, or name the authority's "
@@ -320,8 +324,7 @@ TLS_ADVICE = {
     "ALERT_CERTIFICATE_REQUIRED": CLIENT_CERTIFICATE_ADVICE,
     **dict.fromkeys(
         ("No such file or directory", "Is a directory", "[Errno 13]", "[X509"),
-        "the file of trusted certificates cannot be read: check AWS_CA_BUNDLE, REQUESTS_CA_BUNDLE "
-        "and ca_bundle in ~/.aws/config",
+        CA_ADVICE,
     ),
 }
 """Advice on permanent TLS errors, by OpenSSL's or the system's words for them."""
@@ -445,6 +448,8 @@ def _said(error: BaseException) -> str:
 def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
     """Advice on an error that somebody may fix during a run; empty for any other."""
     match meaning:
+        case Meaning.EXPIRED if "Invalid CA bundle" in str(error):
+            return CA_ADVICE
         case Meaning.EXPIRED:
             is_role = code_of(error) != _answer_of(error)
             return ROLE_ADVICE if is_role else ADVICE.get(code_of(error)[0], EXPIRED_ADVICE)
