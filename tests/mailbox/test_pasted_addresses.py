@@ -159,3 +159,16 @@ def test_a_share_that_is_not_mounted_gets_a_warning(tmp_path, caplog):
     with pytest.raises(FileNotFoundError):
         open_mailbox("//no-such-nas/share/runs", create=False)
     assert "mount the share" in caplog.text
+
+
+@pytest.mark.parametrize(("given", "part"), [("s3://b/runs/a", "/s3:/"), ("~/runs/a", "/~/")])
+def test_an_address_that_was_made_absolute_gets_a_warning(given, part, tmp_path, caplog):
+    open_mailbox(tmp_path / given)
+    assert f"{part!r} is taken literally" in caplog.text
+
+
+@pytest.mark.parametrize("bucket", ["b", "arn:aws:s3:eu-west-1:1:accesspoint/point"])
+def test_the_suggested_url_keeps_the_bucket_and_the_options(bucket):
+    with pytest.raises(ValueError, match="has no prefix") as caught:
+        parse_s3_url(f"s3://{bucket}?region=eu-west-1")
+    assert str(caught.value).endswith(f"s3://{bucket}/runs/example?...")

@@ -43,6 +43,8 @@ def warn_of_path(path: str) -> None:
     warn_of_typos(path)
     if found := re.match(REMOTE, path):
         _warn(found[0], REMOTE_ADVICE)
+    if found := re.search(r"/((s3[an]?|gs|hf|https?):|~)/", path):
+        _warn(found[0], "do not join a URL, or a path that begins with ~, to another folder")
     if (found := re.match(r"//[^/]+/", path)) and not os.path.lexists(found[0]):
         _warn(found[0], "mount the share first, and pass a path below its mount point")
 

@@ -284,19 +284,19 @@ def parse_s3_url(url: str) -> S3Location:
         raise ValueError(f"{_shown(url)} names no bucket; write s3://bucket/prefix")
     if not re.fullmatch(r"[A-Za-z0-9._-]{1,255}|arn:[A-Za-z0-9:/-]{1,255}", bucket):
         raise ValueError(f"{_shown(url)}: {_shown(bucket)} cannot be the name of a bucket")
-    prefix, options = _s3_prefix(path, url), _s3_options(parts.query, url)
+    prefix, options = _s3_prefix(bucket, path, url), _s3_options(parts.query, url)
     parameters = {name: options.pop(name) for name in URL_PARAMETERS if name in options}
     renamed = {"endpoint": "endpoint_url", "checksums": "request_checksums"}
     arguments = {renamed.get(name, name): value for name, value in options.items()}
     return S3Location(bucket, prefix, parameters=parameters, **arguments)
 
 
-def _s3_prefix(path: str, url: str) -> str:
+def _s3_prefix(bucket: str, path: str, url: str) -> str:
     prefix = _decoded(path, url).removeprefix("/").removesuffix("/")
     if not prefix:
         raise ValueError(
             f"{_shown(url)} has no prefix; each run needs its own: "
-            f"s3://{urlsplit(url).netloc}/runs/example"
+            f"s3://{bucket}/runs/example{'?...' * ('?' in url)}"
         )
     try:
         return check_key(prefix)
