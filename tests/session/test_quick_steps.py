@@ -1,4 +1,4 @@
-"""A loop that is much quicker than its rounds loses steps, and is told so even without a flush."""
+"""A session without a flush warns if a quick loop has lost most of its steps."""
 
 import asyncio
 import threading

@@ -162,7 +162,7 @@ class FilesystemMailbox:
         return {name: one for name, one in vars(self).items() if name != "_pool"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Open the folder anew."""
+        """Open the folder in the child process."""
         vars(self).update(state)
         FilesystemMailbox.__init__(self, self.path, create=self._creates)
 
