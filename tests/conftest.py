@@ -103,7 +103,7 @@ def _propagating_loggers():
 @pytest.fixture(autouse=True)
 def _no_address_seen():
     """A process warns of each typo once, so one test would silence the warning of another."""
-    typos._warn.cache_clear()
+    typos._log.cache_clear()
 
 
 def pytest_sessionfinish():

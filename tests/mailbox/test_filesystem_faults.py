@@ -595,3 +595,12 @@ def test_a_mailbox_that_another_process_made_below_the_mount_point_is_not_used(
     is_mounted = False  # the user moves the run to this disk, and leaves a link
     root.symlink_to(root.rename(tmp_path / "moved"))
     assert run(mailbox.put_if_absent("newer/key", b""))
+
+
+def test_an_io_error_on_rclone_is_not_taken_for_a_full_disk(tmp_path, monkeypatch) -> None:
+    mailbox = FilesystemMailbox(tmp_path)
+    monkeypatch.setattr(os, "write", refuse(errno.EIO))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=10**9, free=10**9))
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_files=10**9, f_ffree=0))
+    with pytest.raises(MailboxUnavailable, match="Input/output error"):
+        run(mailbox.put_if_absent("key", b"data"))

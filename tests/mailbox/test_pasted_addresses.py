@@ -172,3 +172,14 @@ def test_the_suggested_url_keeps_the_bucket_and_the_options(bucket):
     with pytest.raises(ValueError, match="has no prefix") as caught:
         parse_s3_url(f"s3://{bucket}?region=eu-west-1")
     assert str(caught.value).endswith(f"s3://{bucket}/runs/example?...")
+
+
+@pytest.mark.parametrize(
+    ("query", "part"),
+    [("region=REGION", "REGION"), ("endpoint=https://ACCOUNT.r2.cloudflarestorage.com", "ACCOUNT")],
+)
+def test_a_placeholder_from_the_docs_gets_a_warning(query, part, caplog):
+    open_mailbox("s3://b/REGION?region=auto")
+    assert not caplog.text
+    open_mailbox(f"s3://b/a?{query}")
+    assert f"{part} is a placeholder" in caplog.text

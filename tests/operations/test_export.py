@@ -1,6 +1,8 @@
 """The files that ``gradientmail export`` writes, read by the format's own library."""
 
+import errno
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -409,3 +411,19 @@ def test_an_adapter_of_mlx_lm_keeps_its_file_name(run, tmp_path):
     save_file(aligned(run), like / "adapters.safetensors")
     assert main(["export", str(run), str(tmp_path / "out"), "--like", str(like)]) == 0
     assert same(load_file(tmp_path / "out/adapters.safetensors"), aligned(run))
+
+
+@pytest.mark.parametrize(
+    "words", [["export", "a:1/b"], ["export", "a:1.safetensors"], ["report", "-o", "a:1"]]
+)
+def test_a_name_that_exfat_forbids(words, run, tmp_path, monkeypatch, capsys):
+    opened = os.open
+
+    def exfat(path, *rest, **given):
+        if ":" in str(path):
+            raise FileNotFoundError(errno.ENOENT, "No such file or directory")
+        return opened(path, *rest, **given)
+
+    monkeypatch.setattr(os, "open", exfat)
+    assert main([words[0], str(run), *words[1:-1], str(tmp_path / words[-1])]) != 0
+    assert "refuses a character" in capsys.readouterr().err

@@ -168,6 +168,14 @@ def test_where_no_run_is(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> 
     assert commands.main(["status", str(tmp_path), "--watch", "0"]) == 2
 
 
+@pytest.mark.parametrize("command", ["status", "stop"])
+def test_a_run_that_is_being_created(command, tmp_path, capsys):
+    exchange = reading_exchange(gm.FilesystemMailbox(tmp_path))
+    assert asyncio.run(exchange.claim(None, 1, "node-1"))
+    assert commands.main([command, str(tmp_path)]) == 1
+    assert "node-1 has begun to create it" in "".join(capsys.readouterr())
+
+
 def test_durations_in_words() -> None:
     found = [shown_seconds(x) for x in (0.19, 110, 130, 7300, 200_000)]
     assert found == ["0.19 s", "110 s", "2 min", "2.0 h", "2.3 days"]

@@ -1,6 +1,7 @@
 """Everything that a session does, it does on every rank."""
 
 import asyncio
+import gc
 import math
 import time
 from unittest.mock import patch
@@ -326,6 +327,26 @@ def test_without_a_group_a_process_is_a_node_and_ddp_gets_a_hint(tmp_path, unwra
     assert first != second
     assert "group=torch.distributed.group.WORLD" in hint
     assert nothing == []
+
+
+def replicated_in_place_or_no_longer(folder):
+    from torch.distributed._composable.replicate import replicate
+
+    logged, model = log(), net()
+    gc.disable()
+    cycle = [nn.parallel.DistributedDataParallel(model)]
+    cycle.append(cycle)
+    del cycle
+    gm.Session(model, folder, **QUICK).close()
+    before = len(logged)
+    gm.Session(replicate(net()), folder, **QUICK).close()
+    return before, [record.getMessage() for record in logged]
+
+
+def test_replicate_gets_the_hint_and_a_deleted_wrapper_does_not(tmp_path):
+    for before, (hint,) in on_ranks(2, replicated_in_place_or_no_longer, tmp_path):
+        assert before == 0
+        assert "group=torch.distributed.group.WORLD" in hint
 
 
 def refused(folder):

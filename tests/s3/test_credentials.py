@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 from botocore.credentials import AssumeRoleCredentialFetcher, DeferredRefreshableCredentials
-from botocore.exceptions import ClientError, InvalidConfigError
+from botocore.exceptions import ClientError, InvalidConfigError, ProfileNotFound
 from tests.s3.conftest import BUCKET
 
 import gradientmail as gm
@@ -89,6 +89,9 @@ def test_any_denial_looks_for_new_keys(code, monkeypatch):
     ("error", "advice"),
     [
         (answer(403, "InvalidTokenId"), "no valid credentials"),
+        (answer(403, "InvalidTokenId"), "unset AWS_SESSION_TOKEN"),
+        (answer(400, "InvalidToken"), "unset AWS_SESSION_TOKEN"),
+        (ProfileNotFound(profile="typo"), "unset AWS_PROFILE"),
         (answer(501, "NotImplemented", "but KMS is not configured"), "ServerSideEncryption"),
         (answer(400, "InvalidArgument", "requires x-amz-server-side-encryption"), "SSEKMSKeyId"),
         (answer(400, "InvalidArgument", "Credential access key has length 3"), "is malformed"),

@@ -11,6 +11,7 @@ from tests.s3.conftest import BUCKET
 from tests.s3.fault_proxy import Fault, FaultProxy
 
 from gradientmail.commands import main
+from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.s3.requests import Requests
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.s3.versions import version_cautions
@@ -96,3 +97,13 @@ def test_the_doctor_reports_a_rule_for_large_objects(moto, prefix, monkeypatch, 
     main(["doctor", url, "--json", "--large", "2", "--samples", "1", "--keys", "2"])
     findings = json.loads(capsys.readouterr().out)["findings"]
     assert [one["state"] for one in findings if one["check"] == "expiration"] == ["warning"]
+
+
+@pytest.mark.parametrize(("year", "cause"), [(2020, "lifecycle rule"), (2999, "If-None-Match")])
+def test_a_rule_with_a_past_date_is_not_taken_for_a_lacking_condition(year, cause, monkeypatch):
+    monkeypatch.setattr("gradientmail.mailbox.s3.probe.APART_SECONDS", 0)
+    box = S3Mailbox("tests", "p", endpoint_url="http://127.0.0.1:9", region="us-east-1")
+    answer = {"Expiration": f'expiry-date="Wed, 01 Jan {year} 00:00:00 GMT"'}
+    box._here().requests.call = lambda *_, **__: answer
+    with pytest.raises(MailboxRefused, match=cause):
+        asyncio.run(box.put_if_absent("key", b"1"))

@@ -19,6 +19,8 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.filesystem.os_errors import translated
+from gradientmail.mailbox.filesystem.placing import check_characters
 from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_to_read
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
@@ -186,13 +188,19 @@ def open_run(url: str) -> tuple[Exchange, Run]:
     exchange = reading_exchange(open_store(url))
     manifest = complete(find_manifest(exchange))
     if manifest is None:
-        raise ProtocolError(no_run(url))
+        raise ProtocolError(no_run(url, exchange))
     exchange.run_id = manifest.run_id
     return exchange, read_run(manifest)
 
 
-def no_run(url: str) -> str:
-    """The message for a ``url`` without a run. It names any runs nearby."""
+def no_run(url: str, exchange: Exchange) -> str:
+    """The message for a ``url`` without a run. It names the run's creator, or any runs nearby."""
+    _, creator = complete(exchange.last_claim(None)) or (0, None)
+    if creator:
+        return (
+            f"there is no run in {url} yet: {creator} has begun to create it, and is uploading the "
+            "model or has died. Try again later"
+        )
     near = interruptibly(partial(other_runs, url))
     return "; ".join(filter(None, (f"there is no run in {url}", near)))
 
@@ -216,8 +224,8 @@ def local_path(text: str) -> Path:
     return Path(os.path.expanduser(text))  # noqa: PTH111 - pathlib raises for an unknown user
 
 
-def check_writable(folder: Path) -> None:
-    """Raise ``OSError`` unless files can be created and renamed in ``folder``.
+def check_writable(folder: Path, name: str = "") -> None:
+    """Raise ``OSError`` unless files can be created and renamed in ``folder``, ``name`` included.
 
     If ``folder`` does not exist yet, its nearest existing parent is checked.
     """
@@ -229,6 +237,8 @@ def check_writable(folder: Path) -> None:
     probe = Path(tempfile.mkdtemp(prefix=".gradientmail-", dir=nearest.resolve()))
     try:
         (probe / "old").touch()
+        with translated("writing", str(folder / name)):
+            check_characters(str(probe / "old"), str(folder.absolute().relative_to(nearest) / name))
         try:
             (probe / "old").replace(probe / "new")
         except OSError as error:

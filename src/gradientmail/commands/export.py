@@ -44,7 +44,10 @@ def add_to(subcommands: Subcommands) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Write the files, print a summary, and return the exit status."""
     exchange, opened = open_run(arguments.url)
-    check_writable(arguments.out if arguments.out.is_dir() else arguments.out.parent)
+    if arguments.out.is_dir():
+        check_writable(arguments.out)
+    else:
+        check_writable(arguments.out.parent, arguments.out.name)
     with unwinding_on_signals():
         found = complete(
             export(exchange, opened, arguments.out, number=arguments.round, like=arguments.like)

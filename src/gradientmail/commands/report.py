@@ -39,7 +39,7 @@ def run(arguments: argparse.Namespace) -> int:
     is_stream |= str(arguments.output).startswith(("/dev/std", "/dev/fd/"))
     target = arguments.output.resolve()
     if not is_stream:
-        check_writable(target.parent)
+        check_writable(target.parent, target.name)
     with Progress(sys.stderr) as progress:
         page = complete(read_report(exchange, opened, arguments.url, progress.show))
     if is_stream:  # a pipe or a device, which must not be replaced

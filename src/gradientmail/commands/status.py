@@ -116,7 +116,7 @@ def _read(exchange: Exchange, arguments: argparse.Namespace) -> tuple[str, bool]
         if not arguments.json:
             raise
         return _as_json(url, None, [str(error)]), False
-    found = [no_run(url)] if status is None else problems(status, now)
+    found = [no_run(url, exchange)] if status is None else problems(status, now)
     text = _as_json(url, status, found) if arguments.json else as_text(url, status, found, now)
     return text, not found
 
@@ -148,7 +148,7 @@ def _as_json(url: str, status: Status | None, found: list[str]) -> str:
 def as_text(url: str, status: Status | None, found: list[str], now: float) -> str:
     """The state of the run for a terminal."""
     if status is None:
-        return no_run(url)
+        return "\n".join(found)
     lines = [_run(url, status, now), _options(status), _pace(status, now), *_stop(status), ""]
     if status.learners:
         lines += [_table(status), ""]

@@ -58,7 +58,16 @@ def warn_of_spelling(prefix: str) -> None:
         _warn(prefix, "use the Unicode form NFC on every node: another spelling is another run")
 
 
-@cache
+def warn_of_placeholders(*options: str | None) -> None:
+    """Log a warning if a region or an endpoint still has a placeholder from an example."""
+    for part in re.findall(r"\b(?:REGION|ACCOUNT)\b", " ".join(filter(None, options))):
+        _log(f"{part} is a placeholder", f"replace it with your bucket's {part.lower()}")
+
+
 def _warn(part: str, advice: str) -> None:
-    detail = f"{part!a} is taken literally, as a part of the name of a folder or prefix"
+    _log(f"{part!a} is taken literally, as a part of the name of a folder or prefix", advice)
+
+
+@cache
+def _log(detail: str, advice: str) -> None:
     log_events(MailboxCaution(subject="address", detail=detail, advice=advice))

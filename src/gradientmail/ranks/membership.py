@@ -91,20 +91,29 @@ def suggest_group(model: Any) -> None:
     nn = sys.modules.get("torch.nn")
     if nn is None or not (dist := _distributed()) or not isinstance(model, nn.Module):
         return
-    # The model may lie inside the wrapper, and has no reference to it.
-    known = gc.get_objects() if dist.get_world_size() > 1 else []
-    own, kind = set(map(id, model.parameters())), nn.parallel.DistributedDataParallel
-    wrappers = (one for one in (*model.modules(), *known) if issubclass(type(one), kind))
-    replicated = (
-        wrapper
-        for wrapper in wrappers
-        if "_modules" in vars(wrapper) and not own.isdisjoint(map(id, wrapper.parameters()))
-    )
-    ranks = max((wrapper.process_group.size() for wrapper in replicated), default=1)
-    if ranks > 1:
+    if dist.get_world_size() == 1 or _replicas(model, dist, nn) == 1:
+        return
+    gc.collect()  # the wrapper may have been deleted
+    if (ranks := _replicas(model, dist, nn)) > 1:
         logger.warning(
             "DistributedDataParallel replicates the model over %d ranks, and this session writes "
             "commits into this rank's copy only. To make the ranks one node, make the Session on "
             "every rank, with group=torch.distributed.group.WORLD",
             ranks,
         )
+
+
+def _replicas(model: Any, dist: Any, nn: Any) -> int:
+    """The number of ranks over which a DDP wrapper or ``replicate`` keeps the model equal."""
+    marker = getattr(sys.modules.get("torch.distributed._composable.replicate"), "DDP", ())
+    if any(isinstance(one, marker) for one in model.modules()):
+        return dist.get_world_size()
+    # The model may lie inside the wrapper, and has no reference to it.
+    own, kind = set(map(id, model.parameters())), nn.parallel.DistributedDataParallel
+    wrappers = (one for one in (*model.modules(), *gc.get_objects()) if issubclass(type(one), kind))
+    replicated = (
+        wrapper
+        for wrapper in wrappers
+        if "_modules" in vars(wrapper) and not own.isdisjoint(map(id, wrapper.parameters()))
+    )
+    return max((wrapper.process_group.size() for wrapper in replicated), default=1)

@@ -50,6 +50,8 @@ NO_FOLDER_FLUSH = _codes("EINVAL EOPNOTSUPP ENOTSUP ENOSYS EBADF ENOTTY")
 
 MAYBE_FULL = _codes("EIO EPERM EEXIST ENOENT")
 """SFTP has no error for a full disk, so sshfs reports one of these instead."""
+UNCOUNTED = (0, 10**9)
+"""The totals of inodes of file systems that do not count them. The second is rclone's."""
 SPARE_BYTES = 2**14
 """A put needs up to this much space for its folders."""
 
@@ -132,7 +134,7 @@ def unless_full(folder: str, nbytes: int) -> Generator[None]:
                 usage = shutil.disk_usage(folder)
                 is_full = usage.total > 0 and usage.free < nbytes + SPARE_BYTES
                 counts = os.statvfs(folder)
-                is_full |= counts.f_files > 0 and counts.f_ffree == 0
+                is_full |= counts.f_files not in UNCOUNTED and counts.f_ffree == 0
         if is_full:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), folder) from error
         raise

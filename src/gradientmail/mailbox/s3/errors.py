@@ -147,6 +147,11 @@ ADVICE = {
     "AccessControlListNotSupported": "the bucket has ACLs turned off: remove the parameter ACL",
     "InvalidAccessKeyId": "the store does not know this access key: check which credentials are "
     "in use, and that they are for this endpoint",
+    **_all(
+        "InvalidToken InvalidTokenId",
+        "no valid credentials, because the session token is not this access key's: unset "
+        "AWS_SESSION_TOKEN if the key is permanent, or else renew both",
+    ),
     "SignatureDoesNotMatch": "the secret key is not that of the access key, or a proxy changes the "
     "request: check the endpoint, and that the secret is right and ends in no line break",
     "AuthorizationHeaderMalformed": "the bucket is in another region: pass region=... as the store "
@@ -282,6 +287,10 @@ EXPIRED_ADVICE = (
     "no valid credentials: put them, or renew them, where boto3 looks for them (environment, "
     "~/.aws, credential_process, instance role; for single sign-on: aws sso login). If "
     "AWS_ACCESS_KEY_ID is set, boto3 reads no file: start the process again with new keys"
+)
+PROFILE_ADVICE = (
+    "no valid credentials, because ~/.aws has no such profile: add it there, or correct or unset "
+    "AWS_PROFILE"
 )
 ROLE_ADVICE = (
     "no valid credentials, because the service that issues them has refused: check the role's ARN "
@@ -450,6 +459,8 @@ def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
     match meaning:
         case Meaning.EXPIRED if "Invalid CA bundle" in str(error):
             return CA_ADVICE
+        case Meaning.EXPIRED if type(error).__name__ == "ProfileNotFound":
+            return PROFILE_ADVICE
         case Meaning.EXPIRED:
             is_role = code_of(error) != _answer_of(error)
             return ROLE_ADVICE if is_role else ADVICE.get(code_of(error)[0], EXPIRED_ADVICE)

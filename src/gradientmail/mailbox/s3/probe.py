@@ -24,6 +24,10 @@ NEEDED = (
     "or SeaweedFS in a current version), or a shared folder with FilesystemMailbox; to take the "
     "risk, pass S3Mailbox(..., allow_overwrites=True)"
 )
+EXPIRES_AT_ONCE = (
+    "deletes new objects at once, because a lifecycle rule has an expiry date in the past: remove "
+    "that rule, or use a prefix that it does not cover"
+)
 SIGNED_CHECKSUMS = (
     "accepts reads, but answers writes with SignatureDoesNotMatch, so the secret key is right. "
     f"Some stores, such as Google's, answer so to checksums: pass {NO_CHECKSUMS}. "
@@ -62,6 +66,8 @@ def broken_condition(requests: Requests, folder: str, *, again: bool = True) -> 
             remove()
     if not first:
         return f"{requests.where} says that {name!r}, drawn at random, exists already; {NEEDED}"
+    if second and requests.expires_at_once:
+        raise MailboxRefused(f"{requests.where} {EXPIRES_AT_ONCE}")
     if second:
         return f"{requests.where} ignores If-None-Match: it made one object twice. So {NEEDED}"
     return None

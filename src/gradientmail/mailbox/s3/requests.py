@@ -124,6 +124,11 @@ class Requests:
             self._sleep(pause or 0.0)  # a conflict, or the object was deleted before the read
         raise self._in_the_way(name)
 
+    @property
+    def expires_at_once(self) -> bool:
+        """Whether a lifecycle rule has given a new object an expiry date in the past."""
+        return _expiry(self.expiration) < tuple(time.gmtime())
+
     def _note_expiration(self, answer: Mapping[str, Any]) -> None:
         header = answer.get("Expiration") or ""
         with self._lock:

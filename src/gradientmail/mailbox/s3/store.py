@@ -51,7 +51,7 @@ from gradientmail.mailbox.s3.versions import (
     log_expiration,
     version_cautions,
 )
-from gradientmail.mailbox.typos import warn_of_spelling, warn_of_typos
+from gradientmail.mailbox.typos import warn_of_placeholders, warn_of_spelling, warn_of_typos
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.lanes import Lanes
 
@@ -125,6 +125,7 @@ class S3Mailbox:
         self.endpoint_url = endpoint_url
         if not isinstance(region, str | None) or region == "":
             raise ValueError(f"region must be the name of a region or None, not {region!r}")
+        warn_of_placeholders(region, endpoint_url)
         if isinstance(max_concurrency, bool) or not isinstance(max_concurrency, int):
             raise TypeError(f"max_concurrency must be an integer, not {max_concurrency!r}")
         if not 1 <= max_concurrency <= MOST_CONNECTIONS:
