@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import io
+import json
 import os
 import shutil
 import sys
@@ -138,3 +139,11 @@ def test_a_mount_that_cannot_rename_is_refused_with_the_way_out(command, monkeyp
             without_deletion.setattr(os, name, Mock(side_effect=PermissionError(errno.EPERM, "no")))
         assert main([*command, "out"]) != 0
     assert "write to a local disk, and copy" in capsys.readouterr().err
+
+
+def test_the_doctor_lists_a_mistyped_address(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("gradientmail.commands.checks.RACES", 1)
+    small = ["--large", "1", "--samples", "1", "--keys", "2"]
+    assert main(["doctor", str(tmp_path / "s3://b/a"), "--json", *small]) == 0
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    assert [one["state"] for one in findings if one["check"] == "address"] == ["warning"]

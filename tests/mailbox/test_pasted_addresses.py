@@ -1,9 +1,11 @@
 """Pasted addresses are refused with the URL to write, or get a warning. No server is contacted."""
 
 import re
+from pathlib import Path
 
 import pytest
 
+from gradientmail.mailbox.filesystem import FilesystemMailbox
 from gradientmail.mailbox.urls import open_mailbox, parse_s3_url, path_of
 
 CONSOLE = "https://123456789012-ab3d.eu-west-1.console.aws.amazon.com/s3/buckets/b"
@@ -161,7 +163,17 @@ def test_a_share_that_is_not_mounted_gets_a_warning(tmp_path, caplog):
     assert "mount the share" in caplog.text
 
 
-@pytest.mark.parametrize(("given", "part"), [("s3://b/runs/a", "/s3:/"), ("~/runs/a", "/~/")])
+@pytest.mark.parametrize(
+    ("given", "part"),
+    [
+        ("s3://b/runs/a", "/s3:/"),
+        ("~/runs/a", "/~/"),
+        ("file:///mnt/a", "/file:/"),
+        ("S3://b/a", "/S3:/"),
+        ("r2://b/a", "/r2:/"),
+        ("me@nas:/srv/a", "/me@nas:/"),
+    ],
+)
 def test_an_address_that_was_made_absolute_gets_a_warning(given, part, tmp_path, caplog):
     open_mailbox(tmp_path / given)
     assert f"{part!r} is taken literally" in caplog.text
@@ -183,3 +195,9 @@ def test_a_placeholder_from_the_docs_gets_a_warning(query, part, caplog):
     assert not caplog.text
     open_mailbox(f"s3://b/a?{query}")
     assert f"{part} is a placeholder" in caplog.text
+
+
+def test_a_url_of_any_scheme_in_a_path_gets_a_warning(tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    FilesystemMailbox(Path("gcs://b/a"))
+    assert "'gcs:/' is taken literally" in caplog.text

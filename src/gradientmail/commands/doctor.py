@@ -40,7 +40,8 @@ from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.filesystem.listing import located
 from gradientmail.mailbox.filesystem.staging import NO_LINKS
 from gradientmail.mailbox.filesystem.synchronized import synchronized_cautions
-from gradientmail.mailbox.urls import open_with_key, path_of
+from gradientmail.mailbox.typos import typos_in_bucket, typos_in_folder
+from gradientmail.mailbox.urls import open_with_key, parse_s3_url, path_of
 from gradientmail.memory.budget import Budget, broken_link, default_folder, estimate
 from gradientmail.memory.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.memory.mapped_files import MappedFiles
@@ -313,15 +314,28 @@ def _checked(store: Examination, extent: Extent, *, quiet: bool) -> Report:
 
 
 def _with_surroundings(report: Report, url: str) -> Report:
-    """``report`` with warnings about a folder's surroundings, if the folder answers in time."""
+    """``report`` with warnings about the address and its surroundings, if they come in time."""
     findings = list(report.findings)
     with suppress(TimeoutError):
+        findings += interruptibly(partial(_typos, url), FOLDER_SECONDS)
         if all(one.check != "synchronized" for one in findings):  # the checks may have ended early
             findings += interruptibly(partial(_synchronized, url), FOLDER_SECONDS)
         if near := interruptibly(partial(other_runs, url), FOLDER_SECONDS):
             advice = "pass that address if you mean that run"
             findings.append(Finding("other runs", "warning", near, advice))
     return replace(report, findings=tuple(findings))
+
+
+def _typos(url: str) -> list[Finding]:
+    """A warning for each likely mistake in ``url``."""
+    if (name := path_of(url)) is not None:
+        typos = typos_in_folder(name)
+    elif url.lower().startswith("s3:"):
+        place = parse_s3_url(url)
+        typos = typos_in_bucket(place.prefix, place.region, place.endpoint_url)
+    else:
+        return []
+    return [Finding(one.subject, "warning", one.detail, one.advice) for one in typos]
 
 
 def _synchronized(url: str) -> list[Finding]:

@@ -2,10 +2,12 @@
 
 import os
 import re
+from collections.abc import Iterable, Iterator
 from functools import cache
 from unicodedata import is_normalized
 
 from gradientmail.events import MailboxCaution, log_events
+from gradientmail.mailbox.base import Caution
 
 OPTION = r"(?i)[&?;](endpoint|region|checksums|addressing|Request|Server|SSE|Expected|Storage)\w*="
 """Matches an option of an ``s3://`` URL that has become a part of the prefix."""
@@ -28,46 +30,51 @@ REMOTE_ADVICE = (
     "write s3://bucket/prefix?endpoint=https://host for a bucket, or an absolute path for a folder "
     "on this machine alone"
 )
+JOINED = r"(^|/)[A-Za-z][\w+.@-]+:/|/~/"
+"""Matches a URL's scheme, or a home folder, that has become a part of a path."""
 ADVICE = {OPTION: OPTION_ADVICE, VARIABLE: VARIABLE_ADVICE, PASTED: "remove it on every node"}
 
 
-def warn_of_typos(place: str) -> None:
-    """Log a warning for each likely mistake in a path or prefix, once per process."""
+def typos_in(place: str) -> Iterator[Caution]:
+    """The likely mistakes in any path or prefix."""
     for pattern, advice in ADVICE.items():
         if found := re.search(pattern, place):
-            _warn(found[0], advice)
+            yield _literal(found[0], advice)
 
 
-def warn_of_path(path: str) -> None:
-    """Warn of likely typos in a folder's path, and also if it looks like a bucket's address."""
-    warn_of_typos(path)
+def typos_in_folder(path: str) -> Iterator[Caution]:
+    """The likely mistakes in a mailbox's path, which may be meant as a bucket's address."""
+    yield from typos_in(path)
     if found := re.match(REMOTE, path):
-        _warn(found[0], REMOTE_ADVICE)
-    if found := re.search(r"/((s3[an]?|gs|hf|https?):|~)/", path):
-        _warn(found[0], "do not join a URL, or a path that begins with ~, to another folder")
+        yield _literal(found[0], REMOTE_ADVICE)
+    if found := re.search(JOINED, path):
+        advice = "pass a URL as a string, and join neither it nor a ~ to another folder"
+        yield _literal(found[0], advice)
     if (found := re.match(r"//[^/]+/", path)) and not os.path.lexists(found[0]):
-        _warn(found[0], "mount the share first, and pass a path below its mount point")
+        yield _literal(found[0], "mount the share first, and pass a path below its mount point")
 
 
-def warn_of_spelling(prefix: str) -> None:
-    """Log a warning if ``prefix`` is not in the Unicode form NFC.
-
-    An ``ä`` can be one code point or two, and a bucket treats these as different names.
-    """
-    if not is_normalized("NFC", prefix):
-        _warn(prefix, "use the Unicode form NFC on every node: another spelling is another run")
-
-
-def warn_of_placeholders(*options: str | None) -> None:
-    """Log a warning if a region or an endpoint still has a placeholder from an example."""
-    for part in re.findall(r"\b(?:REGION|ACCOUNT)\b", " ".join(filter(None, options))):
-        _log(f"{part} is a placeholder", f"replace it with your bucket's {part.lower()}")
+def typos_in_bucket(prefix: str, region: str | None, endpoint: str | None) -> Iterator[Caution]:
+    """The likely mistakes in a bucket's address."""
+    yield from typos_in(prefix)
+    if not is_normalized("NFC", prefix):  # an umlaut can be one code point or two
+        advice = "use the Unicode form NFC on every node: another spelling is another run"
+        yield _literal(prefix, advice)
+    for part in re.findall(r"\b(?:REGION|ACCOUNT)\b", f"{region} {endpoint}"):
+        yield Caution("address", f"{part} is a placeholder", f"replace it with your {part.lower()}")
 
 
-def _warn(part: str, advice: str) -> None:
-    _log(f"{part!a} is taken literally, as a part of the name of a folder or prefix", advice)
+def warn_of(typos: Iterable[Caution]) -> None:
+    """Log each of ``typos`` as a warning, once per process."""
+    for one in typos:
+        _log(one)
+
+
+def _literal(part: str, advice: str) -> Caution:
+    detail = f"{part!a} is taken literally, as a part of the name of a folder or prefix"
+    return Caution("address", detail, advice)
 
 
 @cache
-def _log(detail: str, advice: str) -> None:
-    log_events(MailboxCaution(subject="address", detail=detail, advice=advice))
+def _log(typo: Caution) -> None:
+    log_events(MailboxCaution(subject=typo.subject, detail=typo.detail, advice=typo.advice))

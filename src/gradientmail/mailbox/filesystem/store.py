@@ -68,7 +68,7 @@ from gradientmail.mailbox.filesystem.placing import (
 from gradientmail.mailbox.filesystem.presence import Presence
 from gradientmail.mailbox.filesystem.staging import Staging, flush_folder
 from gradientmail.mailbox.filesystem.synchronized import synchronized_cautions
-from gradientmail.mailbox.typos import warn_of_path
+from gradientmail.mailbox.typos import typos_in_folder, warn_of
 from gradientmail.runtime.buffers import HOST
 
 URL_AS_PATH = re.compile(r"(s3[an]?|gs|hf|https?|file|memory):/", re.IGNORECASE)
@@ -111,7 +111,7 @@ class FilesystemMailbox:
                 f"{os.fspath(path)!r}: ~ is expanded by a shell, not here; write the whole path "
                 f"(if the folder's name really begins with ~, write ./{os.fspath(path)})"
             )
-        warn_of_path(os.fspath(path))
+        warn_of(typos_in_folder(os.fspath(path)))
         self.path, self._creates = located(os.fspath(path)), create
         self._staging = Staging(self.path)
         self._pool = HOST

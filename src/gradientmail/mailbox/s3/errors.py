@@ -236,6 +236,8 @@ ADVICE_BY_WORDS = {
     ),
     "X-Amz-Security-Token": "the store does not take this session token: unset AWS_SESSION_TOKEN, "
     "or renew it",
+    "Forbidden: Invalid signature": ADVICE["SignatureDoesNotMatch"],  # Garage's words
+    "Forbidden: No such key": ADVICE["InvalidAccessKeyId"],
     "x-amz-acl": "the store takes no such ACL: remove the parameter ACL",
     "BlockPublicAcls": "the bucket blocks public ACLs: remove the parameter ACL",
     "x-amz-request-payer": "the store has no requester-pays: remove the parameter RequestPayer",

@@ -51,7 +51,7 @@ from gradientmail.mailbox.s3.versions import (
     log_expiration,
     version_cautions,
 )
-from gradientmail.mailbox.typos import warn_of_placeholders, warn_of_spelling, warn_of_typos
+from gradientmail.mailbox.typos import typos_in_bucket, warn_of
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.lanes import Lanes
 
@@ -116,8 +116,6 @@ class S3Mailbox:
         """Validate the arguments without connecting. Raises ``MissingExtra`` without boto3."""
         self.bucket = _checked_bucket(bucket)
         self.prefix = _checked_prefix(prefix)
-        warn_of_typos(self.prefix)
-        warn_of_spelling(self.prefix)
         if not isinstance(endpoint_url, str | None):
             raise TypeError(f"endpoint_url must be a string or None, not {endpoint_url!r}")
         if endpoint_url is not None:
@@ -125,7 +123,7 @@ class S3Mailbox:
         self.endpoint_url = endpoint_url
         if not isinstance(region, str | None) or region == "":
             raise ValueError(f"region must be the name of a region or None, not {region!r}")
-        warn_of_placeholders(region, endpoint_url)
+        warn_of(typos_in_bucket(self.prefix, region, endpoint_url))
         if isinstance(max_concurrency, bool) or not isinstance(max_concurrency, int):
             raise TypeError(f"max_concurrency must be an integer, not {max_concurrency!r}")
         if not 1 <= max_concurrency <= MOST_CONNECTIONS:
