@@ -281,3 +281,17 @@ def test_a_model_without_trainable_parameters_is_an_error() -> None:
 def test_what_is_no_module_is_a_type_error(thing: object) -> None:
     with pytest.raises(TypeError, match=r"torch\.nn\.Module"):
         BACKEND.bind(thing)
+
+
+@pytest.mark.parametrize("allocated", [False, True])
+def test_an_offloaded_parameter_is_refused_unless_it_is_frozen(allocated) -> None:
+    """After ``to_empty``, the hooks would write the old weights over every commit."""
+    hooks = pytest.importorskip("accelerate.hooks")
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    hooks.add_hook_to_module(model[1], hooks.AlignDevicesHook("cpu", offload=True))
+    if allocated:
+        model.to_empty(device="cpu")
+    with pytest.raises(ValueError, match=r"'1\.weight' is offloaded .*gradientmail export"):
+        BACKEND.bind(model)
+    model[1].requires_grad_(False)
+    assert len(BACKEND.bind(model).schema) == 2

@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from gradientmail import FilesystemMailbox
 from gradientmail.commands import main
 from gradientmail.commands.checks import Examination
 from gradientmail.commands.examining import cleaned
@@ -147,3 +148,17 @@ def test_the_doctor_lists_a_mistyped_address(tmp_path, monkeypatch, capsys):
     assert main(["doctor", str(tmp_path / "s3://b/a"), "--json", *small]) == 0
     findings = json.loads(capsys.readouterr().out)["findings"]
     assert [one["state"] for one in findings if one["check"] == "address"] == ["warning"]
+
+
+def test_verify_does_not_trust_an_empty_listing_of_the_root(run, monkeypatch, capsys):
+    """MinIO lists ``a/`` as empty if there is an object ``a``, but lists ``a/rounds/`` in full."""
+    listed = FilesystemMailbox.list
+
+    async def shadowed(self, prefix, **options):
+        return await listed(self, prefix, **options) if "/" in prefix else []
+
+    assert main(["verify", "run"]) == 0
+    whole = capsys.readouterr().out
+    monkeypatch.setattr(FilesystemMailbox, "list", shadowed)
+    assert main(["verify", "run"]) == 0
+    assert capsys.readouterr().out == whole

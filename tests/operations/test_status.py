@@ -283,7 +283,7 @@ def test_leases_that_were_not_read_are_not_blamed_on_older_versions(tmp_path, ca
         for number in range(70):
             shutil.copytree(tmp_path / "leases/a", tmp_path / f"leases/a{number}")
         commands.main(["status", str(tmp_path)])
-    assert "only 64 leases were read" in capsys.readouterr().out
+    assert "not all leases were read" in capsys.readouterr().out
 
 
 def test_rounds_of_alternating_length_do_not_bias_a_speed():

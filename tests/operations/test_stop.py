@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,7 +13,7 @@ import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Beat
-from gradientmail.operations.status import read_status
+from gradientmail.operations.status import _beats, read_status
 from gradientmail.operations.stop import stop
 from gradientmail.run import read_run
 from gradientmail.testing.simulated import Connection
@@ -155,3 +156,13 @@ def test_an_unread_lease_is_not_called_silent(tmp_path, dead):
         asyncio.run(box.put_if_absent(layout.beat_key(name, 1), Beat(at=at).to_bytes()))
     status = asyncio.run(read_status(reading_exchange(box), now))
     assert status.learners[-1].state == "live"
+
+
+def test_a_restarted_job_is_seen_beside_many_dead_learners(tmp_path):
+    old = [SimpleNamespace(learner=f"dead-{i}") for i in range(70)]
+    box, now = gm.FilesystemMailbox(tmp_path), time.time()
+    for name, at in (("new", now), *((one.learner, now - 900) for one in old)):
+        asyncio.run(box.put_if_absent(layout.beat_key(name, 1), Beat(at=at).to_bytes()))
+    keys, record = asyncio.run(box.list("")), SimpleNamespace(closed_at=now - 900, participants=old)
+    leases = asyncio.run(_beats(reading_exchange(box), keys, [record], now))
+    assert leases["new"].at == pytest.approx(now, abs=1)

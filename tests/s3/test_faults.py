@@ -663,3 +663,16 @@ def test_all_requests_in_flight_get_the_new_key(moto, prefix, monkeypatch):
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "new")
         proxy.decide = decide
         assert asyncio.run(read()) == [None] * 4
+
+
+def test_a_payload_goes_whole_if_a_policy_denies_only_parts(box, proxy, small_parts):
+    """MinIO applies a demand for the encryption header to parts, which cannot carry it."""
+    denied = Fault("answer", 403, "AccessDenied")
+    proxy.decide = lambda request: denied if "partNumber" in request.path else None
+    for nbytes in (2 * small_parts, 2 * small_parts + 1):
+        proxy.requests.clear()
+        key, data = payload(nbytes)
+        assert asyncio.run(put(box, key, data))
+        assert holds(asyncio.run(box.get(key)), data)
+        wait_for(proxy, "DELETE", "uploadId")
+    assert not [one for one in proxy.requests if "partNumber" in one]

@@ -156,7 +156,7 @@ def as_text(url: str, status: Status | None, found: list[str], now: float) -> st
     if any(one.state == "unknown" for one in status.learners):
         why = "older versions record no times"
         if status.created_at is not None and len(status.learners) > MOST_BEATS:
-            why = f"only {MOST_BEATS} leases were read"
+            why = "not all leases were read"
         verdict = f"{why}: use --watch to see whether rounds still come"
     shown = [f"{text}." if text == ALL_LEFT else f"PROBLEM  {text}." for text in found]
     return "\n".join(lines + (shown or [verdict]))

@@ -373,9 +373,9 @@ def _only_saved(learner: str, steps: int, of: int) -> str:
 _WHY_DROPPED = {
     "rounds": "rounds closed without it, or it trained on while commits were under way. To lose "
     "none, create the run with DiLoCo(flush_on_close=True, overlap_steps=0, quorum_size=NODES)",
-    "quick": "it made them while commits were under way, or after its last round. Its steps are "
-    "quick compared with a round: lower poll_interval, raise sync_every or carry, or give DiLoCo "
-    "overlap_steps=0 to wait for rounds",
+    "quick": "it made them while commits were under way, or after its last round. Its steps may be "
+    "quick compared with a round, or the nodes' speeds may differ widely: raise sync_every or "
+    "carry, lower poll_interval, or give DiLoCo overlap_steps=0 to wait for rounds",
     "late": "rounds closed without it. To lose none, quorum_size must be the number of nodes, "
     "they must wait at a Barrier before their first step, and none may restart",
     "restart": "commits were made after its state was saved, and replace the steps in that state. "

@@ -21,7 +21,8 @@ RECENT = 24
 LONGEST_GAP = 100
 """An invalid record after more than this many missing ones is a stray object, not the run's end."""
 MOST_BEATS = 64
-"""At most this many beats are read. Learners of the newest round come last, unless it is old."""
+"""At most this many beats are read, those of the newest round's learners last. If that round is
+old, as many are read for its learners as for the others."""
 YOUNG = 500
 """The cosines of a run's first rounds are checked only until the run reaches this round."""
 OLDER = 16
@@ -253,10 +254,12 @@ async def _beats(
 
     active = {part.learner for record in records[-1:] for part in record.participants}
     is_old = any(now - (one.closed_at or now) > SILENT_BEATS * BEAT_SECONDS for one in records[-1:])
-    ordered = sorted(leases, key=lambda who: (who in active) != is_old)
-    await asyncio.gather(*map(read, ordered[:MOST_BEATS]))
+    others, recent = sorted(leases.keys() - active), sorted(leases.keys() & active)
+    wanted = others[:MOST_BEATS] + recent[:MOST_BEATS] if is_old else (others + recent)[:MOST_BEATS]
+    await asyncio.gather(*map(read, wanted))
     if is_old:  # an old round is no sign of life, and an unread beat no sign of death
-        leases |= {who: _Lease(leases[who].beats, every=math.inf) for who in ordered[MOST_BEATS:]}
+        unread = leases.keys() - wanted
+        leases |= {who: _Lease(leases[who].beats, every=math.inf) for who in unread}
     return leases
 
 

@@ -3,12 +3,13 @@
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Buffer, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import SnapshotRecord, expect_key
-from gradientmail.mailbox.base import Mailbox
+from gradientmail.exchange.records import MANIFEST_LIMIT, SnapshotRecord, expect_key
+from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.runtime.clock import inline
 
 AT_ONCE = 64
@@ -82,11 +83,18 @@ async def each[K, V](
 
 
 async def all_keys(mailbox: Mailbox) -> Sequence[str]:
-    """All keys, sorted. If some folder is unreadable, only the keys in the run's own folders."""
-    try:
-        return await mailbox.list("")
-    except PermissionError:
-        return sorted([key for prefix in OURS for key in await mailbox.list(prefix)])
+    """All keys, sorted. If the root cannot be listed, only the keys in the run's own folders.
+
+    A folder may be unreadable. And MinIO lists ``a/`` as empty if there is an object ``a``.
+    """
+    with suppress(PermissionError):
+        if keys := await mailbox.list(""):
+            return keys
+    found = set[str]()
+    with suppress(ProtocolError):  # it is too large
+        if await get_at_most(mailbox, layout.MANIFEST, MANIFEST_LIMIT) is not None:
+            found.add(layout.MANIFEST)
+    return sorted(found.union([key for prefix in OURS for key in await mailbox.list(prefix)]))
 
 
 def is_known(key: str) -> bool:

@@ -228,6 +228,23 @@ def tensor_spec(name: str, tensor: Any, kind: Kind = "parameter") -> TensorSpec:
     return TensorSpec(name, dtype, tuple(tensor.shape))
 
 
+def _refuse_offloading(model: Any, trained: dict[str, Any]) -> None:
+    """Raise ``ValueError`` if Accelerate's hooks load a trained parameter for each forward pass."""
+    offloaded: set[int] = set()
+    for _, _, module in modules(model):
+        outer = vars(module).get("_hf_hook")
+        for hook in getattr(outer, "hooks", [outer]):
+            if getattr(hook, "offload", None) is True:
+                offloaded |= {id(one) for one in module.parameters(recurse=hook.place_submodules)}
+    for name, parameter in trained.items():
+        if id(parameter) in offloaded or (offloaded and parameter.is_meta):
+            raise ValueError(
+                f"the parameter {name!r} is offloaded by device_map or Accelerate, whose hooks "
+                "would write the old weights over a commit. To train, load the model without "
+                "offloading. To evaluate, load the output of gradientmail export with --like"
+            )
+
+
 def unset_flags(model: Any) -> tuple[str, ...]:
     """The names of the model's "initialized" flags that are still zero.
 
@@ -263,6 +280,7 @@ class TrainedSet:
         ]
         self.parameters = {place.name: p for place, _, _, p, trained in self._places if trained}
         """The trainable parameters by name."""
+        _refuse_offloading(model, self.parameters)
         self._parametrized = {
             prefix + key: module
             for prefix, _, module in modules(model)

@@ -401,6 +401,15 @@ def asks_for_patience(error: BaseException) -> bool:
     return bool(status) and not is_lost
 
 
+def denies_part(error: MailboxRefused) -> bool:
+    """Whether the store has denied a part of an upload that it had agreed to.
+
+    MinIO does so if a policy demands the header for encryption, which parts cannot carry.
+    """
+    is_part = getattr(error.__cause__, "operation_name", "") == "UploadPart"
+    return is_part and code_of(error.__cause__ or error)[0] == "AccessDenied"
+
+
 def quotes_header(error: BaseException) -> bool:
     """Whether a header had a line break. The error then quotes its value, which may be a secret."""
     return type(error).__name__ == "HTTPClientError" and "Invalid header value" in str(error)

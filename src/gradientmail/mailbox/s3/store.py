@@ -13,8 +13,8 @@ import hashlib
 import os
 import re
 import threading
-from collections.abc import Buffer, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Buffer, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import batched
@@ -41,6 +41,7 @@ from gradientmail.mailbox.s3.client import (
     check_parameters,
     require_boto3,
 )
+from gradientmail.mailbox.s3.errors import denies_part
 from gradientmail.mailbox.s3.parts import MAX_WHOLE_BYTES, WHOLE_BYTES, Body, named_hash
 from gradientmail.mailbox.s3.probe import broken_condition, tidy
 from gradientmail.mailbox.s3.requests import COMPLETION_PAUSES_SECONDS, Damaged, Requests
@@ -183,22 +184,20 @@ class S3Mailbox:
         name, here = self._name(key), self._here()
         if not here.proved:
             await here.lanes.run(self._prove, here)
-        abandoned = threading.Event()
-        try:
-            with flat(data) as view:
-                if view.nbytes < POOLED_BYTES:
-                    return await here.lanes.run(here.put, name, bytes(view))
-                digest = named_hash(key)
-                if view.nbytes > (WHOLE_BYTES if digest else MAX_WHOLE_BYTES):
-                    condition = here.conditions and digest is None
-                    return await send(
-                        here.lanes, here.requests, name, view, abandoned, condition=condition
-                    )
-                return await here.lanes.run(
-                    here.put_view, name, view[:], digest, abandoned, bulk=True
-                )
-        finally:
-            abandoned.set()
+        with flat(data) as view:
+            if view.nbytes < POOLED_BYTES:
+                return await here.lanes.run(here.put, name, bytes(view))
+            digest = named_hash(key)
+            if view.nbytes <= (WHOLE_BYTES if digest and here.takes_parts else MAX_WHOLE_BYTES):
+                return await here.send_whole(name, view, digest)
+            try:
+                return await here.send_parts(name, view, digest)
+            except MailboxRefused as error:
+                if view.nbytes > MAX_WHOLE_BYTES or not denies_part(error):
+                    raise
+            made = await here.send_whole(name, view, digest)
+            here.takes_parts = False
+            return made
 
     async def get(self, key: str, /) -> Buffer | None:
         """The object, read-only. A large object's buffer is reused after its last view is gone."""
@@ -370,6 +369,8 @@ class _Process:
     """Whether ``conditions`` is known."""
     conditions: bool = True
     """Whether the store honours ``If-None-Match``."""
+    takes_parts: bool = True
+    """False once the store has denied a payload's parts, and has accepted it whole."""
     batches: bool = True
     """False once the store has rejected a batch deletion as unsupported."""
 
@@ -383,6 +384,17 @@ class _Process:
             if self.requests.lost_race(name, error):
                 return False
             raise
+
+    async def send_whole(self, name: str, view: memoryview, digest: str | None) -> bool:
+        """Create an object with one request."""
+        with _abandoning() as abandoned:
+            return await self.lanes.run(self.put_view, name, view[:], digest, abandoned, bulk=True)
+
+    async def send_parts(self, name: str, view: memoryview, digest: str | None) -> bool:
+        """Create an object in parts."""
+        condition = self.conditions and digest is None
+        with _abandoning() as abandoned:
+            return await send(self.lanes, self.requests, name, view, abandoned, condition=condition)
 
     def put_view(
         self, name: str, view: memoryview, digest: str | None, abandoned: threading.Event
@@ -404,6 +416,16 @@ class _Process:
             return self.put(name, body)
         finally:
             body.release()
+
+
+@contextmanager
+def _abandoning() -> Generator[threading.Event]:
+    """An event that is set when the block ends, so that no request reads the buffer after that."""
+    abandoned = threading.Event()
+    try:
+        yield abandoned
+    finally:
+        abandoned.set()
 
 
 def _checked_bucket(bucket: str) -> str:
