@@ -295,3 +295,17 @@ def test_an_offloaded_parameter_is_refused_unless_it_is_frozen(allocated) -> Non
         BACKEND.bind(model)
     model[1].requires_grad_(False)
     assert len(BACKEND.bind(model).schema) == 2
+
+
+def test_a_forward_pass_may_replace_frozen_parameters_that_are_offloaded() -> None:
+    hooks = pytest.importorskip("accelerate.hooks")
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).requires_grad_(False))
+    hooks.add_hook_to_module(model[1], hooks.AlignDevicesHook("cpu", offload=True))
+    parameters, before = BACKEND.bind(model), model[1].weight
+    for _ in range(2):
+        model(torch.ones(2))
+        parameters.check()
+    assert model[1].weight is not before
+    model[1].requires_grad_(True)
+    with pytest.raises(ValueError, match=r"'1\.weight'"):
+        parameters.check()

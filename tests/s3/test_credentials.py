@@ -92,6 +92,7 @@ def test_any_denial_looks_for_new_keys(code, monkeypatch):
         (answer(403, "InvalidTokenId"), "unset AWS_SESSION_TOKEN"),
         (answer(403, "AccessDenied", "Forbidden: Invalid signature"), "secret key is not"),
         (answer(403, "AccessDenied", "Forbidden: No such key: GK1"), "not know this access key"),
+        (answer(400, "AccessDenied", "headers which were not signed"), "a proxy adds or removes"),
         (answer(400, "InvalidToken"), "unset AWS_SESSION_TOKEN"),
         (ProfileNotFound(profile="typo"), "unset AWS_PROFILE"),
         (answer(501, "NotImplemented", "but KMS is not configured"), "ServerSideEncryption"),

@@ -228,21 +228,25 @@ def tensor_spec(name: str, tensor: Any, kind: Kind = "parameter") -> TensorSpec:
     return TensorSpec(name, dtype, tuple(tensor.shape))
 
 
-def _refuse_offloading(model: Any, trained: dict[str, Any]) -> None:
-    """Raise ``ValueError`` if Accelerate's hooks load a trained parameter for each forward pass."""
+def _offloaded(model: Any) -> set[int]:
+    """The ids of the parameters that Accelerate's hooks replace in each forward pass.
+
+    Raises ``ValueError`` if one of them is trained.
+    """
     offloaded: set[int] = set()
     for _, _, module in modules(model):
         outer = vars(module).get("_hf_hook")
         for hook in getattr(outer, "hooks", [outer]):
             if getattr(hook, "offload", None) is True:
                 offloaded |= {id(one) for one in module.parameters(recurse=hook.place_submodules)}
-    for name, parameter in trained.items():
-        if id(parameter) in offloaded or (offloaded and parameter.is_meta):
+    for place in places(model, "parameter") if offloaded else ():
+        if place.tensor.requires_grad and (id(place.tensor) in offloaded or place.tensor.is_meta):
             raise ValueError(
-                f"the parameter {name!r} is offloaded by device_map or Accelerate, whose hooks "
-                "would write the old weights over a commit. To train, load the model without "
-                "offloading. To evaluate, load the output of gradientmail export with --like"
+                f"the parameter {place.name!r} is offloaded by device_map or Accelerate, whose "
+                "hooks would write the old weights over a commit. To train, offload only frozen "
+                "modules. To evaluate, load the output of gradientmail export with --like"
             )
+    return offloaded
 
 
 def unset_flags(model: Any) -> tuple[str, ...]:
@@ -274,13 +278,14 @@ class TrainedSet:
         """Record the model's current parameters, and the places of the exchanged ``buffers``."""
         self._model = model
         self._buffers = {place.name: place for place in buffers}
+        offloaded = _offloaded(model)
         self._places = [
             (place, place.table, place.key, place.tensor, bool(place.tensor.requires_grad))
             for place in places(model, "parameter")
+            if id(place.tensor) not in offloaded
         ]
         self.parameters = {place.name: p for place, _, _, p, trained in self._places if trained}
         """The trainable parameters by name."""
-        _refuse_offloading(model, self.parameters)
         self._parametrized = {
             prefix + key: module
             for prefix, _, module in modules(model)

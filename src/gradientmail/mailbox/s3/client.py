@@ -169,6 +169,8 @@ def make_client(
         ),
     )
     _register_hooks(client.meta.events, checksums)
+    with suppress(AttributeError):  # botocore has no public way to choose its connections
+        client._endpoint.http_session._pool_classes_by_scheme["https"] = _tls_pool()  # noqa: SLF001
     # ``get_credentials`` would search again if there are none, which can take seconds.
     if isinstance(credentials := getattr(session, "_credentials", None), RefreshableCredentials):
         _credentials[client] = credentials, stamp
@@ -190,6 +192,31 @@ def _register_hooks(events: Any, checksums: Checksums) -> None:
     events.register("response-received.s3", keep_words)
     if checksums == "when_required":
         events.register_last("before-call.s3.DeleteObjects", _sum_by_md5)
+
+
+@cache
+def _tls_pool() -> type[Any]:
+    """A pool of TLS connections that read the answer even if the store has not read the body.
+
+    MinIO closes the connection as soon as it has refused an upload. urllib3 reads such an answer
+    after a ``BrokenPipeError``, but TLS raises another error.
+    """
+    from ssl import SSLEOFError, SSLZeroReturnError
+
+    from botocore.awsrequest import AWSHTTPSConnection, AWSHTTPSConnectionPool
+
+    class TLSConnection(AWSHTTPSConnection):
+        def request(self, *arguments: Any, **options: Any) -> Any:
+            """Send a request."""
+            try:
+                return super().request(*arguments, **options)
+            except (SSLEOFError, SSLZeroReturnError) as error:
+                raise BrokenPipeError from error
+
+    class TLSPool(AWSHTTPSConnectionPool):
+        ConnectionCls = TLSConnection
+
+    return TLSPool
 
 
 @cache

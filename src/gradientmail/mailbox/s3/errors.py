@@ -238,6 +238,7 @@ ADVICE_BY_WORDS = {
     "or renew it",
     "Forbidden: Invalid signature": ADVICE["SignatureDoesNotMatch"],  # Garage's words
     "Forbidden: No such key": ADVICE["InvalidAccessKeyId"],
+    "which were not signed": "a proxy adds or removes headers: bypass it, or turn off its cache",
     "x-amz-acl": "the store takes no such ACL: remove the parameter ACL",
     "BlockPublicAcls": "the bucket blocks public ACLs: remove the parameter ACL",
     "x-amz-request-payer": "the store has no requester-pays: remove the parameter RequestPayer",
