@@ -309,3 +309,12 @@ def test_a_forward_pass_may_replace_frozen_parameters_that_are_offloaded() -> No
     model[1].requires_grad_(True)
     with pytest.raises(ValueError, match=r"'1\.weight'"):
         parameters.check()
+
+
+def test_an_offloaded_buffer_is_not_averaged() -> None:
+    hooks = pytest.importorskip("accelerate.hooks")
+    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2, affine=False))
+    hook = hooks.AlignDevicesHook("cpu", offload=True, offload_buffers=True)
+    hooks.add_hook_to_module(model[1], hook)
+    with pytest.raises(ValueError, match=r"'1\.running_mean' is offloaded"):
+        BACKEND.bind_with_buffers(model.to_empty(device="cpu"))

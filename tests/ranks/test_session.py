@@ -338,6 +338,8 @@ def replicated_in_place_or_no_longer(folder):
     cycle.append(cycle)
     del cycle
     gm.Session(model, folder, **QUICK).close()
+    mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("nodes", "dp"))
+    gm.Session(replicate(net(), device_mesh=mesh["dp"]), folder, **QUICK).close()
     before = len(logged)
     gm.Session(replicate(net()), folder, **QUICK).close()
     return before, [record.getMessage() for record in logged]

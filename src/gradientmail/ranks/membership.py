@@ -105,9 +105,15 @@ def suggest_group(model: Any) -> None:
 
 def _replicas(model: Any, dist: Any, nn: Any) -> int:
     """The number of ranks over which a DDP wrapper or ``replicate`` keeps the model equal."""
-    marker = getattr(sys.modules.get("torch.distributed._composable.replicate"), "DDP", ())
-    if any(isinstance(one, marker) for one in model.modules()):
-        return dist.get_world_size()
+    composable: Any = sys.modules.get("torch.distributed._composable.replicate")
+    for one in model.modules() if composable is not None else ():
+        # ``replicate`` makes its wrapper in the first forward pass, from the arguments kept here.
+        if isinstance(one, getattr(composable, "DDP", ())):
+            state = composable.replicate.state(one)
+            if not getattr(state, "has_initialized", True):
+                given = getattr(state, "_init_kwargs", {})
+                group = given.get("device_mesh") or given.get("process_group") or dist.group.WORLD
+                return group.size()
     # The model may lie inside the wrapper, and has no reference to it.
     own, kind = set(map(id, model.parameters())), nn.parallel.DistributedDataParallel
     wrappers = (one for one in (*model.modules(), *gc.get_objects()) if issubclass(type(one), kind))

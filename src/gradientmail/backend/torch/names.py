@@ -228,23 +228,26 @@ def tensor_spec(name: str, tensor: Any, kind: Kind = "parameter") -> TensorSpec:
     return TensorSpec(name, dtype, tuple(tensor.shape))
 
 
-def _offloaded(model: Any) -> set[int]:
-    """The ids of the parameters that Accelerate's hooks replace in each forward pass.
+def _offloaded(model: Any, buffers: Sequence[Place]) -> set[int]:
+    """The ids of the tensors that Accelerate's hooks replace in each forward pass.
 
-    Raises ``ValueError`` if one of them is trained.
+    Raises ``ValueError`` if one of them is trained, or is among the exchanged ``buffers``.
     """
     offloaded: set[int] = set()
     for _, _, module in modules(model):
         outer = vars(module).get("_hf_hook")
         for hook in getattr(outer, "hooks", [outer]):
             if getattr(hook, "offload", None) is True:
-                offloaded |= {id(one) for one in module.parameters(recurse=hook.place_submodules)}
-    for place in places(model, "parameter") if offloaded else ():
-        if place.tensor.requires_grad and (id(place.tensor) in offloaded or place.tensor.is_meta):
+                offloaded.update(map(id, module.parameters(recurse=hook.place_submodules)))
+                if hook.offload_buffers:
+                    offloaded.update(map(id, module.buffers(recurse=hook.place_submodules)))
+    trained = (place for place in places(model, "parameter") if place.tensor.requires_grad)
+    for place in chain(trained, buffers) if offloaded else ():
+        if id(place.tensor) in offloaded or place.tensor.is_meta:
             raise ValueError(
-                f"the parameter {place.name!r} is offloaded by device_map or Accelerate, whose "
-                "hooks would write the old weights over a commit. To train, offload only frozen "
-                "modules. To evaluate, load the output of gradientmail export with --like"
+                f"{place.name!r} is offloaded by device_map or Accelerate, whose hooks would write "
+                "the old values over a commit. To train, offload only frozen parameters. To "
+                "evaluate, load the output of gradientmail export with --like"
             )
     return offloaded
 
@@ -278,7 +281,7 @@ class TrainedSet:
         """Record the model's current parameters, and the places of the exchanged ``buffers``."""
         self._model = model
         self._buffers = {place.name: place for place in buffers}
-        offloaded = _offloaded(model)
+        offloaded = _offloaded(model, buffers)
         self._places = [
             (place, place.table, place.key, place.tensor, bool(place.tensor.requires_grad))
             for place in places(model, "parameter")
