@@ -1,4 +1,4 @@
-"""A store may refuse an upload, and close the connection without reading the body."""
+"""Over TLS, the refusals of a store or a proxy come as errors of the connection."""
 
 import asyncio
 import shutil
@@ -27,6 +27,9 @@ class Refusing(BaseHTTPRequestHandler):
             self.send_header("Content-Length", str(len(REFUSAL)))
             self.end_headers()
             self.wfile.write(REFUSAL)
+
+    def do_CONNECT(self):
+        self.send_error(self.server.status)
 
     def log_message(self, *_):
         pass
@@ -63,3 +66,24 @@ def test_an_early_answer_is_read(server, answers, error, words):
     box._here().proved = True
     with pytest.raises(error, match=words):
         asyncio.run(box.put_if_absent("key", bytes(30 * 2**20)))
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "words"),
+    [
+        (403, MailboxRefused, "the proxy answered 403.*NO_PROXY"),
+        (407, MailboxRefused, "the proxy answered 407.*NO_PROXY"),
+        (503, MailboxUnavailable, "the proxy answered 503"),
+    ],
+)
+def test_a_proxy_that_opens_no_tunnel(status, error, words, monkeypatch):
+    with HTTPServer(("127.0.0.1", 0), Refusing) as proxy:
+        proxy.status = status
+        for name in ("no_proxy", "NO_PROXY"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setenv("https_proxy", f"http://me:secret@127.0.0.1:{proxy.server_port}")
+        threading.Thread(target=proxy.handle_request, daemon=True).start()
+        box = S3Mailbox("tests", "p", endpoint_url="https://127.0.0.1:9", region="us-east-1")
+        with pytest.raises(error, match=words) as caught:
+            asyncio.run(box.get("key"))
+    assert "secret" not in str(caught.value)

@@ -365,6 +365,8 @@ def meaning_of(error: BaseException) -> Meaning | None:
         return Meaning.BARE_404
     if status in (401, 403, 407) and code in ("", str(status)) and is_for_people(_headers(error)):
         return Meaning.BLOCKED
+    if _tunnel_status(error) in (401, 403, 407):
+        return Meaning.BLOCKED
     if code or status:
         otherwise = Meaning.UNAVAILABLE if status >= 500 else Meaning.REFUSED
         return CODES.get(code) or STATUSES.get(status, otherwise)
@@ -377,6 +379,15 @@ def meaning_of(error: BaseException) -> Meaning | None:
     if quotes_header(error) or ("BotoCoreError" not in names and _is_from_credentials(error)):
         return Meaning.EXPIRED
     return next((CLASSES[name] for name in names if name in CLASSES), None)
+
+
+def _tunnel_status(error: BaseException) -> int:
+    """The status with which a proxy has answered the request for a TLS tunnel; 0 for none."""
+    if type(error).__name__ != "ProxyConnectionError":
+        return 0
+    cause = getattr(error, "kwargs", {}).get("error")  # botocore's message leaves it out
+    found = re.search(r"Tunnel connection failed: (\d{3})", str(cause))
+    return int(found[1]) if found else 0
 
 
 def is_unclear_404(error: BaseException) -> bool:
@@ -450,6 +461,8 @@ def _said(error: BaseException) -> str:
         return "the access key, the session token or a parameter contains a line break"
     if type(error).__name__ == "WebPage":
         return "the answer is a web page"
+    if status := _tunnel_status(error):
+        return f"the proxy answered {status} to the request for a connection to the store"
     code, status = code_of(error)
     is_blocked = meaning_of(error) is Meaning.BLOCKED
     if is_blocked and says_html(_headers(error)):
@@ -486,8 +499,8 @@ def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
         case Meaning.WEB_PAGE:
             return WEB_PAGE_ADVICE
         case Meaning.BLOCKED:
-            is_page = says_html(_headers(error))
-            return BLOCKED_ADVICE + ("" if is_page else ". But the text may also be the store's")
+            is_sure = says_html(_headers(error)) or _tunnel_status(error)
+            return BLOCKED_ADVICE + ("" if is_sure else ". But the text may also be the store's")
         case _:
             return ""
 
