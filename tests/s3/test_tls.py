@@ -87,3 +87,29 @@ def test_a_proxy_that_opens_no_tunnel(status, error, words, monkeypatch):
         with pytest.raises(error, match=words) as caught:
             asyncio.run(box.get("key"))
     assert "secret" not in str(caught.value)
+
+
+def test_a_certificate_for_another_name_is_refused(server, monkeypatch):
+    monkeypatch.setenv("no_proxy", "localhost")
+    endpoint = f"https://localhost:{server.server_port}"
+    box = S3Mailbox("tests", "p", endpoint_url=endpoint, region="us-east-1")
+    with pytest.raises(MailboxRefused, match="certificate is for another host name"):
+        asyncio.run(box.get("key"))
+
+
+@pytest.mark.parametrize(
+    ("alert", "words"),
+    [
+        (ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME, "does not serve this host name"),
+        (ssl.ALERT_DESCRIPTION_PROTOCOL_VERSION, "no version of TLS in common"),
+    ],
+)
+def test_a_rejected_handshake_is_refused(server, alert, words):
+    server.socket.context.sni_callback = lambda *_: alert
+    endpoint = f"https://127.0.0.1:{server.server_port}"
+    box = S3Mailbox("tests", "p", endpoint_url=endpoint, region="us-east-1")
+    with pytest.raises(MailboxRefused, match=words):
+        asyncio.run(box.get("key"))
+    box._here().requests._answered = True  # a server that is being reconfigured during a run
+    with pytest.raises(MailboxUnavailable, match=words):
+        asyncio.run(box.get("key"))

@@ -21,7 +21,7 @@ from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.os_errors import translated
 from gradientmail.mailbox.filesystem.placing import check_characters
-from gradientmail.mailbox.s3.errors import KEY_VARIABLE
+from gradientmail.mailbox.s3.advice import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_to_read
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.joining import find_manifest

@@ -12,7 +12,8 @@ from gradientmail.commands.checks import Examination, Fault
 from gradientmail.errors import GradientMailError
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
-from gradientmail.mailbox.s3.errors import PARTS_BILLED, UPLOADS_ADVICE, code_of
+from gradientmail.mailbox.s3.advice import PARTS_BILLED, UPLOADS_ADVICE
+from gradientmail.mailbox.s3.errors import code_of
 from gradientmail.mailbox.s3.store import S3Mailbox
 
 SKEW_SECONDS = 60.0

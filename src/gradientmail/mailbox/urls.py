@@ -23,6 +23,7 @@ from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.s3.addresses import OTHERS, UNUSABLE, mailbox_url
+from gradientmail.mailbox.s3.advice import KEY_VARIABLE
 from gradientmail.mailbox.s3.client import (
     PARAMETERS,
     SECRET_PARAMETERS,
@@ -31,7 +32,6 @@ from gradientmail.mailbox.s3.client import (
     check_endpoint,
     did_you_mean,
 )
-from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.typos import OPTION, OPTION_ADVICE
 from gradientmail.runtime.clock import MonotonicClock

@@ -10,10 +10,10 @@ from datetime import datetime
 from functools import cache
 from pathlib import Path
 from typing import Any, Literal
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 from weakref import WeakKeyDictionary
 
-from gradientmail.errors import MissingExtra
+from gradientmail.errors import MailboxRefused, MissingExtra
 from gradientmail.mailbox.s3.answers import AnswerCheck, drop_error_namespace, keep_words
 
 CONNECT_SECONDS = 15.0
@@ -168,6 +168,7 @@ def make_client(
             user_agent_extra="gradientmail",
         ),
     )
+    _check_proxy(client.meta.endpoint_url)
     _register_hooks(client.meta.events, checksums)
     with suppress(AttributeError):  # botocore has no public way to choose its connections
         client._endpoint.http_session._pool_classes_by_scheme["https"] = _tls_pool()  # noqa: SLF001
@@ -175,6 +176,36 @@ def make_client(
     if isinstance(credentials := getattr(session, "_credentials", None), RefreshableCredentials):
         _credentials[client] = credentials, stamp
     return client
+
+
+def _check_proxy(endpoint: str) -> None:
+    """Raise ``MailboxRefused`` if boto3 cannot use the environment's proxy for ``endpoint``.
+
+    boto3 would report a failed connection, and quote the proxy's password.
+    """
+    from botocore.utils import get_environ_proxies
+
+    scheme = urlsplit(endpoint).scheme
+    proxy = get_environ_proxies(endpoint).get(scheme)
+    if not proxy:
+        return
+    with suppress(ValueError):  # an invalid host or port
+        parts = urlsplit(proxy if "//" in proxy else f"//{proxy}")
+        login = proxy.rpartition("@")[0].split("//", 1)[-1]
+        is_http = not parts.scheme or proxy.startswith(("http:", "https:"))
+        is_plain = unquote(login).isascii() and not re.search("[/?#]", login)
+        if is_http and is_plain and parts.hostname and parts.port != 0:
+            return
+    fault = (
+        "names a SOCKS proxy, which boto3 cannot use: name an HTTP proxy"
+        if proxy.lower().startswith("socks")
+        else "must be like http://host:port or http://user:password@host:port. The password must "
+        "be ASCII, with %23 for #, %2F for / and %3F for ?. Correct it"
+    )
+    raise MailboxRefused(
+        f"the variable {scheme.upper()}_PROXY (or {scheme}_proxy) {fault}, or add the store's host "
+        "to NO_PROXY"
+    )
 
 
 def _register_hooks(events: Any, checksums: Checksums) -> None:

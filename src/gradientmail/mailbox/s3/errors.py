@@ -11,6 +11,24 @@ from traceback import walk_tb
 from typing import Any
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
+from gradientmail.mailbox.s3.advice import (
+    ADVICE,
+    ADVICE_BY_STATUS,
+    ADVICE_BY_WORDS,
+    BARE_404_ADVICE,
+    BLOCKED_ADVICE,
+    CA_ADVICE,
+    CLIENT_CERTIFICATE_ADVICE,
+    CLOCK_ADVICE,
+    EXPIRED_ADVICE,
+    OTHER_ADVICE,
+    PROFILE_ADVICE,
+    REDIRECT_ADVICE,
+    ROLE_ADVICE,
+    TLS_ADVICE,
+    UNSUPPORTED_ADVICE,
+    WEB_PAGE_ADVICE,
+)
 from gradientmail.mailbox.s3.answers import is_for_people, says_html
 
 
@@ -30,6 +48,7 @@ class Meaning(Enum):
     BARE_404 = "a 404 that bears no sign of S3, so it may be a proxy's"
     WEB_PAGE = "a web server answered with a page of its own"
     BLOCKED = "a proxy or a firewall denied the request with a page of its own"
+    NO_TLS = "the certificate or the TLS settings allow no connection"
     UNSUPPORTED = "the store does not know this request, or a header of it"
     REFUSED = "the store will not do it, however often it is asked"
 
@@ -135,211 +154,11 @@ CLASSES = {
 }
 """The meaning of an error class. The most specific class of an error decides."""
 
-ADVICE = {
-    "NoSuchBucket": "there is no bucket of that name there: create it, or check the name, the "
-    "endpoint and the region",
-    "AccessDenied": "these credentials may not do that. A run needs s3:GetObject, s3:PutObject, "
-    "s3:DeleteObject and s3:ListBucket on its prefix; without s3:ListBucket, S3 also says this of "
-    "objects that do not exist. To remove unfinished uploads, it needs s3:AbortMultipartUpload and "
-    "s3:ListBucketMultipartUploads. If the bucket wants more, such as encryption or that the "
-    "requester pays, pass parameters=... or add them to the URL (?RequestPayer=requester). "
-    "Encryption with KMS also needs kms:GenerateDataKey and kms:Decrypt",
-    "AccessControlListNotSupported": "the bucket has ACLs turned off: remove the parameter ACL",
-    "InvalidAccessKeyId": "the store does not know this access key: check which credentials are "
-    "in use, and that they are for this endpoint",
-    **_all(
-        "InvalidToken InvalidTokenId",
-        "no valid credentials, because the session token is not this access key's: unset "
-        "AWS_SESSION_TOKEN if the key is permanent, or else renew both",
-    ),
-    "SignatureDoesNotMatch": "the secret key is not that of the access key, or a proxy changes the "
-    "request: check the endpoint, and that the secret is right and ends in no line break",
-    "AuthorizationHeaderMalformed": "the bucket is in another region: pass region=... as the store "
-    "names it",
-    "PermanentRedirect": "the bucket is elsewhere: pass its region=... or endpoint_url=...",
-    "IllegalLocationConstraintException": "the bucket is in another region: pass region=...",
-    "InvalidRegionName": "the store has no such region: pass region=... as the store names it",
-    "ObjectLockedByBucketPolicy": "a lock rule of the bucket forbids deleting, which a run must "
-    "do: use a prefix without such a rule",
-    "UserProjectMissing": "the requester pays for this bucket, and Google wants to know the "
-    "project, which S3Mailbox cannot send: use a bucket that its owner pays for",
-    "InvalidBucketName": "this store takes no bucket of such a name: check it",
-    "EntityTooLarge": "the store takes no object of this size",
-    "MissingContentLength": "a proxy on the way drops Content-Length: bypass it",
-    **_all(
-        "QuotaExceeded XMinioAdminBucketQuotaExceeded StorageLimitExceeded",
-        "the quota is used up: free space or raise it",
-    ),
-    **_all(
-        "KMS.DisabledException KMS.NotFoundException KMS.KMSInvalidStateException kms:KeyNotFound",
-        "the encryption key cannot be used: enable it in KMS, or pass another SSEKMSKeyId",
-    ),
-    **_all(
-        "KMS.AccessDeniedException KMS.InvalidKeyUsageException",
-        "the key must be a symmetric one, on which these credentials have kms:GenerateDataKey and "
-        "kms:Decrypt",
-    ),
-    **_all(
-        "AccountProblem AllAccessDisabled NotSignedUp NotEntitled UserSuspended",
-        "the account or the bucket is disabled: ask the store's provider",
-    ),
-    "InvalidStorageClass": "the store has no such class: pass another StorageClass, or none",
-    "InvalidObjectState": "the object is archived: restore it, and exempt the run from archiving. "
-    "Pass no StorageClass that archives, such as GLACIER",
-    "XMinioInvalidObjectName": "the store takes no such name: use a plainer prefix, with parts of "
-    "255 bytes at most",
-    "KeyTooLongError": "the store takes no key of this length: use a shorter prefix",
-}
-"""Advice on a code that means ``REFUSED`` or ``EXPIRED``."""
-
-KEY_VARIABLE = "GRADIENTMAIL_SSE_CUSTOMER_KEY"
-"""The environment variable from which the commands take an ``SSECustomerKey``."""
-NO_CHECKSUMS = 'request_checksums="when_required" (in a URL: checksums=when_required)'
-
-CLIENT_CERTIFICATE_ADVICE = (
-    "the server wants a client certificate, and S3Mailbox sends none: use an endpoint that needs "
-    "none, or a local proxy that adds it (such as stunnel)"
-)
-
-ADVICE_BY_WORDS = {
-    "Object Lock": "the bucket has Object Lock, which wants a checksum with each write. If you "
-    f"pass {NO_CHECKSUMS}, remove that; otherwise use a bucket without Object Lock",
-    "blocked upload requests that specify Server Side Encryption with Customer": "the bucket "
-    f"blocks customer keys (SSE-C): unset {KEY_VARIABLE} and pass no SSECustomerKey, or have the "
-    "bucket's owner allow SSE-C in its encryption settings",
-    "over a secure connection": "the store takes a customer key only over TLS: use an endpoint "
-    "with https://",
-    "encryption parameters are not applicable": "the run is not encrypted with a customer key: "
-    f"unset {KEY_VARIABLE}, and pass no SSECustomerKey",
-    **dict.fromkeys(
-        (
-            "Customer provided keys",
-            "customer key",
-            "stored using a form of Server Side Encryption",
-            "encryption parameters did not match",
-            "MD5 hash of the key",
-        ),
-        "the customer key is missing, or is not the one that the run is encrypted with: pass "
-        "SSECustomerKey in S3Mailbox's parameters, or for a command put its base64 text into "
-        f"{KEY_VARIABLE}",
-    ),
-    "made to API port": "this is the port of the store's web console: put the port of its S3 API "
-    "into the endpoint (MinIO's default is 9000)",
-    **dict.fromkeys(
-        ("virtual hosted", "virtual-hosted", "PathStyleDomain", "SecondLevelDomain"),
-        'the store wants the bucket in the host\'s name: pass addressing="virtual" (in a URL: '
-        "addressing=virtual)",
-    ),
-    **dict.fromkeys(
-        ("HTTP request to an HTTPS server", "sent to HTTPS port", "plain HTTP to an SSL-enabled"),
-        "the server expects TLS: change the endpoint from http:// to https://",
-    ),
-    "X-Amz-Security-Token": "the store does not take this session token: unset AWS_SESSION_TOKEN, "
-    "or renew it",
-    "Forbidden: Invalid signature": ADVICE["SignatureDoesNotMatch"],  # Garage's words
-    "Forbidden: No such key": ADVICE["InvalidAccessKeyId"],
-    "which were not signed": "a proxy adds or removes headers: bypass it, or turn off its cache",
-    "x-amz-acl": "the store takes no such ACL: remove the parameter ACL",
-    "BlockPublicAcls": "the bucket blocks public ACLs: remove the parameter ACL",
-    "x-amz-request-payer": "the store has no requester-pays: remove the parameter RequestPayer",
-    "No required SSL certificate": CLIENT_CERTIFICATE_ADVICE,
-    "explicit deny": "more permissions cannot override that denial: ask the policy's owner. If it "
-    "demands encryption or an ACL, pass them as parameters (ServerSideEncryption=aws:kms)",
-    "no VPC endpoint policy": "the policy of the VPC endpoint must allow this bucket",
-    "WORM protected": ADVICE["ObjectLockedByBucketPolicy"],
-    "quota": ADVICE["QuotaExceeded"],
-    "cap exceeded": "the account has reached a cap on its usage: raise the cap in the provider's "
-    "settings, or wait until it is reset",
-    **dict.fromkeys(
-        ("KMS is not configured", "x-amz-server-side-encryption", "encryption method"),
-        "the parameters ServerSideEncryption and SSEKMSKeyId must match the bucket's encryption",
-    ),
-    **dict.fromkeys(
-        ("access key has length", "non-empty Access Key", "Credential is mal-formed"),
-        "the access key is malformed: check it, and that it is for this endpoint",
-    ),
-}
-"""Advice by a phrase in the store's answer, matched case-insensitively. It overrides ``ADVICE``."""
-
-ADVICE_BY_STATUS = {
-    301: ADVICE["PermanentRedirect"],
-    400: "the store does not accept this request. If it is not AWS S3, pass "
-    f"{NO_CHECKSUMS}; check region and endpoint, too",
-    402: "the store wants a payment: see the account's billing at the store's provider",
-    403: "these credentials may not do that: a run needs to get, put, delete and list objects "
-    "under its prefix",
-    404: "nothing is there: check bucket and endpoint. The endpoint must not end in the bucket",
-    411: ADVICE["MissingContentLength"],
-    413: "the store, or a proxy on the way, takes no object of this size",
-    507: "the store is full: free space there, or move the run",
-}
-"""Advice by status, for codes that are not in ``ADVICE``."""
-
 QUOTED_CHARACTERS = 200
 """If a store's message is long, an error quotes this many characters from each end of it."""
 
 CLOSED = ("ConnectionClosedError", "ResponseStreamingError", "ProtocolError")
 """The errors for a connection that the server closes, as a TLS port does after a plain request."""
-
-OTHER_ADVICE = "check the arguments of S3Mailbox, and boto3's configuration on this machine"
-UNSUPPORTED_ADVICE = (
-    f"the store does not support this request: pass {NO_CHECKSUMS} if it is not "
-    "AWS S3; if that does not help, use another store or a newer version of it"
-)
-EXPIRED_ADVICE = (
-    "no valid credentials: put them, or renew them, where boto3 looks for them (environment, "
-    "~/.aws, credential_process, instance role; for single sign-on: aws sso login). If "
-    "AWS_ACCESS_KEY_ID is set, boto3 reads no file: start the process again with new keys"
-)
-PROFILE_ADVICE = (
-    "no valid credentials, because ~/.aws has no such profile: add it there, or correct or unset "
-    "AWS_PROFILE"
-)
-ROLE_ADVICE = (
-    "no valid credentials, because the service that issues them has refused: check the role's ARN "
-    "and trust policy, and the identity token, login or source credentials"
-)
-CLOCK_ADVICE = "this machine's clock is wrong: set it (the store's says {time})"
-REDIRECT_ADVICE = (
-    "it redirects to {target!r}, and signed requests cannot follow. If the store is there, pass "
-    "that scheme and host as the endpoint; if it is a sign-in page, use an address that bypasses it"
-)
-BARE_404_ADVICE = (
-    "the answer has no error code of S3, so it may be a proxy's or a web server's: check the "
-    "endpoint and the bucket's name, and that the store behind it is up"
-)
-WEB_PAGE_ADVICE = (
-    "a web server answered, not S3. Check that the endpoint's host and port are those of the S3 "
-    "API, not of a console or a sign-in page, and that the store behind any proxy is up"
-)
-BLOCKED_ADVICE = (
-    "a proxy or a firewall has probably blocked the request before it reached the store. Check the "
-    "endpoint and the variables HTTPS_PROXY and NO_PROXY, or have the proxy let these requests pass"
-)
-PARTS_BILLED = "its parts are billed until a lifecycle rule removes them"
-UPLOADS_ADVICE = (
-    "allow s3:AbortMultipartUpload and s3:ListBucketMultipartUploads, or add a lifecycle rule with "
-    "AbortIncompleteMultipartUpload (docs/mailboxes.md has the command)"
-)
-CA_ADVICE = (
-    "the file of trusted certificates cannot be read: check AWS_CA_BUNDLE, REQUESTS_CA_BUNDLE and "
-    "ca_bundle in ~/.aws/config"
-)
-TLS_ADVICE = {
-    "CERTIFICATE_VERIFY_FAILED": (
-        "the server's certificate is not trusted here: check the endpoint, or name the authority's "
-        "file in AWS_CA_BUNDLE"
-    ),
-    "WRONG_VERSION_NUMBER": (
-        "the server answers without TLS: change the endpoint from https:// to http://"
-    ),
-    "ALERT_CERTIFICATE_REQUIRED": CLIENT_CERTIFICATE_ADVICE,
-    **dict.fromkeys(
-        ("No such file or directory", "Is a directory", "[Errno 13]", "[X509"),
-        CA_ADVICE,
-    ),
-}
-"""Advice on permanent TLS errors, by OpenSSL's or the system's words for them."""
 
 
 def code_of(error: BaseException) -> tuple[str, int]:
@@ -375,7 +194,7 @@ def meaning_of(error: BaseException) -> Meaning | None:
         return Meaning.UNAVAILABLE
     names = [kind.__name__ for kind in type(error).__mro__]
     if "SSLError" in names and _by_phrase(TLS_ADVICE, error):
-        return Meaning.REFUSED
+        return Meaning.NO_TLS
     if quotes_header(error) or ("BotoCoreError" not in names and _is_from_credentials(error)):
         return Meaning.EXPIRED
     return next((CLASSES[name] for name in names if name in CLASSES), None)
@@ -413,6 +232,17 @@ def asks_for_patience(error: BaseException) -> bool:
     return bool(status) and not is_lost
 
 
+def may_hide_answer(error: MailboxUnavailable) -> bool:
+    """Whether a proxy may have lost the store's answer to an upload.
+
+    MinIO refuses an upload before its end, and resets the connection. A proxy then fails to pass on
+    the rest, and answers 502 or closes its own connection.
+    """
+    cause = error.__cause__ or error
+    is_cut = type(cause).__name__ in (*CLOSED, "ProxyConnectionError", "SSLError")
+    return is_cut or code_of(cause)[1] == 502
+
+
 def denies_part(error: MailboxRefused) -> bool:
     """Whether the store has denied a part of an upload that it had agreed to.
 
@@ -437,9 +267,9 @@ def translate(error: Exception, doing: str, *, answered: bool) -> Exception:
     """Return the error to raise instead of ``error``. ``doing`` describes the failed call.
 
     ``answered`` says whether the store has accepted a request of this process before. If so,
-    expired credentials, a wrong clock and a proxy's own answers are retried, since somebody may fix
-    them during the run. If not, they are refused at once. An error that ``meaning_of`` does not
-    know is returned as is.
+    expired credentials, a wrong clock, a bad certificate and a proxy's own answers are retried,
+    since somebody may fix them during the run. If not, they are refused at once. An error that
+    ``meaning_of`` does not know is returned as is.
     """
     meaning = meaning_of(error)
     if meaning is None:
@@ -494,6 +324,8 @@ def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
         case Meaning.REDIRECTED:  # strip credentials, query and fragment: they may be secret
             target = re.sub(r"(?<=//)[^/]*@|[?#;].*", "", _header(error, "location"))
             return REDIRECT_ADVICE.format(target=target[:200])
+        case Meaning.NO_TLS:
+            return _by_phrase(TLS_ADVICE, error)
         case Meaning.BARE_404:
             return BARE_404_ADVICE
         case Meaning.WEB_PAGE:

@@ -9,7 +9,8 @@ from functools import partial
 from typing import Any
 
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
-from gradientmail.mailbox.s3.errors import NO_CHECKSUMS, code_of
+from gradientmail.mailbox.s3.advice import NO_CHECKSUMS
+from gradientmail.mailbox.s3.errors import code_of
 from gradientmail.mailbox.s3.requests import Requests
 
 OLD = timedelta(days=1)

@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import Abandoned
+from gradientmail.mailbox.s3.advice import KEY_VARIABLE, PARTS_BILLED, UPLOADS_ADVICE
 from gradientmail.mailbox.s3.answers import Content, content_of
 from gradientmail.mailbox.s3.client import (
     KEY_BYTES,
@@ -26,9 +27,6 @@ from gradientmail.mailbox.s3.client import (
 )
 from gradientmail.mailbox.s3.errors import (
     CODES,
-    KEY_VARIABLE,
-    PARTS_BILLED,
-    UPLOADS_ADVICE,
     Meaning,
     asks_for_patience,
     code_of,

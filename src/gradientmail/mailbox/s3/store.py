@@ -34,6 +34,7 @@ from gradientmail.mailbox.base import (
     size_limit,
 )
 from gradientmail.mailbox.download import current_download
+from gradientmail.mailbox.s3.advice import LOST_ANSWER_ADVICE
 from gradientmail.mailbox.s3.client import (
     Addressing,
     Checksums,
@@ -41,7 +42,7 @@ from gradientmail.mailbox.s3.client import (
     check_parameters,
     require_boto3,
 )
-from gradientmail.mailbox.s3.errors import denies_part
+from gradientmail.mailbox.s3.errors import denies_part, may_hide_answer
 from gradientmail.mailbox.s3.parts import MAX_WHOLE_BYTES, WHOLE_BYTES, Body, named_hash
 from gradientmail.mailbox.s3.probe import broken_condition, tidy
 from gradientmail.mailbox.s3.requests import COMPLETION_PAUSES_SECONDS, Damaged, Requests
@@ -414,8 +415,23 @@ class _Process:
                     raise
             body.sha256 = actual  # the key only looks like a payload's
             return self.put(name, body)
+        except MailboxUnavailable as error:
+            if digest is None or abandoned.is_set() or not may_hide_answer(error):
+                raise
+            self._confirm_payload(name, error)
+            return False
         finally:
             body.release()
+
+    def _confirm_payload(self, name: str, error: MailboxUnavailable) -> None:
+        """After ``error`` has cut off a payload's upload, raise unless the payload exists."""
+        try:
+            if self.requests.exists(name):
+                return
+            advice = f"; {LOST_ANSWER_ADVICE}"
+        except MailboxUnavailable:
+            advice = ""
+        raise MailboxUnavailable(f"{error}{advice}") from error.__cause__
 
 
 @contextmanager
