@@ -57,6 +57,11 @@ class MlxBackend(HostArithmetic):
         """
         if not isinstance(model, nn.Module):
             raise TypeError(f"a model is an mlx.nn.Module, not a {type(model).__qualname__}")
+        if not hasattr(type(model), "__getitem__"):  # a transformation only forwards attributes
+            raise TypeError(
+                "the model is a function made by mx.compile, mx.vmap or the like. Pass the module "
+                "itself, and compile the training step (docs/frameworks.md)"
+            )
         return MlxParameters(model)
 
 
@@ -92,6 +97,7 @@ class MlxParameters(GrowingParameters):
             )
         self.schema: Schema = tuple(self._specs[name] for name in sorted(self._specs))
         self._frozen = {_name(path) for path, _ in self._once(model.parameters())} - {*self._paths}
+        self._scalars = self._transient_scalars()
 
     def bind_as_before(self) -> bool:
         """Exchange unfrozen statistics, as version 0.1.0 does; return whether there are any."""
@@ -128,8 +134,7 @@ class MlxParameters(GrowingParameters):
         known = self._paths.keys() | set(self.local_buffers)
         found: dict[str, str] = {}
         for name, x in named.items():
-            may_count = mx.issubdtype(x.dtype, mx.integer) or TRANSIENT.search(name.split(".")[-1])
-            if name not in known and (x.ndim or not may_count):
+            if name not in known and not _may_count(name, x):
                 key = name + VALUES if x.dtype == mx.complex64 else name
                 # An array cannot be evaluated if it leaked from `mx.compile` or another thread.
                 with suppress(Exception):
@@ -137,8 +142,26 @@ class MlxParameters(GrowingParameters):
         return found
 
     def saved_locally(self) -> Mapping[str, bool]:
-        """The arrays that were frozen at binding. ``check`` reports those that get unfrozen."""
-        return dict.fromkeys(self._frozen, False)
+        """The arrays that were frozen at binding. ``check`` reports those that get unfrozen.
+
+        A scalar without a fingerprint is left out until it is a float with a new value.
+        """
+        changed = {
+            name
+            for name, value in self._transient_scalars().items()
+            if isinstance(value, float)
+            and repr(value) != repr(float(self._scalars.get(name, value)))
+        }
+        return dict.fromkeys((self._frozen - self._scalars.keys()) | changed, False)
+
+    def _transient_scalars(self) -> dict[str, Any]:
+        """The values of the frozen real scalars that have no fingerprint."""
+        found: dict[str, Any] = {}
+        for path, x in self._once(self._model.parameters()):
+            if (name := _name(path)) in self._frozen and _may_count(name, x):
+                with suppress(Exception):  # as in ``fingerprints``
+                    found[name] = x.item().real
+        return found
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Keep references to the current parameters; the returned function copies them.
@@ -246,6 +269,12 @@ def _arrays(tree: Any, path: Path) -> Iterator[tuple[Path, Any]]:
 
 def _name(path: Path) -> str:
     return ".".join(map(str, path))
+
+
+def _may_count(name: str, array: Any) -> bool:
+    """Whether the array is a scalar that training probably changes."""
+    is_integer = mx.issubdtype(array.dtype, mx.integer)
+    return not array.ndim and (is_integer or bool(TRANSIENT.search(name.rpartition(".")[2])))
 
 
 def _unregistered(

@@ -34,6 +34,11 @@ _ALL_FROZEN = (
     "adapter unless you pass is_trainable=True"
 )
 
+_EMPTY = (
+    "the model has no parameters. Create its layers first (in Lightning: call configure_model), "
+    "and hold them in attributes, a ModuleList or a ModuleDict"
+)
+
 _DTYPES = {
     "F32": torch.float32,
     "F16": torch.float16,
@@ -84,7 +89,7 @@ class TorchBackend(Backend):
         named = [one for one in masks if local(one.tensor).isinf().all()] if averaged else buffers
         trained = TrainedSet(model, exchanged)
         if not trained.parameters:
-            raise ValueError(_ALL_FROZEN)
+            raise ValueError(_ALL_FROZEN if any(places(model, "parameter")) else _EMPTY)
 
         def tensors() -> dict[str, Tensor]:
             there = trained.parameters | {place.name: place.tensor for place in exchanged}

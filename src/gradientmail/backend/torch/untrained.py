@@ -4,6 +4,7 @@ import math
 import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
@@ -11,6 +12,7 @@ from gradientmail.backend.attributes import named_by, overwritten_by
 from gradientmail.backend.fingerprints import (
     INDICES,
     MOST_HELD,
+    SAMPLED,
     TRANSIENT,
     VALUES,
     coordinates,
@@ -27,6 +29,8 @@ type Sample = tuple[tuple[int, ...], dict[int, int], str]
 
 The sampled elements are a dict from flat index to bit pattern.
 """
+
+type Test = Callable[[Tensor], bool]
 
 _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 """Matches the names of buffers that training changes: averages, and spectral norm's vectors."""
@@ -64,16 +68,11 @@ def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
 def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[str, bool]]:
     """Return the ``Parameters.saved_locally`` of a model with these ``exchanged`` buffers.
 
-    An integer scalar beside an exchanged buffer may be the count that belongs to a sum. It has no
-    fingerprint, so it is left out until it changes, and then counts as a new buffer.
+    Some changes show in no fingerprint. Such a buffer is left out until it changes, and then counts
+    as a new buffer.
     """
-    averaged, tables = {one.name for one in exchanged}, {id(one.table) for one in exchanged}
-    counts = {
-        one.name: one.tensor.item()
-        for one in places(model, "buffer")
-        if id(one.table) in tables and one.key != "num_batches_tracked"
-        if not (one.tensor.is_floating_point() or one.tensor.dim() or one.tensor.is_meta)
-    }
+    averaged = {one.name for one in exchanged}
+    unchanged = dict(chain(_watch_integers(model, exchanged), _watch_ties(model, exchanged)))
     frozen = [place for place in places(model, "parameter") if not place.tensor.requires_grad]
     first = {place.name: _shape(place.tensor) for place in places(model, "buffer")}
     holders = list(_compared(model))  # a module keeps its name here if it is wrapped later
@@ -88,10 +87,51 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
             if tensor is not None and prefix + key not in averaged
             if is_scripted(module) or key not in module._non_persistent_buffers_set  # noqa: SLF001
             if not _TABLE.search(key) or _shape(tensor) in _usual(module, first.get(prefix + key))
-            if prefix + key not in counts or tensor.tolist() != counts[prefix + key]
+            if prefix + key not in unchanged or _fails(unchanged[prefix + key], tensor)
         }
 
     return saved
+
+
+def _watch_integers(model: object, exchanged: Sequence[Place]) -> Iterator[tuple[str, Test]]:
+    """For each integer buffer that may be a statistic, its name and a test that it is none so far.
+
+    A scalar beside an exchanged buffer may be the count that belongs to a sum. Any other scalar
+    matters only once it is a float, as after ``x = 0.9 * x + 0.1 * y`` from ``torch.tensor(0)``.
+    """
+    tables = {id(one.table) for one in exchanged}
+
+    def is_unchanged(first: object, may_count: bool, now: Tensor) -> bool:
+        return local(now).tolist() == first or (may_count and not now.is_floating_point())
+
+    for one in places(model, "buffer"):
+        x = one.tensor
+        if x.is_floating_point() or one.key == "num_batches_tracked":
+            continue
+        with suppress(Exception):
+            if not x.dim() or (_STATISTIC.search(one.key) and x.numel() <= SAMPLED):
+                may_count = not x.dim() and id(one.table) not in tables
+                yield one.name, partial(is_unchanged, local(x).tolist(), may_count)
+
+
+def _watch_ties(model: object, exchanged: Sequence[Place]) -> Iterator[tuple[str, Test]]:
+    """For each further name of an exchanged buffer, a test that it still has the same values."""
+    owners = {id(one.tensor): one for one in exchanged}
+
+    def is_tied(owner: Place, now: Tensor) -> bool:
+        return now is owner.tensor or torch.equal(local(now), local(owner.tensor))
+
+    for prefix, module in _compared(model):
+        for key, tensor in module._buffers.items():  # noqa: SLF001
+            if owner := owners.get(id(tensor)):
+                yield prefix + key, partial(is_tied, owner)
+
+
+def _fails(test: Test, tensor: Tensor) -> bool:
+    """Whether ``tensor`` can be read, and fails ``test``."""
+    with suppress(Exception):
+        return not test(tensor)
+    return False
 
 
 def _usual(module: Any, first: tuple[int, ...] | None) -> list[tuple[int, ...]]:

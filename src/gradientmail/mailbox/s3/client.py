@@ -190,17 +190,19 @@ def _check_proxy(endpoint: str) -> None:
     if not proxy:
         return
     with suppress(ValueError):  # an invalid host or port
-        parts = urlsplit(proxy if "//" in proxy else f"//{proxy}")
-        login = proxy.rpartition("@")[0].split("//", 1)[-1]
+        url = proxy if re.match(r"(\w+:)?//", proxy) else f"//{proxy}"
+        parts, (login, _, address) = urlsplit(url), url.partition("//")[2].rpartition("@")
         is_http = not parts.scheme or proxy.startswith(("http:", "https:"))
-        is_plain = unquote(login).isascii() and not re.search("[/?#]", login)
-        if is_http and is_plain and parts.hostname and parts.port != 0:
+        is_plain = unquote(login).isascii() and not re.search(r"[/?#\\]", login)
+        is_whole = bool(parts.hostname) and parts.port != 0 and not re.search(r"\s", address)
+        if is_http and is_plain and is_whole:
             return
     fault = (
         "names a SOCKS proxy, which boto3 cannot use: name an HTTP proxy"
         if proxy.lower().startswith("socks")
-        else "must be like http://host:port or http://user:password@host:port. The password must "
-        "be ASCII, with %23 for #, %2F for / and %3F for ?. Correct it"
+        else "must be like http://host:port or http://user:password@host:port, with no space or "
+        "line break at its end. User and password must be ASCII, with %23 for #, %2F for /, %3F "
+        "for ? and %5C for a backslash. Correct it"
     )
     raise MailboxRefused(
         f"the variable {scheme.upper()}_PROXY (or {scheme}_proxy) {fault}, or add the store's host "

@@ -1,0 +1,85 @@
+"""Statistics that begin as integers, or as another buffer's tensor, are named if they change."""
+
+import pytest
+import torch
+from tests.session.models import QUICK
+
+import gradientmail as gm
+
+
+def named(model, change, **options):
+    heard = []
+    with gm.Session(model, gm.MemoryMailbox(), callbacks=[heard.append], **options, **QUICK) as run:
+        change()
+        run.step(samples=1)
+    events = (one for one in heard if isinstance(one, gm.events.StatisticsStayLocal))
+    return [name for event in events for name in event.tensors]
+
+
+@pytest.mark.parametrize("buffers", ["local", "average"])
+@pytest.mark.parametrize(
+    ("name", "first", "added", "warns"),
+    [
+        ("scale", 1, 0.5, True),
+        ("running_mean", [0, 0], 0.5, True),
+        ("running_count", [0, 0], 1, True),
+        ("table", [1, 2], 0.5, True),
+        ("scale", 1, 0.0, False),
+        ("running_mean", [0, 0], 0, False),
+        ("step", 0, 1, False),
+    ],
+)
+def test_an_integer_buffer_that_becomes_a_statistic(buffers, name, first, added, warns):
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
+    model.register_buffer(name, torch.tensor(first))
+
+    def change():
+        model(torch.randn(3, 2))
+        setattr(model, name, getattr(model, name) + added)
+
+    assert named(model, change, buffers=buffers) == [name] * warns
+
+
+@pytest.mark.parametrize(
+    ("first", "added", "warns"), [(0, 0.5, True), (0.0, 0.5, True), (0, 1, False), (0.0, 0, False)]
+)
+def test_a_frozen_mlx_scalar_that_changes(first, added, warns):
+    nn, mx = pytest.importorskip("mlx.nn"), pytest.importorskip("mlx.core")
+    model = nn.Linear(2, 2)
+    model.running_mean = mx.array(first)
+    model.freeze(keys=["running_mean"])
+
+    def change():
+        model.running_mean = model.running_mean + added
+
+    assert named(model, change) == ["running_mean"] * warns
+
+
+@pytest.mark.parametrize(("case", "expected"), [("apart", ["var"]), ("copied", []), ("tied", [])])
+def test_two_averaged_buffers_that_began_as_one_tensor(case, expected):
+    model, zeros = torch.nn.Linear(2, 2), torch.zeros(2)
+    for name in ("mean", "var"):
+        model.register_buffer(name, zeros)
+
+    def change():
+        if case == "apart":
+            model.mean, model.var = model.mean + 1, model.var + 2
+        elif case == "copied":  # as a move to another device does
+            model.var = model.var.clone()
+        else:
+            zeros.add_(1)
+
+    assert named(model, change, buffers="average") == expected
+
+
+def test_a_model_without_parameters_is_not_called_frozen():
+    with pytest.raises(ValueError, match=r"has no parameters.*configure_model") as caught:
+        gm.Session(torch.nn.Module(), gm.MemoryMailbox())
+    assert "freez" not in str(caught.value)
+
+
+@pytest.mark.parametrize("wrap", ["compile", "vmap", "checkpoint"])
+def test_a_transformed_mlx_model_is_refused_with_advice(wrap):
+    nn, mx = pytest.importorskip("mlx.nn"), pytest.importorskip("mlx.core")
+    with pytest.raises(TypeError, match=r"(?i)pass the module itself"):
+        gm.Session(getattr(mx, wrap)(nn.Linear(2, 2)), gm.MemoryMailbox())
