@@ -217,6 +217,10 @@ SENTENCES: list[tuple[Event, str]] = [
         "another session joined as b; this one publishes nothing more",
     ),
     (
+        events.StoreAvailable(operation="get", seconds=31.0),
+        "mailbox get works again, 31 s after it first failed",
+    ),
+    (
         events.StoreOverdue(operation="get", seconds=60.0),
         (
             "the mailbox has not answered a get for 60 s. The exchange goes on when the answer "

@@ -89,3 +89,50 @@ def test_an_outage_of_a_sessions_mailbox_casts_no_doubt_on_its_address(caplog):
         failures.append(gm.MailboxUnavailable("away"))
         gm.align({"w": np.zeros(2, "f")}, box)
     assert "mailbox get failed, retrying" in caplog.text
+
+
+def resumption_after(outage, monkeypatch):
+    """When each call that failed during the outage succeeded, and the node's all-clears."""
+    resumed = []
+
+    def failing(name, ends):
+        operation, failed = getattr(MemoryMailbox, name), set()
+
+        async def call(self, key, *arguments, **options):
+            now = asyncio.get_running_loop().time()
+            if now < ends:
+                failed.add(key)
+                raise gm.MailboxUnavailable("away")
+            if key in failed:
+                failed.remove(key)
+                resumed.append(now - ends)
+            return await operation(self, key, *arguments, **options)
+
+        return call
+
+    async def main():
+        node = World(DiLoCo(8, 2)).node("a", step_seconds=1.0, poll=1.0)
+        await node.join()
+        await node.train(10)
+        for name in ("get", "put_if_absent", "list"):
+            ends = asyncio.get_running_loop().time() + outage
+            monkeypatch.setattr(MemoryMailbox, name, failing(name, ends))
+        await node.train(outage + 60)
+        await node.close()
+        return [event for event in node.events if type(event).__name__ == "StoreAvailable"]
+
+    return resumed, run_virtual(main, limit_seconds=2000)
+
+
+def test_all_calls_resume_together_after_an_outage(monkeypatch):
+    resumed, events = resumption_after(100, monkeypatch)
+    assert len(resumed) > 2
+    assert max(resumed) - min(resumed) < 1
+    (event,) = events
+    assert 50 < event.seconds < 130
+
+
+def test_a_brief_outage_gets_no_all_clear(monkeypatch):
+    resumed, events = resumption_after(1, monkeypatch)
+    assert resumed
+    assert events == []

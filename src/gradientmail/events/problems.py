@@ -477,6 +477,17 @@ class StoreUnavailable(Event):
         )
 
 
+@event_class(INFO)
+class StoreAvailable(Event):
+    """A session's mailbox call has succeeded after failing for five seconds or more."""
+
+    operation: str
+    seconds: float
+
+    def __str__(self) -> str:
+        return f"mailbox {self.operation} works again, {self.seconds:.0f} s after it first failed"
+
+
 @event_class(WARNING)
 class StoreOverdue(Event):
     """A small mailbox call has neither succeeded nor failed for a minute or more."""

@@ -1,17 +1,21 @@
 """Retries calls while a store is unavailable."""
 
+import math
 from collections.abc import Awaitable, Callable
 from random import Random
+from typing import override
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.runtime.clock import Clock
+from gradientmail.runtime.clock import Clock, Signal, wait_or_sleep
 from gradientmail.runtime.daemon_calls import uncancelled
 
 FIRST_DELAY_SECONDS = 0.5
 LAST_DELAY_SECONDS = 30.0
+OUTAGE_SECONDS = 5.0
+"""A call that succeeds after failing for this long marks the end of an outage."""
 
 type OnUnavailable = Callable[[str, MailboxUnavailable, float], None]
 """Called after each failed try, with the operation, the error and the seconds until the next."""
@@ -63,6 +67,7 @@ class RetryingMailbox(WrappedMailbox):
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         """Retry ``act`` until the store answers."""
         delay, retried, doubled, successes = FIRST_DELAY_SECONDS, 0, 0, self._progress()
+        failed_at: float | None = None
         while True:
             try:
                 answer = await uncancelled(act())
@@ -81,7 +86,51 @@ class RetryingMailbox(WrappedMailbox):
             else:
                 self.answered = True
                 self._successes += 1
+                if failed_at is not None:
+                    self._note_recovery(call.operation, self._clock.now() - failed_at)
                 return answer
-            await self._clock.sleep(pause)
+            failed_at = self._clock.now() if failed_at is None else failed_at
+            await self._pause(pause)
             if doubled != self._retries:
                 delay, doubled = min(2 * delay, LAST_DELAY_SECONDS), doubled + 1
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait before the next try."""
+        await self._clock.sleep(seconds)
+
+    def _note_recovery(self, operation: str, seconds: float) -> None:
+        """A call has succeeded, ``seconds`` after its first failure."""
+
+
+class ResumingMailbox(RetryingMailbox):
+    """A ``RetryingMailbox`` for one event loop, whose calls resume together after an outage.
+
+    Otherwise a node's poll could sleep on for half a minute while its uploads work again.
+    """
+
+    def __init__(
+        self,
+        mailbox: Mailbox,
+        *,
+        clock: Clock,
+        random: Random,
+        on_unavailable: OnUnavailable,
+        on_available: Callable[[str, float], None],
+    ) -> None:
+        """``on_available`` gets the operation that ends an outage, and how long it had failed."""
+        super().__init__(mailbox, clock=clock, random=random, on_unavailable=on_unavailable)
+        self._on_available = on_available
+        self._resumed, self._resumed_at = Signal(), -math.inf
+
+    @override
+    async def _pause(self, seconds: float) -> None:
+        await wait_or_sleep(self._clock, seconds, self._resumed.next)
+
+    @override
+    def _note_recovery(self, operation: str, seconds: float) -> None:
+        """End all pauses, but so rarely that a throttled store gets few extra requests."""
+        now = self._clock.now()
+        if seconds >= OUTAGE_SECONDS and now - self._resumed_at >= LAST_DELAY_SECONDS:
+            self._resumed_at = now
+            self._resumed.set()
+            self._on_available(operation, seconds)

@@ -31,6 +31,7 @@ from gradientmail.events import (
     MailboxCaution,
     RunCreated,
     ScratchFailed,
+    StoreAvailable,
     StoreOverdue,
     StoreUnavailable,
     TaskFailed,
@@ -45,7 +46,7 @@ from gradientmail.handoff import Handoff, Version
 from gradientmail.mailbox.base import Cautious, Mailbox
 from gradientmail.mailbox.download import Download
 from gradientmail.mailbox.overdue import OverdueMailbox
-from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.mailbox.retrying import ResumingMailbox, RetryingMailbox
 from gradientmail.memory.budget import Budget, Where, plan_memory
 from gradientmail.memory.mapped_files import MappedFiles
 from gradientmail.memory.scratch import PATIENCE_SECONDS, Scratch
@@ -158,8 +159,12 @@ class Node:
             slow_prefixes=(layout.BLOBS,),
             on_overdue=lambda call, wait: announce(StoreOverdue(operation=call, seconds=wait)),
         )
-        return RetryingMailbox(
-            watched, clock=clock, random=random, on_unavailable=self._on_unavailable
+        return ResumingMailbox(
+            watched,
+            clock=clock,
+            random=random,
+            on_unavailable=self._on_unavailable,
+            on_available=lambda call, wait: announce(StoreAvailable(operation=call, seconds=wait)),
         )
 
     # Joining, in this order

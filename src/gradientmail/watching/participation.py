@@ -174,8 +174,8 @@ class Attendance:
 
 _SILENT = (
     "it had published nothing when they closed. It may have died (then its lease will expire), "
-    "still be joining, be slower than the rounds, poll the mailbox too rarely (poll_interval), or "
-    "not call session.step; its own log says more"
+    "still be joining, be cut off from the mailbox, be slower than the rounds, poll too rarely "
+    "(poll_interval), or not call session.step; its own log says more"
 )
 
 
