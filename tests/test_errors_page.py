@@ -72,3 +72,15 @@ def test_closing_counts_the_steps_that_a_spoiled_optimizer_has_cost(resets):
             session.step(samples=1)
     dropped = [one for one in events if isinstance(one, gm.events.StepsDropped)]
     assert [(one.cause, one.steps >= 50) for one in dropped] == [("repair", True)] * (not resets)
+
+
+def test_a_fragment_that_stays_not_finite_is_blamed_for_the_steps_of_the_others():
+    model = torch.nn.ParameterDict({name: torch.ones(3) for name in "vw"})
+    algorithm, events = gm.DiLoCo(4, 2, overlap_steps=0), []
+    options = {"algorithm": algorithm, "callbacks": [events.append], "poll_interval": 0.01}
+    with gm.Session(model, gm.MemoryMailbox(), **options) as session:
+        for number in range(60):
+            model["v"].data += math.nan if number > 8 else 1
+            model["w"].data += 1
+            session.step(samples=1)
+    assert [one.cause for one in events if isinstance(one, gm.events.StepsDropped)] == ["repair"]

@@ -171,7 +171,8 @@ SENTENCES: list[tuple[Event, str]] = [
             "training has changed 1 tensor (mean), which the run does not exchange: each node has "
             "its own values, and align does not load them. If inference needs them, save this "
             "model's weights. To exchange them in a new run, make them floating-point buffers "
-            'that exist before the session, and pass buffers="average" (PyTorch only)'
+            'that exist before the session, and pass buffers="average" (PyTorch only; not for '
+            "tied buffers or scripted modules)"
         ),
     ),
     (events.LearnerAppeared(learner="b"), "b is in the run"),

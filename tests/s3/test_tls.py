@@ -2,14 +2,17 @@
 
 import asyncio
 import shutil
+import socket
 import ssl
 import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
+from botocore.exceptions import SSLError
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
+from gradientmail.mailbox.s3.errors import translate
 from gradientmail.mailbox.s3.store import S3Mailbox
 
 REFUSAL = b"<Error><Code>XMinioAdminBucketQuotaExceeded</Code><Message>Full</Message></Error>"
@@ -113,3 +116,30 @@ def test_a_rejected_handshake_is_refused(server, alert, words):
     box._here().requests._answered = True  # a server that is being reconfigured during a run
     with pytest.raises(MailboxUnavailable, match=words):
         asyncio.run(box.get("key"))
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_a_plain_proxy_that_is_addressed_with_https(answers, monkeypatch):
+    def serve():
+        with listener.accept()[0] as connection:
+            connection.recv(2**16)
+            if answers:
+                connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        for name in ("no_proxy", "NO_PROXY"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setenv("https_proxy", f"https://127.0.0.1:{listener.getsockname()[1]}")
+        threading.Thread(target=serve, daemon=True).start()
+        box = S3Mailbox("tests", "p", endpoint_url="https://127.0.0.1:9", region="us-east-1")
+        error = MailboxRefused if answers else MailboxUnavailable
+        with pytest.raises(error, match=r"HTTPS_PROXY.* http://"):
+            asyncio.run(box.get("key"))
+
+
+@pytest.mark.parametrize("said", ["certificate has expired", "certificate is not yet valid"])
+def test_a_certificate_outside_its_dates(said):
+    cause = f"[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: {said} (_ssl.c:1000)"
+    error = translate(SSLError(endpoint_url="https://x", error=cause), "getting", answered=False)
+    assert isinstance(error, MailboxRefused)
+    assert str(error).endswith("renew it, or set this machine's clock")

@@ -145,7 +145,8 @@ class StatisticsStayLocal(Event):
             f"training has changed {_shown(self.tensors)}, which the run does not exchange: each "
             "node has its own values, and align does not load them. If inference needs them, save "
             "this model's weights. To exchange them in a new run, make them floating-point "
-            'buffers that exist before the session, and pass buffers="average" (PyTorch only)'
+            'buffers that exist before the session, and pass buffers="average" (PyTorch only; '
+            "not for tied buffers or scripted modules)"
         )
 
 

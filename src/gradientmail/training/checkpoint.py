@@ -160,6 +160,8 @@ class Checkpoint:
         ):
             return None
         most = min(max(left), of)
+        if 2 * max(self.learner.spoiled) >= most:  # a fragment without a snapshot halts all rounds
+            return StepsDropped(learner=self.name, steps=most, of=of, cause="repair")
         return StepsDropped(learner=self.name, steps=most, of=of, cause="unflushed", saved=saved)
 
     def _outrun(self, of: int, *, saved: bool) -> StepsDropped | None:

@@ -193,7 +193,12 @@ CA_ADVICE = (
     "the file of trusted certificates cannot be read: check AWS_CA_BUNDLE, REQUESTS_CA_BUNDLE and "
     "ca_bundle in ~/.aws/config"
 )
+PLAIN_PROXY_ADVICE = "if the proxy itself speaks no TLS, HTTPS_PROXY too must begin with http://"
 TLS_ADVICE = {
+    **dict.fromkeys(
+        ("certificate has expired", "not yet valid"),
+        "the server's certificate is not valid today: renew it, or set this machine's clock",
+    ),
     "CERTIFICATE_VERIFY_FAILED": (
         "the server's certificate is not trusted here: check the endpoint, or name the authority's "
         "file in AWS_CA_BUNDLE"

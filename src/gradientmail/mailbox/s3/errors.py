@@ -22,6 +22,7 @@ from gradientmail.mailbox.s3.advice import (
     CLOCK_ADVICE,
     EXPIRED_ADVICE,
     OTHER_ADVICE,
+    PLAIN_PROXY_ADVICE,
     PROFILE_ADVICE,
     REDIRECT_ADVICE,
     ROLE_ADVICE,
@@ -186,6 +187,8 @@ def meaning_of(error: BaseException) -> Meaning | None:
         return Meaning.BLOCKED
     if _tunnel_status(error) in (401, 403, 407):
         return Meaning.BLOCKED
+    if "appears to only use HTTP" in _proxy_cause(error):
+        return Meaning.NO_TLS
     if code or status:
         otherwise = Meaning.UNAVAILABLE if status >= 500 else Meaning.REFUSED
         return CODES.get(code) or STATUSES.get(status, otherwise)
@@ -200,12 +203,15 @@ def meaning_of(error: BaseException) -> Meaning | None:
     return next((CLASSES[name] for name in names if name in CLASSES), None)
 
 
+def _proxy_cause(error: BaseException) -> str:
+    """Why no connection through a proxy was made, which botocore's message leaves out."""
+    is_proxy = type(error).__name__ == "ProxyConnectionError"
+    return str(getattr(error, "kwargs", {}).get("error")) if is_proxy else ""
+
+
 def _tunnel_status(error: BaseException) -> int:
     """The status with which a proxy has answered the request for a TLS tunnel; 0 for none."""
-    if type(error).__name__ != "ProxyConnectionError":
-        return 0
-    cause = getattr(error, "kwargs", {}).get("error")  # botocore's message leaves it out
-    found = re.search(r"Tunnel connection failed: (\d{3})", str(cause))
+    found = re.search(r"Tunnel connection failed: (\d{3})", _proxy_cause(error))
     return int(found[1]) if found else 0
 
 
@@ -279,6 +285,8 @@ def translate(error: Exception, doing: str, *, answered: bool) -> Exception:
         return (MailboxUnavailable if answered else MailboxRefused)(f"{said}; {advice}")
     if not answered and " at http://" in doing and type(error).__name__ in CLOSED:
         said += "; if the server expects TLS, change the endpoint from http:// to https://"
+    if not answered and 'proxy URL: "https://' in said:
+        said += f"; {PLAIN_PROXY_ADVICE}"
     if not answered and "ALERT_HANDSHAKE_FAILURE" in said:  # TLS 1.2 gives no reason
         said += f"; check the endpoint's host name. Or {CLIENT_CERTIFICATE_ADVICE}"
     if meaning in (Meaning.UNAVAILABLE, Meaning.CONFLICT, Meaning.DAMAGED, Meaning.ENDED):
@@ -325,7 +333,7 @@ def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
             target = re.sub(r"(?<=//)[^/]*@|[?#;].*", "", _header(error, "location"))
             return REDIRECT_ADVICE.format(target=target[:200])
         case Meaning.NO_TLS:
-            return _by_phrase(TLS_ADVICE, error)
+            return _by_phrase(TLS_ADVICE, error) or PLAIN_PROXY_ADVICE
         case Meaning.BARE_404:
             return BARE_404_ADVICE
         case Meaning.WEB_PAGE:
