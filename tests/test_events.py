@@ -219,7 +219,7 @@ SENTENCES: list[tuple[Event, str]] = [
     ),
     (
         events.StoreAvailable(operation="get", seconds=31.0),
-        "mailbox get works again, 31 s after it first failed",
+        "the mailbox answers again: a get that kept failing has succeeded",
     ),
     (
         events.StoreOverdue(operation="get", seconds=60.0),

@@ -493,3 +493,31 @@ def test_an_old_closer_does_not_commit_when_the_new_run_has_reached_its_round(st
 
     awake, world = asyncio.Event(), World(DiLoCo(sync_every=4, fragments=2))
     run_virtual(main, limit_seconds=5000)
+
+
+def test_a_store_that_is_busy_again_does_not_make_the_manifest_look_damaged() -> None:
+    class Throttled(WrappedMailbox):
+        until = None
+
+        async def around(self, call, act):
+            now = asyncio.get_running_loop().time()
+            if call.key == "manifest.json" and world.archive.rounds() and self.until is None:
+                self.until = now + 25
+            if now < (self.until or 0):
+                raise MailboxUnavailable("slow down")
+            return await act()
+
+    async def main() -> None:
+        node = world.node("a", wrap=Throttled)
+        await node.join()
+        await node.train(10)
+        node.mailbox.inner.connected = False
+        await asyncio.sleep(30)
+        node.mailbox.inner.connected = True
+        await node.train(100)
+        assert node.mailbox.until
+        assert happened(node, MailboxCaution) == []
+        await node.close()
+
+    world = World(DiLoCo(sync_every=4, fragments=2))
+    run_virtual(main, limit_seconds=5000)

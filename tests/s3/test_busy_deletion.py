@@ -53,3 +53,24 @@ def test_it_gives_up_when_nothing_more_is_deleted(proxy, served, failed, monkeyp
     with pytest.raises(MailboxUnavailable, match="SlowDown"):
         delete(proxy, KEYS)
     assert len(proxy.requests) == served + failed
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_a_batch_that_reports_a_disabled_key_looks_for_a_new_one(proxy, is_replaced, monkeypatch):
+    refusal = "<Error><Key>p/k00</Key><Code>InvalidAccessKeyId</Code></Error>"
+
+    def decide(request):
+        is_new = "Credential=newkey/" in request.header("authorization")
+        if is_replaced:
+            monkeypatch.setenv("AWS_ACCESS_KEY_ID", "newkey")
+        body = f"<DeleteResult>{'' if is_new else refusal}</DeleteResult>"
+        return Fault("answer", 200, body=body)
+
+    monkeypatch.setattr(store, "COMPLETION_PAUSES_SECONDS", ())
+    proxy.decide = decide
+    if is_replaced:
+        delete(proxy, KEYS[:2])
+        assert len(proxy.requests) == 2
+    else:
+        with pytest.raises(MailboxUnavailable, match="does not know this access key"):
+            delete(proxy, KEYS[:2])

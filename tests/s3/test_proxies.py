@@ -68,7 +68,10 @@ def offline(monkeypatch):
         ("http://me:12/hunter2@127.0.0.1:9", "%2F"),
         ("http://me:hunter2%C3%A4@127.0.0.1:9", "ASCII"),
         ("http://CORP\\me:hunter2@127.0.0.1:9", "%5C"),
-        ("http://me:hunter2@127.0.0.1:9\r", "no space or line break"),
+        ("http://me:hunter2@127.0.0.1:9\r", "line break"),
+        ('"http://127.0.0.1:9"', "quotes"),
+        ("http//127.0.0.1:9", "http://host:port"),
+        ("=http://127.0.0.1:9", "http://host:port"),
         ("http://127.0.0.1:port", "http://host:port"),
     ],
 )

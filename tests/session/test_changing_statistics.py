@@ -73,9 +73,9 @@ def test_two_averaged_buffers_that_began_as_one_tensor(case, expected):
 
 
 def test_a_model_without_parameters_is_not_called_frozen():
-    with pytest.raises(ValueError, match=r"has no parameters.*configure_model") as caught:
+    with pytest.raises(ValueError, match=r"no parameters.*configure_model.*quantiz") as caught:
         gm.Session(torch.nn.Module(), gm.MemoryMailbox())
-    assert "freez" not in str(caught.value)
+    assert "requires_grad" not in str(caught.value)
 
 
 @pytest.mark.parametrize("wrap", ["compile", "vmap", "checkpoint"])
@@ -83,3 +83,30 @@ def test_a_transformed_mlx_model_is_refused_with_advice(wrap):
     nn, mx = pytest.importorskip("mlx.nn"), pytest.importorskip("mlx.core")
     with pytest.raises(TypeError, match=r"(?i)pass the module itself"):
         gm.Session(getattr(mx, wrap)(nn.Linear(2, 2)), gm.MemoryMailbox())
+
+
+def test_a_loss_that_an_mlx_model_keeps_is_no_statistic():
+    nn, mx = pytest.importorskip("mlx.nn"), pytest.importorskip("mlx.core")
+
+    class Experts(nn.Linear):
+        def __call__(self, x):
+            self.aux_loss = x.sum()
+            return x
+
+    model = Experts(2, 2)
+    model.aux_loss = mx.array(0.0)
+    assert named(model.freeze(keys=["aux_loss"]), lambda: model(mx.ones(2))) == []
+
+
+def test_a_mask_that_has_lost_its_infinities_differs(caplog):
+    def make(mask):
+        model = torch.nn.BatchNorm1d(2)
+        model.register_buffer("mask", mask)
+        return model
+
+    box = gm.MemoryMailbox()
+    gm.Session(make(torch.full((2, 2), -torch.inf).triu(1)), box, buffers="average").close()
+    gm.align(make(torch.zeros(2, 2)), box, buffers="average")
+    events = [record.args[0] for record in caplog.records if record.args]
+    differing = [one.parts for one in events if isinstance(one, gm.events.UntrainedPartsDiffer)]
+    assert differing == [("mask",)]

@@ -98,6 +98,11 @@ class MlxParameters(GrowingParameters):
         self.schema: Schema = tuple(self._specs[name] for name in sorted(self._specs))
         self._frozen = {_name(path) for path, _ in self._once(model.parameters())} - {*self._paths}
         self._scalars = self._transient_scalars()
+        self._results = {
+            f"{prefix}.{key}".removeprefix(".")
+            for prefix, module in (model.named_modules() if self._scalars else ())
+            for key in overwritten_by("__call__", type(module))
+        }
 
     def bind_as_before(self) -> bool:
         """Exchange unfrozen statistics, as version 0.1.0 does; return whether there are any."""
@@ -150,6 +155,7 @@ class MlxParameters(GrowingParameters):
             name
             for name, value in self._transient_scalars().items()
             if isinstance(value, float)
+            and name not in self._results
             and repr(value) != repr(float(self._scalars.get(name, value)))
         }
         return dict.fromkeys((self._frozen - self._scalars.keys()) | changed, False)

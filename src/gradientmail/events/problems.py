@@ -484,9 +484,10 @@ class StoreAvailable(Event):
 
     operation: str
     seconds: float
+    """How long this call has failed. The outage may have begun before it."""
 
     def __str__(self) -> str:
-        return f"mailbox {self.operation} works again, {self.seconds:.0f} s after it first failed"
+        return f"the mailbox answers again: a {self.operation} that kept failing has succeeded"
 
 
 @event_class(WARNING)

@@ -16,7 +16,8 @@ from gradientmail.runtime.clock import Clock
 UNUSED_CLAIM = 999
 """No round needs this many claims, so a read of this one only shows that the store answers."""
 READ_SECONDS = 20.0
-"""The manifest counts as unreadable if a store that answers does not serve it in this time."""
+"""The manifest counts as unreadable if a store that answers does not serve it in this time.
+A second read must confirm that before a warning, since the store may have become busy again."""
 REFUSALS = 3
 """It also counts as unreadable after this many errors in a row: a store's refusal may pass."""
 REST_SECONDS = 600.0
@@ -30,6 +31,7 @@ ADVICE = (
     "put it back from a copy, or save the model after this session and begin a new run from it. If "
     "the run was deleted on purpose, stop this node"
 )
+BUSY_ADVICE = "the store may only be busy. If gradientmail status cannot read it later either"
 
 
 class RunIdentity:
@@ -43,11 +45,11 @@ class RunIdentity:
         self.on_replaced: Callable[[], None] = lambda: None
         """Called whenever a check finds another run."""
 
-    async def confirm(self, *, doubted: bool) -> bool:
+    async def confirm(self, *, doubted: bool, again: bool = True) -> bool:
         """Return False if the mailbox holds another run. It is read only if there is a doubt.
 
         If the manifest is unreadable or missing, the node goes on. While it is missing, each call
-        reads it again.
+        reads it again. With ``again``, a read that times out is repeated once.
         """
         self._in_doubt |= doubted
         if not self._in_doubt or self._clock.now() < self._rests_until:
@@ -60,13 +62,17 @@ class RunIdentity:
             async with asyncio.timeout(READ_SECONDS):
                 found = await self._exchange.manifest()
         except (TimeoutError, ProtocolError, MailboxRefused, OSError) as error:
+            if again and isinstance(error, TimeoutError) and not self._has_warned:
+                return await self.confirm(doubted=True, again=False)
             self._errors += 1
             if self._errors < REFUSALS and not isinstance(error, TimeoutError):
                 return True
             self._in_doubt, self._errors = False, 0
             if isinstance(error, TimeoutError):  # its retries look like an outage: a new doubt
                 self._rests_until = self._clock.now() + REST_SECONDS
-            self._warn(f"cannot be read ({str(error) or 'no answer'})")
+                self._warn("has not come in time", f"{BUSY_ADVICE}, {ADVICE}")
+            else:
+                self._warn(f"cannot be read ({error})")
             return True
         self._errors = 0
         if found is None:
@@ -77,8 +83,8 @@ class RunIdentity:
         self._in_doubt = self._has_warned = found is None
         return True
 
-    def _warn(self, fault: str) -> None:
+    def _warn(self, fault: str, advice: str = ADVICE) -> None:
         if not self._has_warned:
             self._has_warned = True
             detail = f"the run's manifest.json {fault}, and nobody can join or load without it"
-            self._announce(MailboxCaution(subject="damage", detail=detail, advice=ADVICE))
+            self._announce(MailboxCaution(subject="damage", detail=detail, advice=advice))

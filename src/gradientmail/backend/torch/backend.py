@@ -35,8 +35,9 @@ _ALL_FROZEN = (
 )
 
 _EMPTY = (
-    "the model has no parameters. Create its layers first (in Lightning: call configure_model), "
-    "and hold them in attributes, a ModuleList or a ModuleDict"
+    "the model has no trainable parameter, since it has no parameters at all. Create its layers "
+    "first (in Lightning: call configure_model), and hold them in attributes, a ModuleList or a "
+    "ModuleDict. To load a run for inference, call align before quantizing or torch.jit.freeze"
 )
 
 _DTYPES = {
@@ -109,9 +110,7 @@ class TorchBackend(Backend):
                 for place in (*places(model, "parameter"), *exchanged)
                 if place.traced_name != place.name
             },
-            others=lambda: fingerprints_of(
-                model, [*trained.parameters.values(), *(place.tensor for place in exchanged)]
-            ),
+            others=partial(fingerprints_of, model),
             saved_locally=watch_saved(model, exchanged),
             check=check,
             end_training=trained.end_training,

@@ -26,6 +26,10 @@ _GROWING_BUFFER = (
 )
 
 
+def _no_fingerprints(_: list[Array]) -> Mapping[str, str]:
+    return {}
+
+
 class TorchParameters(Parameters):
     """Parameters and buffers on any devices. Copies from and to CUDA devices use side streams.
 
@@ -44,7 +48,7 @@ class TorchParameters(Parameters):
         buffers: Iterable[Place] = (),
         masks: Iterable[Place] = (),
         traced_names: Mapping[str, str] | None = None,
-        others: Callable[[], Mapping[str, str]] = dict,
+        others: Callable[[list[Array]], Mapping[str, str]] = _no_fingerprints,
         saved_locally: Callable[[], Mapping[str, bool]] = dict,
         check: Callable[[], None] = lambda: None,
         end_training: Callable[[], None] = lambda: None,
@@ -58,7 +62,7 @@ class TorchParameters(Parameters):
         ``masks`` are buffers with infinities. They stay local unless the run exchanges them, as
         runs of version 0.1.0 do.
         ``traced_names`` maps a tensor's name to its name in version 0.1.0, if the two differ.
-        ``others`` gives the fingerprints of the tensors that are not exchanged.
+        ``others`` takes the exchanged tensors, and gives the fingerprints of the rest.
         ``check`` is called before each snapshot, and raises if the model has changed.
         """
         self._torch = torch
@@ -98,7 +102,7 @@ class TorchParameters(Parameters):
         self._parameters, self._buffers = dict[str, Array](), dict[str, Place]()
         self._masks.clear()
         self.check = self.end_training = self.resume_training = lambda: None
-        self._others, self.saved_locally, self.merged_adapters = dict, dict, tuple
+        self._others, self.saved_locally, self.merged_adapters = _no_fingerprints, dict, tuple
 
     def pieces(self) -> dict[str, Piece]:
         """This process's piece of each tensor. Raises ``ValueError`` as ``piece_of`` does."""
@@ -106,7 +110,8 @@ class TorchParameters(Parameters):
 
     def fingerprints(self) -> Mapping[str, str]:
         """Fingerprints of frozen parameters and buffers, except exchanged ones and statistics."""
-        return self._others()
+        buffers = (place.tensor for place in self._buffers.values())
+        return self._others([*self._parameters.values(), *buffers])
 
     def bind_as_before(self) -> bool:
         """Switch to the masks and names of version 0.1.0; return whether that changes anything."""

@@ -25,6 +25,8 @@ type Addressing = Literal["auto", "path", "virtual"]
 type Checksums = Literal["when_supported", "when_required"]
 
 SIGNATURE = "gradientmail-s3v4"
+PROXY_HOST = r"([\w.~-]+|\[[^]]+\])(:\d*)?(/(?!/)\S*)?"
+"""Matches the end of a proxy's URL: its host, any port, and any path."""
 
 PARAMETERS = (
     "RequestPayer",
@@ -194,14 +196,14 @@ def _check_proxy(endpoint: str) -> None:
         parts, (login, _, address) = urlsplit(url), url.partition("//")[2].rpartition("@")
         is_http = not parts.scheme or proxy.startswith(("http:", "https:"))
         is_plain = unquote(login).isascii() and not re.search(r"[/?#\\]", login)
-        is_whole = bool(parts.hostname) and parts.port != 0 and not re.search(r"\s", address)
+        is_whole = bool(parts.hostname) and parts.port != 0 and re.fullmatch(PROXY_HOST, address)
         if is_http and is_plain and is_whole:
             return
     fault = (
         "names a SOCKS proxy, which boto3 cannot use: name an HTTP proxy"
         if proxy.lower().startswith("socks")
-        else "must be like http://host:port or http://user:password@host:port, with no space or "
-        "line break at its end. User and password must be ASCII, with %23 for #, %2F for /, %3F "
+        else "must be like http://host:port or http://user:password@host:port, without quotes, "
+        "spaces or a line break. User and password must be ASCII, with %23 for #, %2F for /, %3F "
         "for ? and %5C for a backslash. Correct it"
     )
     raise MailboxRefused(

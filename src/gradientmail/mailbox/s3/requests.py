@@ -16,7 +16,13 @@ from typing import Any, NoReturn
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import Abandoned
-from gradientmail.mailbox.s3.advice import KEY_VARIABLE, PARTS_BILLED, UPLOADS_ADVICE
+from gradientmail.mailbox.s3.advice import (
+    ADVICE,
+    EXPIRED_ADVICE,
+    KEY_VARIABLE,
+    PARTS_BILLED,
+    UPLOADS_ADVICE,
+)
 from gradientmail.mailbox.s3.answers import Content, content_of
 from gradientmail.mailbox.s3.client import (
     KEY_BYTES,
@@ -365,7 +371,7 @@ class Requests:
 
     def delete_batch(self, names: Sequence[str]) -> bool:
         """Remove up to 1,000 objects in one request; False if the store does not support that."""
-        left = list(names)
+        left, advice = list(names), ""
         for pause in (*PAUSES_SECONDS, 0.0):
             answer = self.call(
                 f"deleting {len(left)} objects",
@@ -375,12 +381,18 @@ class Requests:
             )
             if answer is Meaning.UNSUPPORTED:
                 return False
-            left = self._not_deleted(answer.get("Errors", ()))
+            errors = answer.get("Errors", ())
+            left, advice = self._not_deleted(errors), ""
             if not left:
                 return True
+            if CODES.get(code := errors[0].get("Code", "")) is Meaning.EXPIRED:  # MinIO's way
+                advice = f"; {code}: {ADVICE.get(code, EXPIRED_ADVICE)}"
+                with self._lock:
+                    self._client = None  # a new client looks up the credentials again
             self._sleep(pause)
         raise MailboxUnavailable(
             f"deleting in {self.where}: {len(left)} objects are still there, such as {left[0]!r}"
+            + advice
         )
 
     def _not_deleted(self, errors: Sequence[dict[str, str]]) -> list[str]:
@@ -389,7 +401,7 @@ class Requests:
         for error in errors:
             name, code = error.get("Key", ""), error.get("Code", "")
             meaning = CODES.get(code, Meaning.REFUSED)
-            if meaning in (Meaning.UNAVAILABLE, Meaning.CONFLICT):
+            if meaning in (Meaning.UNAVAILABLE, Meaning.CONFLICT, Meaning.EXPIRED):
                 again.append(name)
             elif meaning is not Meaning.MISSING:
                 raise MailboxRefused(
