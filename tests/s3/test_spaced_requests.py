@@ -1,7 +1,7 @@
 """A store that throttles every second request, as one does that spaces requests evenly."""
 
 import asyncio
-from itertools import cycle
+from itertools import count, cycle
 
 import pytest
 from tests.s3.fault_proxy import Fault, FaultProxy
@@ -95,3 +95,25 @@ def test_the_doctor_repeats_its_own_listings(box, monkeypatch):
 def test_the_lifecycle_rule_is_still_found(box):
     box._here().requests.keeps_versions = True
     assert version_cautions(box._here().requests, "p/") == ()
+
+
+@pytest.mark.parametrize(
+    "fault", [Fault("answer", 502, "BadGateway"), Fault("answer", 503, "SlowDown")]
+)
+@pytest.mark.parametrize("every", [2, 3, 4])
+@pytest.mark.parametrize("first", [0, 1])
+@pytest.mark.parametrize("acts", [False, True])
+def test_the_probe_repeats_only_the_request_that_failed(bucket, request, fault, every, first, acts):
+    served, numbers = bucket.decide, count(first)
+
+    def decide(message):
+        bucket.throttled = cycle([False])
+        if next(numbers) % every:
+            return served(message)
+        if acts:
+            served(message)
+        return fault
+
+    bucket.decide = decide
+    assert probe.broken_condition(request.getfixturevalue("box")._here().requests, "p/") is None
+    assert bucket.names == set()

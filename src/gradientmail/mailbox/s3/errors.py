@@ -238,6 +238,11 @@ def asks_for_patience(error: BaseException) -> bool:
     return bool(status) and not is_lost
 
 
+def is_turned_away(error: MailboxUnavailable) -> bool:
+    """Whether a throttle or a gateway has rejected this request, and may accept the next one."""
+    return code_of(error.__cause__ or error)[1] in (429, 502, 503)
+
+
 def may_hide_answer(error: MailboxUnavailable) -> bool:
     """Whether a proxy may have lost the store's answer to an upload.
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.s3.advice import NO_CHECKSUMS
-from gradientmail.mailbox.s3.errors import code_of
+from gradientmail.mailbox.s3.errors import code_of, is_turned_away
 from gradientmail.mailbox.s3.requests import Requests
 
 OLD = timedelta(days=1)
@@ -45,10 +45,10 @@ def broken_condition(requests: Requests, folder: str, *, again: bool = True) -> 
     name = f"{folder}create-once-{secrets.token_hex(8)}"
     remove = partial(requests.delete_one, name)
     try:
-        first = requests.put(name, b"1")
+        first = _put(requests, name, b"1", may_be_ours=True)
         remove = partial(requests.follow_up, remove)  # the object exists, so it is worth retries
         time.sleep(APART_SECONDS)
-        second = requests.put(name, b"2")
+        second = _put(requests, name, b"2")
     except (MailboxRefused, MailboxUnavailable) as error:
         if _dislikes_checksums(requests, name, error):
             if again:  # the secret may have been replaced between the write and the read
@@ -72,6 +72,20 @@ def broken_condition(requests: Requests, folder: str, *, again: bool = True) -> 
     if second:
         return f"{requests.where} ignores If-None-Match: it made one object twice. So {NEEDED}"
     return None
+
+
+def _put(requests: Requests, name: str, body: bytes, *, may_be_ours: bool = False) -> bool:
+    """Create an object, with one more try if the request is turned away.
+
+    With ``may_be_ours``, an object that exists after a failed try counts as created by that try.
+    """
+    try:
+        return requests.put(name, body)
+    except MailboxUnavailable as error:
+        if not is_turned_away(error):
+            raise
+    time.sleep(APART_SECONDS)
+    return requests.put(name, body) or may_be_ours
 
 
 def _dislikes_checksums(requests: Requests, name: str, error: Exception) -> bool:

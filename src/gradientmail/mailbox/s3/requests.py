@@ -36,6 +36,7 @@ from gradientmail.mailbox.s3.errors import (
     Meaning,
     asks_for_patience,
     code_of,
+    is_turned_away,
     is_unclear_404,
     meaning_of,
     quotes_header,
@@ -508,13 +509,14 @@ class Requests:
         """Make a request that directly follows another one, and repeat it while it is throttled.
 
         A store that spaces requests throttles the second of a pair every time. The caller's retry
-        would start with the first request, and so would never succeed.
+        would start with the first request, and so would never succeed. The same holds for a load
+        balancer with a dead server.
         """
         for pause in COMPLETION_PAUSES_SECONDS:
             try:
                 return attempt()
             except MailboxUnavailable as error:
-                if code_of(error.__cause__ or error)[1] not in (429, 503):
+                if not is_turned_away(error):
                     raise
             self._sleep(pause)
         return attempt()
