@@ -219,7 +219,8 @@ def check_finite(parameters: Parameters) -> None:
             "Freeze those that are constants, such as masks: requires_grad_(False) in PyTorch, "
             f"module.freeze(keys={bad[0].rpartition('.')[2]!r}, recurse=False) in MLX. With NumPy, "
             "leave them out of the dict. If they are PyTorch buffers, register them with "
-            "persistent=False"
+            "persistent=False. If a trained tensor has some infinite entries, replace them with a "
+            "large finite value, such as -1e4"
         )
 
 

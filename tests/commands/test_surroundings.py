@@ -5,6 +5,7 @@ import errno
 import io
 import json
 import os
+import re
 import shutil
 import sys
 import threading
@@ -14,7 +15,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from gradientmail import FilesystemMailbox
-from gradientmail.commands import main
+from gradientmail.commands import main, status
 from gradientmail.commands.checks import Examination
 from gradientmail.commands.examining import cleaned
 from gradientmail.exchange import layout
@@ -162,3 +163,23 @@ def test_verify_does_not_trust_an_empty_listing_of_the_root(run, monkeypatch, ca
     monkeypatch.setattr(FilesystemMailbox, "list", shadowed)
     assert main(["verify", "run"]) == 0
     assert capsys.readouterr().out == whole
+
+
+@pytest.mark.parametrize(("rows", "first"), [(5, "row"), (30, "PROBLEM")])
+def test_watching_shows_the_problems_first_if_the_screen_is_too_low(
+    rows, first, monkeypatch, capsys
+):
+    pytest.importorskip("rich")
+    for name, value in {
+        "LINES": "12",
+        "COLUMNS": "80",
+        "TTY_COMPATIBLE": "1",
+        "TERM": "xterm",
+    }.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr("rich._console", None)
+    with status._screen(in_place=True) as show:
+        show("run\n" + "row\n" * rows + "PROBLEM  NaN.")
+        shown = capsys.readouterr().out
+    assert "PROBLEM" in shown
+    assert re.search("row|PROBLEM", shown)[0] == first

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import time
+import weakref
 from collections.abc import Awaitable, Buffer, Callable
 from functools import partial
 from pathlib import Path
@@ -351,6 +352,7 @@ def test_a_session_that_has_ended_holds_no_buffer_though_its_name_lives(
         session.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
         for _ in range(200):  # this exit does not wait for a call that a thread has begun
             gc.collect()  # calls that are cancelled end in cycles with their errors
+            pool.trim()
             if not pool._lent:
                 break
             time.sleep(0.05)
@@ -407,3 +409,26 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
     print(f"bytes lent at most: {peaks}")
     assert peaks[0] >= 2 * 400 * 400 // 2  # fetched or decoded, those that are kept or summed
     assert len(set(peaks)) == 1
+
+
+def test_what_the_cancelled_courier_has_held_is_released(monkeypatch) -> None:
+    class Held:
+        """Stands for the payload in the frame of the cancelled call."""
+
+    async def run(_):
+        held = Held()
+        alive.append(weakref.ref(held))
+        await asyncio.Event().wait()
+
+    alive = []
+    monkeypatch.setattr("gradientmail.node.courier.Courier.run", run)
+    session = gm.Session(net(), gm.MemoryMailbox(), algorithm=gm.DiLoCo(2, 2), **QUICK)
+    while not alive:
+        time.sleep(0.002)
+    session.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
+    for _ in range(100):  # the exit waits only briefly for the loop
+        gc.collect()
+        if alive[0]() is None:
+            break
+        time.sleep(0.05)
+    assert alive[0]() is None

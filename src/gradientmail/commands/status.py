@@ -133,6 +133,10 @@ def _screen(*, in_place: bool) -> Generator[Callable[[str], None]]:
     with Live(auto_refresh=False) as live:
 
         def show(plain: str) -> None:
+            if len(live.console.render_lines(Text(plain))) > live.console.height:
+                title, *rest = plain.split("\n")  # rich cuts off the end, so problems go first
+                rest.sort(key=lambda line: not line.startswith("PROBLEM"))
+                plain = "\n".join([title, *rest])
             text = Text(plain)
             for pattern, style in STYLES.items():
                 text.highlight_regex(f"(?m){pattern}", style)

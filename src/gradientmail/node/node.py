@@ -429,7 +429,8 @@ class Node:
         """Cancel all tasks at once."""
         await self._stop(self._tasks)
         self._tasks.clear()
-        self._closing = self._keeping = None  # their frames hold buffers
+        self._serving.clear()  # a cancelled task keeps its frames, which hold buffers
+        self._closing = self._keeping = None
 
     def let_go(self) -> None:
         """Release all payloads. Call it after the loop has ended."""
