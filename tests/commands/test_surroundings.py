@@ -183,3 +183,13 @@ def test_watching_shows_the_problems_first_if_the_screen_is_too_low(
         shown = capsys.readouterr().out
     assert "PROBLEM" in shown
     assert re.search("row|PROBLEM", shown)[0] == first
+
+
+def test_watching_prints_on_a_dumb_terminal(monkeypatch, capsys):
+    pytest.importorskip("rich")
+    monkeypatch.setenv("TERM", "dumb")
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setattr("rich._console", None)
+    with status._screen(in_place=True) as show:
+        show("nothing is wrong")
+        assert capsys.readouterr().out == "nothing is wrong\n"

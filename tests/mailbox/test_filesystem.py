@@ -25,6 +25,7 @@ import pytest
 import gradientmail as gm
 from gradientmail.mailbox import FilesystemMailbox
 from gradientmail.mailbox.filesystem import listing, placing, staging, store
+from gradientmail.mailbox.filesystem.synchronized import synchronized_by
 from gradientmail.runtime.buffers import BufferPool
 from gradientmail.testing.mailbox_contract import MailboxContract
 from gradientmail.testing.mailbox_races import OpenMailbox, content, fill
@@ -677,3 +678,19 @@ def test_a_mailbox_is_pickled_for_a_child_process_but_not_for_a_checkpoint(tmp_p
 
 def put_one(box):
     asyncio.run(box.put_if_absent("a", b"1"))
+
+
+def test_a_twin_of_its_parent_does_not_hide_a_folder(tmp_path: Path) -> None:
+    typed, stored = (tmp_path / unicodedata.normalize(form, "läufe") for form in ("NFC", "NFD"))
+    run(FilesystemMailbox(stored / "run").put_if_absent("a", b"x"))
+    (typed / "logs").mkdir(parents=True, exist_ok=True)
+    assert run(FilesystemMailbox(typed / "run").list("")) == ["a"]
+    assert FilesystemMailbox(typed / "new").path == str(typed / "new")
+
+
+def test_the_journal_of_nextcloud_marks_a_folder(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    box = FilesystemMailbox(tmp_path / "sciebo/runs/a")
+    assert synchronized_by(box.path) is None
+    (tmp_path / "sciebo/.sync_1a2b3c4d5e6f.db").touch()
+    assert synchronized_by(box.path) == "Nextcloud or ownCloud"

@@ -97,9 +97,7 @@ def test_the_lifecycle_rule_is_still_found(box):
     assert version_cautions(box._here().requests, "p/") == ()
 
 
-@pytest.mark.parametrize(
-    "fault", [Fault("answer", 502, "BadGateway"), Fault("answer", 503, "SlowDown")]
-)
+@pytest.mark.parametrize("fault", [Fault("answer", status, "") for status in (502, 503, 504)])
 @pytest.mark.parametrize("every", [2, 3, 4])
 @pytest.mark.parametrize("first", [0, 1])
 @pytest.mark.parametrize("acts", [False, True])

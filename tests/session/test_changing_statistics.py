@@ -110,3 +110,18 @@ def test_a_mask_that_has_lost_its_infinities_differs(caplog):
     events = [record.args[0] for record in caplog.records if record.args]
     differing = [one.parts for one in events if isinstance(one, gm.events.UntrainedPartsDiffer)]
     assert differing == [("mask",)]
+
+
+@pytest.mark.parametrize(
+    ("factor", "is_zero"),
+    [
+        *((name, False) for name in ("lora_embedding_B", "hada_w1_a", "hada_w2_a", "lokr_w2")),
+        *((name, True) for name in ("lora_embedding_A", "hada_w2_b", "lokr_w1", "lokr_w1_a")),
+    ],
+)
+def test_of_a_reference_adapter_only_the_factor_that_begins_as_zero_is_compared(factor, is_zero):
+    model = torch.nn.Linear(2, 2)
+    pair = {name: torch.nn.Parameter(torch.rand(2), requires_grad=False) for name in ("ref", "x")}
+    model.add_module(factor, torch.nn.ParameterDict(pair))
+    found = gm.backend.TorchBackend().bind(model).fingerprints()
+    assert (f"{factor}.ref" in found, f"{factor}.x" in found) == (is_zero, True)

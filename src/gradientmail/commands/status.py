@@ -127,9 +127,13 @@ def _screen(*, in_place: bool) -> Generator[Callable[[str], None]]:
     if not in_place or find_spec("rich") is None:
         yield lambda text: print(CLEAR * in_place + text, flush=True)
         return
+    from rich import get_console
     from rich.live import Live
     from rich.text import Text
 
+    if not get_console().is_interactive:  # with TERM=dumb, rich would show nothing
+        yield lambda text: print(text, flush=True)
+        return
     with Live(auto_refresh=False) as live:
 
         def show(plain: str) -> None:

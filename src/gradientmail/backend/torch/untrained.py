@@ -38,6 +38,8 @@ _MOMENT = re.compile(r"running|moving|(^|_)(ema|var|count)(_|$)")
 """Matches the names of a normalizer's statistics. ``mean`` and ``std`` are often constants."""
 _TABLE = re.compile(r"cache|mask|freq|rope|rotary|(^|_)(pos|position(al|s)?|pe|sin|cos)(_|$)")
 """Matches the names of buffers that a forward pass fills with constants."""
+_RANDOM_FACTOR = re.compile(r"(^|\.)(lora_embedding_B|hada_(?!w2_b)\w+|lokr_(w1_b|[wt]2\w*))\.ref$")
+"""Matches the parameters of TRL's reference adapter that are multiplied by one of zeros."""
 _SOURCE = re.compile(r"(\w+)_(orig|raw|bar|g|mu|loc)")
 """Matches the name of a parameter from which a module computes an attribute. Group 1 is that
 attribute's name. Pruning, weight and spectral norm, weight drop and Bayesian layers use them."""
@@ -229,6 +231,8 @@ def _others(
         parameters, buffers = module._parameters, module._buffers  # noqa: SLF001
         for key, tensor in (*parameters.items(), *buffers.items(), *_attributes(module).items()):
             if tensor is None or id(tensor) in seen or _is_result(module, key):
+                continue
+            if _RANDOM_FACTOR.search(prefix + key):
                 continue
             with suppress(Exception):
                 if key in buffers:

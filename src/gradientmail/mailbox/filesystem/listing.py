@@ -5,7 +5,7 @@
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from unicodedata import normalize
 
@@ -54,13 +54,23 @@ def as_spelled_there(path: str) -> str:
     above, name = os.path.split(path)
     if not name or os.path.lexists(path):
         return path
-    above = as_spelled_there(above)
-    if not name.isascii():
-        with suppress(OSError):
-            for other in sorted(os.listdir(above)):
-                if _composed(other) == _composed(name):
-                    return os.path.join(above, other)
-    return os.path.join(above, name)
+    if not path.isascii() and (whole := next(_spellings(path), None)):
+        return whole
+    return os.path.join(as_spelled_there(above), name)
+
+
+def _spellings(path: str) -> Iterator[str]:
+    """The existing paths that equal ``path`` except for normalization. Exact names come first."""
+    above, name = os.path.split(path)
+    is_plain = above.isascii() or not name
+    for parent in [above] if is_plain else _spellings(above):
+        if os.path.lexists(exact := os.path.join(parent, name)):
+            yield exact
+        if not name.isascii():
+            with suppress(OSError):
+                for other in sorted(os.listdir(parent)):
+                    if other != name and _composed(other) == _composed(name):
+                        yield os.path.join(parent, other)
 
 
 def _composed(name: str) -> str:

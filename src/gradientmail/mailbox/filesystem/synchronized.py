@@ -3,6 +3,8 @@
 import os
 import re
 from collections.abc import Sequence
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 from gradientmail.mailbox.base import Caution
@@ -20,6 +22,10 @@ MARKS = {
     ".tmp.drivedownload": "Google Drive",
 }
 """Maps a marker's name to the program that leaves it at the top of each folder it synchronizes."""
+JOURNAL = re.compile(r"\._?sync_[0-9a-f]+\.db")
+"""Matches the name of Nextcloud's and ownCloud's journal, which is their only mark on macOS."""
+MOST_ENTRIES = 10_000
+"""The search for the journal reads at most this many entries of a folder."""
 
 PLACES = {
     r"/Library/Mobile Documents(/|$)": "iCloud",
@@ -61,7 +67,16 @@ def synchronized_by(folder: str) -> str | None:
             is_there = os.path.isfile if mark == ".dropbox" else os.path.exists  # these never raise
             if is_there(above / mark):
                 return program
-    return None
+    return "Nextcloud or ownCloud" if any(map(_holds_journal, (real, *real.parents))) else None
+
+
+def _holds_journal(folder: Path) -> bool:
+    """Whether a folder below the user's home has a ``JOURNAL``. Others may be slow to list."""
+    with suppress(OSError, RuntimeError):  # there may be no home
+        if Path.home().resolve() in folder.parents:
+            with os.scandir(folder) as entries:
+                return any(JOURNAL.fullmatch(one.name) for one in islice(entries, MOST_ENTRIES))
+    return False
 
 
 def synchronized_cautions(folder: str) -> Sequence[Caution]:

@@ -240,7 +240,7 @@ def asks_for_patience(error: BaseException) -> bool:
 
 def is_turned_away(error: MailboxUnavailable) -> bool:
     """Whether a throttle or a gateway has rejected this request, and may accept the next one."""
-    return code_of(error.__cause__ or error)[1] in (429, 502, 503)
+    return code_of(error.__cause__ or error)[1] in (429, 502, 503, 504)
 
 
 def may_hide_answer(error: MailboxUnavailable) -> bool:
