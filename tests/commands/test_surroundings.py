@@ -193,3 +193,11 @@ def test_watching_prints_on_a_dumb_terminal(monkeypatch, capsys):
     with status._screen(in_place=True) as show:
         show("nothing is wrong")
         assert capsys.readouterr().out == "nothing is wrong\n"
+
+
+def test_outputs_go_into_the_folder_that_exists_in_another_unicode_form(run, tmp_path):
+    stored, typed = "la\u0308ufe", "l\xe4ufe"
+    run.rename(tmp_path / stored)
+    assert main(["export", typed, f"{typed}/final"]) == 0
+    assert main(["report", typed, "-o", f"{typed}/r.html"]) == 0
+    assert [one.name for one in tmp_path.iterdir()] == [stored]

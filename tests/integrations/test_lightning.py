@@ -322,3 +322,17 @@ def test_the_package_pytorch_lightning():
     trainer = pl.Trainer(callbacks=[GradientMailCallback(RUN, **LOCKSTEP)], max_epochs=2, **QUIET)
     trainer.fit(Older(), DataLoader(rows(6), 2))
     assert same(saved(trainer.checkpoint_callback.best_model_path), commit(Module()))
+
+
+def test_a_copy_for_a_spawned_worker_holds_no_session():
+    """A worker gets the data module if that has the ``collate_fn``, and with it the callbacks."""
+    sinks = [gm.events.to_json_lines("events.jsonl")]
+    callback, copies = GradientMailCallback(RUN, callbacks=sinks, **LOCKSTEP), []
+
+    def copy_it(*_):
+        copies.extend([pickle.loads(pickle.dumps(callback)), copy.deepcopy(callback)])
+        assert callback.session is not None
+
+    fitted(callback, LambdaCallback(on_train_batch_start=copy_it))
+    assert copies
+    assert all(one.session is None for one in copies)

@@ -19,6 +19,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.filesystem.listing import as_spelled_there
 from gradientmail.mailbox.filesystem.os_errors import translated
 from gradientmail.mailbox.filesystem.placing import check_characters
 from gradientmail.mailbox.s3.advice import KEY_VARIABLE
@@ -221,7 +222,11 @@ def local_path(text: str) -> Path:
     """A path on this machine, for argparse."""
     if "://" in text:
         raise argparse.ArgumentTypeError("pass a local path, not a URL")
-    return Path(os.path.expanduser(text))  # noqa: PTH111 - pathlib raises for an unknown user
+    path = Path(os.path.expanduser(text))  # noqa: PTH111 - pathlib raises for an unknown user
+    if text.isascii():
+        return path
+    whole = str(path.absolute())
+    return path if (there := as_spelled_there(whole)) == whole else Path(there)
 
 
 def check_writable(folder: Path, name: str = "") -> None:

@@ -5,6 +5,7 @@ import logging
 import math
 import time
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -93,19 +94,19 @@ def to_json_lines(path: str | Path) -> Callback:
     file = Path(path).expanduser().absolute()
     file.parent.mkdir(parents=True, exist_ok=True)
     file.open("ab").close()
+    return partial(_append_line, file)  # a spawned process can receive it, unlike a closure
 
-    def write(event: Event) -> None:
-        row = {
-            "time": time.time(),
-            "event": type(event).__name__,
-            "level": logging.getLevelName(event.level).lower(),
-            "message": str(event),
-            **asdict(event, dict_factory=_finite),
-        }
-        with file.open("ab") as lines:  # one write, so that several processes can share the file
-            lines.write(f"{json.dumps(row)}\n".encode())
 
-    return write
+def _append_line(file: Path, event: Event) -> None:
+    row = {
+        "time": time.time(),
+        "event": type(event).__name__,
+        "level": logging.getLevelName(event.level).lower(),
+        "message": str(event),
+        **asdict(event, dict_factory=_finite),
+    }
+    with file.open("ab") as lines:  # one write, so that several processes can share the file
+        lines.write(f"{json.dumps(row)}\n".encode())
 
 
 def _finite(fields: list[tuple[str, Any]]) -> dict[str, Any]:

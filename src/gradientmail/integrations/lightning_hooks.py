@@ -66,6 +66,10 @@ class LightningHooks:
         self._trained = set[int]()
         self._has_looked = False
 
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy takes no part in a training that is under way."""
+        return vars(self) | {"_hooks": [], "_losses": []}
+
     @property
     def state_key(self) -> str:
         """The callback's name in checkpoints; each submodule may have a run of its own."""

@@ -59,6 +59,10 @@ class Membership:
         self.session: Session | None = None
         """The open session; None before and after the training."""
 
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy has not joined. Lightning sends one to each spawned worker of a data module."""
+        return vars(self) | {"session": None, "_samples": 0, "_metrics": self._metrics.copy()}
+
     def join(self, model: nn.Module, *, ranks: int) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node."""
         self._samples, self._ranks = 0, ranks
