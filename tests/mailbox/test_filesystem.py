@@ -694,3 +694,8 @@ def test_the_journal_of_nextcloud_marks_a_folder(tmp_path: Path, monkeypatch) ->
     assert synchronized_by(box.path) is None
     (tmp_path / "sciebo/.sync_1a2b3c4d5e6f.db").touch()
     assert synchronized_by(box.path) == "Nextcloud or ownCloud"
+
+
+def test_the_journal_of_owncloud_marks_a_folder(tmp_path: Path) -> None:
+    (tmp_path / ".sync_journal.db").touch()
+    assert synchronized_by(str(tmp_path / "run")) == "ownCloud or OpenCloud"

@@ -17,6 +17,7 @@ MARKS = {
     ".849C9593-D756-4E56-8D6E-42412F2A707B": "OneDrive",
     ".nextcloudsync.log": "Nextcloud",
     ".owncloudsync.log": "ownCloud",
+    ".sync_journal.db": "ownCloud or OpenCloud",
     ".sync/ID": "Resilio",
     ".SynologyWorkingDirectory": "Synology Drive",
     ".tmp.drivedownload": "Google Drive",
