@@ -24,7 +24,7 @@ MARKS = {
 }
 """Maps a marker's name to the program that leaves it at the top of each folder it synchronizes."""
 JOURNAL = re.compile(r"\._?sync_[0-9a-f]+\.db")
-"""Matches the name of Nextcloud's and ownCloud's journal, which is their only mark on macOS."""
+"""Matches the name of Nextcloud's and ownCloud's journal. Their logs in ``MARKS`` may be absent."""
 MOST_ENTRIES = 10_000
 """The search for the journal reads at most this many entries of a folder."""
 

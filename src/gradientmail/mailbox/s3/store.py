@@ -180,7 +180,8 @@ class S3Mailbox:
         """Create ``key`` with ``data``, and wait until it is stored. Return False if it exists.
 
         A multipart upload of a payload is unconditional, because every writer of this key writes
-        the same bytes.
+        the same bytes. If a payload's upload is cut off and the payload exists, this returns False,
+        even if that upload has created it.
         """
         name, here = self._name(key), self._here()
         if not here.proved:
