@@ -39,3 +39,8 @@ def test_an_unknown_module_is_not_found():
         import_module("gradientmail.clocks")
     with pytest.raises(ModuleNotFoundError):
         import_module("other.clock")
+
+
+def test_the_bill_is_imported_from_the_commands():
+    earlier = import_module("gradientmail.commands.bill")
+    assert earlier.monthly_dollars is import_module("gradientmail.operations.bill").monthly_dollars

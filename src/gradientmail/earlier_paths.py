@@ -32,6 +32,7 @@ PATHS = {
     "checkpoint": "training.checkpoint",
     "clock": "runtime.clock",
     "collecting": "closing.collecting",
+    "commands.bill": "operations.bill",
     "committing": "closing.committing",
     "courier": "node.courier",
     "deltas": "node.deltas",
