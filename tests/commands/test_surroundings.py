@@ -165,9 +165,10 @@ def test_verify_does_not_trust_an_empty_listing_of_the_root(run, monkeypatch, ca
     assert capsys.readouterr().out == whole
 
 
-@pytest.mark.parametrize(("rows", "first"), [(5, "row"), (30, "PROBLEM")])
-def test_watching_shows_the_problems_first_if_the_screen_is_too_low(
-    rows, first, monkeypatch, capsys
+@pytest.mark.parametrize("verdict", ["PROBLEM  NaN.", "Nobody trains now.", "nothing is wrong"])
+@pytest.mark.parametrize("rows", [5, 30])
+def test_watching_shows_the_verdict_first_if_the_screen_is_too_low(
+    rows, verdict, monkeypatch, capsys
 ):
     pytest.importorskip("rich")
     for name, value in {
@@ -179,10 +180,10 @@ def test_watching_shows_the_problems_first_if_the_screen_is_too_low(
         monkeypatch.setenv(name, value)
     monkeypatch.setattr("rich._console", None)
     with status._screen(in_place=True) as show:
-        show("run\n" + "row\n" * rows + "PROBLEM  NaN.")
+        show("run\n" + "row\n" * rows + f"\n{verdict}")
         shown = capsys.readouterr().out
-    assert "PROBLEM" in shown
-    assert re.search("row|PROBLEM", shown)[0] == first
+    shown = re.sub(r"\x1b\[[\d;]*m", "", shown)
+    assert (shown.index(verdict) < shown.index("row")) == (rows > 12)
 
 
 def test_watching_prints_on_a_dumb_terminal(monkeypatch, capsys):

@@ -168,12 +168,15 @@ def test_where_no_run_is(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> 
     assert commands.main(["status", str(tmp_path), "--watch", "0"]) == 2
 
 
-@pytest.mark.parametrize("command", ["status", "stop"])
+@pytest.mark.parametrize("command", ["status", "stop", "report", "verify"])
 def test_a_run_that_is_being_created(command, tmp_path, capsys):
     exchange = reading_exchange(gm.FilesystemMailbox(tmp_path))
     assert asyncio.run(exchange.claim(None, 1, "node-1"))
     assert commands.main([command, str(tmp_path)]) == 1
-    assert "node-1 has begun to create it" in "".join(capsys.readouterr())
+    said = "is being created" if command == "verify" else "node-1 has begun to create it"
+    shown = "".join(capsys.readouterr())
+    assert said in shown
+    assert "try again later" in shown.lower()
 
 
 def test_durations_in_words() -> None:

@@ -138,15 +138,20 @@ def _screen(*, in_place: bool) -> Generator[Callable[[str], None]]:
 
         def show(plain: str) -> None:
             if len(live.console.render_lines(Text(plain))) > live.console.height:
-                title, *rest = plain.split("\n")  # rich cuts off the end, so problems go first
-                rest.sort(key=lambda line: not line.startswith("PROBLEM"))
-                plain = "\n".join([title, *rest])
+                plain = _verdict_first(plain)  # rich cuts off the end
             text = Text(plain)
             for pattern, style in STYLES.items():
                 text.highlight_regex(f"(?m){pattern}", style)
             live.update(text, refresh=True)
 
         yield show
+
+
+def _verdict_first(text: str) -> str:
+    """Move the last paragraph of ``as_text``, which has the problems, up to follow the title."""
+    above, _, verdict = text.rpartition("\n\n")
+    title, _, rest = above.partition("\n")
+    return "\n".join(filter(None, (title, verdict, rest)))
 
 
 def _as_json(url: str, status: Status | None, found: list[str]) -> str:

@@ -42,8 +42,8 @@ _FOREIGN = (
     "or start a new run from the newest correct parameters"
 )
 REMEDIES = {
-    "manifest": "check that this is the run's URL; if the run was there before, put the object "
-    "back from any copy of the mailbox (it never changes)",
+    "manifest": "check that this is the run's URL. If the run is new, try again later. If it was "
+    "there before, put the object back from any copy of the mailbox (it never changes)",
     "records": (
         "put the object back from a copy of the mailbox. Without a copy, see "
         "docs/damaged-mailbox.md if it is the newest record of its fragment; an older record is "

@@ -176,7 +176,9 @@ class Verification:
             text = "it does not exist: there is no run here"
             if any(layout.parse_round_key(key) is not None for key in keys):
                 text = "it is gone, although the run has rounds"
-            elif any(key.startswith(layout.BLOBS_INIT) for key in keys):
+            elif any(
+                key.startswith(layout.BLOBS_INIT) or layout.parse_claim_key(key) for key in keys
+            ):
                 text = "it does not exist yet: the run is being created, or its creator died"
         except ProtocolError as error:
             text = str(error)
