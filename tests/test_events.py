@@ -199,6 +199,13 @@ SENTENCES: list[tuple[Event, str]] = [
         "6 learners have not renewed their leases (b, c, d, ...)",
     ),
     (
+        events.LeasesLeftOver(learners=("b",)),
+        (
+            "an old lease belongs to a learner that is in none of the last rounds (b); a learner"
+            " counts again once it renews"
+        ),
+    ),
+    (
         events.LeasesLeftOver(learners=("b", "c")),
         (
             "2 old leases belong to learners that are in none of the last rounds (b, c); a learner"

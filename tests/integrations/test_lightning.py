@@ -3,6 +3,7 @@
 import copy
 import inspect
 import pickle
+from contextlib import suppress
 from pathlib import Path
 
 import lightning as L
@@ -336,3 +337,36 @@ def test_a_copy_for_a_spawned_worker_holds_no_session():
     fitted(callback, LambdaCallback(on_train_batch_start=copy_it))
     assert copies
     assert all(one.session is None for one in copies)
+
+
+def test_a_worker_needs_no_options_that_can_be_pickled():
+    """Lightning starts the first epoch's workers after ``setup``, before the node joins."""
+    callback, copies = GradientMailCallback(gm.MemoryMailbox(), count=lambda _: 2, **LOCKSTEP), []
+
+    def copy_it(*_):
+        copies.append(pickle.loads(pickle.dumps(callback)))
+
+    fitted(callback, LambdaCallback(on_fit_start=copy_it, on_train_batch_start=copy_it))
+    assert len(copies) == 7
+    with pytest.raises(ValueError, match="make a new GradientMailCallback"):
+        fitted(copies[-1])
+
+
+@pytest.mark.parametrize("fails_at", [None, 1])
+def test_a_copy_after_the_training_keeps_its_options(fails_at):
+    callback = GradientMailCallback(RUN, count=lambda _: 2, **LOCKSTEP)
+    with suppress(ZeroDivisionError):
+        fitted(callback, module=Module(fails_at=fails_at))
+    assert fitted(copy.deepcopy(callback)).global_step == 6
+
+
+@pytest.mark.parametrize("late", ["nothing", "a step", "an epoch"])
+def test_steps_after_the_node_has_left_get_a_warning(caplog, late):
+    def at_the_end(trainer, _):
+        if trainer.current_epoch == 1 and late == "a step":
+            trainer.optimizers[0].step()
+        if trainer.current_epoch == 1 and late == "an epoch":
+            trainer.fit_loop.max_epochs = 3
+
+    fitted(GradientMailCallback(RUN, **LOCKSTEP), LambdaCallback(on_train_epoch_end=at_the_end))
+    assert caplog.text.count("after the node left the run") == (late != "nothing")

@@ -688,6 +688,17 @@ def test_a_twin_of_its_parent_does_not_hide_a_folder(tmp_path: Path) -> None:
     assert FilesystemMailbox(typed / "new").path == str(typed / "new")
 
 
+def test_a_twin_with_other_files_does_not_hide_a_run(tmp_path: Path) -> None:
+    """A script makes such a twin when it creates the run's folder for its logs."""
+    typed, stored = (tmp_path / unicodedata.normalize(form, "läufe/a") for form in ("NFC", "NFD"))
+    run(FilesystemMailbox(stored).put_if_absent("blobs/a", b"x"))
+    (typed / "logs").mkdir(parents=True, exist_ok=True)
+    assert run(FilesystemMailbox(typed).list("")) == ["blobs/a"]
+    run(FilesystemMailbox(typed / "logs").put_if_absent("b", b"x"))
+    (typed / "blobs").mkdir(exist_ok=True)
+    assert FilesystemMailbox(typed).path == str(typed)
+
+
 def test_the_journal_of_nextcloud_marks_a_folder(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     box = FilesystemMailbox(tmp_path / "sciebo/runs/a")

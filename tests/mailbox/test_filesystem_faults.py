@@ -322,20 +322,40 @@ def test_what_dead_writers_left_is_removed(tmp_path: Path) -> None:
     host = staging._host()
     old = time.time() - staging.OLD_SECONDS - 60
     dead = 2**22 + 1  # above the largest id that Linux gives
-    kept = [f"{host}-{os.getpid()}-a", f"other-{dead}-b", f"{host}-x-c", "stray"]
-    gone = [f"{host}-{dead}-d", f"other-{dead}-e", f"{host}-{os.getpid()}-f", "old stray"]
+    a, b, c, d, e, f = (letter * 16 for letter in "abcdef")
+    one, two, three = (f"turn-{digit * 64}" for digit in "123")
+    kept = [f"{host}-{os.getpid()}-{a}", f"other-{dead}-{b}", f"{host}-x-{c}", "stray"]
+    gone = [f"{host}-{dead}-{d}", f"other-{dead}-{e}.l", f"{host}-{os.getpid()}-{f}:?"]
     for name in kept + gone:
         (folder / name).write_bytes(b"half")
     for name in gone[1:]:
         os.utime(folder / name, (old, old))
-    for name in (f"turn-1/{gone[0]}", f"turn-2/{kept[0]}", f"{gone[0]}.d/{gone[0]}"):
+    for name in (f"{one}/{gone[0]}", f"{two}/{kept[0]}", f"{gone[0]}.d/{gone[0]}"):
         (folder / name).parent.mkdir()
         (folder / name).write_bytes(b"half")
     (folder / f"{kept[0]}.d").mkdir()
-    (folder / "turn-3").mkdir()
+    (folder / three).mkdir()
     FilesystemMailbox(tmp_path)
-    assert sorted(os.listdir(folder)) == sorted([*kept, f"{kept[0]}.d", "turn-2"])
-    assert os.listdir(folder / "turn-2") == [kept[0]]
+    assert sorted(os.listdir(folder)) == sorted([*kept, f"{kept[0]}.d", two])
+    assert os.listdir(folder / two) == [kept[0]]
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+def test_the_files_of_other_programs_in_tmp_stay(tmp_path: Path, is_link: bool) -> None:
+    """A user may name a folder that has a ``.tmp`` of its own, such as the home folder."""
+    folder = tmp_path / ("elsewhere" if is_link else ".tmp")
+    names = ["draft.txt", "results/ckpt.pt", "turn-1/notes", f"run-1-{'a' * 16}.log"]
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).touch()
+    (folder / "empty").mkdir()
+    before = set(folder.rglob("*"))
+    for path in before:
+        os.utime(path, (0, 0))
+    if is_link:
+        (tmp_path / ".tmp").symlink_to(folder)
+    FilesystemMailbox(tmp_path)
+    assert set(folder.rglob("*")) == before
 
 
 def test_a_machine_of_the_same_name_keeps_its_unfinished_files(tmp_path, monkeypatch) -> None:
@@ -344,7 +364,7 @@ def test_a_machine_of_the_same_name_keeps_its_unfinished_files(tmp_path, monkeyp
     monkeypatch.setattr(staging, "BOOT_ID", str(boot), raising=False)
     boot.write_text("11111111-e2b5-4c1f-9a55-0123456789ab\n")
     FilesystemMailbox(root)
-    waiting = root / ".tmp" / "turn-1" / f"{staging._host()}-{2**22 + 1}-a"
+    waiting = root / ".tmp" / f"turn-{'1' * 64}" / f"{staging._host()}-{2**22 + 1}-{'a' * 16}"
     waiting.parent.mkdir()
     waiting.write_bytes(b"whole")
     boot.write_text("22222222-e2b5-4c1f-9a55-0123456789ab\n")

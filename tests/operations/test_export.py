@@ -427,3 +427,36 @@ def test_a_name_that_exfat_forbids(words, run, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(os, "open", exfat)
     assert main([words[0], str(run), *words[1:-1], str(tmp_path / words[-1])]) != 0
     assert "refuses a character" in capsys.readouterr().err
+
+
+def test_the_manifest_of_another_run_is_not_copied(run, tmp_path):
+    """The first stage of a training saved its model into its own run's folder."""
+    like, manifest = tmp_path / "like", (run / "manifest.json").read_bytes()
+    like.mkdir()
+    save_file(net().state_dict(), like / "model.safetensors")
+    for name in ("manifest.json", "model.onnx_data", "model.onnx.data"):
+        (like / name).write_text("{}")
+    for out in (run, tmp_path / "out"):
+        assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+    assert (run / "manifest.json").read_bytes() == manifest
+    assert [path.name for path in (tmp_path / "out").iterdir()] == ["model.safetensors"]
+
+
+def test_an_export_replaces_only_the_files_of_a_model(run, tmp_path, capsys):
+    like, out = tmp_path / "like", tmp_path / "out"
+    models = ["config.json", "generation_config.json", "tokenizer.json", "vocab.txt", "merges.txt"]
+    models += ["spiece.model", "chat_template.jinja", "modeling_x.py", "1_Pooling/config.json"]
+    own = ["README.md", "train.py", "tsconfig.json"]
+    for folder in (like, out):
+        (folder / "1_Pooling").mkdir(parents=True)
+        (folder / "LICENSE").write_text("equal")
+        for name in models + own:
+            (folder / name).write_text(folder.name)
+    save_file(net().state_dict(), like / "model.safetensors")
+    for name in ("model-best-of-3.safetensors", "model-00001-of-00002.safetensors"):
+        (out / name).write_text("old")
+    assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+    assert {(out / name).read_text() for name in models} == {"like"}
+    assert {(out / name).read_text() for name in own} == {"out"}
+    assert [path.name for path in out.glob("*-of-*")] == ["model-best-of-3.safetensors"]
+    assert "keeps its own README.md, train.py, tsconfig.json," in capsys.readouterr().err

@@ -35,8 +35,13 @@ document.title = JSON.stringify({
     const pixels = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data
     return new Set(new Uint32Array(pixels.buffer)).size
   }),
-  wide: document.documentElement.scrollWidth, window: innerWidth, ready: performance.now()
+  labels, wide: document.documentElement.scrollWidth, window: innerWidth, ready: performance.now()
 })
+</script>"""
+NOTE_LABELS = """<script>
+const labels = []
+CanvasRenderingContext2D.prototype.fillText = new Proxy(CanvasRenderingContext2D.prototype.fillText,
+  { apply: (draw, pen, given) => { labels.push(given[0]); draw.apply(pen, given) } })
 </script>"""
 MARKUP = "</script><b onclick=x>&"
 
@@ -53,6 +58,7 @@ def drawn(page: str, folder: Path, width: int) -> dict[str, Any]:
         pytest.skip("there is no chromium here; .ci/run installs it")
     path = folder / "page.html"
     framed = folder / "frame.html"
+    page = page.replace("<style>", NOTE_LABELS + "<style>", 1)
     path.write_text(page.replace("</html>", COUNT_COLORS + "</html>"), "utf-8")
     # A window of the browser has a least width; a frame has none.
     framed.write_text(
@@ -120,6 +126,15 @@ def test_a_browser_draws_20000_rounds_on_a_laptop_and_on_a_phone(
     assert len(found["pixels"]) == 7
     assert min(found["pixels"]) > 3
     assert found["wide"] <= found["window"] <= width
+
+
+def test_the_labels_of_a_narrow_range_differ(tmp_path: Path) -> None:
+    metrics = [
+        ["a", [20_000 + n for n in range(31)]],
+        ["b", [1 + n / 100_000 for n in range(31)]],
+    ]
+    labels = drawn(as_html(long_run(31) | {"metrics": metrics}), tmp_path, 1400)["labels"]
+    assert {"20.010k", "20.020k", "1.0001", "1.0002"} <= set(labels)
 
 
 def test_the_page_has_what_the_records_say(

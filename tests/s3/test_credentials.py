@@ -8,6 +8,7 @@ import pytest
 from botocore.credentials import AssumeRoleCredentialFetcher, DeferredRefreshableCredentials
 from botocore.exceptions import ClientError, InvalidConfigError, ProfileNotFound
 from tests.s3.conftest import BUCKET
+from tests.s3.fault_proxy import Fault, FaultProxy
 
 import gradientmail as gm
 from gradientmail.mailbox.s3.errors import translate
@@ -51,6 +52,7 @@ def test_refused_at_first_and_retried_in_a_run(moto, tmp_path, name, value, advi
         (403, "AccessDenied", gm.MailboxRefused),
         (400, "InvalidIdentityToken", gm.MailboxRefused),
         (400, "Throttling", gm.MailboxUnavailable),
+        (400, "IDPCommunicationError", gm.MailboxUnavailable),
         (503, "Unknown", gm.MailboxUnavailable),
     ],
 )
@@ -67,6 +69,21 @@ def test_an_error_of_sts_is_not_the_stores(status, code, first):
         assert "the store answered" not in str(error)
         assert "said by STS" in str(error)
         assert ("trust policy" in str(error)) == (first is gm.MailboxRefused)
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [(429, gm.MailboxUnavailable), (503, gm.MailboxUnavailable), (403, gm.MailboxRefused)],
+)
+def test_a_busy_credential_agent_is_retried_at_the_start(moto, monkeypatch, status, expected):
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.setattr("botocore.utils.ContainerMetadataFetcher.SLEEP_TIME", 0)
+    options = {"region": None, "connections": 1, "addressing": "auto", "checksums": "when_required"}
+    with FaultProxy(moto, connects=False) as agent:
+        agent.decide = lambda _: Fault("answer", status, body="said by the agent")
+        monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", f"{agent.endpoint}/keys")
+        with pytest.raises(expected, match="said by the agent"):
+            Requests(BUCKET, {}, endpoint_url=moto, **options).exists("no-key")
 
 
 def answer(status, code, message=""):

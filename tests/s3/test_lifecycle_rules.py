@@ -107,3 +107,17 @@ def test_a_rule_with_a_past_date_is_not_taken_for_a_lacking_condition(year, caus
     box._here().requests.call = lambda *_, **__: answer
     with pytest.raises(MailboxRefused, match=cause):
         asyncio.run(box.put_if_absent("key", b"1"))
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "named"),
+    [(403, "AccessDenied", True), (404, "NoSuchLifecycleConfiguration", False)],
+)
+def test_rules_that_this_key_may_not_read(status, code, named):
+    with FaultProxy("http://127.0.0.1:9", connects=False) as proxy:
+        proxy.decide = lambda _: Fault("answer", status, code)
+        box = S3Mailbox("tests", "p", endpoint_url=proxy.endpoint, region="us-east-1")
+        box._here().proved = box._here().requests.keeps_versions = True
+        (found,) = asyncio.run(box.cautions())
+    assert found.subject == "versions"
+    assert ("s3:GetLifecycleConfiguration" in found.advice) == named

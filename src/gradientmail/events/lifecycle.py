@@ -321,9 +321,12 @@ class LeasesLeftOver(Event):
     learners: tuple[str, ...]
 
     def __str__(self) -> str:
+        whose = f"{len(self.learners):,} old leases belong to learners that are"
+        if len(self.learners) == 1:
+            whose = "an old lease belongs to a learner that is"
         return (
-            f"{len(self.learners):,} old leases belong to learners that are in none of the last "
-            f"rounds ({shown_names(self.learners)}); a learner counts again once it renews"
+            f"{whose} in none of the last rounds ({shown_names(self.learners)}); a learner counts "
+            "again once it renews"
         )
 
 

@@ -22,6 +22,11 @@ REPLACED = (
     "the optimizer trains %s, which were not in the submodule when the training began: the run "
     "does not exchange them. Replace or extend the submodule before fit, or in setup"
 )
+LATE = (
+    "an optimizer has stepped after the node left the run, at the last batch that fit had planned. "
+    "Such steps reach no round, so the model and its checkpoints differ from the commit. Step "
+    "inside training_step, and raise max_epochs or max_steps before that batch"
+)
 
 
 class LightningHooks:
@@ -64,7 +69,7 @@ class LightningHooks:
         self._covered = set[int]()
         """The ``id`` of each parameter of the session's model, and of each one warned of."""
         self._trained = set[int]()
-        self._has_looked = False
+        self._has_looked = self._has_warned = False
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy takes no part in a training that is under way."""
@@ -85,6 +90,11 @@ class LightningHooks:
         self._state = dict[str, Any]()
         if stage == "fit" and getattr(trainer.strategy, "strategy_name", "") == "deepspeed":
             raise ValueError(NO_DEEPSPEED)
+        self._member.is_in_use = True
+
+    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Note that the trainer has ended."""
+        self._member.is_in_use = False
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join the run, except in a ``fast_dev_run``, which must leave no trace."""
@@ -92,7 +102,7 @@ class LightningHooks:
             return
         self._losses.clear()
         self._trained.clear()
-        self._global_step = trainer.global_step
+        self._global_step, self._has_warned = trainer.global_step, False
         model = pl_module.get_submodule(self._submodule)
         self._member.join(model, ranks=trainer.world_size)
         self._covered, self._has_looked = set(map(id, model.parameters())), False
@@ -124,6 +134,7 @@ class LightningHooks:
         After the last batch, leave the run.
         """
         if self.session is None:
+            self._warn_if_late(trainer)
             return
         if batch is not None:
             self._member.count(batch)
@@ -150,6 +161,17 @@ class LightningHooks:
         every = trainer.log_every_n_steps
         if every and (_logging_step(trainer) + 1) % every == 0:
             self._log(trainer)
+
+    def _warn_if_late(self, trainer: Any) -> None:
+        """Warn once of steps that were made after the session was closed."""
+        has_stepped = self._stepped or trainer.global_step != self._global_step
+        if (
+            has_stepped
+            and trainer.is_global_zero
+            and not (self._has_warned or trainer.fast_dev_run)
+        ):
+            self._has_warned = True
+            logger.warning(LATE)
 
     def _warn_of_uncovered(self, trainer: Any, pl_module: Any) -> None:
         """Name the parameters that an optimizer has trained, and that no callback exchanges."""
@@ -182,6 +204,8 @@ class LightningHooks:
         """Leave the run if the session is still open; save the commit as the last checkpoint."""
         if trainer.fast_dev_run:
             return
+        if self.session is None:
+            self._warn_if_late(trainer)
         self._unhook()
         self._warn_of_uncovered(trainer, pl_module)
         late = self.session is not None
@@ -195,6 +219,7 @@ class LightningHooks:
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Leave the run at once. Keep the session's state if a checkpoint will be saved now."""
         self._unhook()
+        self._member.is_in_use = False
         wanted = any(map(_saves_on_exception, trainer.checkpoint_callbacks))
         try:
             if wanted and trainer.world_size == 1:  # other ranks may never come here

@@ -1,6 +1,7 @@
 """A trainer's part in a run, whatever the framework: joining, counting, state, metrics, leaving."""
 
 import inspect
+import pickle
 import signal
 import threading
 import traceback
@@ -26,6 +27,10 @@ NO_DEEPSPEED = (
     "GradientMailCallback does not work with DeepSpeed, whose optimizer would write its own copy "
     "of the parameters over every commit. Train with DDP instead"
 )
+STRIPPED = (
+    "this callback was copied during a training, without its options, which cannot be pickled: "
+    "make a new GradientMailCallback"
+)
 
 _joined = threading.local()
 """``last`` is a weak reference to the ``Membership`` that has joined last on this thread."""
@@ -36,6 +41,10 @@ class Membership:
 
     Each training gets a new session. Every rank of the trainer makes the same calls.
     """
+
+    is_in_use = False
+    """Whether a trainer is running with this object. Copies made meanwhile need not join."""
+    _is_stripped = False
 
     def __init__(
         self, mailbox: Mailbox | str | Path, count: Count, options: Mapping[str, Any]
@@ -52,7 +61,7 @@ class Membership:
         """The run and the id under which this trainer joins."""
         self._counter = counter_for(count)
         callbacks = checked(options.get("callbacks", (log_events,)))
-        self._options: dict[str, Any] = {**options, "callbacks": (*callbacks, self._note)}
+        self._options: dict[str, Any] = {**options, "callbacks": callbacks}
         self._samples: int | Tensor = 0
         self._metrics: dict[str, float] = {}
         self._ranks = 1
@@ -60,14 +69,25 @@ class Membership:
         """The open session; None before and after the training."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """A copy has not joined. Lightning sends one to each spawned worker of a data module."""
-        return vars(self) | {"session": None, "_samples": 0, "_metrics": self._metrics.copy()}
+        """A copy has not joined. Lightning sends one to each spawned worker of a data module.
+
+        A worker needs no options, so a lambda among them must not keep it from starting.
+        """
+        state = vars(self) | {"session": None, "_samples": 0, "_metrics": self._metrics.copy()}
+        if state.pop("is_in_use", False):
+            try:
+                pickle.dumps(state)
+            except Exception:  # any class, since the options are the user's objects
+                return {"session": None, "_metrics": {}, "_is_stripped": True}
+        return state
 
     def join(self, model: nn.Module, *, ranks: int) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node."""
+        if self._is_stripped:
+            raise ValueError(STRIPPED)
         self._samples, self._ranks = 0, ranks
         self._metrics.clear()
-        options = dict(self._options)
+        options = self._options | {"callbacks": (*self._options["callbacks"], self._note)}
         if ranks > 1:
             options.setdefault("group", dist.group.WORLD)
         self._end_predecessor()

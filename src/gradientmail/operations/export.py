@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import shutil
 import struct
 import tempfile
@@ -21,6 +22,7 @@ from gradientmail.operations.model_folder import (
     WEIGHTS,
     ModelFolder,
     read_folder,
+    sparing,
     without_folder,
 )
 from gradientmail.operations.safetensors_file import Stored, Writer
@@ -66,7 +68,7 @@ async def export(
     if like is None:
         source = without_folder(run.manifest, [out] if is_file else _model_files(out, "model"))
     else:
-        source = read_folder(like, run.manifest)
+        source = sparing(read_folder(like, run.manifest), out)
     commits = _Commits(exchange, run, number)
     await commits.find()
     tensors = [
@@ -260,5 +262,5 @@ def _move(staging: Path, folder: Path, *, replacing: str | None) -> None:
 
 def _model_files(folder: Path, stem: str) -> set[Path]:
     """The files of a model that is in ``folder`` already: its weights and their index."""
-    endings = (".safetensors", "-*-of-*.safetensors", ".safetensors.index.json")
-    return {path for ending in endings for path in folder.glob(stem + ending)}
+    name = re.compile(rf"{stem}((-\d+-of-\d+)?\.safetensors|\.safetensors\.index\.json)")
+    return {path for path in folder.glob(f"{stem}*") if name.fullmatch(path.name)}

@@ -1,7 +1,7 @@
 """Lists the keys below a folder in order. It reads only subfolders that can hold matching keys."""
 
 # This file avoids pathlib, which hides the individual system calls and their errno.
-# ruff: noqa: PTH100, PTH112, PTH118, PTH208
+# ruff: noqa: PTH100, PTH112, PTH118, PTH120, PTH208
 
 import os
 import re
@@ -31,14 +31,19 @@ def located(path: str) -> str:
     A ``..`` after a symbolic link leaves the link's target, as it does for the system. Version
     0.1.0 left the link's own folder instead, so a run that lies there is still found.
     """
-    plain = as_spelled_there(os.path.abspath(path))
+    plain = _spelled_as_run(os.path.abspath(path))
     above, dots, below = f"{path}/".rpartition("/../")
     if not dots or os.path.isdir(os.path.join(plain, "blobs")):
         return plain
     parent = as_spelled_there(f"{above}/..")
     if os.path.realpath(parent) == os.path.realpath(os.path.abspath(parent)):
         return plain
-    return as_spelled_there(os.path.normpath(f"{os.path.realpath(parent)}/{below}"))
+    return _spelled_as_run(os.path.normpath(f"{os.path.realpath(parent)}/{below}"))
+
+
+def _spelled_as_run(path: str) -> str:
+    """Like ``as_spelled_there``. If several spellings exist, one that holds a run is preferred."""
+    return os.path.dirname(as_spelled_there(os.path.join(path, "blobs")))
 
 
 def as_spelled_there(path: str) -> str:

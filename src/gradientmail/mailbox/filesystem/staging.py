@@ -1,7 +1,8 @@
 """Writes new objects to temporary files, and removes the files that dead writers left behind.
 
 The files are in ``.tmp`` under the mailbox's root. Their names, ``{host}-{pid}-{random}``, show
-whether the writer is still running.
+whether the writer is still running. Files with other names are never removed: the folder that a
+user names may have a ``.tmp`` of its own.
 """
 
 # This file avoids pathlib, which hides the individual system calls and their errno.
@@ -30,6 +31,9 @@ CHUNK_BYTES = 8 * 2**20
 
 TURN = "turn-"
 """The name prefix of the folders that ``placing.rename_once`` uses as ``turn``."""
+
+OWN_NAME = re.compile(r"[\w.]*-\d+-[0-9a-f]{16}(\.[dl]|\W)*", re.ASCII)
+"""Matches the names of ``Staging.new_path``, with the endings that ``placing`` adds."""
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 """The file in which Linux shows a random id of the running kernel."""
@@ -84,8 +88,9 @@ class Staging:
         """Remove files whose writer on this host has died, and old files of any host."""
         with suppress(OSError), os.scandir(self.folder) as entries:
             for entry in entries:
-                dead = entry.name != NO_LINKS and self._is_dead(entry)
-                if entry.is_dir(follow_symlinks=False) and (dead or entry.name.startswith(TURN)):
+                dead = self._is_dead(entry)
+                is_turn = re.fullmatch(TURN + "[0-9a-f]{64}", entry.name)
+                if entry.is_dir(follow_symlinks=False) and (dead or is_turn):
                     self._clean_folder(entry.path)
                 elif dead:
                     discard(os.unlink, entry.path)
@@ -97,9 +102,10 @@ class Staging:
         discard(os.rmdir, folder)
 
     def _is_dead(self, entry: os.DirEntry[str]) -> bool:
-        host, _, rest = entry.name.partition("-")
-        pid = rest.partition("-")[0]
-        if host == self._host and pid.isascii() and pid.isdigit() and not _is_running(int(pid)):
+        if not OWN_NAME.fullmatch(entry.name):
+            return False
+        host, pid, _ = entry.name.split("-", 2)
+        if host == self._host and not _is_running(int(pid)):
             return True
         try:
             return time.time() - entry.stat(follow_symlinks=False).st_mtime > OLD_SECONDS

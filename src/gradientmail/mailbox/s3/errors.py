@@ -69,7 +69,8 @@ NAMES = {
         "TransactionInProgressException InternalError InternalFailure InternalServerError "
         "ServiceUnavailable ServiceUnavailableException ServerBusy Busy BadGateway GatewayTimeout "
         "IncompleteBody InvalidPart TemporaryRedirect Redirect KMS.ThrottlingException "
-        "XMinioServerNotInitialized XMinioReadQuorum XMinioWriteQuorum ClientDisconnected"
+        "XMinioServerNotInitialized XMinioReadQuorum XMinioWriteQuorum ClientDisconnected "
+        "IDPCommunicationError"
     ),
     Meaning.EXPIRED: (
         "ExpiredToken ExpiredTokenException RequestExpired TokenRefreshRequired AuthFailureExpired "
@@ -192,8 +193,7 @@ def meaning_of(error: BaseException) -> Meaning | None:
     if code or status:
         otherwise = Meaning.UNAVAILABLE if status >= 500 else Meaning.REFUSED
         return CODES.get(code) or STATUSES.get(status, otherwise)
-    code, status = _answer_of(error)
-    if status >= 500 or CODES.get(code) is Meaning.UNAVAILABLE:  # the credentials' service is busy
+    if _is_issuer_busy(error):
         return Meaning.UNAVAILABLE
     names = [kind.__name__ for kind in type(error).__mro__]
     if "SSLError" in names and _by_phrase(TLS_ADVICE, error):
@@ -201,6 +201,14 @@ def meaning_of(error: BaseException) -> Meaning | None:
     if quotes_header(error) or ("BotoCoreError" not in names and _is_from_credentials(error)):
         return Meaning.EXPIRED
     return next((CLASSES[name] for name in names if name in CLASSES), None)
+
+
+def _is_issuer_busy(error: BaseException) -> bool:
+    """Whether STS, or a container's agent for credentials, has a passing problem."""
+    code, status = _answer_of(error)
+    if type(error).__name__ == "CredentialRetrievalError":
+        return bool(re.search(r"response (429|50[234]) from container metadata", str(error)))
+    return status >= 500 or CODES.get(code) is Meaning.UNAVAILABLE
 
 
 def _proxy_cause(error: BaseException) -> str:

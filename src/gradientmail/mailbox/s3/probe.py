@@ -1,5 +1,6 @@
 """Tests whether a bucket can be a mailbox, and removes the leftovers of dead processes."""
 
+import re
 import secrets
 import time
 from contextlib import suppress
@@ -11,10 +12,14 @@ from typing import Any
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.s3.advice import NO_CHECKSUMS
 from gradientmail.mailbox.s3.errors import code_of, is_turned_away
+from gradientmail.mailbox.s3.parts import named_hash
 from gradientmail.mailbox.s3.requests import Requests
 
 OLD = timedelta(days=1)
 """The age, by the store's clock, at which an unfinished upload counts as abandoned."""
+
+PROBE = re.compile(r"create-once-[0-9a-f]{16}(-without)?")
+"""Matches the names of the objects that ``broken_condition`` writes."""
 
 APART_SECONDS = 1.1
 """Seconds between two writes of one key: Cloudflare R2 and Google allow one per second."""
@@ -107,19 +112,22 @@ def _can_write(requests: Requests, name: str) -> bool:
 
 
 def tidy(requests: Requests, base: str, folder: str) -> None:
-    """Remove what killed processes left: unfinished uploads below ``base``, files in ``folder``.
+    """Remove what killed processes left: payloads' uploads below ``base``, probes in ``folder``.
 
     These leftovers cost money, but no mailbox listing shows them. They are removed only if they
-    are older than ``OLD``, and if the store and the credentials allow listing them.
+    are older than ``OLD``, and if the store and the credentials allow listing them. Other programs
+    may use the same prefix, so their uploads and objects stay.
     """
     with suppress(GradientMailError, KeyError, TypeError, ValueError):
         answer = requests.call("tidying", "list_multipart_uploads", Prefix=base)
         for one in _old(answer, "Uploads", "Initiated"):
-            requests.abort(one["Key"], one["UploadId"])
+            if "/blobs/" in f"/{one['Key']}" and named_hash(one["Key"]):
+                requests.abort(one["Key"], one["UploadId"])
     with suppress(GradientMailError, KeyError, TypeError, ValueError):
         answer = requests.call("tidying", "list_objects_v2", Prefix=folder)
         for one in _old(answer, "Contents", "LastModified"):
-            requests.delete_one(one["Key"])
+            if PROBE.fullmatch(one["Key"].removeprefix(folder)):
+                requests.delete_one(one["Key"])
 
 
 def _old(answer: Any, what: str, since: str) -> list[Any]:

@@ -2,12 +2,12 @@
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any
 
 from gradientmail.errors import GradientMailError
 from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import Caution
+from gradientmail.mailbox.s3.errors import code_of
 from gradientmail.mailbox.s3.requests import Requests
 
 MOST_DAYS = 7
@@ -19,6 +19,13 @@ KEPT = Caution(
     "it exists",
     "add a lifecycle rule that deletes noncurrent versions after a day (docs/mailboxes.md has the "
     "command), or use a bucket without versioning",
+)
+
+RULES_UNREAD = Caution(
+    KEPT.subject,
+    "the bucket keeps a version of every object that the run deletes, and bills it unless a "
+    "lifecycle rule removes it. These credentials may not read the rules",
+    f"{KEPT.advice}. If the rule exists, allow s3:GetLifecycleConfiguration to end this warning",
 )
 
 BILLED_DAYS = {"STANDARD_IA": 30, "ONEZONE_IA": 30, "GLACIER_IR": 90}
@@ -57,29 +64,32 @@ def log_expiration(header: str) -> None:
 def version_cautions(requests: Requests, base: str) -> Sequence[Caution]:
     """Return a caution if deleted objects below ``base`` are kept for over ``MOST_DAYS`` days.
 
-    If the credentials may not read the lifecycle rules, it assumes that no rule removes versions.
+    It also returns one if the lifecycle rules cannot be read.
     """
     if not requests.keeps_versions:
         return ()
     if ".r2.cloudflarestorage.com" in requests.client().meta.endpoint_url:
         return ()  # R2 has no versions, but answers each put with a version id
-    lock = _setting(requests, "get_object_lock_configuration").get("ObjectLockConfiguration", {})
-    retention = lock.get("Rule", {}).get("DefaultRetention", {})
+    lock = _setting(requests, "get_object_lock_configuration") or {}
+    retention = lock.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention", {})
     if (days := retention.get("Days", 0) + 365 * retention.get("Years", 0)) > MOST_DAYS:
         detail = (
             f"Object Lock keeps every object that the run deletes for {days} days, and it is "
             "billed meanwhile. No lifecycle rule shortens that"
         )
         return (Caution("versions", detail, "use a bucket without a default retention"),)
-    rules = _setting(requests, "get_bucket_lifecycle_configuration").get("Rules", ())
+    if (lifecycle := _setting(requests, "get_bucket_lifecycle_configuration")) is None:
+        return (RULES_UNREAD,)
+    rules = lifecycle.get("Rules", ())
     return () if any(_removes_versions(rule, base) for rule in rules) else (KEPT,)
 
 
-def _setting(requests: Requests, operation: str) -> dict[str, Any]:
-    """A setting of the bucket; empty if there is none or it cannot be read."""
-    with suppress(GradientMailError):
+def _setting(requests: Requests, operation: str) -> dict[str, Any] | None:
+    """A setting of the bucket; None if access is denied, and empty after any other error."""
+    try:
         return requests.follow_up(lambda: requests.call("reading the bucket's settings", operation))
-    return {}
+    except GradientMailError as error:
+        return None if code_of(error.__cause__ or error)[1] in (401, 403) else {}
 
 
 def _removes_versions(rule: dict[str, Any], base: str) -> bool:
