@@ -8,6 +8,8 @@ import traceback
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
+from multiprocessing import parent_process
+from multiprocessing.util import Finalize
 from pathlib import Path
 from typing import Any
 
@@ -93,6 +95,9 @@ class Membership:
         self._end_predecessor()
         self.session = self._open(model, options)
         _joined.last = weakref.ref(self)
+        if parent_process() is not None and threading.current_thread() is threading.main_thread():
+            # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
+            Finalize(self, _abandon, (weakref.ref(self),), exitpriority=0)
 
     def _end_predecessor(self) -> None:
         """End a session that an interrupted trainer has left open in this node's place.
@@ -175,6 +180,11 @@ class Membership:
 
     def _note(self, event: Event) -> None:
         self._metrics.update(metrics_of(event))
+
+
+def _abandon(member: weakref.ref[Membership]) -> None:
+    if (alive := member()) is not None:
+        alive.abandon()
 
 
 def _is_handling_signal() -> bool:
