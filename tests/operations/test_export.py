@@ -442,21 +442,61 @@ def test_the_manifest_of_another_run_is_not_copied(run, tmp_path):
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["model.safetensors"]
 
 
-def test_an_export_replaces_only_the_files_of_a_model(run, tmp_path, capsys):
+def two_folders(tmp_path, names):
+    """``like`` with a model and ``out`` without. Each of ``names`` holds the name of its folder."""
     like, out = tmp_path / "like", tmp_path / "out"
-    models = ["config.json", "generation_config.json", "tokenizer.json", "vocab.txt", "merges.txt"]
-    models += ["spiece.model", "chat_template.jinja", "modeling_x.py", "1_Pooling/config.json"]
-    own = ["README.md", "train.py", "tsconfig.json"]
-    for folder in (like, out):
-        (folder / "1_Pooling").mkdir(parents=True)
-        (folder / "LICENSE").write_text("equal")
-        for name in models + own:
-            (folder / name).write_text(folder.name)
+    for path in (folder / name for folder in (like, out) for name in names):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(path.relative_to(tmp_path).parts[0])
     save_file(net().state_dict(), like / "model.safetensors")
-    for name in ("model-best-of-3.safetensors", "model-00001-of-00002.safetensors"):
-        (out / name).write_text("old")
-    assert main(["export", str(run), str(out), "--like", str(like)]) == 0
-    assert {(out / name).read_text() for name in models} == {"like"}
+    return like, out
+
+
+@pytest.mark.parametrize("has_code", [False, True])
+def test_an_export_loses_no_file_and_loads_as_its_model(run, tmp_path, capsys, has_code):
+    replaced = ["vocab-src.json", "dict.txt", "ds_config.json", "1_Pooling/config.json"]
+    own = [".env", "LICENSE", "README.md"]
+    (replaced if has_code else own).append("layers.py")
+    like, out = two_folders(tmp_path, replaced + own)
+    for folder in (like, out):
+        (folder / "config.json").write_text('{"auto_map": {}}' if has_code else "{}")
+    (out / "dict.txt.~1~").write_text("earlier")
+    (like / "NOTES.md").touch()
+    (out / "NOTES.md").symlink_to("not-fetched")
+    for _ in range(2):
+        assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+    assert {(out / name).read_text() for name in replaced} == {"like"}
     assert {(out / name).read_text() for name in own} == {"out"}
-    assert [path.name for path in out.glob("*-of-*")] == ["model-best-of-3.safetensors"]
-    assert "keeps its own README.md, train.py, tsconfig.json," in capsys.readouterr().err
+    assert (out / "NOTES.md").is_symlink()
+    backups = {str(path.relative_to(out)): path.read_text() for path in out.rglob("*~")}
+    assert backups == {f"{name}.~1~": "out" for name in replaced} | {
+        "dict.txt.~1~": "earlier",
+        "dict.txt.~2~": "out",
+    }
+    said = capsys.readouterr().err
+    assert said.count("renamed to 1_Pooling/config.json.~1~, dict.txt.~2~") == 1
+    assert "keeps its own .env, LICENSE, NOTES.md" in said
+
+
+@pytest.mark.parametrize("is_other", [False, True])
+def test_the_template_of_an_earlier_tokenizer_does_not_win(run, tmp_path, is_other):
+    like, out = two_folders(tmp_path, ["tokenizer_config.json"])
+    if not is_other:
+        (out / "tokenizer_config.json").write_text("like")
+    (out / "chat_template.jinja").write_text("out")
+    assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+    assert (out / f"chat_template.jinja{'.~1~' * is_other}").read_text() == "out"
+    assert (out / "chat_template.jinja").exists() != is_other
+
+
+def test_the_shards_of_an_earlier_model_go_by_index_and_by_number(run, tmp_path):
+    like, out = two_folders(tmp_path, ["config.json"])
+    names = ["model.safetensors-1-of-2.safetensors", "../outside.safetensors"]
+    for name in (*names, "model-best-of-3.safetensors", "model-00001-of-00002.safetensors"):
+        save_file({"other": torch.ones(1)}, out / name)
+    index = {"weight_map": dict(zip("ab", names, strict=True))}
+    (out / "model.safetensors.index.json").write_text(json.dumps(index))
+    assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+    left = {path.name for path in out.glob("model*")}
+    assert left == {"model.safetensors", "model-best-of-3.safetensors"}
+    assert (tmp_path / "outside.safetensors").exists()

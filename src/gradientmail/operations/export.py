@@ -2,7 +2,6 @@
 
 import json
 import math
-import re
 import shutil
 import struct
 import tempfile
@@ -22,11 +21,11 @@ from gradientmail.operations.model_folder import (
     WEIGHTS,
     ModelFolder,
     read_folder,
-    sparing,
     without_folder,
 )
 from gradientmail.operations.safetensors_file import Stored, Writer
 from gradientmail.operations.stored_fingerprints import differs
+from gradientmail.operations.target_folder import move_model, weight_files
 from gradientmail.run import Run, probable_statistics
 from gradientmail.schema import TensorSpec, is_spectral
 from gradientmail.watching.progress import Progress
@@ -66,9 +65,9 @@ async def export(
     folder = out.parent if is_file else out
     _check_target(out, folder, like)
     if like is None:
-        source = without_folder(run.manifest, [out] if is_file else _model_files(out, "model"))
+        source = without_folder(run.manifest, [out] if is_file else weight_files(out, "model"))
     else:
-        source = sparing(read_folder(like, run.manifest), out)
+        source = read_folder(like, run.manifest)
     commits = _Commits(exchange, run, number)
     await commits.find()
     tensors = [
@@ -79,17 +78,20 @@ async def export(
     nearest = next(one for one in (folder, *folder.absolute().parents) if one.exists())
     staging = Path(tempfile.mkdtemp(prefix=".gradientmail-export-", dir=nearest.resolve()))
     try:
-        other = await _write_tensors(staging, files, commits, source, run)
-        if not is_file:
+        others = [await _write_tensors(staging, files, commits, source, run)]
+        if is_file:
+            folder.mkdir(parents=True, exist_ok=True)
+            (staging / out.name).replace(out)
+        else:
             _write_rest(staging, files, source)
-        _move(staging, folder, replacing=None if is_file else source.stem)
+            others += move_model(staging, folder, source.stem, source.files)
     except OSError as error:
         if error.errno is not None:  # a failed write names no file
             error.filename = error.filename or str(out)
         raise
     finally:
         shutil.rmtree(staging, ignore_errors=True)  # some mounts forbid deletion
-    warnings = tuple(filter(None, (*source.warnings, other, commits.warning)))
+    warnings = tuple(filter(None, (*source.warnings, *others, commits.warning)))
     return Exported(commits.round, len(tensors), len(source.untrained), warnings)
 
 
@@ -247,20 +249,3 @@ def _write_rest(folder: Path, files: Mapping[str, list[Stored]], source: ModelFo
             "weight_map": {one.name: name for name, those in files.items() for one in those},
         }
         (folder / f"{source.stem}.safetensors.index.json").write_text(json.dumps(index, indent=2))
-
-
-def _move(staging: Path, folder: Path, *, replacing: str | None) -> None:
-    """Move the files into place, and delete old weight files that a loader might prefer."""
-    files = sorted(path.relative_to(staging) for path in staging.rglob("*") if path.is_file())
-    for name in files:
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-    new = {(staging / name).replace(folder / name) for name in files}
-    if replacing is not None:
-        for old in _model_files(folder, replacing) - new:
-            old.unlink()
-
-
-def _model_files(folder: Path, stem: str) -> set[Path]:
-    """The files of a model that is in ``folder`` already: its weights and their index."""
-    name = re.compile(rf"{stem}((-\d+-of-\d+)?\.safetensors|\.safetensors\.index\.json)")
-    return {path for path in folder.glob(f"{stem}*") if name.fullmatch(path.name)}

@@ -4,14 +4,13 @@ If the run trains a tensor, the export must omit the folder's old copy, even und
 Otherwise ``from_pretrained`` might silently load the old values.
 """
 
-import filecmp
 import json
 import math
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
 
@@ -42,14 +41,8 @@ MLX_LM = "adapters"
 """The name of the file in which mlx-lm saves an adapter, without a suffix."""
 INNER_FILES = ("additional_chat_templates/*", "[0-9]_*/*.json")
 """Files in subfolders that belong to a model: chat templates, modules of sentence-transformers."""
-NOT_COPIED = (*WEIGHTS, ".index.json", ".onnx_data", ".onnx.data")
-"""Endings of the files that an export leaves out, because they belong to the old parameters."""
-OF_A_MODEL = re.compile(
-    r"(\w+_)?config(_\w+)?\.json|(special_tokens_map|added_tokens|modules)\.json|merges\.txt"
-    r"|(tokenizer|vocab|chat_template)\w*\.(json|txt|jinja)|.+\.(model|tiktoken|spm|codes)"
-    r"|(modeling|configuration|tokenization|\w*processing|feature_extraction)_\w+\.py|.+/.+"
-)
-"""Matches the copied files that a loader reads. Only these replace a file of the same name."""
+NOT_COPIED = (*WEIGHTS, ".index.json", ".onnx_data", ".onnx.data", "~")
+"""Endings of the files that an export leaves out, such as old parameters and backups."""
 WEIGHT = re.compile(r"(^|\.)(weight|bias)\w*$|(^|\.)[a-z]\w*_(embed|embedding|proj|token|weight)$")
 """Matches the usual names of parameters. A manifest does not tell them from constant tables."""
 MASK = re.compile(r"\b(attn|attention|transformer)\.(masked_)?bias$")
@@ -230,7 +223,7 @@ def _weight_files(folder: Path, stem: str) -> list[Path]:
     """
     if (whole := folder / f"{stem}.safetensors").exists():
         return [whole]
-    index = _indexed(folder / f"{stem}.safetensors.index.json")
+    index = indexed(folder / f"{stem}.safetensors.index.json")
     listed = sorted(set(index.values()))
     if paths := [path for path in listed if path.exists()]:
         count = len(listed)
@@ -251,7 +244,7 @@ def _weight_files(folder: Path, stem: str) -> list[Path]:
     return paths
 
 
-def _indexed(index: Path) -> dict[str, Path]:
+def indexed(index: Path) -> dict[str, Path]:
     """The shard of each tensor that an index names; empty if it is missing or unreadable."""
     try:
         shards = json.loads(index.read_bytes())["weight_map"]
@@ -266,17 +259,6 @@ def _other_files(folder: Path) -> dict[Path, Path]:
         for path in (*folder.iterdir(), *chain.from_iterable(map(folder.glob, INNER_FILES)))
         if path.is_file() and not path.name.endswith(NOT_COPIED) and path.name != layout.MANIFEST
     }
-
-
-def sparing(source: ModelFolder, out: Path) -> ModelFolder:
-    """``source`` without the files that would replace the user's own in ``out``."""
-    others = (name for name in source.files if not OF_A_MODEL.fullmatch(name.as_posix()))
-    kept = {name for name in others if (out / name).exists()}
-    warnings = [*source.warnings]
-    if differing := [str(x) for x in sorted(kept) if not filecmp.cmp(source.files[x], out / x)]:
-        warnings.append(f"{out} keeps its own {shown_names(differing)}, not those of --like")
-    files = {name: path for name, path in source.files.items() if name not in kept}
-    return replace(source, files=files, warnings=warnings)
 
 
 def _as_stored(names: Mapping[str, str], stored: Collection[str]) -> dict[str, str]:
