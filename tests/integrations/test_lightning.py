@@ -339,17 +339,39 @@ def test_a_copy_for_a_spawned_worker_holds_no_session():
     assert all(one.session is None for one in copies)
 
 
-def test_a_worker_needs_no_options_that_can_be_pickled():
+def test_a_worker_needs_no_options_that_can_be_pickled(monkeypatch):
     """Lightning starts the first epoch's workers after ``setup``, before the node joins."""
     callback, copies = GradientMailCallback(gm.MemoryMailbox(), count=lambda _: 2, **LOCKSTEP), []
 
     def copy_it(*_):
-        copies.append(pickle.loads(pickle.dumps(callback)))
+        with monkeypatch.context() as patch:  # as while a process is being spawned
+            patch.setattr("multiprocessing.context._tls.spawning_popen", object(), raising=False)
+            copies.append(pickle.loads(pickle.dumps(callback)))
 
     fitted(callback, LambdaCallback(on_fit_start=copy_it, on_train_batch_start=copy_it))
     assert len(copies) == 7
     with pytest.raises(ValueError, match="make a new GradientMailCallback"):
         fitted(copies[-1])
+
+
+class CountingData:
+    """Like a data module, it leads back to the callback."""
+
+    pickled = 0
+
+    def count(self, _):
+        return 2
+
+    def __getstate__(self):
+        CountingData.pickled += 1
+        return vars(self)
+
+
+def test_a_count_that_leads_back_to_the_callback_is_copied_once():
+    data = CountingData()
+    data.callback = GradientMailCallback(RUN, count=data.count, **LOCKSTEP)
+    fitted(data.callback, LambdaCallback(on_train_start=lambda *_: copy.deepcopy(data)))
+    assert CountingData.pickled == 1
 
 
 @pytest.mark.parametrize("fails_at", [None, 1])

@@ -57,11 +57,14 @@ def test_the_ranks_of_torchrun_are_one_node_with_every_framework(monkeypatch):
 
 
 FAILING_NOTEBOOK = """
-import lightning as L, pytest, torch
+import lightning as L, pytest, threading, torch, gradientmail as gm
 from tests.integrations.kit import LOCKSTEP, RUN, rows
 from tests.integrations.modules import QUIET, Module
 from gradientmail.integrations.lightning import GradientMailCallback
-callback = GradientMailCallback(RUN, **LOCKSTEP)
+def blocks_at_the_end(event):
+    if isinstance(event, gm.events.Closed) and not threading.Event().wait(60):
+        print("the exit has waited for a callback", flush=True)
+callback = GradientMailCallback(RUN, callbacks=[blocks_at_the_end], **LOCKSTEP)
 trainer = L.Trainer(callbacks=[callback], strategy="ddp_notebook", devices=1, max_epochs=2, **QUIET)
 with pytest.raises(Exception, match="ZeroDivisionError"):
     trainer.fit(Module(fails_at=2), torch.utils.data.DataLoader(rows(6), 2))
@@ -71,7 +74,7 @@ with pytest.raises(Exception, match="ZeroDivisionError"):
 def test_an_error_in_a_forked_trainer_leaves_no_lease(monkeypatch):
     """Lightning calls ``on_exception`` only in the parent, and the child runs no ``atexit``."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
-    python("-c", FAILING_NOTEBOOK)
+    assert "has waited for a callback" not in python("-c", FAILING_NOTEBOOK)
     assert Path(kit.RUN, "manifest.json").exists()
     assert [path for path in Path(kit.RUN, "leases").rglob("*") if path.is_file()] == []
 

@@ -624,3 +624,9 @@ def test_an_io_error_on_rclone_is_not_taken_for_a_full_disk(tmp_path, monkeypatc
     monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_files=10**9, f_ffree=0))
     with pytest.raises(MailboxUnavailable, match="Input/output error"):
         run(mailbox.put_if_absent("key", b"data"))
+
+
+def test_a_file_in_the_place_of_tmp_is_named(tmp_path: Path) -> None:
+    (tmp_path / ".tmp").write_text("a user's")
+    with pytest.raises(ValueError, match=r"\.tmp is not a folder"):
+        run(FilesystemMailbox(tmp_path).put_if_absent("key", b"1"))

@@ -434,7 +434,13 @@ def test_the_manifest_of_another_run_is_not_copied(run, tmp_path):
     like, manifest = tmp_path / "like", (run / "manifest.json").read_bytes()
     like.mkdir()
     save_file(net().state_dict(), like / "model.safetensors")
-    for name in ("manifest.json", "model.onnx_data", "model.onnx.data"):
+    for name in (
+        "manifest.json",
+        "model.onnx_data",
+        "model.onnx.data",
+        "a.safetensors.bak",
+        "a.keras",
+    ):
         (like / name).write_text("{}")
     for out in (run, tmp_path / "out"):
         assert main(["export", str(run), str(out), "--like", str(like)]) == 0
@@ -500,3 +506,12 @@ def test_the_shards_of_an_earlier_model_go_by_index_and_by_number(run, tmp_path)
     left = {path.name for path in out.glob("model*")}
     assert left == {"model.safetensors", "model-best-of-3.safetensors"}
     assert (tmp_path / "outside.safetensors").exists()
+
+
+def test_a_private_file_is_copied_as_private(run, tmp_path):
+    like, _ = two_folders(tmp_path, [".env", "config.json"])
+    (like / ".env").chmod(0o600)
+    (like / "config.json").chmod(0o444)
+    assert main(["export", str(run), str(tmp_path / "new"), "--like", str(like)]) == 0
+    assert (tmp_path / "new/.env").stat().st_mode & 0o777 == 0o600
+    assert (tmp_path / "new/config.json").stat().st_mode & 0o200

@@ -1,7 +1,6 @@
 """A trainer's part in a run, whatever the framework: joining, counting, state, metrics, leaving."""
 
 import inspect
-import pickle
 import signal
 import threading
 import traceback
@@ -9,6 +8,7 @@ import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from multiprocessing import parent_process
+from multiprocessing.context import get_spawning_popen
 from multiprocessing.util import Finalize
 from pathlib import Path
 from typing import Any
@@ -30,8 +30,8 @@ NO_DEEPSPEED = (
     "of the parameters over every commit. Train with DDP instead"
 )
 STRIPPED = (
-    "this callback was copied during a training, without its options, which cannot be pickled: "
-    "make a new GradientMailCallback"
+    "this callback was sent to a process during a training, so it lacks its options: make a new "
+    "GradientMailCallback"
 )
 
 _joined = threading.local()
@@ -45,7 +45,7 @@ class Membership:
     """
 
     is_in_use = False
-    """Whether a trainer is running with this object. Copies made meanwhile need not join."""
+    """Whether a trainer is running with this object. The processes that it spawns are workers."""
     _is_stripped = False
 
     def __init__(
@@ -75,13 +75,10 @@ class Membership:
 
         A worker needs no options, so a lambda among them must not keep it from starting.
         """
-        state = vars(self) | {"session": None, "_samples": 0, "_metrics": self._metrics.copy()}
-        if state.pop("is_in_use", False):
-            try:
-                pickle.dumps(state)
-            except Exception:  # any class, since the options are the user's objects
-                return {"session": None, "_metrics": {}, "_is_stripped": True}
-        return state
+        if self.is_in_use and get_spawning_popen() is not None:
+            return {"session": None, "_metrics": {}, "_is_stripped": True}
+        fresh = {"session": None, "is_in_use": False, "_samples": 0}
+        return vars(self) | fresh | {"_metrics": self._metrics.copy()}
 
     def join(self, model: nn.Module, *, ranks: int) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node."""
@@ -97,7 +94,7 @@ class Membership:
         _joined.last = weakref.ref(self)
         if parent_process() is not None and threading.current_thread() is threading.main_thread():
             # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
-            Finalize(self, _abandon, (weakref.ref(self),), exitpriority=0)
+            Finalize(self, _leave_at_exit, (weakref.ref(self),), exitpriority=0)
 
     def _end_predecessor(self) -> None:
         """End a session that an interrupted trainer has left open in this node's place.
@@ -182,9 +179,10 @@ class Membership:
         self._metrics.update(metrics_of(event))
 
 
-def _abandon(member: weakref.ref[Membership]) -> None:
-    if (alive := member()) is not None:
-        alive.abandon()
+def _leave_at_exit(member: weakref.ref[Membership]) -> None:
+    """End an open session as ``atexit`` does, with a time limit for its callbacks."""
+    if (alive := member()) is not None and alive.session is not None:
+        alive.session._abandon()  # noqa: SLF001 - it is not for users
 
 
 def _is_handling_signal() -> bool:

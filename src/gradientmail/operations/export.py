@@ -6,7 +6,7 @@ import shutil
 import struct
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from errno import ENOTDIR
 from pathlib import Path
@@ -240,7 +240,10 @@ def _write_rest(folder: Path, files: Mapping[str, list[Stored]], source: ModelFo
     """Copy configuration and tokenizer, and write the index if there are several shards."""
     for name, path in source.files.items():
         (folder / name).parent.mkdir(exist_ok=True)
-        shutil.copyfile(path, folder / name)
+        copy = shutil.copyfile(path, folder / name)
+        if name.name.startswith(".") and not path.stat().st_mode & 0o077:  # it may hold secrets
+            with suppress(OSError):  # some mounts have fixed modes
+                copy.chmod(0o600)
     if len(files) > 1:
         index = {
             "metadata": {

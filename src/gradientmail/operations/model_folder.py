@@ -22,7 +22,7 @@ from gradientmail.operations.safetensors_file import Located, tensors_in
 from gradientmail.schema import TensorSpec
 
 WEIGHTS = {".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".msgpack", ".ot", ".onnx"}
-WEIGHTS |= {".gguf", ".tflite", ".mlmodel"}
+WEIGHTS |= {".gguf", ".tflite", ".mlmodel", ".keras", ".nemo"}
 """Suffixes of the files that hold a model's old parameters."""
 ADAPTER_NAME = re.compile(
     r"\.modules_to_save\.[^.]+|(\.lora_\w+)\.(?!weight$|bias$)[^.]+|\.default\b"
@@ -41,7 +41,7 @@ MLX_LM = "adapters"
 """The name of the file in which mlx-lm saves an adapter, without a suffix."""
 INNER_FILES = ("additional_chat_templates/*", "[0-9]_*/*.json")
 """Files in subfolders that belong to a model: chat templates, modules of sentence-transformers."""
-NOT_COPIED = (*WEIGHTS, ".index.json", ".onnx_data", ".onnx.data", "~")
+NOT_COPIED = (*WEIGHTS, ".index.json", ".onnx_data", ".onnx.data", "weights.npz", ".bak", "~")
 """Endings of the files that an export leaves out, such as old parameters and backups."""
 WEIGHT = re.compile(r"(^|\.)(weight|bias)\w*$|(^|\.)[a-z]\w*_(embed|embedding|proj|token|weight)$")
 """Matches the usual names of parameters. A manifest does not tell them from constant tables."""

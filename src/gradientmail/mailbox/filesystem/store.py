@@ -13,7 +13,7 @@ key that leads through a link is refused, and a link to a file does not count as
 """
 
 # This file avoids pathlib, which hides the individual system calls and their errno.
-# ruff: noqa: PTH106, PTH108, PTH112, PTH114, PTH118, PTH120
+# ruff: noqa: PTH106, PTH108, PTH112, PTH113, PTH114, PTH118, PTH120
 
 import asyncio
 import errno
@@ -417,6 +417,11 @@ class FilesystemMailbox:
         self._staging.withheld = withheld(self.path, probe)
         with suppress(FileExistsError):
             make_folder(self._staging.folder, probe, self._staging.withheld)
+        if os.path.isfile(self._staging.folder):
+            raise ValueError(
+                f"{self._staging.folder} is not a folder, but a mailbox needs a folder of that "
+                "name: rename it, or use another folder"
+            )
         links = self._can_link()
         if not links:  # a rename could replace another writer's link, so all must take turns
             with suppress(FileExistsError):
