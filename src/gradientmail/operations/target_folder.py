@@ -68,7 +68,7 @@ def move_model(staging: Path, folder: Path, stem: str, copied: Collection[Path])
     backups = [str(_set_aside(folder / name).relative_to(folder)) for name in sorted(aside)]
     new = {(staging / name).replace(folder / name) for name in sorted(names)}
     for path in old_weights - new:
-        path.unlink()
+        path.unlink(missing_ok=True)  # another export may have been quicker
     warnings = list[str]()
     if backups:
         warnings.append(
