@@ -382,6 +382,16 @@ class Session:
             # Cancelled calls still hold views of buffers. Free them while their classes exist.
             gc.collect()
 
+    def _leave_before_child_exits(self) -> None:
+        """Delete the lease when a forked child ends, which runs no ``atexit``.
+
+        The other ranks notice the exit itself. If they failed sooner, their launcher would report
+        their error instead of this rank's.
+        """
+        if self._has_host and not self._closed:
+            self._host.limit_callbacks()
+            self._end(clean=False)
+
     def _refuse(self, _: int) -> None:
         raise SessionClosed(self._closed_because)
 

@@ -16,6 +16,7 @@ from lightning.pytorch.callbacks import (
     OnExceptionCheckpoint,
 )
 from lightning.pytorch.loggers import TensorBoardLogger, WandbLogger
+from lightning.pytorch.tuner import Tuner
 from tests.integrations import kit
 from tests.integrations.kit import LOCKSTEP, RUN, commit, language_model, rows, same, weights
 from tests.integrations.modules import QUIET, Module, Steps
@@ -352,6 +353,20 @@ def test_a_worker_needs_no_options_that_can_be_pickled(monkeypatch):
     assert len(copies) == 7
     with pytest.raises(ValueError, match="make a new GradientMailCallback"):
         fitted(copies[-1])
+
+
+def test_a_trainer_that_ends_without_its_hooks_leaves_the_options(monkeypatch):
+    """``lr_find`` takes the callbacks out of the trainer after ``setup``."""
+    callback = GradientMailCallback(RUN, **LOCKSTEP)
+    tuner = Tuner(L.Trainer(callbacks=[callback], **QUIET))
+    module = Module(fails_at=1)
+    module.lr = 0.1
+    with pytest.raises(ZeroDivisionError):
+        tuner.lr_find(module, DataLoader(rows(6), 2))
+    with monkeypatch.context() as patch:
+        patch.setattr("multiprocessing.context._tls.spawning_popen", object(), raising=False)
+        sent = pickle.dumps(callback)
+    assert fitted(pickle.loads(sent)).global_step == 6
 
 
 class CountingData:

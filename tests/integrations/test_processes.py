@@ -65,9 +65,15 @@ def blocks_at_the_end(event):
     if isinstance(event, gm.events.Closed) and not threading.Event().wait(60):
         print("the exit has waited for a callback", flush=True)
 callback = GradientMailCallback(RUN, callbacks=[blocks_at_the_end], **LOCKSTEP)
-trainer = L.Trainer(callbacks=[callback], strategy="ddp_notebook", devices=1, max_epochs=2, **QUIET)
-with pytest.raises(Exception, match="ZeroDivisionError"):
-    trainer.fit(Module(fails_at=2), torch.utils.data.DataLoader(rows(6), 2))
+def fail(trainer, *_):
+    if trainer.global_step == 4 and trainer.is_global_zero:  # the other rank waits in the session
+        raise ZeroDivisionError
+failing = L.pytorch.callbacks.LambdaCallback(on_train_batch_end=fail)
+options = {"strategy": "ddp_notebook", "devices": 2, "max_epochs": 2, **QUIET}
+with pytest.raises(Exception, match="ZeroDivisionError") as raised:
+    trainer = L.Trainer(callbacks=[failing, callback], **options)
+    trainer.fit(Module(), torch.utils.data.DataLoader(rows(8), 2))
+assert "SessionClosed" not in str(raised.value)
 """
 
 

@@ -626,7 +626,8 @@ def test_an_io_error_on_rclone_is_not_taken_for_a_full_disk(tmp_path, monkeypatc
         run(mailbox.put_if_absent("key", b"data"))
 
 
-def test_a_file_in_the_place_of_tmp_is_named(tmp_path: Path) -> None:
-    (tmp_path / ".tmp").write_text("a user's")
+@pytest.mark.parametrize("make", [Path.write_text, Path.symlink_to])
+def test_a_file_in_the_place_of_tmp_is_named(tmp_path: Path, make) -> None:
+    make(tmp_path / ".tmp", "nothing")
     with pytest.raises(ValueError, match=r"\.tmp is not a folder"):
         run(FilesystemMailbox(tmp_path).put_if_absent("key", b"1"))

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -458,14 +459,14 @@ def two_folders(tmp_path, names):
     return like, out
 
 
-@pytest.mark.parametrize("has_code", [False, True])
-def test_an_export_loses_no_file_and_loads_as_its_model(run, tmp_path, capsys, has_code):
+@pytest.mark.parametrize("code", ["", "auto_map", "custom_pipelines"])
+def test_an_export_loses_no_file_and_loads_as_its_model(run, tmp_path, capsys, code):
     replaced = ["vocab-src.json", "dict.txt", "ds_config.json", "1_Pooling/config.json"]
     own = [".env", "LICENSE", "README.md"]
-    (replaced if has_code else own).append("layers.py")
+    (replaced if code else own).append("layers.py")
     like, out = two_folders(tmp_path, replaced + own)
     for folder in (like, out):
-        (folder / "config.json").write_text('{"auto_map": {}}' if has_code else "{}")
+        (folder / "config.json").write_text(json.dumps({code: {}}))
     (out / "dict.txt.~1~").write_text("earlier")
     (like / "NOTES.md").touch()
     (out / "NOTES.md").symlink_to("not-fetched")
@@ -481,18 +482,57 @@ def test_an_export_loses_no_file_and_loads_as_its_model(run, tmp_path, capsys, h
     }
     said = capsys.readouterr().err
     assert said.count("renamed to 1_Pooling/config.json.~1~, dict.txt.~2~") == 1
+    assert all(f"{name}.~" in said for name in replaced)
     assert "keeps its own .env, LICENSE, NOTES.md" in said
 
 
-@pytest.mark.parametrize("is_other", [False, True])
-def test_the_template_of_an_earlier_tokenizer_does_not_win(run, tmp_path, is_other):
-    like, out = two_folders(tmp_path, ["tokenizer_config.json"])
-    if not is_other:
-        (out / "tokenizer_config.json").write_text("like")
-    (out / "chat_template.jinja").write_text("out")
-    assert main(["export", str(run), str(out), "--like", str(like)]) == 0
-    assert (out / f"chat_template.jinja{'.~1~' * is_other}").read_text() == "out"
-    assert (out / "chat_template.jinja").exists() != is_other
+@pytest.mark.parametrize(
+    ("name", "text", "old", "gives_way"),
+    [
+        ("tokenizer_config.json", '{"chat_template": "new"}', "chat_template.jinja", True),
+        ("tokenizer_config.json", "{}", "chat_template.jinja", False),
+        ("vocab.json", "{}", "tokenizer.json", True),
+        ("preprocessor_config.json", "{}", "processor_config.json", True),
+        ("config.json", "{}", "generation_config.json", False),
+    ],
+)
+def test_an_old_file_gives_way_only_if_it_hides_a_new_one(
+    run, tmp_path, name, text, old, gives_way
+):
+    like, out = two_folders(tmp_path, [name])
+    (like / name).write_text(text)
+    for stays in (not gives_way, True):  # the second time, the user has put it beside the export
+        (out / old).write_text("out")
+        assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+        assert (out / old).exists() == stays
+    assert (out / f"{old}.~1~").exists() == gives_way
+
+
+def test_a_folder_in_the_way_stops_the_export_before_any_change(run, tmp_path, capsys):
+    like, out = two_folders(tmp_path, ["config.json"])
+    (like / "latest").touch()
+    (out / "latest").mkdir()
+    assert main(["export", str(run), str(out), "--like", str(like)]) == 1
+    assert sorted(path.name for path in out.iterdir()) == ["config.json", "latest"]
+    assert (out / "config.json").read_text() == "out"
+
+
+def test_two_exports_at_once_lose_no_file(run, tmp_path, monkeypatch):
+    like, out = two_folders(tmp_path, ["config.json"])
+    command, replace = ["export", str(run), str(out), "--like", str(like)], os.replace
+
+    def overtaken(source, target):
+        if str(target).endswith("~"):
+            monkeypatch.undo()
+            with ThreadPoolExecutor() as other:
+                assert other.submit(main, command).result() == 0
+        replace(source, target)
+
+    monkeypatch.setattr(os, "replace", overtaken)
+    monkeypatch.setattr(os, "rename", overtaken)
+    assert main(command) == 0
+    assert (out / "config.json").read_text() == "like"
+    assert "out" in {path.read_text() for path in out.glob("*~")}
 
 
 def test_the_shards_of_an_earlier_model_go_by_index_and_by_number(run, tmp_path):

@@ -1,7 +1,9 @@
 """The hooks that the callbacks for ``lightning`` and ``pytorch_lightning`` share."""
 
+import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from multiprocessing.context import get_spawning_popen
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +33,9 @@ LATE = (
 
 class LightningHooks:
     """A Lightning callback without the base class, which differs between the packages."""
+
+    _trainer: weakref.ref[Any] | None = None
+    """The trainer that has called ``setup`` last."""
 
     def __init__(
         self,
@@ -72,8 +77,16 @@ class LightningHooks:
         self._has_looked = self._has_warned = False
 
     def __getstate__(self) -> dict[str, Any]:
-        """A copy takes no part in a training that is under way."""
-        return vars(self) | {"_hooks": [], "_losses": []}
+        """A copy takes no part in a training that is under way.
+
+        A running trainer sends one to each spawned worker of a data module. A worker needs no
+        options, so a lambda among them must not keep it from starting.
+        """
+        state: dict[str, Any] = vars(self) | {"_hooks": [], "_losses": [], "_trainer": None}
+        trainer = None if self._trainer is None else self._trainer()
+        if trainer and trainer.state.status == "running" and get_spawning_popen() is not None:
+            state["_member"] = Membership.stripped()
+        return state
 
     @property
     def state_key(self) -> str:
@@ -90,11 +103,7 @@ class LightningHooks:
         self._state = dict[str, Any]()
         if stage == "fit" and getattr(trainer.strategy, "strategy_name", "") == "deepspeed":
             raise ValueError(NO_DEEPSPEED)
-        self._member.is_in_use = True
-
-    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        """Note that the trainer has ended."""
-        self._member.is_in_use = False
+        self._trainer = weakref.ref(trainer)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join the run, except in a ``fast_dev_run``, which must leave no trace."""
@@ -219,7 +228,6 @@ class LightningHooks:
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Leave the run at once. Keep the session's state if a checkpoint will be saved now."""
         self._unhook()
-        self._member.is_in_use = False
         wanted = any(map(_saves_on_exception, trainer.checkpoint_callbacks))
         try:
             if wanted and trainer.world_size == 1:  # other ranks may never come here

@@ -7,11 +7,10 @@ import traceback
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
-from multiprocessing import parent_process
-from multiprocessing.context import get_spawning_popen
+from multiprocessing import get_start_method, parent_process
 from multiprocessing.util import Finalize
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -44,8 +43,6 @@ class Membership:
     Each training gets a new session. Every rank of the trainer makes the same calls.
     """
 
-    is_in_use = False
-    """Whether a trainer is running with this object. The processes that it spawns are workers."""
     _is_stripped = False
 
     def __init__(
@@ -71,14 +68,15 @@ class Membership:
         """The open session; None before and after the training."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """A copy has not joined. Lightning sends one to each spawned worker of a data module.
+        """A copy has not joined."""
+        return vars(self) | {"session": None, "_samples": 0, "_metrics": self._metrics.copy()}
 
-        A worker needs no options, so a lambda among them must not keep it from starting.
-        """
-        if self.is_in_use and get_spawning_popen() is not None:
-            return {"session": None, "_metrics": {}, "_is_stripped": True}
-        fresh = {"session": None, "is_in_use": False, "_samples": 0}
-        return vars(self) | fresh | {"_metrics": self._metrics.copy()}
+    @classmethod
+    def stripped(cls) -> Self:
+        """One that can always be pickled, because it has no options. It cannot join."""
+        member = cls("", "samples", {})
+        member._is_stripped = True
+        return member
 
     def join(self, model: nn.Module, *, ranks: int) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node."""
@@ -92,8 +90,9 @@ class Membership:
         self._end_predecessor()
         self.session = self._open(model, options)
         _joined.last = weakref.ref(self)
-        if parent_process() is not None and threading.current_thread() is threading.main_thread():
-            # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
+        is_forked = parent_process() is not None and get_start_method(allow_none=True) != "spawn"
+        if is_forked and threading.current_thread() is threading.main_thread():
+            # Such a child runs no ``atexit``, nor Lightning's ``on_exception``.
             Finalize(self, _leave_at_exit, (weakref.ref(self),), exitpriority=0)
 
     def _end_predecessor(self) -> None:
@@ -180,9 +179,8 @@ class Membership:
 
 
 def _leave_at_exit(member: weakref.ref[Membership]) -> None:
-    """End an open session as ``atexit`` does, with a time limit for its callbacks."""
     if (alive := member()) is not None and alive.session is not None:
-        alive.session._abandon()  # noqa: SLF001 - it is not for users
+        alive.session._leave_before_child_exits()  # noqa: SLF001 - it is not for users
 
 
 def _is_handling_signal() -> bool:

@@ -5,10 +5,12 @@ other file that is in the way gets a numbered name, since no list of names tells
 from a user's.
 """
 
+import errno
 import filecmp
 import os
 import re
 from collections.abc import Collection
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
@@ -20,18 +22,15 @@ NEVER_LOADED = re.compile(
     re.IGNORECASE,
 )
 """Matches files that no loader reads. If the folder has its own, it keeps them."""
-OVERRIDING = {
-    "config.json": ("generation_config.json",),
-    "tokenizer_config.json": (
-        "added_tokens.json",
-        "additional_chat_templates/*.jinja",
-        "chat_template.jinja",
-        "chat_template.json",
-        "special_tokens_map.json",
-        "tokenizer.json",
-    ),
+TEMPLATES = ("chat_template.jinja", "chat_template.json", "additional_chat_templates/*.jinja")
+HIDDEN_BY = {
+    r"tokenizer_config\.json": ("added_tokens.json", "special_tokens_map.json"),
+    r"vocab\.(json|txt)|merges\.txt|(tokenizer|spiece|.*\.bpe)\.model": ("tokenizer.json",),
+    r"preprocessor_config\.json": ("processor_config.json",),
 }
-"""For each configuration, the files that a loader prefers to it. They go when it is replaced."""
+"""By the name of a new file, the old files that a loader would prefer to it."""
+MOST_NAMED = 30
+"""A warning names at most this many files."""
 
 
 def weight_files(folder: Path, stem: str) -> set[Path]:
@@ -48,47 +47,70 @@ def move_model(staging: Path, folder: Path, stem: str, copied: Collection[Path])
     ``copied`` names the files that are not weights, relative to ``staging``.
     """
     old_weights = weight_files(folder, stem)
-    differing = {name for name in copied if _differs(staging / name, folder / name)}
-    runs_code = any(b'"auto_map"' in path.read_bytes() for path in staging.glob("*config.json"))
+    changed = {name for name in copied if not _is_equal(staging / name, folder / name)}
+    differing = {name for name in changed if os.path.lexists(folder / name)}
+    configurations = b"".join(path.read_bytes() for path in staging.glob("*config.json"))
+    runs_code = re.search(rb'"(auto_map|custom_pipelines)"', configurations)
     kept = {
         name
         for name in differing
         if NEVER_LOADED.fullmatch(name.name) or (name.suffix == ".py" and not runs_code)
     }
-    outdated = {
-        path.relative_to(folder)
-        for name in differing
-        for pattern in OVERRIDING.get(str(name), ())
-        for path in folder.glob(pattern)
-    }
-    aside = (differing - kept) | outdated.difference(copied)
+    aside = (differing - kept) | _hiding(staging, folder, changed).difference(copied)
     names = {path.relative_to(staging) for path in staging.rglob("*") if path.is_file()} - kept
-    for name in names:
+    for path in (folder / name for name in names):
+        if path.is_dir() and not path.is_symlink():
+            raise IsADirectoryError(errno.EISDIR, "a folder is in the way of a file", str(path))
+    backups = list[str]()
+    for name in sorted(names | aside):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
-    backups = [str(_set_aside(folder / name).relative_to(folder)) for name in sorted(aside)]
-    new = {(staging / name).replace(folder / name) for name in sorted(names)}
-    for path in old_weights - new:
+        if name in aside and (backup := _set_aside(folder / name)):
+            backups.append(str(backup.relative_to(folder)))
+        if name in names:
+            (staging / name).replace(folder / name)
+    for path in old_weights - {folder / name for name in names}:
         path.unlink(missing_ok=True)  # another export may have been quicker
-    warnings = list[str]()
-    if backups:
-        warnings.append(
-            f"files of {folder} were in the way, and are renamed to {shown_names(backups)}"
-        )
-    if kept:
-        own = shown_names(sorted(map(str, kept)))
-        warnings.append(f"{folder} keeps its own {own}, not those of --like")
-    return warnings
+    told = (
+        (f"files of {folder} were in the way, and are renamed to ", backups, ""),
+        (f"{folder} keeps its own ", sorted(map(str, kept)), ", not those of --like"),
+    )
+    return [start + shown_names(files, MOST_NAMED) + end for start, files, end in told if files]
 
 
-def _differs(new: Path, old: Path) -> bool:
-    """Whether ``old`` exists, and is not known to have the bytes of ``new``."""
+def _hiding(staging: Path, folder: Path, changed: Collection[Path]) -> set[Path]:
+    """The files of ``folder`` that a loader would read instead of a ``changed`` one."""
+    patterns = [
+        pattern
+        for name in changed
+        for new, old in HIDDEN_BY.items()
+        if re.fullmatch(new, str(name))
+        for pattern in old
+    ]
+    tokenizer = Path("tokenizer_config.json")
+    if tokenizer in changed and re.search(
+        rb'"chat_template":\s*["\[]', (staging / tokenizer).read_bytes()
+    ):
+        patterns += TEMPLATES
+    return {path.relative_to(folder) for pattern in patterns for path in folder.glob(pattern)}
+
+
+def _is_equal(new: Path, old: Path) -> bool:
+    """Whether ``old`` is known to have the bytes of ``new``."""
+    with suppress(OSError):
+        return filecmp.cmp(new, old, shallow=False)
+    return False
+
+
+def _set_aside(path: Path) -> Path | None:
+    """Rename a file as ``cp --backup=numbered`` does; None if another export has just done so."""
+    for backup in (path.with_name(f"{path.name}.~{number}~") for number in count(1)):
+        with suppress(FileExistsError):
+            backup.touch(exist_ok=False)  # so that no other export takes this name
+            break
     try:
-        return not filecmp.cmp(new, old, shallow=False)
-    except OSError:
-        return os.path.lexists(old)
-
-
-def _set_aside(path: Path) -> Path:
-    """Rename a file as ``cp --backup=numbered`` does, and return its new path."""
-    names = (path.with_name(f"{path.name}.~{number}~") for number in count(1))
-    return path.rename(next(name for name in names if not os.path.lexists(name)))
+        return path.replace(backup)
+    except OSError as error:
+        backup.unlink()
+        if error.errno != errno.ENOENT:
+            raise
+    return None

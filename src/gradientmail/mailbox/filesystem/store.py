@@ -417,9 +417,10 @@ class FilesystemMailbox:
         self._staging.withheld = withheld(self.path, probe)
         with suppress(FileExistsError):
             make_folder(self._staging.folder, probe, self._staging.withheld)
-        if os.path.isfile(self._staging.folder):
+        folder = self._staging.folder
+        if os.path.isfile(folder) or (os.path.islink(folder) and not os.path.isdir(folder)):
             raise ValueError(
-                f"{self._staging.folder} is not a folder, but a mailbox needs a folder of that "
+                f"{folder} is not a folder, but a mailbox needs a folder of that "
                 "name: rename it, or use another folder"
             )
         links = self._can_link()
