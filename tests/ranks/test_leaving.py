@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 import threading
 import time
 from contextlib import suppress
@@ -263,3 +264,27 @@ def test_kills_at_random_moments_leave_nobody_waiting(tmp_path, chaos_seed, size
     print(f"from a kill to the second commit after it: {max(waits):.2f} s at most; lease {LEASE} s")
     assert any(len(record["participants"]) == 2 for record in records(tmp_path))
     assert main(["verify", str(tmp_path)]) == 0
+
+
+def fail_and_exit_slowly(rank, folder, culprit):
+    link.HEAD_START_SECONDS = 60.0  # the launcher ends the wait
+    store = dist.FileStore(f"{folder}/store", 2)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
+    session = joined(folder / "run")
+    with session:
+        while rank != culprit or session.rounds_seen < 1:
+            session.step(samples=1)
+        threading.Thread(target=time.sleep, args=(1.5,)).start()
+        raise KeyError("no such batch")
+
+
+@pytest.mark.parametrize("culprit", [0, 1])
+def test_spawn_reports_the_rank_that_failed_first(culprit, tmp_path, monkeypatch):
+    """It shows only the error of the process that exits first, as does Lightning's ddp_spawn."""
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
+    with pytest.raises(torch.multiprocessing.ProcessRaisedException) as raised:
+        torch.multiprocessing.start_processes(
+            fail_and_exit_slowly, (tmp_path, culprit), 2, start_method=CONTEXT.get_start_method()
+        )
+    assert raised.value.error_index == culprit
+    assert 'raise KeyError("no such batch")' in str(raised.value)

@@ -25,6 +25,8 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from itertools import repeat
+from multiprocessing import parent_process
+from multiprocessing.util import Finalize
 from typing import Any, NamedTuple
 
 import torch
@@ -43,6 +45,8 @@ TURN_SECONDS = 0.25
 """Seconds after which a waiting thread checks for signals and for ranks that have left."""
 UNUSED_TAG = 2**30
 """No rank sends with this tag, so a ``recv`` with it always times out."""
+HEAD_START_SECONDS = 3.0
+"""After a rank has left, the other ranks of ``multiprocessing`` live for at least this long."""
 
 _TURN = timedelta(seconds=TURN_SECONDS)
 _DIED = "another rank of this node has ended or was killed; see that rank's output"
@@ -104,7 +108,9 @@ class Link:
 
     def lost(self) -> SessionClosed:
         """Disconnect after another rank has left, and return the error that says why."""
-        self._break(self._reason or self._note() or _DIED)
+        note = "" if self._reason else self._note()
+        if self._break(note or _DIED) and note:
+            _exit_second()
         return SessionClosed(f"this session is closed: {self._reason}")
 
     def fail(self, error: BaseException | None) -> None:
@@ -136,13 +142,26 @@ class Link:
                 return self.members.store.get("left").decode()
         return ""
 
-    def _break(self, reason: str) -> None:
+    def _break(self, reason: str) -> bool:
+        """Disconnect. Returns False if the link was broken already."""
         with self._lock:
-            if not self.broken.is_set():
-                self._reason = reason
-                self.training.disconnect()
-                self.background.disconnect()
-                self.broken.set()
+            if self.broken.is_set():
+                return False
+            self._reason = reason
+            self.training.disconnect()
+            self.background.disconnect()
+            self.broken.set()
+            return True
+
+
+def _exit_second() -> None:
+    """Let the rank that has left exit before this one.
+
+    ``torch.multiprocessing.spawn`` shows only the error of the process that exits first.
+    """
+    if parent_process() is not None:
+        ends = time.monotonic() + HEAD_START_SECONDS
+        Finalize(None, lambda: time.sleep(max(ends - time.monotonic(), 0)), exitpriority=-1)
 
 
 class Channel:
