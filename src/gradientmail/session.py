@@ -125,7 +125,7 @@ class Session:
         if learner_id is None and self._rank is not None:
             learner_id = self._rank.link.members.learner_id
 
-        def join() -> tuple[str, DiLoCo]:
+        def join() -> tuple[str, DiLoCo, float]:
             store = reopened(store_at(mailbox, announce=self._announce), announce=self._announce)
             self.opened_at = mailbox, store
             check_arguments(algorithm, compression, backend)
@@ -135,10 +135,10 @@ class Session:
             options = self._host.join(algorithm, partial(open_sessions.give_way_to, self))
             if self._leader is not None:
                 self._leader.lead(self._host.learner, self._withdraw)
-            return settings.learner, options
+            return settings.learner, options, settings.poll_interval
 
         try:
-            self._learner_id, self._algorithm = self._together("Session", join)
+            self._learner_id, self._algorithm, self.polls_every = self._together("Session", join)
         except BaseException:
             self._end(clean=False, joined=False)
             raise
@@ -383,14 +383,10 @@ class Session:
             gc.collect()
 
     def _leave_before_child_exits(self) -> None:
-        """Delete the lease when a forked child ends, which runs no ``atexit``.
-
-        The other ranks notice the exit itself. If they failed sooner, their launcher would report
-        their error instead of this rank's.
-        """
+        """Leave the run when a child of ``multiprocessing`` ends. It may run no ``atexit``."""
         if self._has_host and not self._closed:
             self._host.limit_callbacks()
-            self._end(clean=False)
+        self._drop(None)
 
     def _refuse(self, _: int) -> None:
         raise SessionClosed(self._closed_because)

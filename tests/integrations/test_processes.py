@@ -57,7 +57,7 @@ def test_the_ranks_of_torchrun_are_one_node_with_every_framework(monkeypatch):
 
 
 FAILING_NOTEBOOK = """
-import lightning as L, pytest, threading, torch, gradientmail as gm
+import lightning as L, multiprocessing, pytest, threading, torch, gradientmail as gm
 from tests.integrations.kit import LOCKSTEP, RUN, rows
 from tests.integrations.modules import QUIET, Module
 from gradientmail.integrations.lightning import GradientMailCallback
@@ -66,9 +66,11 @@ def blocks_at_the_end(event):
         print("the exit has waited for a callback", flush=True)
 callback = GradientMailCallback(RUN, callbacks=[blocks_at_the_end], **LOCKSTEP)
 def fail(trainer, *_):
-    if trainer.global_step == 4 and trainer.is_global_zero:  # the other rank waits in the session
-        raise ZeroDivisionError
-failing = L.pytorch.callbacks.LambdaCallback(on_train_batch_end=fail)
+    if trainer.global_step == 4 and trainer.is_global_zero:
+        raise ZeroDivisionError  # the other rank waits in the session
+def spawn_workers(*_):
+    multiprocessing.set_start_method("spawn", force=True)
+failing = L.pytorch.callbacks.LambdaCallback(on_fit_start=spawn_workers, on_train_batch_end=fail)
 options = {"strategy": "ddp_notebook", "devices": 2, "max_epochs": 2, **QUIET}
 with pytest.raises(Exception, match="ZeroDivisionError") as raised:
     trainer = L.Trainer(callbacks=[failing, callback], **options)

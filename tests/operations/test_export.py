@@ -20,6 +20,7 @@ from tests.session.models import QUICK, net
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.operations import export as module
 
 
@@ -492,6 +493,14 @@ def test_an_export_loses_no_file_and_loads_as_its_model(run, tmp_path, capsys, c
         ("tokenizer_config.json", '{"chat_template": "new"}', "chat_template.jinja", True),
         ("tokenizer_config.json", "{}", "chat_template.jinja", False),
         ("vocab.json", "{}", "tokenizer.json", True),
+        ("spm.model", "", "tokenizer.json", True),
+        ("vocab.json", "{}", "tokenizer_config.json", True),
+        ("tokenizer.json", "{}", "chat_template.jinja", True),
+        ("chat_template.jinja", "new", "chat_template.json", True),
+        ("chat_template.json", "{}", "chat_template.jinja", True),
+        ("chat_template.jinja", "new", "additional_chat_templates/tool_use.jinja", True),
+        ("chat_template.jinja", "new", "tokenizer.json", False),
+        ("tokenizer_config.json", "{}", "tokenizer.json", False),
         ("preprocessor_config.json", "{}", "processor_config.json", True),
         ("config.json", "{}", "generation_config.json", False),
     ],
@@ -502,10 +511,19 @@ def test_an_old_file_gives_way_only_if_it_hides_a_new_one(
     like, out = two_folders(tmp_path, [name])
     (like / name).write_text(text)
     for stays in (not gives_way, True):  # the second time, the user has put it beside the export
+        (out / old).parent.mkdir(exist_ok=True)
         (out / old).write_text("out")
         assert main(["export", str(run), str(out), "--like", str(like)]) == 0
         assert (out / old).exists() == stays
     assert (out / f"{old}.~1~").exists() == gives_way
+
+
+def test_an_earlier_tokenizer_with_the_same_vocabulary_gives_way(run, tmp_path):
+    like, out = two_folders(tmp_path, ["tokenizer_config.json", "vocab.txt"])
+    (out / "vocab.txt").write_text("like")
+    (out / "tokenizer.json").write_text("with added tokens")
+    assert main(["export", str(run), str(out), "--like", str(like)]) == 0
+    assert [path.name for path in out.glob("tokenizer.json*")] == ["tokenizer.json.~1~"]
 
 
 def test_a_folder_in_the_way_stops_the_export_before_any_change(run, tmp_path, capsys):
@@ -555,3 +573,42 @@ def test_a_private_file_is_copied_as_private(run, tmp_path):
     assert main(["export", str(run), str(tmp_path / "new"), "--like", str(like)]) == 0
     assert (tmp_path / "new/.env").stat().st_mode & 0o777 == 0o600
     assert (tmp_path / "new/config.json").stat().st_mode & 0o200
+
+
+class DamagesFirstDownloads(WrappedMailbox):
+    def __init__(self, inner):
+        super().__init__(inner)
+        self.damaged = set()
+
+    async def around(self, call, act):
+        answer = await act()
+        if answer is not None and call.key.startswith("blobs/") and call.key not in self.damaged:
+            self.damaged.add(call.key)
+            return bytes(answer)[:-1] + bytes([bytes(answer)[-1] ^ 1])
+        return answer
+
+
+def test_one_damaged_download_is_no_damaged_run(run, tmp_path, monkeypatch, capsys):
+    """The advice for a damaged run is to delete rounds."""
+    assert main(["verify", str(run)]) == 0
+    intact, expected = capsys.readouterr().out, aligned(run)
+    real = gm.FilesystemMailbox.get
+
+    class Plain(gm.FilesystemMailbox):
+        get = real
+
+    def flaky():
+        link = DamagesFirstDownloads(Plain(run))
+        monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda _, key: link.get(key))
+        return link
+
+    flaky()
+    assert same(aligned(run), expected)
+    flaky()
+    assert main(["export", str(run), str(tmp_path / "m.safetensors")]) == 0
+    assert same(load_file(tmp_path / "m.safetensors"), expected)
+    capsys.readouterr()
+    link = flaky()
+    assert main(["verify", str(run)]) == 0
+    assert capsys.readouterr().out == intact
+    assert link.damaged

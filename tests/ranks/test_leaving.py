@@ -21,6 +21,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.integrations.membership import Membership
 from gradientmail.ranks import link, rendezvous
 
 
@@ -288,3 +289,20 @@ def test_spawn_reports_the_rank_that_failed_first(culprit, tmp_path, monkeypatch
         )
     assert raised.value.error_index == culprit
     assert 'raise KeyError("no such batch")' in str(raised.value)
+
+
+def a_trainer_of_rank_one_ends(folder, error):
+    member = Membership(folder, "samples", {"algorithm": lockstep(), **QUICK})
+    member.join(net(), ranks=2)
+    if dist.get_rank() == 0:
+        step_on(member.session)
+    if error is not None:
+        member.abandon(error)
+    link.kept_until_the_exit = member  # as a trainer does
+
+
+@pytest.mark.parametrize(("error", "told"), [(None, ""), (KeyError("no"), " with KeyError: 'no'")])
+def test_a_forked_trainer_tells_rank_zero_before_it_exits(error, told, tmp_path):
+    """At its exit the launcher kills rank 0, which must have deleted the lease by then."""
+    with launched(2, a_trainer_of_rank_one_ends, tmp_path, error) as launch:
+        assert str(launch.outcomes()[0]).endswith(f"rank 1 of this node left{told}")

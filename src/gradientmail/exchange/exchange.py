@@ -171,6 +171,14 @@ class Exchange:
                 payload = await self._open(stored, ref, payload_layout, download.take or self.take)
         return payload
 
+    async def fetch_surely(
+        self, ref: Ref, payload_layout: PayloadLayout, download: Download | None = None
+    ) -> Payload | None:
+        """Like ``fetch``, but download a damaged payload once more: the link may be at fault."""
+        with suppress(PayloadCorrupt):
+            return await self.fetch(ref, payload_layout, download)
+        return await self.fetch(ref, payload_layout, download)
+
     async def examine[T](
         self, ref: Ref, payload_layout: PayloadLayout, look: Callable[[Payload], Awaitable[T]]
     ) -> tuple[Payload, T] | None:

@@ -234,7 +234,7 @@ class LightningHooks:
                 with suppress(ValueError):  # the model has changed; its checkpoint is still wanted
                     self._state = self.state_dict()
         finally:
-            self._member.abandon()
+            self._member.abandon(exception)
 
     def state_dict(self) -> dict[str, Any]:
         """The session's state, which the trainer puts into its checkpoints."""

@@ -7,7 +7,7 @@ import traceback
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
-from multiprocessing import get_start_method, parent_process
+from multiprocessing import parent_process
 from multiprocessing.util import Finalize
 from pathlib import Path
 from typing import Any, Self
@@ -90,9 +90,8 @@ class Membership:
         self._end_predecessor()
         self.session = self._open(model, options)
         _joined.last = weakref.ref(self)
-        is_forked = parent_process() is not None and get_start_method(allow_none=True) != "spawn"
-        if is_forked and threading.current_thread() is threading.main_thread():
-            # Such a child runs no ``atexit``, nor Lightning's ``on_exception``.
+        if parent_process() is not None and threading.current_thread() is threading.main_thread():
+            # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
             Finalize(self, _leave_at_exit, (weakref.ref(self),), exitpriority=0)
 
     def _end_predecessor(self) -> None:
@@ -161,11 +160,11 @@ class Membership:
             session.close()
             self._metrics[ROUND] = session.rounds_seen
 
-    def abandon(self) -> None:
-        """Leave the run at once; the model stays as it is."""
+    def abandon(self, error: BaseException | None = None) -> None:
+        """Leave the run at once; the model stays as it is. The other ranks report ``error``."""
         session, self.session = self.session, None
         if session is not None:
-            session.__exit__(BaseException, None, None)
+            session.__exit__(BaseException, error if isinstance(error, Exception) else None, None)
 
     def metrics(self) -> dict[str, float]:
         """The round that the model holds, and the newest value of every other metric."""

@@ -181,7 +181,8 @@ class GradientMailCallback(TrainerCallback):
                 self._member.count(inputs)
             loss = method(model, inputs, *a, **kw)
             self._count_late(inputs)
-        except BaseException:  # the trainer does not notify callbacks of exceptions
+        except BaseException as error:  # the trainer does not notify callbacks of exceptions
+            self._member.abandon(error)
             self._detach()
             raise
         self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()

@@ -231,7 +231,7 @@ async def newest_versions(
             record = progress.newest(fragment.index)
             ref = _newest_ref(run, progress, fragment.index)
             download = begun[fragment.index] = Download()
-            payload = await exchange.fetch(ref, fragment.theta, download)
+            payload = await exchange.fetch_surely(ref, fragment.theta, download)
             if payload is None:
                 return
             download.parts = {0: ref.size}

@@ -155,7 +155,7 @@ class _Commits:
             if (record := await self._exchange.round(number)) is None:
                 raise ProtocolError(f"{layout.round_key(number)} is missing. {REPAIR}")
             ref = record.theta
-        while (payload := await self._exchange.fetch(ref, fragment.theta)) is None:
+        while (payload := await self._exchange.fetch_surely(ref, fragment.theta)) is None:
             await self._progress.catch_up()
             newer = self._progress.newest(fragment.index)
             if newer is None or newer.theta == ref:

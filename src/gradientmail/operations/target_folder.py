@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Collection
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from itertools import count
 from pathlib import Path
 
@@ -23,12 +24,10 @@ NEVER_LOADED = re.compile(
 )
 """Matches files that no loader reads. If the folder has its own, it keeps them."""
 TEMPLATES = ("chat_template.jinja", "chat_template.json", "additional_chat_templates/*.jinja")
-HIDDEN_BY = {
-    r"tokenizer_config\.json": ("added_tokens.json", "special_tokens_map.json"),
-    r"vocab\.(json|txt)|merges\.txt|(tokenizer|spiece|.*\.bpe)\.model": ("tokenizer.json",),
-    r"preprocessor_config\.json": ("processor_config.json",),
-}
-"""By the name of a new file, the old files that a loader would prefer to it."""
+VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "merges.txt", "tekken.json")
+VOCABULARIES += ("tokenizer.model", "spiece.model", "spm*.model", "sentencepiece*.model")
+VOCABULARIES += ("*.bpe.model", "*.spm", "*.tiktoken")
+TOKEN_OPTIONS = ("tokenizer_config.json", "added_tokens.json", "special_tokens_map.json")
 MOST_NAMED = 30
 """A warning names at most this many files."""
 
@@ -78,19 +77,23 @@ def move_model(staging: Path, folder: Path, stem: str, copied: Collection[Path])
 
 
 def _hiding(staging: Path, folder: Path, changed: Collection[Path]) -> set[Path]:
-    """The files of ``folder`` that a loader would read instead of a ``changed`` one."""
-    patterns = [
-        pattern
-        for name in changed
-        for new, old in HIDDEN_BY.items()
-        if re.fullmatch(new, str(name))
-        for pattern in old
-    ]
-    tokenizer = Path("tokenizer_config.json")
-    if tokenizer in changed and re.search(
-        rb'"chat_template":\s*["\[]', (staging / tokenizer).read_bytes()
+    """The files of ``folder`` that a loader would mix with a ``changed`` one, or prefer to it."""
+
+    def changes(*patterns: str) -> bool:
+        return any(fnmatchcase(str(name), pattern) for name in changed for pattern in patterns)
+
+    patterns = list[str]()
+    if changes(*VOCABULARIES, *TOKEN_OPTIONS):
+        has_vocabulary = any(any(staging.glob(pattern)) for pattern in VOCABULARIES)
+        patterns += VOCABULARIES + TOKEN_OPTIONS if has_vocabulary else TOKEN_OPTIONS[1:]
+    options = Path(TOKEN_OPTIONS[0])
+    if changes(*VOCABULARIES, *TEMPLATES) or (
+        options in changed
+        and re.search(rb'"chat_template":\s*["\[]', (staging / options).read_bytes())
     ):
         patterns += TEMPLATES
+    if changes("preprocessor_config.json"):
+        patterns.append("processor_config.json")
     return {path.relative_to(folder) for pattern in patterns for path in folder.glob(pattern)}
 
 

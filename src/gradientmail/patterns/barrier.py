@@ -26,6 +26,7 @@ from gradientmail.mailbox.blocking import Store
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.clock import Clock
 
+POLL_SECONDS = 1.0
 GRACE_SECONDS = 1.0
 """After the timeout, ``wait`` allows this many more seconds for a pending store call to finish."""
 WARN_SECONDS = 30.0
@@ -84,12 +85,13 @@ class Barrier:
         mailbox: where the run is.
         learner_id: this node's id, 1 to 64 characters from ``a-z``, ``0-9`` and ``-``. Each id
             counts once.
-        poll_interval: seconds between listings while waiting.
+        poll_interval: seconds between listings while waiting. The default yields to a shorter
+            interval of an open session, so that the nodes pass close enough to share a round.
 
     """
 
     def __init__(
-        self, *, mailbox: Mailbox | str | Path, learner_id: str, poll_interval: float = 1.0
+        self, *, mailbox: Mailbox | str | Path, learner_id: str, poll_interval: float = POLL_SECONDS
     ) -> None:
         """Check the arguments; nothing is read or written."""
         self._address = mailbox
@@ -116,9 +118,10 @@ class Barrier:
         wanted = count_of("parties", parties)
         seconds = math.inf if timeout is None else _not_negative(timeout)
         store = Store(self._mailbox, f"gradientmail-barrier-{self._learner}")
-        meeting = Meeting(
-            store.mailbox, store.clock, name, self._learner, wanted, self._poll_interval
-        )
+        interval = self._poll_interval
+        if interval == POLL_SECONDS:
+            interval = min([interval, *open_sessions.poll_intervals()])
+        meeting = Meeting(store.mailbox, store.clock, name, self._learner, wanted, interval)
         ends = store.clock.now() + seconds
         try:
             whole = None if seconds > threading.TIMEOUT_MAX / 2 else seconds + GRACE_SECONDS

@@ -23,6 +23,9 @@ class OpenSession(Protocol):
     opened_at: tuple[object, object] | None
     """The session's argument ``mailbox``, and the store that it has opened for it, if any."""
 
+    polls_every: float
+    """The session's ``poll_interval``."""
+
     @property
     def learner_id(self) -> str:
         """The session's id in its run."""
@@ -70,6 +73,12 @@ def is_any_open() -> bool:
     """Whether this process has an open session."""
     with _lock:
         return bool(_sessions)
+
+
+def poll_intervals() -> list[float]:
+    """The ``poll_interval`` of each open session."""
+    with _lock:
+        return [one.polls_every for one in _sessions.values()]
 
 
 def holds_up_steps(learner: str, arrived: frozenset[str]) -> bool:

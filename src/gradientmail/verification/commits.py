@@ -63,7 +63,8 @@ class Commits:
             return None
         self._on_fetch(self.counts["payloads"])
         try:
-            payload, fault = await self._exchange.fetch(ref, payload_layout), "it does not exist"
+            payload = await self._exchange.fetch_surely(ref, payload_layout)
+            fault = "it does not exist"
             self.counts["payloads"] += payload is not None
         except PayloadCorrupt as error:
             payload, fault = None, str(error)
