@@ -254,6 +254,24 @@ def test_a_resumed_training_ends_where_an_unbroken_one_does(callback):
     assert same(weights(trainer.lightning_module), weights(unbroken.lightning_module))
 
 
+@pytest.mark.parametrize("stop", ["max_steps", "before the callback", "after the callback"])
+@pytest.mark.parametrize("at", [4, 5, 6])
+def test_a_training_that_stopped_inside_an_epoch_resumes_there(stop, at):
+    def ask(trainer, *_):
+        trainer.should_stop |= trainer.global_step == at and stop != "max_steps"
+
+    def callbacks():
+        saver = ModelCheckpoint("kept", every_n_train_steps=4, save_last=True)
+        return [GradientMailCallback(RUN, **LOCKSTEP), saver]
+
+    first = callbacks()
+    first.insert(stop == "after the callback", LambdaCallback(on_train_batch_end=ask))
+    stopped = fitted(*first, max_epochs=3, max_steps=at if stop == "max_steps" else -1)
+    assert (stopped.global_step, stopped.current_epoch) == (at, 2)
+    assert same(saved("kept/last.ckpt"), commit(Module()))
+    assert fitted(*callbacks(), max_epochs=3, resume="kept/last.ckpt").global_step == 9
+
+
 def test_an_exception_ends_the_session():
     events = []
     callback = GradientMailCallback(RUN, callbacks=[events.append], **LOCKSTEP)

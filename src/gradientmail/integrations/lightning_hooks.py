@@ -1,8 +1,8 @@
 """The hooks that the callbacks for ``lightning`` and ``pytorch_lightning`` share."""
 
 import weakref
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from multiprocessing.context import get_spawning_popen
 from pathlib import Path
 from typing import Any
@@ -223,7 +223,8 @@ class LightningHooks:
         for saver in trainer.checkpoint_callbacks:
             saved_at = getattr(saver, "_last_global_step_saved", None)
             if saved_at is not None and (late or saved_at != trainer.global_step):
-                _save_last(trainer, saver)
+                with _inside_stopped_epoch(trainer, saver):
+                    _save_last(trainer, saver)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Leave the run at once. Keep the session's state if a checkpoint will be saved now."""
@@ -276,6 +277,26 @@ def _is_last_batch(trainer: Any) -> bool:
         return True
     last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
     return last_epoch and trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+
+
+@contextmanager
+def _inside_stopped_epoch(trainer: Any, saver: Any) -> Generator[None]:
+    """Undo Lightning's counting of an epoch that was broken off, or a resume would skip its rest.
+
+    That is not done for a ``saver`` that saves at the ends of epochs: its own files skip it too.
+    """
+    loop = trainer.fit_loop
+    has_stopped = trainer.should_stop or 0 <= trainer.max_steps <= trainer.global_step
+    at_epoch_ends = saver.every_n_epochs and saver._should_save_on_train_epoch_end(trainer)
+    has_batches_left = not loop.epoch_loop._num_ready_batches_reached()
+    counts = loop.epoch_progress.state_dict()
+    try:
+        if has_stopped and has_batches_left and not at_epoch_ends:
+            for tracker in (loop.epoch_progress.total, loop.epoch_progress.current):
+                tracker.processed = tracker.completed = max(tracker.started - 1, 0)
+        yield
+    finally:
+        loop.epoch_progress.load_state_dict(counts)
 
 
 def _save_last(trainer: Any, saver: Any) -> None:
