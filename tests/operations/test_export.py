@@ -612,3 +612,24 @@ def test_one_damaged_download_is_no_damaged_run(run, tmp_path, monkeypatch, caps
     assert main(["verify", str(run)]) == 0
     assert capsys.readouterr().out == intact
     assert link.damaged
+
+
+def test_a_trainers_output_folder_is_not_taken_for_a_model(run, tmp_path, capsys):
+    (tmp_path / "like/checkpoint-20").mkdir(parents=True)
+    (tmp_path / "like/checkpoint-20/config.json").write_text("{}")
+    assert main(["export", str(run), str(tmp_path / "out"), "--like", str(tmp_path / "like")]) == 0
+    said = capsys.readouterr()
+    assert "like holds no configuration and no safetensors files" in said.err
+    assert "such as checkpoint-20" in said.err
+    assert "--like MODEL_FOLDER" not in said.out
+
+
+def test_a_damaged_commit_is_named_with_a_way_out(run, tmp_path, capsys):
+    for path in (run / "blobs/rounds/0000000011").iterdir():
+        path.write_bytes(b"cut")
+    command = ["export", str(run), str(tmp_path / "m.safetensors")]
+    assert main(command) == 1
+    said = capsys.readouterr().err
+    assert "docs/damaged-mailbox.md" in said
+    assert "--round 10" in said
+    assert main([*command, "--round", "10"]) == 0

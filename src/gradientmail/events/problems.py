@@ -376,7 +376,8 @@ _WHY_DROPPED = {
     "none, create the run with DiLoCo(flush_on_close=True, overlap_steps=0, quorum_size=NODES)",
     "quick": "it made them while commits were under way, or after its last round. Its steps may be "
     "quick compared with a round, or the nodes' speeds may differ widely: raise sync_every or "
-    "carry, lower poll_interval, or give DiLoCo overlap_steps=0 to wait for rounds",
+    "carry, lower poll_interval, or give DiLoCo overlap_steps=0 to wait for rounds. Commits also "
+    "pause for a while if the node that closes rounds dies",
     "late": "rounds closed without it. To lose none, quorum_size must be the number of nodes, "
     "they must wait at a Barrier before their first step, and none may restart",
     "restart": "commits were made after its state was saved, and replace the steps in that state. "

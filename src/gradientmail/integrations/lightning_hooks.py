@@ -1,8 +1,8 @@
 """The hooks that the callbacks for ``lightning`` and ``pytorch_lightning`` share."""
 
 import weakref
-from collections.abc import Generator, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from multiprocessing.context import get_spawning_popen
 from pathlib import Path
 from typing import Any
@@ -12,6 +12,7 @@ from torch import Tensor
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.counting import Count
+from gradientmail.integrations.lightning_saving import Position, position_of, save_last
 from gradientmail.integrations.membership import NO_DEEPSPEED, Membership
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session import Session
@@ -36,6 +37,8 @@ class LightningHooks:
 
     _trainer: weakref.ref[Any] | None = None
     """The trainer that has called ``setup`` last."""
+    _position: Position | None = None
+    """Where the loop was at the end of this training's latest batch."""
 
     def __init__(
         self,
@@ -111,7 +114,7 @@ class LightningHooks:
             return
         self._losses.clear()
         self._trained.clear()
-        self._global_step, self._has_warned = trainer.global_step, False
+        self._global_step, self._has_warned, self._position = trainer.global_step, False, None
         model = pl_module.get_submodule(self._submodule)
         self._member.join(model, ranks=trainer.world_size)
         self._covered, self._has_looked = set(map(id, model.parameters())), False
@@ -142,6 +145,7 @@ class LightningHooks:
 
         After the last batch, leave the run.
         """
+        self._position = position_of(trainer)
         if self.session is None:
             self._warn_if_late(trainer)
             return
@@ -220,11 +224,12 @@ class LightningHooks:
         late = self.session is not None
         self._member.close()
         self._log(trainer)
+        if self._position is None:  # no batch has run
+            return
         for saver in trainer.checkpoint_callbacks:
             saved_at = getattr(saver, "_last_global_step_saved", None)
             if saved_at is not None and (late or saved_at != trainer.global_step):
-                with _inside_stopped_epoch(trainer, saver):
-                    _save_last(trainer, saver)
+                save_last(trainer, saver, self._position)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Leave the run at once. Keep the session's state if a checkpoint will be saved now."""
@@ -277,34 +282,3 @@ def _is_last_batch(trainer: Any) -> bool:
         return True
     last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
     return last_epoch and trainer.fit_loop.epoch_loop._num_ready_batches_reached()
-
-
-@contextmanager
-def _inside_stopped_epoch(trainer: Any, saver: Any) -> Generator[None]:
-    """Undo Lightning's counting of an epoch that was broken off, or a resume would skip its rest.
-
-    That is not done for a ``saver`` that saves at the ends of epochs: its own files skip it too.
-    """
-    loop = trainer.fit_loop
-    has_stopped = trainer.should_stop or 0 <= trainer.max_steps <= trainer.global_step
-    at_epoch_ends = saver.every_n_epochs and saver._should_save_on_train_epoch_end(trainer)
-    has_batches_left = not loop.epoch_loop._num_ready_batches_reached()
-    counts = loop.epoch_progress.state_dict()
-    try:
-        if has_stopped and has_batches_left and not at_epoch_ends:
-            for tracker in (loop.epoch_progress.total, loop.epoch_progress.current):
-                tracker.processed = tracker.completed = max(tracker.started - 1, 0)
-        yield
-    finally:
-        loop.epoch_progress.load_state_dict(counts)
-
-
-def _save_last(trainer: Any, saver: Any) -> None:
-    """Make a ``ModelCheckpoint`` save its latest checkpoints again.
-
-    Checkpoints that it keeps for their monitored metric are left alone.
-    """
-    metrics = saver._monitor_candidates(trainer)
-    if saver.monitor is None and saver.save_top_k != 0:
-        saver._save_none_monitor_checkpoint(trainer, metrics)
-    saver._save_last_checkpoint(trainer, metrics)

@@ -15,6 +15,7 @@ from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.events.base import shown_names
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
+from gradientmail.exchange.records import Ref
 from gradientmail.exchange.sealing import Payload
 from gradientmail.operations.model_folder import (
     DIFFUSERS,
@@ -26,7 +27,7 @@ from gradientmail.operations.model_folder import (
 from gradientmail.operations.safetensors_file import Stored, Writer
 from gradientmail.operations.stored_fingerprints import differs
 from gradientmail.operations.target_folder import move_model, weight_files
-from gradientmail.run import Run, probable_statistics
+from gradientmail.run import Fragment, Run, probable_statistics
 from gradientmail.schema import TensorSpec, is_spectral
 from gradientmail.watching.progress import Progress
 
@@ -155,7 +156,7 @@ class _Commits:
             if (record := await self._exchange.round(number)) is None:
                 raise ProtocolError(f"{layout.round_key(number)} is missing. {REPAIR}")
             ref = record.theta
-        while (payload := await self._exchange.fetch_surely(ref, fragment.theta)) is None:
+        while (payload := await self._fetch(ref, fragment, number)) is None:
             await self._progress.catch_up()
             newer = self._progress.newest(fragment.index)
             if newer is None or newer.theta == ref:
@@ -168,6 +169,14 @@ class _Commits:
                 )
             ref, self.warning = newer.theta, "the run went on: some fragments are of later rounds"
         return payload
+
+    async def _fetch(self, ref: Ref, fragment: Fragment, number: int) -> Payload | None:
+        try:
+            return await self._exchange.fetch_surely(ref, fragment.theta)
+        except PayloadCorrupt as error:
+            is_newest = 0 < number == self._progress.next_round - 1
+            earlier = f". --round {number - 1} exports the model before it" if is_newest else ""
+            raise PayloadCorrupt(f"{error}. {REPAIR}{earlier}") from None
 
 
 def _normalized(data: memoryview, spec: TensorSpec) -> memoryview:

@@ -103,8 +103,20 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
     dropped = sum(math.prod(rest[name].tensor.shape) for name in stale)
     is_renamed = bool(stale) and dropped == sum(spec.count for spec in new)  # nothing is lost
     lack = "" if is_renamed else _warning(folder, rest, kept, stale)
-    warnings = lack, _copied_statistics(folder, rest, trained)
+    warnings = lack, _copied_statistics(folder, rest, trained), "" if paths else _no_model(folder)
     return ModelFolder(stem, renamed, untrained, _other_files(folder), warnings)
+
+
+def _no_model(folder: Path) -> str:
+    """For a folder without weights, a warning if it has no configuration either; else empty."""
+    if any(folder.glob("*config.json")):
+        return ""
+    inner = sorted(folder.glob("*/*config.json"))
+    example = f", such as {inner[-1].parent.name} in it" if inner else ""
+    return (
+        f"{folder} holds no configuration and no safetensors files. Pass a folder that "
+        f"save_pretrained has written as --like{example}"
+    )
 
 
 def _frozen_adapter(folder: Path, manifest: Manifest, stored: Collection[str]) -> list[str]:

@@ -65,6 +65,8 @@ async def stop(
             ". By this machine's clock, no learner has given a sign of life for minutes. If they "
             "have died, the request applies to those that start next"
         )
+    if states <= {"left", "silent"}:
+        text += "; stop --cancel withdraws it"
     return f"the learners end {text}"
 
 

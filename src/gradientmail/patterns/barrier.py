@@ -90,6 +90,8 @@ class Barrier:
 
     """
 
+    _follows_sessions = False
+
     def __init__(
         self, *, mailbox: Mailbox | str | Path, learner_id: str, poll_interval: float = POLL_SECONDS
     ) -> None:
@@ -98,6 +100,7 @@ class Barrier:
         self._mailbox = store_in_use(mailbox) or reopened(store_at(mailbox))
         self._learner = layout.check_learner_id(learner_id)
         self._poll_interval = seconds_of("poll_interval", poll_interval)
+        self._follows_sessions = poll_interval is POLL_SECONDS  # a given 1.0 is another object
         self._has_worked = False
 
     def wait(self, name: str, *, parties: int, timeout: float | None = None) -> frozenset[str]:
@@ -119,7 +122,7 @@ class Barrier:
         seconds = math.inf if timeout is None else _not_negative(timeout)
         store = Store(self._mailbox, f"gradientmail-barrier-{self._learner}")
         interval = self._poll_interval
-        if interval == POLL_SECONDS:
+        if self._follows_sessions:
             interval = min([interval, *open_sessions.poll_intervals()])
         meeting = Meeting(store.mailbox, store.clock, name, self._learner, wanted, interval)
         ends = store.clock.now() + seconds
