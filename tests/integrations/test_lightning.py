@@ -258,7 +258,7 @@ def test_a_resumed_training_ends_where_an_unbroken_one_does(callback):
 @pytest.mark.parametrize("at", [4, 5, 6])
 def test_a_training_that_stopped_inside_an_epoch_resumes_there(stop, at):
     # Lightning 2.4 saves last.ckpt at the end of a stopped epoch by default, and it repeats a batch
-    # when it resumes from a checkpoint by steps.
+    # when it resumes from its own checkpoint of step 4.
     at_ends, ends = (False, {9, 10}) if L.__version__.startswith("2.4.") else (None, {9})
 
     def ask(trainer, *_):
@@ -279,14 +279,18 @@ def test_a_training_that_stopped_inside_an_epoch_resumes_there(stop, at):
 
 
 @pytest.mark.skipif(L.__version__.startswith("2.4."), reason="its own resumes repeat a batch")
-@pytest.mark.parametrize(("every", "stops"), [(3, [3, 4]), (3, [3, 8]), (2, [3]), (4, [5, 6, 7])])
-def test_a_chain_of_stopped_jobs_trains_each_batch_once(every, stops):
+@pytest.mark.parametrize("by_steps", [False, True])
+@pytest.mark.parametrize(
+    ("every", "stops"), [(3, [3, 4]), (3, [3, 8]), (2, [3]), (4, [5, 6, 7]), (5, [3, 6, 7])]
+)
+def test_a_chain_of_stopped_jobs_trains_each_batch_once(every, stops, by_steps):
     seen = []
     note = LambdaCallback(on_train_batch_start=lambda t, *a: seen.append((t.current_epoch, a[2])))
     for job, stop in enumerate([*stops, 9]):
         saver = ModelCheckpoint("kept", every_n_train_steps=every, save_last=True)
         callbacks = GradientMailCallback(RUN, **LOCKSTEP), saver, note
-        fitted(*callbacks, max_epochs=3, max_steps=stop, resume="kept/last.ckpt" if job else None)
+        most = stop if by_steps or stop < 9 else -1  # a limit changes how Lightning resumes
+        fitted(*callbacks, max_epochs=3, max_steps=most, resume="kept/last.ckpt" if job else None)
     assert seen == [(epoch, index) for epoch in range(3) for index in range(3)]
 
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.counting import Count
-from gradientmail.integrations.lightning_saving import Position, position_of, save_last
+from gradientmail.integrations.lightning_saving import save_last
 from gradientmail.integrations.membership import NO_DEEPSPEED, Membership
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session import Session
@@ -37,8 +37,6 @@ class LightningHooks:
 
     _trainer: weakref.ref[Any] | None = None
     """The trainer that has called ``setup`` last."""
-    _position: Position | None = None
-    """Where the loop was at the end of this training's latest batch."""
 
     def __init__(
         self,
@@ -114,7 +112,7 @@ class LightningHooks:
             return
         self._losses.clear()
         self._trained.clear()
-        self._global_step, self._has_warned, self._position = trainer.global_step, False, None
+        self._global_step, self._has_warned = trainer.global_step, False
         model = pl_module.get_submodule(self._submodule)
         self._member.join(model, ranks=trainer.world_size)
         self._covered, self._has_looked = set(map(id, model.parameters())), False
@@ -145,7 +143,6 @@ class LightningHooks:
 
         After the last batch, leave the run.
         """
-        self._position = position_of(trainer)
         if self.session is None:
             self._warn_if_late(trainer)
             return
@@ -224,12 +221,10 @@ class LightningHooks:
         late = self.session is not None
         self._member.close()
         self._log(trainer)
-        if self._position is None:  # no batch has run
-            return
         for saver in trainer.checkpoint_callbacks:
             saved_at = getattr(saver, "_last_global_step_saved", None)
             if saved_at is not None and (late or saved_at != trainer.global_step):
-                save_last(trainer, saver, self._position)
+                save_last(trainer, saver)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Leave the run at once. Keep the session's state if a checkpoint will be saved now."""
