@@ -10,15 +10,17 @@ import shutil
 import sys
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from gradientmail import FilesystemMailbox
-from gradientmail.commands import main, status
+from gradientmail.commands import doctor, main, status
 from gradientmail.commands.checks import Examination
 from gradientmail.commands.examining import cleaned
 from gradientmail.exchange import layout
+from gradientmail.operations import bill
 
 WRITERS = [("export", "run"), ("report", "run", "-o")]
 
@@ -202,3 +204,9 @@ def test_outputs_go_into_the_folder_that_exists_in_another_unicode_form(run, tmp
     assert main(["export", typed, f"{typed}/final"]) == 0
     assert main(["report", typed, "-o", f"{typed}/r.html"]) == 0
     assert [one.name for one in tmp_path.iterdir()] == [stored]
+
+
+@pytest.mark.parametrize("total", [0, 10**9])
+def test_a_mount_without_a_size_is_not_called_full(tmp_path, monkeypatch, total):
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=total, free=0))
+    assert (doctor._lack_of_room(str(tmp_path), bill.Plan()) is not None) == bool(total)

@@ -294,6 +294,39 @@ def test_a_chain_of_stopped_jobs_trains_each_batch_once(every, stops, by_steps):
     assert seen == [(epoch, index) for epoch in range(3) for index in range(3)]
 
 
+@pytest.mark.parametrize("hook", ["on_train_batch_end", "on_validation_end"])
+@pytest.mark.parametrize("place", [0, 1])
+def test_a_stopped_epoch_is_saved_before_the_modules_end_of_epoch(hook, place):
+    class Decaying(Module):
+        def on_train_epoch_end(self):
+            self.trainer.optimizers[0].param_groups[0]["lr"] /= 2
+
+    def ask(trainer, *_):
+        trainer.should_stop |= trainer.global_step == 5
+
+    callbacks = [GradientMailCallback(RUN, **LOCKSTEP)]
+    callbacks.insert(place, LambdaCallback(**{hook: ask}))
+    saver = ModelCheckpoint("kept", every_n_train_steps=5 - place, save_last=True)
+    fitted(*callbacks, saver, module=Decaying(), val_check_interval=1)
+    last = torch.load("kept/last.ckpt", weights_only=True)
+    assert (last["epoch"], last["global_step"]) == (1, 5)
+    assert last["optimizer_states"][0]["param_groups"][0]["lr"] == 0.05
+    assert same(last["state_dict"], commit(Module()))
+
+
+def test_after_a_late_stop_the_best_checkpoint_has_what_was_measured():
+    """``max_time`` stops the trainer in a callback that comes after ours."""
+
+    def ask(trainer, *_):
+        trainer.should_stop |= trainer.global_step == 2
+
+    best = ModelCheckpoint("best", monitor="held_out")
+    late = LambdaCallback(on_train_batch_end=ask)
+    trainer = fitted(GradientMailCallback(RUN, **LOCKSTEP), late, best)
+    (measured,) = trainer.validate(Module(1), DataLoader(rows(4), 4), best.best_model_path)
+    assert measured["held_out"] == pytest.approx(best.best_model_score.item())
+
+
 def test_an_exception_ends_the_session():
     events = []
     callback = GradientMailCallback(RUN, callbacks=[events.append], **LOCKSTEP)

@@ -494,6 +494,7 @@ def test_an_export_loses_no_file_and_loads_as_its_model(run, tmp_path, capsys, c
         ("tokenizer_config.json", "{}", "chat_template.jinja", False),
         ("vocab.json", "{}", "tokenizer.json", True),
         ("spm.model", "", "tokenizer.json", True),
+        ("vocab.txt", "", "tokenizer.model", True),
         ("vocab.json", "{}", "tokenizer_config.json", True),
         ("tokenizer.json", "{}", "chat_template.jinja", True),
         ("chat_template.jinja", "new", "chat_template.json", True),
@@ -515,7 +516,7 @@ def test_an_old_file_gives_way_only_if_it_hides_a_new_one(
         (out / old).write_text("out")
         assert main(["export", str(run), str(out), "--like", str(like)]) == 0
         assert (out / old).exists() == stays
-    assert (out / f"{old}.~1~").exists() == gives_way
+    assert (out / f"{old.replace('tokenizer.', 'tokenizer_')}.~1~").exists() == gives_way
 
 
 def test_an_earlier_tokenizer_with_the_same_vocabulary_gives_way(run, tmp_path):
@@ -523,7 +524,7 @@ def test_an_earlier_tokenizer_with_the_same_vocabulary_gives_way(run, tmp_path):
     (out / "vocab.txt").write_text("like")
     (out / "tokenizer.json").write_text("with added tokens")
     assert main(["export", str(run), str(out), "--like", str(like)]) == 0
-    assert [path.name for path in out.glob("tokenizer.json*")] == ["tokenizer.json.~1~"]
+    assert [path.name for path in out.glob("tokenizer?json*")] == ["tokenizer_json.~1~"]
 
 
 def test_a_folder_in_the_way_stops_the_export_before_any_change(run, tmp_path, capsys):
@@ -633,3 +634,19 @@ def test_a_damaged_commit_is_named_with_a_way_out(run, tmp_path, capsys):
     assert "docs/damaged-mailbox.md" in said
     assert "--round 10" in said
     assert main([*command, "--round", "10"]) == 0
+
+
+@pytest.mark.parametrize("command", [["export"], ["report", "-o"]])
+def test_an_output_that_is_a_mount_point_is_named(run, tmp_path, monkeypatch, capsys, command):
+    out, replace = tmp_path / "m.safetensors", os.replace
+
+    def busy(source, target):
+        if Path(target) == out:
+            raise OSError(errno.EBUSY, "Device or resource busy", str(source), None, str(target))
+        replace(source, target)
+
+    monkeypatch.setattr(os, "replace", busy)
+    assert main([command[0], str(run), *command[1:], str(out)]) == 1
+    said = capsys.readouterr().err
+    assert said.startswith(f"gradientmail: {out}: Device or resource busy")
+    assert "mount its folder" in said

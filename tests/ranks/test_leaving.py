@@ -306,3 +306,31 @@ def test_a_forked_trainer_tells_rank_zero_before_it_exits(error, told, tmp_path)
     """At its exit the launcher kills rank 0, which must have deleted the lease by then."""
     with launched(2, a_trainer_of_rank_one_ends, tmp_path, error) as launch:
         assert str(launch.outcomes()[0]).endswith(f"rank 1 of this node left{told}")
+
+
+def closes_in_finally(folder, culprit, other_steps):
+    session, logged = joined(folder), log()
+    if dist.get_rank() != culprit:
+        return step_on(session) if other_steps else session._rank.link.broken.wait()
+    if not other_steps:  # it hangs in a collective
+        rendezvous.HINT_SECONDS = 0.5
+        session._rank.link.members = replace(session._rank.link.members, timeout=4.0)
+    try:
+        raise KeyError("no such batch")
+    except KeyError:
+        with pytest.raises(gm.SessionClosed) as raised:
+            session.close()
+    hints = [one.getMessage() for one in logged if "to call close" in one.getMessage()]
+    return [str(raised.value), *hints]
+
+
+@pytest.mark.parametrize("culprit", [0, 1])
+def test_a_close_in_finally_that_waits_names_the_passing_error(culprit, tmp_path):
+    said = on_ranks(2, closes_in_finally, tmp_path, culprit, False)[culprit]
+    assert len(said) >= 2
+    assert all("KeyError: 'no such batch'" in one and "`with`" in one for one in said)
+
+
+def test_a_close_in_finally_of_rank_zero_names_its_error_on_the_others(tmp_path):
+    with launched(2, closes_in_finally, tmp_path, 0, True) as launch:
+        assert "KeyError: 'no such batch'" in str(launch.outcomes()[1])

@@ -221,8 +221,10 @@ def _lack_of_room(url: str, plan: bill.Plan) -> Finding | None:
     """A warning if the mailbox is a folder whose disk cannot hold the planned run."""
 
     def free_bytes() -> int | None:
-        name = path_of(url)
-        return None if name is None else shutil.disk_usage(_existing(Path(name))).free
+        if (name := path_of(url)) is None:
+            return None
+        usage = shutil.disk_usage(_existing(Path(name)))
+        return usage.free if usage.total else None  # some mounts report no size
 
     with suppress(ValueError, OSError):  # TimeoutError is an OSError
         free, kept = interruptibly(free_bytes, FOLDER_SECONDS), bill.requests_of(plan).stored_bytes

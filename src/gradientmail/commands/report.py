@@ -15,6 +15,7 @@ from gradientmail.commands.base import (
     open_run,
 )
 from gradientmail.operations.report import read_report
+from gradientmail.operations.target_folder import put_in_place
 
 
 def add_to(subcommands: Subcommands) -> None:
@@ -49,7 +50,7 @@ def run(arguments: argparse.Namespace) -> int:
     partial = target.with_name(f".gradientmail-report-{uuid4().hex}")
     try:
         partial.write_text(page, encoding="utf-8")
-        partial.replace(target)
+        put_in_place(partial, target)
     except OSError as error:
         raise OSError(error.errno, error.strerror, str(arguments.output)) from error
     finally:

@@ -12,7 +12,11 @@ from torch import Tensor
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.counting import Count
-from gradientmail.integrations.lightning_saving import save_last
+from gradientmail.integrations.lightning_saving import (
+    is_inside_epoch,
+    save_last,
+    saves_inside_epochs,
+)
 from gradientmail.integrations.membership import NO_DEEPSPEED, Membership
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session import Session
@@ -37,6 +41,8 @@ class LightningHooks:
 
     _trainer: weakref.ref[Any] | None = None
     """The trainer that has called ``setup`` last."""
+    _outdated = frozenset[int]()
+    """The ``id`` of each ``ModelCheckpoint`` that saved the last step before the commit came."""
 
     def __init__(
         self,
@@ -112,6 +118,7 @@ class LightningHooks:
             return
         self._losses.clear()
         self._trained.clear()
+        self._outdated = frozenset()
         self._global_step, self._has_warned = trainer.global_step, False
         model = pl_module.get_submodule(self._submodule)
         self._member.join(model, ranks=trainer.world_size)
@@ -210,6 +217,18 @@ class LightningHooks:
         for one in trainer.loggers if trainer.is_global_zero else ():
             one.log_metrics(self._member.metrics(), step=_logging_step(trainer))
 
+    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+        """Leave the run if a later callback, such as that of ``max_time``, has asked to stop."""
+        if self.session is not None and trainer.should_stop and _is_last_batch(trainer):
+            self._close_late(trainer)
+
+    def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        """Save a broken-off epoch before the hooks of its end change anything: they run again."""
+        savers = [one for one in _savers(trainer) if saves_inside_epochs(trainer, one)]
+        if savers and is_inside_epoch(trainer) and not trainer.fast_dev_run:
+            self._close_late(trainer)
+            self._save(trainer, savers)
+
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Leave the run if the session is still open; save the commit as the last checkpoint."""
         if trainer.fast_dev_run:
@@ -218,13 +237,22 @@ class LightningHooks:
             self._warn_if_late(trainer)
         self._unhook()
         self._warn_of_uncovered(trainer, pl_module)
-        late = self.session is not None
-        self._member.close()
+        self._close_late(trainer)
         self._log(trainer)
-        for saver in trainer.checkpoint_callbacks:
-            saved_at = getattr(saver, "_last_global_step_saved", None)
-            if saved_at is not None and (late or saved_at != trainer.global_step):
+        self._save(trainer, _savers(trainer))
+
+    def _close_late(self, trainer: Any) -> None:
+        if self.session is not None:
+            self._member.close()
+            self._outdated = frozenset(
+                id(one) for one in _savers(trainer) if _has_saved(trainer, one)
+            )
+
+    def _save(self, trainer: Any, savers: list[Any]) -> None:
+        for saver in savers:
+            if id(saver) in self._outdated or not _has_saved(trainer, saver):
                 save_last(trainer, saver)
+                self._outdated -= {id(saver)}
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Leave the run at once. Keep the session's state if a checkpoint will be saved now."""
@@ -244,6 +272,14 @@ class LightningHooks:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Keep a checkpoint's state until the session is open."""
         self._state = state_dict
+
+
+def _savers(trainer: Any) -> list[Any]:
+    return [one for one in trainer.checkpoint_callbacks if hasattr(one, "_last_global_step_saved")]
+
+
+def _has_saved(trainer: Any, saver: Any) -> bool:
+    return saver._last_global_step_saved == trainer.global_step
 
 
 def _parameters(optimizer: Any) -> Iterator[Tensor]:

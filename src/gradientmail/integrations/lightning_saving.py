@@ -7,6 +7,18 @@ next one. A resume from such a file may skip an epoch's batches. So the file get
 from typing import Any
 
 
+def is_inside_epoch(trainer: Any) -> bool:
+    """Whether the training has stopped before the last batch of its epoch."""
+    has_stopped = trainer.should_stop and trainer.fit_loop._can_stop_early
+    has_stopped |= 0 <= trainer.max_steps <= trainer.global_step
+    return has_stopped and not trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+
+
+def saves_inside_epochs(trainer: Any, saver: Any) -> bool:
+    """Whether ``saver`` saves by steps, by time or after validations, not at the ends of epochs."""
+    return not (saver.every_n_epochs and saver._should_save_on_train_epoch_end(trainer))
+
+
 def save_last(trainer: Any, saver: Any) -> None:
     """Save the latest checkpoints again. Those kept for their monitored metric are left alone.
 
@@ -15,7 +27,7 @@ def save_last(trainer: Any, saver: Any) -> None:
     progresses = trainer.fit_loop.epoch_progress, trainer.fit_loop.epoch_loop.batch_progress
     states = [one.state_dict() for one in progresses]
     try:
-        if not (saver.every_n_epochs and saver._should_save_on_train_epoch_end(trainer)):
+        if saves_inside_epochs(trainer, saver):
             _point_at_next_batch(trainer)
         metrics = saver._monitor_candidates(trainer)
         if saver.monitor is None and saver.save_top_k != 0:
@@ -28,11 +40,9 @@ def save_last(trainer: Any, saver: Any) -> None:
 
 def _point_at_next_batch(trainer: Any) -> None:
     """Set the loop's counters so that a resumed ``fit`` begins with the next batch."""
-    epochs, loop = trainer.fit_loop.epoch_progress, trainer.fit_loop.epoch_loop
-    has_stopped = trainer.should_stop or 0 <= trainer.max_steps <= trainer.global_step
-    is_inside = has_stopped and not loop._num_ready_batches_reached()
+    epochs, is_inside = trainer.fit_loop.epoch_progress, is_inside_epoch(trainer)
     for counts in (epochs.total, epochs.current):
         counts.ready = counts.started = counts.processed  # some resumes leave these too low
         counts.processed = counts.completed = max(counts.processed - is_inside, 0)
     if not is_inside:
-        loop.batch_progress.reset_on_run()
+        trainer.fit_loop.epoch_loop.batch_progress.reset_on_run()

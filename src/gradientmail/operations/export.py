@@ -26,7 +26,7 @@ from gradientmail.operations.model_folder import (
 )
 from gradientmail.operations.safetensors_file import Stored, Writer
 from gradientmail.operations.stored_fingerprints import differs
-from gradientmail.operations.target_folder import move_model, weight_files
+from gradientmail.operations.target_folder import move_model, put_in_place, weight_files
 from gradientmail.run import Fragment, Run, probable_statistics
 from gradientmail.schema import TensorSpec, is_spectral
 from gradientmail.watching.progress import Progress
@@ -82,7 +82,7 @@ async def export(
         others = [await _write_tensors(staging, files, commits, source, run)]
         if is_file:
             folder.mkdir(parents=True, exist_ok=True)
-            (staging / out.name).replace(out)
+            put_in_place(staging / out.name, out)
         else:
             _write_rest(staging, files, source)
             others += move_model(staging, folder, source.stem, source.files)

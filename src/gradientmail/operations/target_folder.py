@@ -28,6 +28,9 @@ VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "merges.txt", "tekk
 VOCABULARIES += ("tokenizer.model", "spiece.model", "spm*.model", "sentencepiece*.model")
 VOCABULARIES += ("*.bpe.model", "*.spm", "*.tiktoken")
 TOKEN_OPTIONS = ("tokenizer_config.json", "added_tokens.json", "special_tokens_map.json")
+SEARCHED_FOR = ("tokenizer.json", "tokenizer.model", "tekken.json")
+"""transformers takes any name that contains one of these for that file, so backups must not."""
+MOUNTED = ". A file that is mounted by itself cannot be replaced: mount its folder instead"
 MOST_NAMED = 30
 """A warning names at most this many files."""
 
@@ -66,7 +69,7 @@ def move_model(staging: Path, folder: Path, stem: str, copied: Collection[Path])
         if name in aside and (backup := _set_aside(folder / name)):
             backups.append(str(backup.relative_to(folder)))
         if name in names:
-            (staging / name).replace(folder / name)
+            put_in_place(staging / name, folder / name)
     for path in old_weights - {folder / name for name in names}:
         path.unlink(missing_ok=True)  # another export may have been quicker
     told = (
@@ -74,6 +77,15 @@ def move_model(staging: Path, folder: Path, stem: str, copied: Collection[Path])
         (f"{folder} keeps its own ", sorted(map(str, kept)), ", not those of --like"),
     )
     return [start + shown_names(files, MOST_NAMED) + end for start, files, end in told if files]
+
+
+def put_in_place(finished: Path, target: Path) -> None:
+    """Rename ``finished`` to ``target``. An error names ``target``, not the hidden file."""
+    try:
+        finished.replace(target)
+    except OSError as error:
+        advice = MOUNTED if error.errno == errno.EBUSY else ""
+        raise OSError(error.errno, f"{error.strerror}{advice}", str(target)) from error
 
 
 def _hiding(staging: Path, folder: Path, changed: Collection[Path]) -> set[Path]:
@@ -106,7 +118,8 @@ def _is_equal(new: Path, old: Path) -> bool:
 
 def _set_aside(path: Path) -> Path | None:
     """Rename a file as ``cp --backup=numbered`` does; None if another export has just done so."""
-    for backup in (path.with_name(f"{path.name}.~{number}~") for number in count(1)):
+    name = path.name.replace(".", "_") if path.name in SEARCHED_FOR else path.name
+    for backup in (path.with_name(f"{name}.~{number}~") for number in count(1)):
         with suppress(FileExistsError):
             backup.touch(exist_ok=False)  # so that no other export takes this name
             break

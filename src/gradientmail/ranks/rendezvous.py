@@ -8,6 +8,7 @@ node take no part.
 
 import logging
 import socket
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -17,6 +18,7 @@ from uuid import uuid4
 
 import torch.distributed as dist
 
+from gradientmail.events.reporting import in_words
 from gradientmail.exchange.layout import default_learner_id
 
 logger = logging.getLogger("gradientmail")
@@ -110,10 +112,21 @@ def turns(seconds: float, timeout: float, awaited: Callable[[], str]) -> Iterato
     for turn in range(max(round(timeout / seconds), 1)):
         if turn == round(HINT_SECONDS / seconds):
             logger.warning(
-                "this rank has waited %g s for %s. %s", HINT_SECONDS, awaited(), TOGETHER
+                "this rank has waited %g s for %s. %s", HINT_SECONDS, awaited(), advice()
             )
         yield
-    raise TimeoutError(f"waited {timeout:g} s, the group's timeout, for {awaited()}. {TOGETHER}")
+    raise TimeoutError(f"waited {timeout:g} s, the group's timeout, for {awaited()}. {advice()}")
+
+
+def advice() -> str:
+    """What to do if the ranks' calls differ. An error that is passing may be the cause."""
+    if not isinstance(error := sys.exception(), Exception):
+        return TOGETHER
+    return (
+        f"Rank {dist.get_rank()} made its call while handling {in_words(error):.2000}. If only "
+        "that rank has failed, use `with` instead of close in `finally`: it leaves at once. "
+        + TOGETHER
+    )
 
 
 def named(ranks: list[int]) -> str:
