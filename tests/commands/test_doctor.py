@@ -13,7 +13,7 @@ import pytest
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.commands.base import UNREACHED
-from gradientmail.commands.checks import Examination, Finding
+from gradientmail.commands.checks import Examination, Finding, many_keys
 from gradientmail.commands.examining import Extent, Report, cleaned, examine
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import Caution, Mailbox
@@ -532,3 +532,14 @@ def test_one_refusal_before_a_slow_upload_is_no_fault(refusals, state):
         return {one.check: one.state for one in report.findings}
 
     assert run_virtual(main, limit_seconds=1000)["large object"] == state
+
+
+def test_a_payload_of_256_mib_can_be_tried(tmp_path, capsys):
+    """``random.randbytes`` refuses that many bytes at once."""
+    assert main(["doctor", str(tmp_path), "--large", "256", "--keys", "2", "--samples", "1"]) == 0
+    assert "256 MiB" in capsys.readouterr().out
+
+
+def test_over_100000_keys_are_expected_in_their_order():
+    box = MemoryMailbox()
+    assert "100001" in asyncio.run(many_keys(Examination((box, box)), 100_001)).replace(",", "")

@@ -14,6 +14,7 @@ from lightning.pytorch.callbacks import (
     LambdaCallback,
     ModelCheckpoint,
     OnExceptionCheckpoint,
+    Timer,
 )
 from lightning.pytorch.loggers import TensorBoardLogger, WandbLogger
 from lightning.pytorch.tuner import Tuner
@@ -314,15 +315,80 @@ def test_a_stopped_epoch_is_saved_before_the_modules_end_of_epoch(hook, place):
     assert same(last["state_dict"], commit(Module()))
 
 
-def test_after_a_late_stop_the_best_checkpoint_has_what_was_measured():
-    """``max_time`` stops the trainer in a callback that comes after ours."""
+@pytest.mark.parametrize("stop", ["max_time", "later callback"])
+def test_weights_that_a_validation_swaps_in_do_not_reach_the_run(stop):
+    class Swapping(Module):
+        def on_validation_model_eval(self):
+            self.own = copy.deepcopy(self.state_dict())
+            self.load_state_dict({name: 0 * one for name, one in self.own.items()})
 
+        def on_validation_model_train(self):
+            self.load_state_dict(self.own)
+
+    def ask(trainer, *_):
+        trainer.should_stop |= stop != "max_time"
+        for timer in trainer.callbacks:
+            if isinstance(timer, Timer):
+                timer._duration = 0
+
+    asking = [GradientMailCallback(RUN, **LOCKSTEP)]
+    hook = "on_train_batch_start" if stop == "max_time" else "on_train_batch_end"
+    asking.append(LambdaCallback(**{hook: ask}))
+    saver = ModelCheckpoint("kept", every_n_train_steps=4, save_last=True)
+    trainer = fitted(*asking, saver, module=Swapping(), max_time={"days": 1})
+    assert trainer.global_step == 1
+    assert same(weights(trainer.lightning_module), commit(Module()))
+    assert same(saved("kept/last.ckpt"), commit(Module()))
+
+
+def test_a_job_that_trains_nothing_leaves_the_position_alone():
+    def job(*more, **arguments):
+        saver = ModelCheckpoint("kept", every_n_train_steps=4, save_last=True)
+        return fitted(GradientMailCallback(RUN, **LOCKSTEP), saver, *more, **arguments)
+
+    job(max_steps=5)
+    stop = LambdaCallback(on_train_start=lambda trainer, _: setattr(trainer, "should_stop", True))
+    job(stop, resume="kept/last.ckpt")
+    assert torch.load("kept/last.ckpt", weights_only=True)["epoch"] == 1
+
+
+def test_a_stop_at_a_validation_resumes_with_a_plateau_scheduler():
+    class Plateau(Module):
+        def configure_optimizers(self):
+            optimizer = super().configure_optimizers()
+            scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+            by_steps = {"interval": "step", "frequency": 2, "monitor": "held_out"}
+            return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, **by_steps}}
+
+    for most, resume in ((2, None), (3, "kept/last.ckpt")):
+        saver = ModelCheckpoint("kept", every_n_train_steps=9, save_last=True)
+        options = {"max_steps": most, "resume": resume, "val_check_interval": 2}
+        trainer = fitted(GradientMailCallback(RUN, **LOCKSTEP), saver, module=Plateau(), **options)
+    assert trainer.global_step == 3
+
+
+def test_a_stop_inside_an_accumulation_saves_the_commit():
+    def ask(trainer, _, __, index):
+        trainer.should_stop |= index == 2
+
+    callbacks = LambdaCallback(on_train_batch_start=ask), GradientMailCallback(RUN, **LOCKSTEP)
+    saver = ModelCheckpoint("kept", every_n_train_steps=1, save_last=True)
+    fitted(*callbacks, saver, data=DataLoader(rows(6), 1), accumulate_grad_batches=2)
+    assert not torch.load("kept/last.ckpt", weights_only=True)["callbacks"].get(
+        "GradientMailCallback"
+    )
+    assert same(saved("kept/last.ckpt"), commit(Module()))
+
+
+@pytest.mark.parametrize("by_steps", [False, True])
+def test_after_a_late_stop_the_best_checkpoint_has_what_was_measured(by_steps):
     def ask(trainer, *_):
         trainer.should_stop |= trainer.global_step == 2
 
     best = ModelCheckpoint("best", monitor="held_out")
     late = LambdaCallback(on_train_batch_end=ask)
-    trainer = fitted(GradientMailCallback(RUN, **LOCKSTEP), late, best)
+    savers = [best, ModelCheckpoint("kept", every_n_train_steps=4)][: 1 + by_steps]
+    trainer = fitted(GradientMailCallback(RUN, **LOCKSTEP), late, *savers)
     (measured,) = trainer.validate(Module(1), DataLoader(rows(4), 4), best.best_model_path)
     assert measured["held_out"] == pytest.approx(best.best_model_score.item())
 

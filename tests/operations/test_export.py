@@ -495,6 +495,7 @@ def test_an_export_loses_no_file_and_loads_as_its_model(run, tmp_path, capsys, c
         ("vocab.json", "{}", "tokenizer.json", True),
         ("spm.model", "", "tokenizer.json", True),
         ("vocab.txt", "", "tokenizer.model", True),
+        ("vocab.txt", "", "tokenizer.model.v3", True),
         ("vocab.json", "{}", "tokenizer_config.json", True),
         ("tokenizer.json", "{}", "chat_template.jinja", True),
         ("chat_template.jinja", "new", "chat_template.json", True),
@@ -625,15 +626,28 @@ def test_a_trainers_output_folder_is_not_taken_for_a_model(run, tmp_path, capsys
     assert "--like MODEL_FOLDER" not in said.out
 
 
-def test_a_damaged_commit_is_named_with_a_way_out(run, tmp_path, capsys):
-    for path in (run / "blobs/rounds/0000000011").iterdir():
+@pytest.mark.parametrize("number", [10, 11])
+def test_a_damaged_commit_is_named_with_a_way_out(run, tmp_path, capsys, number):
+    for path in (run / f"blobs/rounds/{number:010d}").iterdir():
         path.write_bytes(b"cut")
     command = ["export", str(run), str(tmp_path / "m.safetensors")]
     assert main(command) == 1
     said = capsys.readouterr().err
     assert "docs/damaged-mailbox.md" in said
-    assert "--round 10" in said
-    assert main([*command, "--round", "10"]) == 0
+    assert f"--round {number - 1}" in said
+    assert main([*command, "--round", str(number - 1)]) == 0
+
+
+def test_a_round_before_a_damaged_record_can_be_exported(run, tmp_path, capsys):
+    before, after = tmp_path / "before.safetensors", tmp_path / "after.safetensors"
+    assert main(["export", str(run), str(before), "--round", "9"]) == 0
+    (run / "rounds/0000000010.json").write_text("{")
+    assert main(["export", str(run), str(after)]) == 1
+    assert main(["export", str(run), str(after), "--round", "10"]) == 1
+    capsys.readouterr()
+    assert main(["export", str(run), str(after), "--round", "9"]) == 0
+    assert same(load_file(after), load_file(before))
+    assert "warning: rounds/0000000010.json" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("command", [["export"], ["report", "-o"]])
@@ -650,3 +664,25 @@ def test_an_output_that_is_a_mount_point_is_named(run, tmp_path, monkeypatch, ca
     said = capsys.readouterr().err
     assert said.startswith(f"gradientmail: {out}: Device or resource busy")
     assert "mount its folder" in said
+
+
+def test_a_folder_without_weights_is_named_if_the_run_has_frozen_ones(tmp_path, capsys):
+    model = net()
+    next(model.parameters()).requires_grad_(False)
+    gm.Session(model, tmp_path / "run").close()
+    like = tmp_path / "like"
+    for step in (500, 1000):
+        (like / f"checkpoint-{step}").mkdir(parents=True)
+        (like / f"checkpoint-{step}/config.json").write_text("{}")
+    command = ["export", str(tmp_path / "run"), str(tmp_path / "out"), "--like", str(like)]
+    assert main(command) == 2
+    assert "such as checkpoint-1000" in capsys.readouterr().err
+    (like / "config.json").write_text("{}")
+    assert main(command) == 2
+    assert "like holds no safetensors files" in capsys.readouterr().err
+
+
+def test_a_folder_with_only_a_tokenizer_gives_no_configuration(run, tmp_path, capsys):
+    like, _ = two_folders(tmp_path, ["tokenizer_config.json"])
+    assert main(["export", str(run), str(tmp_path / "new"), "--like", str(like)]) == 0
+    assert "also needs the configuration" in capsys.readouterr().out

@@ -166,3 +166,26 @@ def test_a_restarted_job_is_seen_beside_many_dead_learners(tmp_path):
     keys, record = asyncio.run(box.list("")), SimpleNamespace(closed_at=now - 900, participants=old)
     leases = asyncio.run(_beats(reading_exchange(box), keys, [record], now))
     assert leases["new"].at == pytest.approx(now, abs=1)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "said"),
+    [
+        (["--at-round=12"], [], "end after round 12"),
+        (["--at-round=12"], ["--cancel"], "may end there"),
+        (["--at-tokens=110"], ["--cancel"], "may end there"),
+        (["--at-round=12"], ["--at-round=5000"], "may end there"),
+        (["--cancel"], ["--at-tokens=110"], "may go past it"),
+        (["--at-round=5000"], ["--cancel"], None),
+        (["--at-round=5000"], ["--at-tokens=1e6"], None),
+    ],
+)
+def test_a_request_that_changes_near_its_round(tmp_path, capsys, first, second, said):
+    with session_in(tmp_path) as session:
+        for _ in range(20):  # ten rounds, 100 samples
+            session.step(samples=5)
+    assert main(["stop", str(tmp_path), *first]) == 0
+    capsys.readouterr()
+    assert main(["stop", str(tmp_path), *second]) == 0
+    out = capsys.readouterr().out
+    assert said in out if said else " may " not in out

@@ -334,3 +334,23 @@ def test_a_close_in_finally_that_waits_names_the_passing_error(culprit, tmp_path
 def test_a_close_in_finally_of_rank_zero_names_its_error_on_the_others(tmp_path):
     with launched(2, closes_in_finally, tmp_path, 0, True) as launch:
         assert "KeyError: 'no such batch'" in str(launch.outcomes()[1])
+
+
+class Unprintable(Exception):
+    def __str__(self):
+        raise ValueError
+
+
+def closes_while_handling(folder):
+    session = joined(folder)
+    try:
+        raise Unprintable
+    except Unprintable:
+        session.step(samples=1)
+        dist.destroy_process_group()
+        session.close()
+    return leases(folder)
+
+
+def test_calls_of_all_ranks_work_while_an_error_is_handled(tmp_path):
+    assert not on_ranks(2, closes_while_handling, tmp_path)[0]

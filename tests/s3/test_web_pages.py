@@ -11,6 +11,7 @@ import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.s3 import requests, store
+from gradientmail.mailbox.s3.answers import AnswerCheck, WebPage
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.patterns.barrier import Barrier
 from gradientmail.verification.reading import reading_exchange
@@ -204,3 +205,10 @@ def test_a_404_about_something_else_does_not_hide_an_object(proxy, box):
     with pytest.raises(MailboxRefused, match=r"404 kms:KeyNotFound.*encryption key cannot be used"):
         asyncio.run(box.get("a"))
     assert asyncio.run(box.get("b")) is None
+
+
+def test_an_answer_to_a_part_without_an_etag_is_not_from_the_store():
+    answer = {"status_code": 200, "headers": {"x-amz-request-id": "1"}, "body": b""}
+    with pytest.raises(WebPage):
+        AnswerCheck()("needs-retry.s3.UploadPart", answer)
+    AnswerCheck()("needs-retry.s3.UploadPart", answer | {"headers": {"etag": '"1"'}})

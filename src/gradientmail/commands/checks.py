@@ -74,7 +74,7 @@ class Examination:
     running: set[asyncio.Future[Any]] = field(default_factory=set)
     """Calls that the store has not answered yet, including those of checks that timed out."""
 
-    async def put(self, name: str, data: bytes, *, box: int = 0) -> bool:
+    async def put(self, name: str, data: bytes | bytearray, *, box: int = 0) -> bool:
         """Create ``name`` in the folder."""
         key = self.folder + name
         known = key in self.written
@@ -291,7 +291,7 @@ async def ordered(store: Examination) -> str:
 
 async def many_keys(store: Examination, count: int) -> str:
     """A listing of several pages is complete, and one call can delete all of its keys."""
-    names = [f"many/{number:05d}" for number in range(count)]
+    names = [f"many/{number:0{max(len(str(count)), 5)}d}" for number in range(count)]
     unwritten = iter(names)
 
     async def write() -> None:
@@ -310,7 +310,10 @@ async def many_keys(store: Examination, count: int) -> str:
 
 async def large_object(store: Examination, nbytes: int) -> str:
     """A payload comes back unchanged."""
-    data = random.Random(nbytes).randbytes(nbytes)
+    source, data = random.Random(nbytes), bytearray()
+    while len(data) < nbytes:  # ``randbytes`` refuses 256 MiB or more
+        data += source.randbytes(min(nbytes - len(data), 2**24))
+        await asyncio.sleep(0)  # so that the time limit holds
     name = f"blobs/{hashlib.sha256(data).hexdigest()}.safetensors"
     clock = asyncio.get_running_loop().time
     began = clock()

@@ -55,9 +55,12 @@ def run(arguments: argparse.Namespace) -> int:
     others = f", {found.taken_over} of them from {arguments.like}" if found.taken_over else ""
     when = f"as of round {found.round}" if found.round >= 0 else "from before the first round"
     print(f"{arguments.out}: {counted(found.tensors, 'tensor')} {when}{others}")
-    is_bare = arguments.out.is_dir() and not any(arguments.out.glob("*config.json"))
-    if is_bare and arguments.like is None:
-        print("from_pretrained also needs the configuration, which --like MODEL_FOLDER copies")
+    configurations = ("config.json", "adapter_config.json")
+    if arguments.out.is_dir() and not any((arguments.out / x).exists() for x in configurations):
+        source = (
+            "--like MODEL_FOLDER copies" if arguments.like is None else f"{arguments.like} lacks"
+        )
+        print(f"from_pretrained also needs the configuration, which {source}")
     for warning in found.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     return FINE

@@ -118,7 +118,10 @@ class Announcer:
 
 def in_words(error: BaseException) -> str:
     """Format an error like the last line of a traceback."""
-    return f"{type(error).__name__}: {error}" if str(error) else repr(error)
+    try:
+        return f"{type(error).__name__}: {error}" if str(error) else repr(error)
+    except Exception:  # a user's class may have a faulty ``__str__``
+        return type(error).__name__
 
 
 def means_exit(error: Exception) -> bool:

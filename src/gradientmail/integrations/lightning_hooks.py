@@ -41,6 +41,7 @@ class LightningHooks:
 
     _trainer: weakref.ref[Any] | None = None
     """The trainer that has called ``setup`` last."""
+    _has_trained = False
     _outdated = frozenset[int]()
     """The ``id`` of each ``ModelCheckpoint`` that saved the last step before the commit came."""
 
@@ -111,6 +112,8 @@ class LightningHooks:
         if stage == "fit" and getattr(trainer.strategy, "strategy_name", "") == "deepspeed":
             raise ValueError(NO_DEEPSPEED)
         self._trainer = weakref.ref(trainer)
+        # Put the timer of ``max_time`` first, so that this callback knows the last batch as such.
+        trainer.callbacks = sorted(trainer.callbacks, key=lambda one: not _is_a(one, "Timer"))
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join the run, except in a ``fast_dev_run``, which must leave no trace."""
@@ -118,7 +121,7 @@ class LightningHooks:
             return
         self._losses.clear()
         self._trained.clear()
-        self._outdated = frozenset()
+        self._outdated, self._has_trained = frozenset[int](), False
         self._global_step, self._has_warned = trainer.global_step, False
         model = pl_module.get_submodule(self._submodule)
         self._member.join(model, ranks=trainer.world_size)
@@ -153,6 +156,7 @@ class LightningHooks:
         if self.session is None:
             self._warn_if_late(trainer)
             return
+        self._has_trained = True
         if batch is not None:
             self._member.count(batch)
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
@@ -166,7 +170,7 @@ class LightningHooks:
             if not self._has_looked or trainer.is_last_batch or _is_last_batch(trainer):
                 self._warn_of_uncovered(trainer, pl_module)
         if _is_last_batch(trainer):
-            self._member.close()  # before the last validation, and before ModelCheckpoint saves
+            self._close(trainer)  # before the last validation, and before ModelCheckpoint saves
 
     def _step(self, trainer: Any) -> None:
         losses, self._losses = self._losses, list[Any]()
@@ -217,17 +221,15 @@ class LightningHooks:
         for one in trainer.loggers if trainer.is_global_zero else ():
             one.log_metrics(self._member.metrics(), step=_logging_step(trainer))
 
-    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
-        """Leave the run if a later callback, such as that of ``max_time``, has asked to stop."""
-        if self.session is not None and trainer.should_stop and _is_last_batch(trainer):
-            self._close_late(trainer)
-
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Save a broken-off epoch before the hooks of its end change anything: they run again."""
-        savers = [one for one in _savers(trainer) if saves_inside_epochs(trainer, one)]
-        if savers and is_inside_epoch(trainer) and not trainer.fast_dev_run:
-            self._close_late(trainer)
-            self._save(trainer, savers)
+        inside = [one for one in _savers(trainer) if saves_inside_epochs(trainer, one)]
+        measures = any(one.monitor for one in _savers(trainer) if one not in inside)
+        if measures and self.session is not None:
+            return  # a file that is chosen by a metric must first get the measured parameters
+        if inside and is_inside_epoch(trainer) and not trainer.fast_dev_run:
+            self._close(trainer)
+            self._save(trainer, inside)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Leave the run if the session is still open; save the commit as the last checkpoint."""
@@ -237,11 +239,11 @@ class LightningHooks:
             self._warn_if_late(trainer)
         self._unhook()
         self._warn_of_uncovered(trainer, pl_module)
-        self._close_late(trainer)
+        self._close(trainer)
         self._log(trainer)
         self._save(trainer, _savers(trainer))
 
-    def _close_late(self, trainer: Any) -> None:
+    def _close(self, trainer: Any) -> None:
         if self.session is not None:
             self._member.close()
             self._outdated = frozenset(
@@ -249,7 +251,7 @@ class LightningHooks:
             )
 
     def _save(self, trainer: Any, savers: list[Any]) -> None:
-        for saver in savers:
+        for saver in savers if self._has_trained else ():
             if id(saver) in self._outdated or not _has_saved(trainer, saver):
                 save_last(trainer, saver)
                 self._outdated -= {id(saver)}
@@ -293,9 +295,13 @@ def _was_trained(parameter: Tensor, optimizer: Any) -> bool:
     return parameter.grad is not None or bool(has_stepped)
 
 
+def _is_a(callback: object, name: str) -> bool:
+    """Like ``isinstance``, for a class of either package."""
+    return any(kind.__name__ == name for kind in type(callback).__mro__)
+
+
 def _saves_on_exception(saver: Any) -> bool:
-    is_made_for_it = any(kind.__name__ == "OnExceptionCheckpoint" for kind in type(saver).__mro__)
-    return is_made_for_it or getattr(saver, "save_on_exception", False)
+    return _is_a(saver, "OnExceptionCheckpoint") or getattr(saver, "save_on_exception", False)
 
 
 def _logging_step(trainer: Any) -> int:

@@ -24,8 +24,9 @@ def save_last(trainer: Any, saver: Any) -> None:
 
     A ``saver`` that saves at the ends of epochs keeps Lightning's counters, as its own files do.
     """
-    progresses = trainer.fit_loop.epoch_progress, trainer.fit_loop.epoch_loop.batch_progress
-    states = [one.state_dict() for one in progresses]
+    loop = trainer.fit_loop.epoch_loop
+    progresses = trainer.fit_loop.epoch_progress, loop.batch_progress
+    states, logged = [one.state_dict() for one in progresses], loop._batches_that_stepped
     try:
         if saves_inside_epochs(trainer, saver):
             _point_at_next_batch(trainer)
@@ -34,6 +35,7 @@ def save_last(trainer: Any, saver: Any) -> None:
             saver._save_none_monitor_checkpoint(trainer, metrics)
         saver._save_last_checkpoint(trainer, metrics)
     finally:
+        loop._batches_that_stepped = logged
         for one, state in zip(progresses, states, strict=True):
             one.load_state_dict(state)
 
@@ -44,5 +46,11 @@ def _point_at_next_batch(trainer: Any) -> None:
     for counts in (epochs.total, epochs.current):
         counts.ready = counts.started = counts.processed  # some resumes leave these too low
         counts.processed = counts.completed = max(counts.processed - is_inside, 0)
+    loop = trainer.fit_loop.epoch_loop
     if not is_inside:
-        trainer.fit_loop.epoch_loop.batch_progress.reset_on_run()
+        loop.batch_progress.reset_on_run()
+    elif loop.batch_progress.current.completed and hasattr(loop, "restarted_on_train_batch_end"):
+        # Count as ``on_train_batch_end`` does. Otherwise Lightning 2.5 repeats the batch's end.
+        loop.batch_progress.total.completed -= 1
+        loop.batch_progress.current.completed -= 1
+        loop._batches_that_stepped -= not loop._should_accumulate()

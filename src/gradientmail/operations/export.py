@@ -128,7 +128,13 @@ class _Commits:
 
     async def find(self) -> None:
         """Choose the round to export; ``ValueError`` if the requested one is not committed."""
-        await self._progress.find_end()
+        try:
+            await self._progress.find_end()
+        except ProtocolError as error:
+            if self._wanted is None:
+                raise
+            self.round, self.warning = self._wanted, str(error)  # it may not need that record
+            return
         newest = self._progress.next_round - 1
         self.round = newest if self._wanted is None else self._wanted
         if self.round > newest:
@@ -174,7 +180,7 @@ class _Commits:
         try:
             return await self._exchange.fetch_surely(ref, fragment.theta)
         except PayloadCorrupt as error:
-            is_newest = 0 < number == self._progress.next_round - 1
+            is_newest = number >= max(self._progress.next_round - len(self._run.fragments), 1)
             earlier = f". --round {number - 1} exports the model before it" if is_newest else ""
             raise PayloadCorrupt(f"{error}. {REPAIR}{earlier}") from None
 

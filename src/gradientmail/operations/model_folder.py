@@ -98,6 +98,9 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
         )
     rest = {n: one for n, one in stored.items() if not any(_tied(one, old) for old in trained)}
     kept = {renamed[name] for name in frozen}
+    if not paths and _missing(kept, rest):
+        lack = _no_model(folder) or f"{folder} holds no safetensors files"
+        raise ValueError(f"the run has frozen tensors, and {lack}. {WAY_OUT}")
     stale = _stale(rest, new, kept, related=bool(trained))
     untrained = [one for name, one in rest.items() if name not in stale]
     dropped = sum(math.prod(rest[name].tensor.shape) for name in stale)
@@ -111,7 +114,7 @@ def _no_model(folder: Path) -> str:
     """For a folder without weights, a warning if it has no configuration either; else empty."""
     if any(folder.glob("*config.json")):
         return ""
-    inner = sorted(folder.glob("*/*config.json"))
+    inner = sorted(folder.glob("*/*config.json"), key=lambda x: (len(x.parent.name), x.parent.name))
     example = f", such as {inner[-1].parent.name} in it" if inner else ""
     return (
         f"{folder} holds no configuration and no safetensors files. Pass a folder that "

@@ -2,7 +2,9 @@
 
 import math
 import time
+from contextlib import suppress
 
+from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
@@ -18,6 +20,10 @@ TOO_NEAR = (
     ". That is so soon that some may go past it and end with different models; gm.align then "
     "loads the last commit"
 )
+TOO_LATE = ". But the earlier request is so near that some learners may end there all the same"
+
+type Request = tuple[str, int]
+"""The round or the total of samples after which the learners end."""
 
 
 async def stop(
@@ -28,29 +34,21 @@ async def stop(
     By default the run ends once all learners can have read the request. Raises ``ValueError`` for a
     stopping point that has passed, or that the run cannot detect.
     """
-    newest = await newest_round(exchange, len(run.fragments))
-    record = await exchange.round(newest) if newest >= 0 else None
-    if at_samples is not None:
-        done = 0 if record is None else record.samples
-        if done is None:
-            raise ValueError(
-                "an older version closed rounds without counting samples: use --at-round"
-            )
-        if at_samples <= done:
-            raise ValueError(f"the run has {done:,} samples already")
-        key, text = layout.stop_key("samples", at_samples), f"after {at_samples:,} samples"
-    else:
-        number = newest + _notice(run, record) if at_round is None else at_round
-        if number <= newest:
-            raise ValueError(f"round {newest} is committed already")
-        key, text = layout.stop_key("round", number), f"after round {number}"
-        if record is not None and number < newest + _notice(run, record):
-            text += TOO_NEAR
+    record = await _newest(exchange, run)
+    stored = await exchange.keys(layout.STOPS)
+    earlier = {one for one in map(layout.parse_stop_key, stored) if one is not None}
+    request = _request(run, record, earlier, at_round, at_samples)
+    unit, number = request
+    key = layout.stop_key("round" if unit == "round" else "samples", number)
     if layout.parse_stop_key(key) is None:
         raise ValueError("no run gets that far: pass a smaller number")
-    older = set(await exchange.keys(layout.STOPS)) - {key}
+    text = f"after round {number}" if unit == "round" else f"after {number:,} samples"
+    if request not in earlier and _is_near(run, record, request):
+        text += TOO_NEAR
+    elif any(_is_near(run, record, one) for one in earlier - {request}):
+        text += TOO_LATE
     await exchange.mailbox.put_if_absent(key, b"{}")  # first, so a request always exists
-    await exchange.delete(older)
+    await exchange.delete(set(stored) - {key})
     if record is not None and record.closed_at is None:
         text += (
             "; a node of an older version closed the newest round, and nodes of that version "
@@ -70,11 +68,63 @@ async def stop(
     return f"the learners end {text}"
 
 
+async def _newest(exchange: Exchange, run: Run) -> RoundRecord | None:
+    newest = await newest_round(exchange, len(run.fragments))
+    return await exchange.round(newest) if newest >= 0 else None
+
+
+def _request(
+    run: Run,
+    record: RoundRecord | None,
+    earlier: set[Request],
+    at_round: int | None,
+    at_samples: int | None,
+) -> Request:
+    """The request to write. Without a number, an earlier one stays if its round comes sooner."""
+    newest, done = (-1, 0) if record is None else (record.round, record.samples)
+    if at_samples is not None:
+        if done is None:
+            raise ValueError(
+                "an older version closed rounds without counting samples: use --at-round"
+            )
+        if at_samples <= done:
+            raise ValueError(f"the run has {done:,} samples already")
+        return "samples", at_samples
+    if at_round is None:
+        ahead = [number for unit, number in earlier if unit == "round" and number > newest]
+        return "round", min([newest + _notice(run, record), *ahead])
+    if at_round <= newest:
+        raise ValueError(f"round {newest} is committed already")
+    return "round", at_round
+
+
+def _is_near(run: Run, record: RoundRecord | None, request: Request) -> bool:
+    """Whether the request's round is ahead, but comes before all learners can learn of a change."""
+    unit, number = request
+    if record is None:
+        return False
+    if unit == "round":
+        return 0 < number - record.round < _notice(run, record)
+    if not record.samples:
+        return False
+    rounds = (number - record.samples) * (record.round + 1) / record.samples
+    return 0 < rounds + run.algorithm.in_flight < _notice(run, record)
+
+
 def _notice(run: Run, record: RoundRecord | None) -> int:
     """The number of rounds that may be published before every learner has read the request."""
     seconds = (record.estimates.quorum or 0) + (record.estimates.sync or 0) if record else 0
     quick = math.ceil(NOTICE_SECONDS / max(seconds, 0.05)) if seconds else 0
     return run.algorithm.in_flight + max(NOTICE, quick)
+
+
+async def is_about_to_stop(exchange: Exchange, run: Run) -> bool:
+    """Whether a request is so near that learners may obey it even if it is withdrawn now."""
+    requests = map(layout.parse_stop_key, await exchange.keys(layout.STOPS))
+    with suppress(ProtocolError):  # the request of a damaged run can be withdrawn too
+        record = await _newest(exchange, run)
+        return any(one is not None and _is_near(run, record, one) for one in requests)
+    return False
 
 
 async def cancel(exchange: Exchange) -> bool:

@@ -26,7 +26,7 @@ NEVER_LOADED = re.compile(
 TEMPLATES = ("chat_template.jinja", "chat_template.json", "additional_chat_templates/*.jinja")
 VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "merges.txt", "tekken.json")
 VOCABULARIES += ("tokenizer.model", "spiece.model", "spm*.model", "sentencepiece*.model")
-VOCABULARIES += ("*.bpe.model", "*.spm", "*.tiktoken")
+VOCABULARIES += ("tokenizer.model.v*", "*.bpe.model", "*.spm", "*.tiktoken")
 TOKEN_OPTIONS = ("tokenizer_config.json", "added_tokens.json", "special_tokens_map.json")
 SEARCHED_FOR = ("tokenizer.json", "tokenizer.model", "tekken.json")
 """transformers takes any name that contains one of these for that file, so backups must not."""
@@ -118,7 +118,7 @@ def _is_equal(new: Path, old: Path) -> bool:
 
 def _set_aside(path: Path) -> Path | None:
     """Rename a file as ``cp --backup=numbered`` does; None if another export has just done so."""
-    name = path.name.replace(".", "_") if path.name in SEARCHED_FOR else path.name
+    name = path.name.replace(".", "_", 1) if path.name.startswith(SEARCHED_FOR) else path.name
     for backup in (path.with_name(f"{name}.~{number}~") for number in count(1)):
         with suppress(FileExistsError):
             backup.touch(exist_ok=False)  # so that no other export takes this name

@@ -9,7 +9,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.ranks.link import Link, portable
 from gradientmail.ranks.part import Part
 from gradientmail.ranks.rank import Call, Ending, Opening, Rank, Skip
-from gradientmail.ranks.rendezvous import advice
+from gradientmail.ranks.rendezvous import TOGETHER, advice
 from gradientmail.ranks.whole import WholeParameters
 from gradientmail.training.learner import Learner, Outlook
 
@@ -103,7 +103,7 @@ class Leader(Rank):
         return ending._replace(error=error)
 
     def _open(self, call: Call) -> None:
-        self.link.training.send(Opening(call, advice()))
+        self.link.training.send(Opening(call, advice() if call == "close" else TOGETHER))
         self.part.reshard()
         if samples := sum(self.link.training.answers(f"the other ranks to call {call}")):
             self._learner.add_samples(samples)

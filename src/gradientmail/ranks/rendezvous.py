@@ -123,8 +123,8 @@ def advice() -> str:
     if not isinstance(error := sys.exception(), Exception):
         return TOGETHER
     return (
-        f"Rank {dist.get_rank()} made its call while handling {in_words(error):.2000}. If only "
-        "that rank has failed, use `with` instead of close in `finally`: it leaves at once. "
+        f"The call was made while handling {in_words(error):.2000}. If only "
+        "one rank has failed, use `with` instead of close in `finally`: it leaves at once. "
         + TOGETHER
     )
 

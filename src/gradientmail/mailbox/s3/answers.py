@@ -25,7 +25,7 @@ class AnswerCheck:
     """
 
     def __init__(self) -> None:
-        self._marked = {"UploadPart"}  # no upload can be completed without the ETags
+        self._marked = {"UploadPart"}
         """The operations whose answers must be marked."""
 
     def __call__(self, event_name: str, response_dict: Any, **_: Any) -> None:
@@ -36,6 +36,8 @@ class AnswerCheck:
         headers, body = response_dict["headers"], response_dict["body"]
         is_marked = _has_request_id(headers) or "etag" in headers
         lacks_mark = operation in self._marked and not is_marked
+        if operation == "UploadPart" and not body:  # no upload can be completed without the ETags
+            lacks_mark = "etag" not in headers
         if isinstance(body, bytes):
             if lacks_mark or not _has_form_of(operation, headers, body):
                 raise WebPage
