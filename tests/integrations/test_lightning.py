@@ -341,6 +341,20 @@ def test_weights_that_a_validation_swaps_in_do_not_reach_the_run(stop):
     assert same(saved("kept/last.ckpt"), commit(Module()))
 
 
+def test_joining_does_not_count_for_max_time_and_other_timers_stay():
+    class Timer(L.Callback):
+        pass
+
+    def look(*_):
+        elapsed.append(timer.start_time("train"))
+
+    elapsed, own, timer = [], Timer(), L.pytorch.callbacks.Timer({"days": 1})
+    callback = GradientMailCallback(RUN, **LOCKSTEP)
+    trainer = fitted(callback, LambdaCallback(on_train_start=look), own, timer)
+    assert elapsed == [None]
+    assert trainer.callbacks.index(own) > trainer.callbacks.index(callback)
+
+
 def test_a_job_that_trains_nothing_leaves_the_position_alone():
     def job(*more, **arguments):
         saver = ModelCheckpoint("kept", every_n_train_steps=4, save_last=True)

@@ -112,8 +112,6 @@ class LightningHooks:
         if stage == "fit" and getattr(trainer.strategy, "strategy_name", "") == "deepspeed":
             raise ValueError(NO_DEEPSPEED)
         self._trainer = weakref.ref(trainer)
-        # Put the timer of ``max_time`` first, so that this callback knows the last batch as such.
-        trainer.callbacks = sorted(trainer.callbacks, key=lambda one: not _is_a(one, "Timer"))
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join the run, except in a ``fast_dev_run``, which must leave no trace."""
@@ -129,6 +127,9 @@ class LightningHooks:
         state, self._state = self._state, dict[str, Any]()
         if state:
             self._member.restore(state)
+        # Put the timer of ``max_time`` first, so that this callback knows the last batch as such.
+        # The trainer goes on through the old list now, so the timer still starts after the joining.
+        trainer.callbacks = sorted(trainer.callbacks, key=lambda one: not _is_a(one, "Timer"))
         # ``global_step`` misses the steps of ``optimizers(use_pl_optimizer=False)``.
         self._hooks = [
             optimizer.register_step_post_hook(self._note_step)
@@ -297,7 +298,9 @@ def _was_trained(parameter: Tensor, optimizer: Any) -> bool:
 
 def _is_a(callback: object, name: str) -> bool:
     """Like ``isinstance``, for a class of either package."""
-    return any(kind.__name__ == name for kind in type(callback).__mro__)
+    packages = ("lightning.", "pytorch_lightning.")
+    kinds = type(callback).__mro__
+    return any(kind.__name__ == name and kind.__module__.startswith(packages) for kind in kinds)
 
 
 def _saves_on_exception(saver: Any) -> bool:
