@@ -350,9 +350,23 @@ def test_joining_does_not_count_for_max_time_and_other_timers_stay():
 
     elapsed, own, timer = [], Timer(), L.pytorch.callbacks.Timer({"days": 1})
     callback = GradientMailCallback(RUN, **LOCKSTEP)
-    trainer = fitted(callback, LambdaCallback(on_train_start=look), own, timer)
+    savers = ModelCheckpoint("steps", every_n_train_steps=4), ModelCheckpoint("epochs")
+    trainer = fitted(callback, LambdaCallback(on_train_start=look), own, timer, *savers)
+    assert trainer.callbacks[0] is timer
     assert elapsed == [None]
     assert trainer.callbacks.index(own) > trainer.callbacks.index(callback)
+
+
+def test_at_max_time_the_default_checkpoint_does_not_wait_for_close():
+    """``close`` may wait for a takeover, and the job may be killed meanwhile."""
+    timer, was_open = Timer({"days": 1}), []
+    callback = GradientMailCallback(RUN, **LOCKSTEP)
+    watch = LambdaCallback(
+        on_train_batch_start=lambda *_: setattr(timer, "_duration", 0),
+        on_save_checkpoint=lambda *_: was_open.append(callback.session is not None),
+    )
+    fitted(callback, watch, timer)
+    assert was_open == [True, False]
 
 
 def test_a_job_that_trains_nothing_leaves_the_position_alone():

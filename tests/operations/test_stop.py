@@ -1,6 +1,7 @@
 """``gradientmail stop``: all learners end with one model, and the run can go on later."""
 
 import asyncio
+import os
 import time
 from types import SimpleNamespace
 
@@ -189,3 +190,27 @@ def test_a_request_that_changes_near_its_round(tmp_path, capsys, first, second, 
     assert main(["stop", str(tmp_path), *second]) == 0
     out = capsys.readouterr().out
     assert said in out if said else " may " not in out
+
+
+@pytest.mark.parametrize(("second", "said"), [([], "the next job"), (["--cancel"], "have ended")])
+def test_a_change_after_the_stop_round_says_that_it_comes_late(tmp_path, capsys, second, said):
+    session_in(tmp_path).close()
+    assert main(["stop", str(tmp_path), "--at-round=3"]) == 0
+    with session_in(tmp_path) as session:
+        while not session.stopping:
+            session.step(samples=5)
+        capsys.readouterr()
+        assert main(["stop", str(tmp_path), *second]) == 0
+    assert said in capsys.readouterr().out
+
+
+def test_every_node_can_list_a_request_made_with_a_strict_umask(tmp_path):
+    """The nodes may run as another user, and cannot poll if they cannot list that folder."""
+    session_in(tmp_path / "run").close()
+    (tmp_path / "run").chmod(0o700)
+    before = os.umask(0o077)
+    try:
+        assert main(["stop", str(tmp_path / "run")]) == 0
+    finally:
+        os.umask(before)
+    assert (tmp_path / "run" / layout.STOPS).stat().st_mode & 0o777 == 0o755

@@ -3,7 +3,7 @@
 import argparse
 
 from gradientmail.commands.base import FINE, Subcommands, amount, complete, open_run, whole_number
-from gradientmail.operations.stop import TOO_LATE, cancel, is_about_to_stop, stop
+from gradientmail.operations.stop import cancel, caution_of_cancelling, stop
 
 
 def add_to(subcommands: Subcommands) -> None:
@@ -32,7 +32,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Write or remove the stop request, and return the exit status."""
     exchange, opened = open_run(arguments.url)
     if arguments.cancel:
-        caution = TOO_LATE if complete(is_about_to_stop(exchange, opened)) else ""
+        caution = complete(caution_of_cancelling(exchange, opened))
         found = complete(cancel(exchange))
         print(f"the run goes on{caution}" if found else "nobody has asked the run to stop")
         return FINE

@@ -127,9 +127,7 @@ class LightningHooks:
         state, self._state = self._state, dict[str, Any]()
         if state:
             self._member.restore(state)
-        # Put the timer of ``max_time`` first, so that this callback knows the last batch as such.
-        # The trainer goes on through the old list now, so the timer still starts after the joining.
-        trainer.callbacks = sorted(trainer.callbacks, key=lambda one: not _is_a(one, "Timer"))
+        _put_timer_first_if_needed(trainer)
         # ``global_step`` misses the steps of ``optimizers(use_pl_optimizer=False)``.
         self._hooks = [
             optimizer.register_step_post_hook(self._note_step)
@@ -279,6 +277,16 @@ class LightningHooks:
 
 def _savers(trainer: Any) -> list[Any]:
     return [one for one in trainer.checkpoint_callbacks if hasattr(one, "_last_global_step_saved")]
+
+
+def _put_timer_first_if_needed(trainer: Any) -> None:
+    """With both kinds of savers, make the callback know the last batch of ``max_time`` as such.
+
+    Otherwise it could not close before the epoch's end. The trainer is going through the old list,
+    so the timer still starts after the joining.
+    """
+    if {saves_inside_epochs(trainer, one) for one in _savers(trainer)} == {True, False}:
+        trainer.callbacks = sorted(trainer.callbacks, key=lambda one: not _is_a(one, "Timer"))
 
 
 def _has_saved(trainer: Any, saver: Any) -> bool:

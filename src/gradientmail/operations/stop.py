@@ -21,6 +21,7 @@ TOO_NEAR = (
     "loads the last commit"
 )
 TOO_LATE = ". But the earlier request is so near that some learners may end there all the same"
+REACHED = ". But the run has reached an earlier request, and learners that obey it have ended"
 
 type Request = tuple[str, int]
 """The round or the total of samples after which the learners end."""
@@ -45,8 +46,8 @@ async def stop(
     text = f"after round {number}" if unit == "round" else f"after {number:,} samples"
     if request not in earlier and _is_near(run, record, request):
         text += TOO_NEAR
-    elif any(_is_near(run, record, one) for one in earlier - {request}):
-        text += TOO_LATE
+    elif caution := _caution(run, record, earlier - {request}):
+        text += caution + (", so this one may end the next job" if caution == REACHED else "")
     await exchange.mailbox.put_if_absent(key, b"{}")  # first, so a request always exists
     await exchange.delete(set(stored) - {key})
     if record is not None and record.closed_at is None:
@@ -118,13 +119,22 @@ def _notice(run: Run, record: RoundRecord | None) -> int:
     return run.algorithm.in_flight + max(NOTICE, quick)
 
 
-async def is_about_to_stop(exchange: Exchange, run: Run) -> bool:
-    """Whether a request is so near that learners may obey it even if it is withdrawn now."""
-    requests = map(layout.parse_stop_key, await exchange.keys(layout.STOPS))
+def _caution(run: Run, record: RoundRecord | None, requests: set[Request]) -> str:
+    """A sentence if learners may obey one of ``requests`` even if it is withdrawn now."""
+    if record is None:
+        return ""
+    passed = [record.round - number for unit, number in requests if unit == "round"]
+    if any(0 <= rounds <= len(run.fragments) for rounds in passed):  # a flush adds rounds
+        return REACHED
+    return TOO_LATE if any(_is_near(run, record, one) for one in requests) else ""
+
+
+async def caution_of_cancelling(exchange: Exchange, run: Run) -> str:
+    """A sentence if it may be too late to withdraw the request; else empty."""
+    requests = set(filter(None, map(layout.parse_stop_key, await exchange.keys(layout.STOPS))))
     with suppress(ProtocolError):  # the request of a damaged run can be withdrawn too
-        record = await _newest(exchange, run)
-        return any(one is not None and _is_near(run, record, one) for one in requests)
-    return False
+        return _caution(run, await _newest(exchange, run), requests)
+    return ""
 
 
 async def cancel(exchange: Exchange) -> bool:

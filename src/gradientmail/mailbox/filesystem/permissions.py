@@ -23,6 +23,8 @@ WRITTEN = ("rounds", "blobs")
 may hold millions of files."""
 WRITTEN_BELOW = ("snapshots", "claims", "leases", "blobs/rounds", "blobs/snapshots")
 """Nodes write into these folders of a run, and into every folder below them."""
+LISTED_BY_ALL = "leases/_stop"
+"""A command of another user may make this folder, and every node must be able to list it."""
 PATTERNS = ("units", "barriers")
 """Queues and barriers write into these folders. A session does not need them."""
 READ_BELOW = ("blobs/init", "blobs/rounds")

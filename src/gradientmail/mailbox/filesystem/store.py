@@ -48,6 +48,7 @@ from gradientmail.mailbox.filesystem.os_errors import (
     unless_full,
 )
 from gradientmail.mailbox.filesystem.permissions import (
+    LISTED_BY_ALL,
     MOVE_WHOLE,
     WRITTEN_BELOW,
     make_folder,
@@ -55,6 +56,7 @@ from gradientmail.mailbox.filesystem.permissions import (
     moved_cautions,
     permission_cautions,
     refuse_closed_ancestor,
+    widen,
     withheld,
 )
 from gradientmail.mailbox.filesystem.placing import (
@@ -367,6 +369,8 @@ class FilesystemMailbox:
                 try:
                     make_folder(each, self._staging.new_path(), self._staging.withheld)
                     self._known_folders.discard(each)  # a recreated folder needs another flush
+                    if each == os.path.join(self.path, LISTED_BY_ALL):
+                        widen(each, 0o055)
                 except FileNotFoundError:  # a delete has pruned the parent meanwhile
                     self._check_root()
                     return
