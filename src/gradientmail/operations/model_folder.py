@@ -98,9 +98,9 @@ def read_folder(folder: Path, manifest: Manifest) -> ModelFolder:
         )
     rest = {n: one for n, one in stored.items() if not any(_tied(one, old) for old in trained)}
     kept = {renamed[name] for name in frozen}
-    if not paths and _missing(kept, rest):
+    if not paths and (missing := shown_names(_missing(kept, rest))):
         lack = _no_model(folder) or f"{folder} holds no safetensors files"
-        raise ValueError(f"the run has frozen tensors, and {lack}. {WAY_OUT}")
+        raise ValueError(f"the export would lack the run's {missing}: {lack}. {WAY_OUT}")
     stale = _stale(rest, new, kept, related=bool(trained))
     untrained = [one for name, one in rest.items() if name not in stale]
     dropped = sum(math.prod(rest[name].tensor.shape) for name in stale)
