@@ -295,6 +295,32 @@ def test_a_chain_of_stopped_jobs_trains_each_batch_once(every, stops, by_steps):
     assert seen == [(epoch, index) for epoch in range(3) for index in range(3)]
 
 
+@pytest.mark.parametrize("monitor", [None, "held_out"])
+@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_batch_start"])
+def test_an_epoch_that_stopped_before_its_first_step_is_not_skipped(hook, monitor):
+    class Decaying(Module):
+        def on_train_epoch_end(self):
+            self.trainer.optimizers[0].param_groups[0]["lr"] /= 2
+
+    def ask(trainer, *_):
+        trainer.should_stop |= trainer.current_epoch == 1
+
+    def job(callback, resume=None):
+        saver = ModelCheckpoint("kept", monitor=monitor, save_last=True)
+        callbacks = GradientMailCallback(RUN, **LOCKSTEP), saver, callback
+        options = {"max_epochs": 3, "accumulate_grad_batches": 2, "resume": resume}
+        return fitted(*callbacks, module=Decaying(), **options)
+
+    job(LambdaCallback(**{hook: ask}))
+    assert same(saved("kept/last.ckpt"), commit(Module()))
+    seen = []
+    note = LambdaCallback(on_train_batch_start=lambda t, *a: seen.append((t.current_epoch, a[2])))
+    note.on_train_epoch_start = lambda t, _: seen.append((t.current_epoch, "start"))
+    trainer = job(note, "kept/last.ckpt")
+    assert seen == [(epoch, index) for epoch in (1, 2) for index in ("start", 0, 1, 2)]
+    assert (trainer.global_step, trainer.optimizers[0].param_groups[0]["lr"]) == (6, 0.1 / 8)
+
+
 @pytest.mark.parametrize("hook", ["on_train_batch_end", "on_validation_end"])
 @pytest.mark.parametrize("place", [0, 1])
 def test_a_stopped_epoch_is_saved_before_the_modules_end_of_epoch(hook, place):

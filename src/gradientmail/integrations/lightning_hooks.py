@@ -222,13 +222,18 @@ class LightningHooks:
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Save a broken-off epoch before the hooks of its end change anything: they run again."""
-        inside = [one for one in _savers(trainer) if saves_inside_epochs(trainer, one)]
+        # A saver by epochs that has saved this step did so before the epoch, and will not save now.
+        inside = [
+            one
+            for one in _savers(trainer)
+            if saves_inside_epochs(trainer, one) or _has_saved(trainer, one)
+        ]
         measures = any(one.monitor for one in _savers(trainer) if one not in inside)
         if measures and self.session is not None:
             return  # a file that is chosen by a metric must first get the measured parameters
         if inside and is_inside_epoch(trainer) and not trainer.fast_dev_run:
             self._close(trainer)
-            self._save(trainer, inside)
+            self._save(trainer, inside, before_epoch=True)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Leave the run if the session is still open; save the commit as the last checkpoint."""
@@ -249,10 +254,10 @@ class LightningHooks:
                 id(one) for one in _savers(trainer) if _has_saved(trainer, one)
             )
 
-    def _save(self, trainer: Any, savers: list[Any]) -> None:
+    def _save(self, trainer: Any, savers: list[Any], *, before_epoch: bool = False) -> None:
         for saver in savers if self._has_trained else ():
             if id(saver) in self._outdated or not _has_saved(trainer, saver):
-                save_last(trainer, saver)
+                save_last(trainer, saver, before_epoch=before_epoch)
                 self._outdated -= {id(saver)}
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:

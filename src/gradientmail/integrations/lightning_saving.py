@@ -19,10 +19,11 @@ def saves_inside_epochs(trainer: Any, saver: Any) -> bool:
     return not (saver.every_n_epochs and saver._should_save_on_train_epoch_end(trainer))
 
 
-def save_last(trainer: Any, saver: Any) -> None:
+def save_last(trainer: Any, saver: Any, *, before_epoch: bool) -> None:
     """Save the latest checkpoints again. Those kept for their monitored metric are left alone.
 
     A ``saver`` that saves at the ends of epochs keeps Lightning's counters, as its own files do.
+    With ``before_epoch``, its file resumes at the start of the current epoch instead.
     """
     loop = trainer.fit_loop.epoch_loop
     progresses = trainer.fit_loop.epoch_progress, loop.batch_progress
@@ -30,6 +31,8 @@ def save_last(trainer: Any, saver: Any) -> None:
     try:
         if saves_inside_epochs(trainer, saver):
             _point_at_next_batch(trainer)
+        elif before_epoch:
+            _point_at_epoch_start(trainer)
         metrics = saver._monitor_candidates(trainer)
         if saver.monitor is None and saver.save_top_k != 0:
             saver._save_none_monitor_checkpoint(trainer, metrics)
@@ -38,6 +41,15 @@ def save_last(trainer: Any, saver: Any) -> None:
         loop._batches_that_stepped = logged
         for one, state in zip(progresses, states, strict=True):
             one.load_state_dict(state)
+
+
+def _point_at_epoch_start(trainer: Any) -> None:
+    """Set the loop's counters so that a resumed ``fit`` begins the broken-off epoch again."""
+    epochs = trainer.fit_loop.epoch_progress
+    for counts in (epochs.total, epochs.current):
+        done = max(counts.processed - 1, 0)
+        counts.ready = counts.started = counts.processed = counts.completed = done
+    trainer.fit_loop.epoch_loop.batch_progress.reset_on_run()
 
 
 def _point_at_next_batch(trainer: Any) -> None:
