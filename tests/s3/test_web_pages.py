@@ -12,6 +12,7 @@ from gradientmail.commands import main
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.s3 import requests, store
 from gradientmail.mailbox.s3.answers import AnswerCheck, WebPage
+from gradientmail.mailbox.s3.errors import translate
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.patterns.barrier import Barrier
 from gradientmail.verification.reading import reading_exchange
@@ -207,8 +208,12 @@ def test_a_404_about_something_else_does_not_hide_an_object(proxy, box):
     assert asyncio.run(box.get("b")) is None
 
 
-def test_an_answer_to_a_part_without_an_etag_is_not_from_the_store():
+def test_an_answer_to_a_part_without_an_etag_is_named_as_such():
     answer = {"status_code": 200, "headers": {"x-amz-request-id": "1"}, "body": b""}
-    with pytest.raises(WebPage):
+    with pytest.raises(WebPage) as caught:
         AnswerCheck()("needs-retry.s3.UploadPart", answer)
+    error = translate(caught.value, "put", answered=True)
+    assert isinstance(error, MailboxUnavailable)
+    assert str(error).startswith("put: the answer to a part has no ETag; ")
+    assert "web" not in str(error)
     AnswerCheck()("needs-retry.s3.UploadPart", answer | {"headers": {"etag": '"1"'}})

@@ -36,6 +36,28 @@ def test_a_log_that_is_closed_leaves_no_lease(tmp_path):
     assert not [path for path in tmp_path.glob("leases/**/*") if path.is_file()]
 
 
+def test_a_log_that_exits_on_a_warning_leaves_no_lease(tmp_path):
+    program = """if True:
+    import logging, sys, threading, numpy, gradientmail as gm
+    gm.host.EXIT_CALLBACKS_SECONDS = gm.host.ABANDON_SECONDS = 30
+    told = threading.Event()
+    strict = logging.Handler()
+    strict.emit = lambda record: sys.exit(9)
+    logging.getLogger().addHandler(strict)
+    def callback(event):
+        if isinstance(event, gm.events.SnapshotPublished):
+            told.set()
+            raise KeyError
+    session = gm.Session(dict(w=numpy.ones(2, "f")), sys.argv[1], callbacks=[callback])
+    while not told.wait(0.01):
+        session.step(samples=1)
+    """
+    command = [sys.executable, "-c", program, tmp_path]
+    done = subprocess.run(command, capture_output=True, timeout=100, check=False)
+    assert (done.returncode, done.stderr) == (0, b"")
+    assert not [path for path in tmp_path.glob("leases/**/*") if path.is_file()]
+
+
 @pytest.mark.parametrize("error", [KeyError, None])
 def test_the_block_ends_although_a_callback_blocks(error, monkeypatch):
     monkeypatch.setattr(gm.host, "LEAVE_SECONDS", 0.01)

@@ -112,7 +112,7 @@ class Announcer:
                 if was_interrupted():
                     return
                 if (note := self._log.admit((id(callback), type(error)))) is not None:
-                    with suppress(Exception):  # the log itself may be what fails
+                    with suppress(Exception, SystemExit):  # the log itself may be what fails
                         logger.exception("the callback %r failed on %r%s", callback, event, note)
 
 

@@ -76,7 +76,8 @@ class LoopThread:
                 try:
                     return self.loop.run_forever()
                 except BaseException as error:  # such as a task's SystemExit; its caller gets it
-                    logger.error("a background task ended in %r; the others go on", error)
+                    with suppress(BaseException):  # a handler of the log may fail again
+                        logger.error("a background task ended in %r; the others go on", error)
 
     async def offload[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs

@@ -176,6 +176,7 @@ WEB_PAGE_ADVICE = (
     "a web server answered, not S3. Check that the endpoint's host and port are those of the S3 "
     "API, not of a console or a sign-in page, and that the store behind any proxy is up"
 )
+NO_ETAG_ADVICE = "an upload in parts needs that header. Have any proxy pass it on"
 BLOCKED_ADVICE = (
     "a proxy or a firewall has probably blocked the request before it reached the store. Check the "
     "endpoint and the variables HTTPS_PROXY and NO_PROXY, or have the proxy let these requests pass"

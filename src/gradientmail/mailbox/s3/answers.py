@@ -16,6 +16,10 @@ class WebPage(Exception):
     """A successful answer came from a web server, not from the store."""
 
 
+class NoETag(WebPage):
+    """The answer to a part lacks the ETag, without which its upload cannot be completed."""
+
+
 class AnswerCheck:
     """Raises ``WebPage`` for a 2xx answer that cannot be from S3. botocore calls it for each one.
 
@@ -36,8 +40,8 @@ class AnswerCheck:
         headers, body = response_dict["headers"], response_dict["body"]
         is_marked = _has_request_id(headers) or "etag" in headers
         lacks_mark = operation in self._marked and not is_marked
-        if operation == "UploadPart" and not body:  # no upload can be completed without the ETags
-            lacks_mark = "etag" not in headers
+        if operation == "UploadPart" and not body and "etag" not in headers:
+            raise NoETag if is_marked else WebPage
         if isinstance(body, bytes):
             if lacks_mark or not _has_form_of(operation, headers, body):
                 raise WebPage

@@ -21,6 +21,7 @@ from gradientmail.mailbox.s3.advice import (
     CLIENT_CERTIFICATE_ADVICE,
     CLOCK_ADVICE,
     EXPIRED_ADVICE,
+    NO_ETAG_ADVICE,
     OTHER_ADVICE,
     PLAIN_PROXY_ADVICE,
     PROFILE_ADVICE,
@@ -30,7 +31,7 @@ from gradientmail.mailbox.s3.advice import (
     UNSUPPORTED_ADVICE,
     WEB_PAGE_ADVICE,
 )
-from gradientmail.mailbox.s3.answers import is_for_people, says_html
+from gradientmail.mailbox.s3.answers import NoETag, WebPage, is_for_people, says_html
 
 
 class Meaning(Enum):
@@ -310,7 +311,9 @@ def translate(error: Exception, doing: str, *, answered: bool) -> Exception:
 def _said(error: BaseException) -> str:
     if quotes_header(error):
         return "the access key, the session token or a parameter contains a line break"
-    if type(error).__name__ == "WebPage":
+    if isinstance(error, NoETag):
+        return "the answer to a part has no ETag"
+    if isinstance(error, WebPage):
         return "the answer is a web page"
     if status := _tunnel_status(error):
         return f"the proxy answered {status} to the request for a connection to the store"
@@ -350,7 +353,7 @@ def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
         case Meaning.BARE_404:
             return BARE_404_ADVICE
         case Meaning.WEB_PAGE:
-            return WEB_PAGE_ADVICE
+            return NO_ETAG_ADVICE if isinstance(error, NoETag) else WEB_PAGE_ADVICE
         case Meaning.BLOCKED:
             is_sure = says_html(_headers(error)) or _tunnel_status(error)
             return BLOCKED_ADVICE + ("" if is_sure else ". But the text may also be the store's")
