@@ -10,7 +10,8 @@ import pytest
 from gradientmail import FilesystemMailbox, MemoryMailbox
 from gradientmail.commands import checks, main
 from gradientmail.errors import MailboxUnavailable
-from gradientmail.mailbox.filesystem import store
+from gradientmail.mailbox.filesystem import staging
+from gradientmail.mailbox.filesystem.permissions import Sharing
 from gradientmail.mailbox.filesystem.synchronized import synchronized_by
 from gradientmail.memory import budget
 from gradientmail.runtime.mounts import mount_of
@@ -20,7 +21,7 @@ def refuse(monkeypatch, code, *calls):
     def refused(*_):
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(store, "withheld", lambda *_: 0o020)  # as in a group's folder
+    monkeypatch.setattr(staging, "sharing_of", lambda *_: Sharing(0o020))  # as in a group's folder
     for call in calls:
         monkeypatch.setattr(os, call, refused)
 

@@ -14,6 +14,7 @@ import struct
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.filesystem.os_errors import FORBIDDEN_BY_WINDOWS, SHARE_RUN
@@ -34,6 +35,32 @@ ACL_GROUP = 4
 """The tag of the owning group's entry in a POSIX ACL."""
 
 
+@dataclass(frozen=True, slots=True)
+class Sharing:
+    """What a new file or folder needs in order to be as open as the root."""
+
+    more: int = 0
+    """The root's permission bits that the umask withholds."""
+    group: int | None = None
+    """The root's group, if new files may lack it and it has more rights than other users."""
+
+    def __bool__(self) -> bool:
+        """Whether there is anything to change."""
+        return bool(self.more) or self.group is not None
+
+    def apply(self, made: str | int) -> None:
+        """Change a new folder or an open new file, unless its mount has fixed modes and owners."""
+        if not self:
+            return
+        with suppress(OSError):
+            status = os.stat(made)
+            if self.group is not None and self.group != status.st_gid:
+                os.chown(made, -1, self.group)
+            more = self.more if stat.S_ISDIR(status.st_mode) else self.more & 0o666
+            if more & ~status.st_mode:
+                os.chmod(made, stat.S_IMODE(status.st_mode) | more)
+
+
 def make_root(root: str) -> None:
     """Make ``root`` and its missing parents.
 
@@ -45,8 +72,14 @@ def make_root(root: str) -> None:
         make_root(above)
     with suppress(FileExistsError):
         _make(root)
-        if os.stat(above).st_mode & shared == shared:
-            widen(root, _permissions(above) & 0o070)
+        status = os.stat(above)
+        # For a user outside the group, ``chmod`` would clear the setgid bit.
+        if status.st_mode & shared == shared and _is_member(status.st_gid):
+            Sharing(_permissions(above) & 0o070).apply(root)
+
+
+def _is_member(group: int) -> bool:
+    return os.geteuid() == 0 or group in (os.getegid(), *os.getgroups())
 
 
 def _permissions(folder: str) -> int:
@@ -59,12 +92,6 @@ def _permissions(folder: str) -> int:
                 if tag == ACL_GROUP:
                     mode &= 0o707 | bits << 3
     return mode
-
-
-def widen(folder: str, more: int) -> None:
-    """Give ``folder`` the permission bits ``more``, unless its mount has fixed modes."""
-    with suppress(OSError):
-        os.chmod(folder, stat.S_IMODE(os.stat(folder).st_mode) | more)
 
 
 def _make(folder: str) -> None:
@@ -105,37 +132,51 @@ def refuse_closed_ancestor(root: str, visible: str) -> None:
         raise PermissionError(errno.EACCES, reason, root) from None
 
 
-def withheld(root: str, probe: str) -> int:
-    """Return the permission bits that ``root`` has and a new folder would lack.
+def access_of(root: str) -> tuple[int, int]:
+    """The mode and the group of ``root``."""
+    status = os.stat(root)
+    return status.st_mode, status.st_gid
 
-    To find out, it creates and removes the folder ``probe``. If this user cannot write into the
-    root, it returns 0.
+
+def sharing_of(root: str, probe: str) -> Sharing:
+    """Find out what new files in ``root`` need, by creating and removing the folder ``probe``.
+
+    If they cannot have the root's group, their own group gets only the rights of all users. If this
+    user cannot write into the root, they need nothing.
     """
     try:
         os.mkdir(probe)
     except PermissionError:
-        return 0
+        return Sharing()
     try:
-        return _permissions(root) & ~os.stat(probe).st_mode
+        wanted, group, made = _permissions(root), os.stat(root).st_gid, os.stat(probe)
+        public = wanted & (0o707 | (wanted & 0o007) << 3)
+        if wanted != public and (wanted & ~made.st_mode or made.st_gid != group):
+            sharing = Sharing(wanted & ~made.st_mode, group)
+            sharing.apply(probe)
+            now = os.stat(probe)
+            if now.st_gid == group and not made.st_mode & ~now.st_mode & stat.S_ISGID:
+                return sharing
+        return Sharing(public & ~made.st_mode)
     finally:
         with suppress(PermissionError):  # a mount that forbids it is refused later, with advice
             os.rmdir(probe)
 
 
-def make_folder(folder: str, own: str, more: int) -> None:
-    """Make ``folder`` with the extra permission bits ``more``; ``FileExistsError`` if it exists.
+def make_folder(folder: str, own: str, sharing: Sharing) -> None:
+    """Make ``folder``, and apply ``sharing`` to it; ``FileExistsError`` if it exists.
 
-    If there are extra bits, the folder is made under the temporary name ``own`` and then renamed,
+    If that changes anything, the folder is made under the temporary name ``own`` and then renamed,
     so that others never see the wrong permissions.
     """
-    if not more:
+    if not sharing:
         _make(folder)
         return
     if os.path.isdir(folder):  # the rename would replace it if it is empty, and change its owner
         raise FileExistsError(folder)
     os.mkdir(own)
     try:
-        widen(own, more)
+        sharing.apply(own)
         os.rename(own, folder)
     except OSError as error:  # a delete may have pruned the existing folder since
         if error.errno == errno.ENOTEMPTY or os.path.lexists(folder):

@@ -22,7 +22,7 @@ from gradientmail.mailbox.filesystem.os_errors import (
     NO_HARD_LINKS,
     UNAVAILABLE,
 )
-from gradientmail.mailbox.filesystem.permissions import widen
+from gradientmail.mailbox.filesystem.permissions import Sharing
 from gradientmail.mailbox.filesystem.synchronized import cloud_mount
 
 type MakeFolder = Callable[[str], None]
@@ -152,7 +152,7 @@ def rename_once(
     make_folder: MakeFolder,
     *,
     links: bool = False,
-    more: int = 0,
+    sharing: Sharing | None = None,
 ) -> bool:
     """Move ``source`` to ``target``; False when something has that name already.
 
@@ -170,14 +170,14 @@ def rename_once(
       has published it.
 
     With ``links``, this writer takes turns too, but names files by hard links. A mount may cache
-    that ``target`` is missing, as NFS does, and only a link is checked by the server. ``more``
-    holds the permission bits that other users need to finish this writer's turn.
+    that ``target`` is missing, as NFS does, and only a link is checked by the server. ``sharing``
+    lets other users finish this writer's turn.
     """
     name, own, ends = os.path.basename(source), source + ".d", time.monotonic() + TURN_SECONDS
     os.mkdir(own)
     try:
-        if more:
-            widen(own, more)
+        if sharing:
+            sharing.apply(own)
         os.rename(source, os.path.join(own, name))
         for tries in range(TRIES):
             if not links and os.path.lexists(target):

@@ -13,7 +13,6 @@ import os
 import re
 import secrets
 import socket
-import stat
 import threading
 import time
 from contextlib import suppress
@@ -21,6 +20,7 @@ from pathlib import Path
 
 from gradientmail.mailbox.base import RESERVED, Abandoned
 from gradientmail.mailbox.filesystem.os_errors import NO_FOLDER_FLUSH
+from gradientmail.mailbox.filesystem.permissions import Sharing, access_of, sharing_of
 from gradientmail.mailbox.filesystem.placing import discard
 
 OLD_SECONDS = 86_400.0
@@ -50,8 +50,13 @@ class Staging:
         self.folder = os.path.join(root, RESERVED)
         self.no_links = os.path.join(self.folder, NO_LINKS)
         self._host = _host()
-        self.withheld = 0
-        """The root's permission bits that the umask withholds from new files and folders."""
+        self.sharing = Sharing()
+        self._root, self._access = root, (0, 0)
+
+    def measure_sharing(self, probe: str) -> None:
+        """Set ``sharing`` by a trial at the unused path ``probe``."""
+        access = access_of(self._root)
+        self.sharing, self._access = sharing_of(self._root, probe), access
 
     def new_path(self) -> str:
         """An unused path in the folder, named for this process."""
@@ -67,14 +72,13 @@ class Staging:
         If this raises, no file remains. If ``abandoned`` is set before the last byte is written, it
         raises ``Abandoned``, since a cancelled caller may already be overwriting ``data``.
         """
+        if access_of(self._root) != self._access:  # the run may be shared while it is open
+            self.measure_sharing(self.new_path())
         path = self.new_path()
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
         try:
             try:
-                if self.withheld:
-                    mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
-                    with suppress(OSError):  # some mounts have fixed modes
-                        os.fchmod(descriptor, mode | self.withheld & 0o666)
+                self.sharing.apply(descriptor)
                 _write(descriptor, data, abandoned)
                 flush(descriptor)
             finally:

@@ -51,13 +51,12 @@ from gradientmail.mailbox.filesystem.permissions import (
     LISTED_BY_ALL,
     MOVE_WHOLE,
     WRITTEN_BELOW,
+    Sharing,
     make_folder,
     make_root,
     moved_cautions,
     permission_cautions,
     refuse_closed_ancestor,
-    widen,
-    withheld,
 )
 from gradientmail.mailbox.filesystem.placing import (
     TRIES,
@@ -246,8 +245,10 @@ class FilesystemMailbox:
             else:
                 check_characters(source, key)
                 turn = self._staging.turn_path(key)
-                links, more = bool(self._links), self._staging.withheld
-                created = rename_once(source, path, turn, self._make_folder, links=links, more=more)
+                links, sharing = bool(self._links), self._staging.sharing
+                created = rename_once(
+                    source, path, turn, self._make_folder, links=links, sharing=sharing
+                )
         except FileNotFoundError as error:
             raise MailboxUnavailable(f"{source} was removed while it was written") from error
         if not created:
@@ -367,10 +368,10 @@ class FilesystemMailbox:
         for each in self._folders(os.path.join(folder, ""))[1:]:
             with suppress(FileExistsError):
                 try:
-                    make_folder(each, self._staging.new_path(), self._staging.withheld)
+                    make_folder(each, self._staging.new_path(), self._staging.sharing)
                     self._known_folders.discard(each)  # a recreated folder needs another flush
                     if each == os.path.join(self.path, LISTED_BY_ALL):
-                        widen(each, 0o055)
+                        Sharing(0o055).apply(each)
                 except FileNotFoundError:  # a delete has pruned the parent meanwhile
                     self._check_root()
                     return
@@ -418,9 +419,9 @@ class FilesystemMailbox:
     def _open_staging(self) -> None:
         """Make ``.tmp``, test whether hard links work there, and remove dead writers' files."""
         probe = f"{self._staging.folder}-{secrets.token_hex(8)}"  # .tmp may not exist yet
-        self._staging.withheld = withheld(self.path, probe)
+        self._staging.measure_sharing(probe)
         with suppress(FileExistsError):
-            make_folder(self._staging.folder, probe, self._staging.withheld)
+            make_folder(self._staging.folder, probe, self._staging.sharing)
         folder = self._staging.folder
         if os.path.isfile(folder) or (os.path.islink(folder) and not os.path.isdir(folder)):
             raise ValueError(
@@ -430,7 +431,7 @@ class FilesystemMailbox:
         links = self._can_link()
         if not links:  # a rename could replace another writer's link, so all must take turns
             with suppress(FileExistsError):
-                make_folder(self._staging.no_links, probe, 0)
+                make_folder(self._staging.no_links, probe, Sharing())
         self._links = links
         self._staging.clean()
 

@@ -1,0 +1,85 @@
+"""In a group's folder, new objects are open to that group and to no other."""
+
+import asyncio
+import os
+import stat
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from gradientmail import FilesystemMailbox
+
+OWNER, EVERYBODY, TEAM = 4001, 100, 5000
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+
+
+@pytest.fixture
+def root():
+    before = os.umask(0o022)
+    with TemporaryDirectory() as folder:  # other users cannot enter pytest's folders
+        yield Path(folder)
+    os.umask(before)
+
+
+@contextmanager
+def as_owner(*groups):
+    before = os.getgroups(), os.getegid()
+    os.setgroups(groups)
+    os.setegid(EVERYBODY)
+    os.seteuid(OWNER)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(before[1])
+        os.setgroups(before[0])
+
+
+def put(box, key):
+    assert asyncio.run(box.put_if_absent(key, b"x"))
+
+
+def access(path):
+    return path.stat().st_gid, stat.S_IMODE(path.stat().st_mode)
+
+
+@as_root
+@pytest.mark.parametrize(
+    ("mode", "groups", "folder", "file"),
+    [
+        (0o2775, [TEAM], (TEAM, 0o2775), (TEAM, 0o664)),
+        (0o775, [TEAM], (TEAM, 0o775), (TEAM, 0o664)),
+        (0o2775, [], (TEAM, 0o2755), (TEAM, 0o644)),  # a chmod would clear the setgid bit
+        (0o775, [], (EVERYBODY, 0o755), (EVERYBODY, 0o644)),
+        (0o777, [], (EVERYBODY, 0o777), (EVERYBODY, 0o666)),
+        (0o755, [TEAM], (EVERYBODY, 0o755), (EVERYBODY, 0o644)),
+    ],
+)
+def test_only_the_roots_group_gets_its_permissions(root, mode, groups, folder, file):
+    put(FilesystemMailbox(root / "imports"), "a")  # the other user may be unable to import
+    os.chown(root, OWNER, TEAM)
+    root.chmod(mode)
+    with as_owner(*groups):
+        put(FilesystemMailbox(root), "a/b/c")
+    assert [access(root / name) for name in ("a", "a/b", "a/b/c")] == [folder, folder, file]
+
+
+@as_root
+def test_a_new_root_keeps_the_group_of_a_folder_whose_owner_is_no_member(root):
+    put(FilesystemMailbox(root / "imports"), "a")
+    os.chown(root, OWNER, TEAM)
+    root.chmod(0o2775)
+    with as_owner():
+        put(FilesystemMailbox(root / "run"), "a/b")
+    assert access(root / "run/a") == (TEAM, 0o2755)
+
+
+def test_a_run_that_is_shared_while_it_is_open_stays_shared(root):
+    root.chmod(0o755)
+    box = FilesystemMailbox(root)
+    for mode, key, folder, file in ((0o775, "a", 0o775, 0o664), (0o755, "b", 0o755, 0o644)):
+        root.chmod(mode)
+        put(box, f"{key}/x")
+        assert (access(root / key)[1], access(root / key / "x")[1]) == (folder, file)
