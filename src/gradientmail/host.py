@@ -34,6 +34,7 @@ from gradientmail.node.node import Node, Settings, planned
 from gradientmail.run import Run, arrays_over
 from gradientmail.runtime.clock import MonotonicClock
 from gradientmail.runtime.loop_thread import LoopThread
+from gradientmail.runtime.signals import is_from_signal
 from gradientmail.training.checkpoint import Checkpoint
 from gradientmail.training.learner import Learner
 from gradientmail.training.model_warnings import model_warnings
@@ -216,7 +217,9 @@ class Host:
         if courier is not None and (not missed or courier.cannot_fetch):
             try:
                 failed = self.thread.call(courier.bring_newest(), patience)
-            except TimeoutError:
+            except TimeoutError as late:
+                if is_from_signal(late):
+                    raise
                 error = f"they did not arrive within {patience:g} s"
                 self._report_timeout(TaskFailed(task="fetch", error=error, repeated=False))
             self.learner.take_news()
@@ -260,9 +263,10 @@ class Host:
                 self.untrained.end()
             unregister()
             self._sign_off(LEAVE_SECONDS if clean else ABANDON_SECONDS, finish=clean)
-        except (KeyboardInterrupt, SystemExit):  # a signal ends the wait; delete the lease anyway
-            unregister()
-            self._sign_off(ABANDON_SECONDS, finish=False)
+        except BaseException as raised:
+            if isinstance(raised, KeyboardInterrupt | SystemExit) or is_from_signal(raised):
+                unregister()  # a signal ends the wait; delete the lease anyway
+                self._sign_off(ABANDON_SECONDS, finish=False)
             raise
         finally:
             try:
@@ -283,7 +287,9 @@ class Host:
     def _sign_off(self, patience: float, *, finish: bool) -> None:
         try:
             self.thread.call(self.node.leave(patience=patience, finish=finish), patience + 0.3)
-        except TimeoutError:  # the store or a callback hangs; the lease will run out
+        except TimeoutError as error:  # the store or a callback hangs; the lease will run out
+            if is_from_signal(error):
+                raise
             if self._announce.running:
                 self.limit_callbacks()
 

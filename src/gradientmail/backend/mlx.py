@@ -11,7 +11,6 @@ receives are plain copies from the host.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -30,6 +29,7 @@ from gradientmail.backend.growing import GrowingParameters
 from gradientmail.backend.numpy.backend import HostArithmetic
 from gradientmail.backend.numpy.chunks import np
 from gradientmail.errors import MissingExtra
+from gradientmail.runtime.signals import ignoring
 from gradientmail.schema import Schema, TensorSpec
 
 try:
@@ -142,7 +142,7 @@ class MlxParameters(GrowingParameters):
             if name not in known and not _may_count(name, x):
                 key = name + VALUES if x.dtype == mx.complex64 else name
                 # An array cannot be evaluated if it leaked from `mx.compile` or another thread.
-                with suppress(Exception):
+                with ignoring(Exception):
                     found |= fingerprints(key, x.shape, _patterns(x), x.dtype)
         return found
 
@@ -165,7 +165,7 @@ class MlxParameters(GrowingParameters):
         found: dict[str, Any] = {}
         for path, x in self._once(self._model.parameters()):
             if (name := _name(path)) in self._frozen and _may_count(name, x):
-                with suppress(Exception):  # as in ``fingerprints``
+                with ignoring(Exception):  # as in ``fingerprints``
                     found[name] = x.item().real
         return found
 
@@ -297,7 +297,7 @@ def _unregistered(
         seen.add(id(tree))
         items = tree.items() if isinstance(tree, dict) else enumerate(tree)
         for key, value in (*islice(items, MOST_HELD), *getattr(tree, "__dict__", {}).items()):
-            with suppress(Exception):  # a model may hold anything
+            with ignoring(Exception):  # a model may hold anything
                 if isinstance(tree, nn.Module):
                     if key in overwritten_by("__call__", type(tree)):
                         continue

@@ -4,13 +4,13 @@ import logging
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from functools import partial
 
 from gradientmail.events.base import Callback, Event, OfLearner, counted
 from gradientmail.events.problems import ParametersStayLocal, TaskFailed
 from gradientmail.runtime.daemon_calls import is_main_thread
 from gradientmail.runtime.exiting import until_exit, was_interrupted
+from gradientmail.runtime.signals import ignoring, is_from_signal
 
 logger = logging.getLogger("gradientmail")
 
@@ -107,12 +107,14 @@ class Announcer:
                 elif not was_interrupted():
                     until_exit(partial(callback, event))
             except BaseException as error:  # even SystemExit would only end the loop's thread
-                if isinstance(error, KeyboardInterrupt) and is_main_thread():
+                if is_main_thread() and (
+                    isinstance(error, KeyboardInterrupt) or is_from_signal(error)
+                ):
                     raise
                 if was_interrupted():
                     return
                 if (note := self._log.admit((id(callback), type(error)))) is not None:
-                    with suppress(Exception, SystemExit):  # the log itself may be what fails
+                    with ignoring(Exception, SystemExit):  # the log itself may be what fails
                         logger.exception("the callback %r failed on %r%s", callback, event, note)
 
 

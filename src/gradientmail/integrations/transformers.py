@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail.errors import MissingExtra
+from gradientmail.runtime.signals import is_from_signal
 
 try:
     import torch
@@ -247,5 +248,7 @@ def _read(path: Path) -> dict[str, Any] | None:
     except FileNotFoundError:
         return None
     except Exception as error:  # a damaged file may raise anything; only uncommitted steps are lost
+        if is_from_signal(error):
+            raise
         logger.warning("%s cannot be read (%s); training goes on from the commit", path, error)
         return None

@@ -15,6 +15,7 @@ from typing import Any
 from gradientmail.runtime.buffers import is_inside_take
 from gradientmail.runtime.exiting import until_exit
 from gradientmail.runtime.lanes import Lanes
+from gradientmail.runtime.signals import ignoring
 
 logger = logging.getLogger("gradientmail")
 
@@ -109,7 +110,7 @@ class LoopThread:
         ends = math.inf if timeout is None else time.monotonic() + timeout
         try:
             while not future.done() and (left := ends - time.monotonic()) > 0:
-                with suppress(TimeoutError):
+                with ignoring(TimeoutError):
                     future.exception(min(left, WAKE_SECONDS))
             return future.result(0)
         except BaseException:

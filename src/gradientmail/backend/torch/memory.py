@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from gradientmail.backend.torch.chunks import torch
+from gradientmail.runtime.signals import is_from_signal
 
 type Tensors = Mapping[str, torch.Tensor]
 
@@ -57,7 +58,9 @@ def _address(tensor: torch.Tensor) -> int:
     """The address of the tensor's first element, or 0 if it has no memory of its own."""
     try:
         return tensor.data_ptr()
-    except Exception:  # a subclass without storage may raise any error
+    except Exception as error:  # a subclass without storage may raise any error
+        if is_from_signal(error):
+            raise
         return 0
 
 

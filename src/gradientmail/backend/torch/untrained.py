@@ -23,6 +23,7 @@ from gradientmail.backend.fingerprints import (
 from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.names import Place, is_scripted, modules, places
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of
+from gradientmail.runtime.signals import ignoring
 
 type Sample = tuple[tuple[int, ...], dict[int, int], str]
 """A tensor's shape, its sampled elements, and its dtype.
@@ -61,7 +62,7 @@ def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
     others = _others(model, set(map(id, exchanged)), registered)
     for name, tensor in chain(others, _unregistered(model, registered)):
         if not is_sharded(tensor) and _memory(tensor) not in whole:
-            with suppress(Exception):
+            with ignoring(Exception):
                 for key, x in _dense_parts(name, tensor).items():
                     found |= fingerprints(key, x.shape, _patterns(x, sampled(x.numel())), x.dtype)
     return found
@@ -110,7 +111,7 @@ def _watch_integers(model: object, exchanged: Sequence[Place]) -> Iterator[tuple
         x = one.tensor
         if x.is_floating_point() or one.key == "num_batches_tracked":
             continue
-        with suppress(Exception):
+        with ignoring(Exception):
             if not x.dim() or (_STATISTIC.search(one.key) and x.numel() <= SAMPLED):
                 may_count = not x.dim() and id(one.table) not in tables
                 yield one.name, partial(is_unchanged, local(x).tolist(), may_count)
@@ -131,7 +132,7 @@ def _watch_ties(model: object, exchanged: Sequence[Place]) -> Iterator[tuple[str
 
 def _fails(test: Test, tensor: Tensor) -> bool:
     """Whether ``tensor`` can be read, and fails ``test``."""
-    with suppress(Exception):
+    with ignoring(Exception):
         return not test(tensor)
     return False
 
@@ -177,7 +178,7 @@ def sharded_samples(model: object, frozen: Container[str]) -> dict[str, Sample]:
     compared = {prefix + key for prefix, one in _compared(model) for key in one._parameters}  # noqa: SLF001
     for place in places(model, "parameter"):
         if is_sharded(place.tensor) and place.name in frozen and place.name in compared:
-            with suppress(Exception):
+            with ignoring(Exception):
                 found[place.name] = _sample(place.name, place.tensor)
     return found
 
@@ -234,7 +235,7 @@ def _others(
                 continue
             if _RANDOM_FACTOR.search(prefix + key):
                 continue
-            with suppress(Exception):
+            with ignoring(Exception):
                 if key in buffers:
                     is_compared = not _changes(module, key, tensor)
                 else:
@@ -256,7 +257,7 @@ def _unregistered(model: object, registered: Container[int]) -> Iterator[tuple[s
     }
     for _, module in found:
         for one in _attributes(module).values():
-            with suppress(Exception):
+            with ignoring(Exception):
                 if one.dim() and not (one.requires_grad and one.is_leaf):
                     seen[_memory(one)] = one
     usual = vars(torch.nn.Module())
@@ -266,7 +267,7 @@ def _unregistered(model: object, registered: Container[int]) -> Iterator[tuple[s
                 continue
             if key not in read and numpy_sample(value) is None:
                 continue
-            with suppress(Exception):
+            with ignoring(Exception):
                 for name, one in islice(_held(prefix + key, value, seen), MOST_HELD):
                     is_counter = not (one.dim() or one.is_floating_point())
                     is_constant = one.is_leaf or _is_copy(one, registered)
@@ -305,14 +306,14 @@ def _owner(array: Any) -> Any:
 
 def _memory(tensor: Tensor) -> int:
     """Identify the tensor's storage by a number, which is the same for all its views."""
-    with suppress(Exception):
+    with ignoring(Exception):
         return tensor.untyped_storage().data_ptr()
     return id(tensor)
 
 
 def _fills_its_storage(tensor: Tensor) -> bool:
     """Whether all other tensors in the same storage are views of this one."""
-    with suppress(Exception):
+    with ignoring(Exception):
         storage = tensor.untyped_storage()
         return bool(storage.data_ptr()) and tensor.nbytes == storage.nbytes()
     return False
