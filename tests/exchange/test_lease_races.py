@@ -155,3 +155,27 @@ def test_the_newest_goes_on_and_all_others_end(first: int) -> None:
             assert layout.beat_key("a", newest.lease.beat) in left, seed
         elif not going:
             assert left == (), seed
+
+
+def test_a_first_beat_that_lands_after_a_cancellation_is_released():
+    class Slow(MemoryMailbox):
+        async def put_if_absent(self, key, data):
+            async def land():  # as a thread does, which no cancellation stops
+                await asyncio.sleep(0.02)
+                return await MemoryMailbox.put_if_absent(self, key, data)
+
+            landing.append(asyncio.create_task(land()))
+            begun.set()
+            return await asyncio.shield(landing[0])
+
+    async def cancelled():
+        lease = Lease(box, "a", "token")
+        acquiring = asyncio.create_task(lease.acquire())
+        await begun.wait()
+        acquiring.cancel()
+        await lease.release()
+        assert await landing[0]
+        return list(await box.list(layout.LEASES))
+
+    box, landing, begun = Slow(), [], asyncio.Event()
+    assert asyncio.run(cancelled()) == []

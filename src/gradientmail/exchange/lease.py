@@ -78,6 +78,7 @@ class Lease:
         self._now = now
         self._wall, self._every, self._since = wall, every, wall()
         self._turn = asyncio.Lock()
+        self._first: asyncio.Task[bool] | None = None
         self._older: tuple[str, ...] = ()
         self._shown = 0
         """The number of this process's newest beat at its last check for a rival with its id."""
@@ -114,11 +115,16 @@ class Lease:
             first = max([*numbers, taken, noted]) + 1 + lost
             if first > LAST_FIRST and look < MOST_LOOKS:
                 await self._remove(numbers)  # garbage: renewals never get that high
-            elif await self._put(first):
+            elif await self._put_first(first):
                 self.beat = first
             else:
                 lost += 1
                 taken = first  # skip this number even if the next listing lacks it
+
+    async def _put_first(self, number: int) -> bool:
+        """Like ``_put``, but go on after a cancellation, since the beat may land anyway."""
+        self._first = asyncio.create_task(self._put(number))
+        return await asyncio.shield(self._first)
 
     async def renew(self) -> bool:
         """Write the next beat and delete older ones. Return False if another process has the id."""
@@ -205,10 +211,12 @@ class Lease:
     async def release(self) -> None:
         """Delete this process's beats; those of a newer process with the same id stay.
 
-        It waits for a running renewal, because a beat that lands after the listing would remain.
+        It waits for a running put, because a beat that lands after the listing would remain.
         """
         async with self._turn:
             self._released = True
+            if self._first is not None and not self._first.done():
+                await asyncio.gather(self._first, return_exceptions=True)
             numbers = self._own(await self._mailbox.list(layout.beats_prefix(self._learner)))
             found, _ = await self._beats(sorted(numbers)[-MOST_OLDER:])
             await self._remove(n for n, beat in found.items() if self._goes_along(n, beat))
