@@ -268,9 +268,10 @@ def test_dots_and_colons_make_no_address(path, tmp_path, monkeypatch):
     assert gm.open_mailbox(path).path == str(tmp_path / path)
 
 
-def test_the_address_of_a_folder_at_hugging_face():
+@pytest.mark.parametrize("path", ["tree/runs/x", "resolve/runs/x/manifest.json", "runs/x"])
+def test_the_address_of_a_folder_at_hugging_face(path):
     with pytest.raises(ValueError, match=r"s3://b/runs/x\?"):
-        gm.open_mailbox("https://huggingface.co/buckets/o/b/tree/runs/x")
+        gm.open_mailbox(f"https://huggingface.co/buckets/o/b/{path}")
 
 
 @pytest.mark.parametrize("failures", [3, 4])

@@ -36,9 +36,8 @@ KNOWN = {
     rf"dash\.cloudflare\.com/(?P<account>\w+)/r2/(?:\w+/)?buckets/{BUCKET}.*": (
         "endpoint=https://{account}.r2.cloudflarestorage.com&region=auto"
     ),
-    rf"(?:hf|huggingface)\.co/buckets/(?P<owner>[\w.-]+)/{BUCKET}(?:/tree(?=/|$))?{PREFIX}": (
-        HUGGING_FACE
-    ),
+    rf"(?:hf|huggingface)\.co/buckets/(?P<owner>[\w.-]+)/{BUCKET}"
+    rf"(?:/(?:tree|resolve)(?=/|$))?{PREFIX}": HUGGING_FACE,
     rf"s3\.hf\.co/(?P<owner>[\w.-]+)/{BUCKET}{PREFIX}": HUGGING_FACE,
 }
 """Maps the pattern of an address, without its scheme, to the options that its mailbox URL needs."""

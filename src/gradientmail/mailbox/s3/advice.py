@@ -77,8 +77,12 @@ ADVICE_BY_WORDS = {
     "blocked upload requests that specify Server Side Encryption with Customer": "the bucket "
     f"blocks customer keys (SSE-C): unset {KEY_VARIABLE} and pass no SSECustomerKey, or have the "
     "bucket's owner allow SSE-C in its encryption settings",
-    "over a secure connection": "the store takes a customer key only over TLS: use an endpoint "
-    "with https://",
+    "over a secure connection": "the store takes these encryption parameters only over TLS: use an "
+    "endpoint with https://",
+    **dict.fromkeys(
+        ("illegal base64", "server-side-encryption-context"),
+        "if you pass SSEKMSEncryptionContext, it must be the base64 text of a JSON object",
+    ),
     "encryption parameters are not applicable": "the run is not encrypted with a customer key: "
     f"unset {KEY_VARIABLE}, and pass no SSECustomerKey",
     **dict.fromkeys(
@@ -111,6 +115,8 @@ ADVICE_BY_WORDS = {
     "which were not signed": "a proxy adds or removes headers: bypass it, or turn off its cache",
     "x-amz-acl": "the store takes no such ACL: remove the parameter ACL",
     "BlockPublicAcls": "the bucket blocks public ACLs: remove the parameter ACL",
+    "x-amz-storage-class": ADVICE["InvalidStorageClass"],
+    "x-amz-expected-bucket-owner": "correct or remove the parameter ExpectedBucketOwner",
     "x-amz-request-payer": "the store has no requester-pays: remove the parameter RequestPayer",
     "No required SSL certificate": CLIENT_CERTIFICATE_ADVICE,
     "explicit deny": "more permissions cannot override that denial: ask the policy's owner. If it "
