@@ -179,3 +179,23 @@ def test_a_first_beat_that_lands_after_a_cancellation_is_released():
 
     box, landing, begun = Slow(), [], asyncio.Event()
     assert asyncio.run(cancelled()) == []
+
+
+def test_a_first_beat_whose_answer_never_comes_is_released():
+    class Mute(MemoryMailbox):
+        async def put_if_absent(self, key, data):
+            begun.set()
+            await asyncio.sleep(0.01)
+            await super().put_if_absent(key, data)
+            await asyncio.Event().wait()
+
+    async def cancelled():
+        lease = Lease(box, "a", "token")
+        acquiring = asyncio.create_task(lease.acquire())
+        await begun.wait()
+        acquiring.cancel()
+        await asyncio.wait([asyncio.create_task(lease.release())], timeout=1)
+        return list(await box.list(layout.LEASES))
+
+    box, begun = Mute(), asyncio.Event()
+    assert asyncio.run(cancelled()) == []

@@ -296,9 +296,12 @@ def test_a_chain_of_stopped_jobs_trains_each_batch_once(every, stops, by_steps):
 
 
 @pytest.mark.parametrize("monitor", [None, "held_out"])
-@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_batch_start"])
+@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_batch_start", "skips"])
 def test_an_epoch_that_stopped_before_its_first_step_is_not_skipped(hook, monitor):
     class Decaying(Module):
+        def on_train_batch_start(self, *_):
+            return -1 if hook == "skips" and self.trainer.should_stop else None
+
         def on_train_epoch_end(self):
             self.trainer.optimizers[0].param_groups[0]["lr"] /= 2
 
@@ -311,8 +314,8 @@ def test_an_epoch_that_stopped_before_its_first_step_is_not_skipped(hook, monito
         options = {"max_epochs": 3, "accumulate_grad_batches": 2, "resume": resume}
         return fitted(*callbacks, module=Decaying(), **options)
 
-    job(LambdaCallback(**{hook: ask}))
-    assert same(saved("kept/last.ckpt"), commit(Module()))
+    job(LambdaCallback(**{hook.replace("skips", "on_train_batch_start"): ask}))
+    assert hook == "skips" or same(saved("kept/last.ckpt"), commit(Module()))
     seen = []
     note = LambdaCallback(on_train_batch_start=lambda t, *a: seen.append((t.current_epoch, a[2])))
     note.on_train_epoch_start = lambda t, _: seen.append((t.current_epoch, "start"))

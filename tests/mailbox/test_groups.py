@@ -3,13 +3,15 @@
 import asyncio
 import os
 import stat
+import subprocess
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
 
-from gradientmail import FilesystemMailbox
+from gradientmail import FilesystemMailbox, MailboxUnavailable
+from gradientmail.mailbox.filesystem.os_errors import SHARE_RUN
 
 OWNER, EVERYBODY, TEAM = 4001, 100, 5000
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
@@ -83,3 +85,48 @@ def test_a_run_that_is_shared_while_it_is_open_stays_shared(root):
         root.chmod(mode)
         put(box, f"{key}/x")
         assert (access(root / key)[1], access(root / key / "x")[1]) == (folder, file)
+
+
+def test_the_advised_commands_share_a_run_whose_root_is_a_link(root):
+    put(FilesystemMailbox(root / "real"), "a/b")
+    (root / "link").symlink_to("real")
+    group = TEAM if os.geteuid() == 0 else os.getegid()
+    commands = SHARE_RUN.replace("GROUP", str(group)).replace("RUN", "link")
+    subprocess.run(["sh", "-ec", commands], cwd=root, check=True)
+    assert access(root / "real/a") == (group, 0o2775)
+
+
+@as_root
+def test_sharing_goes_on_after_the_run_was_write_protected(root):
+    put(FilesystemMailbox(root / "imports"), "a")
+    os.chown(root, OWNER, TEAM)
+    root.chmod(0o2775)
+    with as_owner(TEAM):
+        box = FilesystemMailbox(root)
+        (root / ".tmp").chmod(0o2555)
+        for mode in (0o2555, 0o2775):  # chmod -R reaches the root first
+            root.chmod(mode)
+            with pytest.raises((PermissionError, MailboxUnavailable)):
+                put(box, "a/b")
+        (root / ".tmp").chmod(0o2775)
+        put(box, "a/b")
+    assert access(root / "a") == (TEAM, 0o2775)
+
+
+@as_root
+@pytest.mark.parametrize(
+    ("mode", "groups", "warnings"), [(0o2775, [], 1), (0o2775, [TEAM], 0), (0o775, [], 0)]
+)
+def test_a_process_outside_the_group_says_that_it_cannot_share(
+    root, caplog, mode, groups, warnings
+):
+    put(FilesystemMailbox(root / "imports"), "a")
+    os.chown(root, OWNER, TEAM)
+    root.chmod(0o755)
+    with as_owner(*groups):
+        box = FilesystemMailbox(root)
+    root.chmod(mode)
+    with as_owner(*groups):
+        put(box, "a/b")
+        put(box, "a/c")
+    assert caplog.text.count(f"this process is not in group {TEAM}") == warnings

@@ -681,3 +681,17 @@ def test_a_commit_that_leads_to_nan_by_itself_is_told_as_that() -> None:
     assert [event.again for event in told[:3]] == [False, True, True]
     assert "clamp" not in str(told[0])
     assert "clamp them after session.step, too" in str(told[1])
+
+
+def test_a_trained_tensor_subclass_without_the_usual_operators_is_named():
+    class Packed(torch.Tensor):
+        @classmethod
+        def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
+            if func is not torch.ops.aten.detach.default:
+                raise NotImplementedError(str(func))
+            return cls._make_wrapper_subclass(cls, (4,))
+
+    model = nn.Linear(4, 4)
+    model.bias = nn.Parameter(Packed._make_wrapper_subclass(Packed, (4,)))
+    with pytest.raises(ValueError, match=r"'bias' is a Packed.*requires_grad=False"):
+        session(gm.MemoryMailbox(), model)

@@ -44,6 +44,8 @@ MOST_OLDER = 64
 LONGEST_TOKEN = 64
 """A beat lists only tokens of up to this many characters, to stay within ``SMALL_LIMIT``."""
 
+LOOK_AGAIN_SECONDS = 0.2
+"""How often ``release`` looks for a first beat whose answer is late."""
 MOST_LOOKS = 8
 """``acquire`` repeats its listing, up to this many times in all, while beats keep vanishing.
 
@@ -211,17 +213,22 @@ class Lease:
     async def release(self) -> None:
         """Delete this process's beats; those of a newer process with the same id stay.
 
-        It waits for a running put, because a beat that lands after the listing would remain.
+        It waits for a running put, because a beat that lands after the listing would remain. The
+        first beat may have landed while its answer is late, so it also looks during that wait.
         """
         async with self._turn:
             self._released = True
-            if self._first is not None and not self._first.done():
-                await asyncio.gather(self._first, return_exceptions=True)
-            numbers = self._own(await self._mailbox.list(layout.beats_prefix(self._learner)))
-            found, _ = await self._beats(sorted(numbers)[-MOST_OLDER:])
-            await self._remove(n for n, beat in found.items() if self._goes_along(n, beat))
+            while self._first is not None and not self._first.done():
+                await self._remove_own()
+                await asyncio.wait([self._first], timeout=LOOK_AGAIN_SECONDS)
+            await self._remove_own()
             if self.untidy is not None:
                 raise self.untidy
+
+    async def _remove_own(self) -> None:
+        numbers = self._own(await self._mailbox.list(layout.beats_prefix(self._learner)))
+        found, _ = await self._beats(sorted(numbers)[-MOST_OLDER:])
+        await self._remove(n for n, beat in found.items() if self._goes_along(n, beat))
 
     def _goes_along(self, number: int, beat: Beat) -> bool:
         """Whether to delete this beat on leaving: it is this process's, or an older one's."""

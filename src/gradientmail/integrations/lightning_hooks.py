@@ -13,6 +13,7 @@ from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.lightning_saving import (
+    has_stopped_by_skipping,
     is_inside_epoch,
     save_last,
     saves_inside_epochs,
@@ -234,6 +235,10 @@ class LightningHooks:
         if inside and is_inside_epoch(trainer) and not trainer.fast_dev_run:
             self._close(trainer)
             self._save(trainer, inside, before_epoch=True)
+        elif inside and has_stopped_by_skipping(trainer):
+            # The schedulers have counted this epoch, so only the older file can begin it again.
+            self._close(trainer)
+            self._outdated -= {id(one) for one in inside if not saves_inside_epochs(trainer, one)}
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Leave the run if the session is still open; save the commit as the last checkpoint."""

@@ -9,9 +9,18 @@ from typing import Any
 
 def is_inside_epoch(trainer: Any) -> bool:
     """Whether the training has stopped before the last batch of its epoch."""
-    has_stopped = trainer.should_stop and trainer.fit_loop._can_stop_early
-    has_stopped |= 0 <= trainer.max_steps <= trainer.global_step
-    return has_stopped and not trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+    return _has_stopped(trainer) and not trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+
+
+def has_stopped_by_skipping(trainer: Any) -> bool:
+    """Whether the training has stopped at a batch for which ``on_train_batch_start`` gave -1."""
+    batches = trainer.fit_loop.epoch_loop.batch_progress.current
+    return _has_stopped(trainer) and batches.started < batches.ready
+
+
+def _has_stopped(trainer: Any) -> bool:
+    is_asked = trainer.should_stop and trainer.fit_loop._can_stop_early
+    return is_asked or 0 <= trainer.max_steps <= trainer.global_step
 
 
 def saves_inside_epochs(trainer: Any, saver: Any) -> bool:

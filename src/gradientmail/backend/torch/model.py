@@ -256,10 +256,24 @@ class TorchParameters(Parameters):
             if tensor.numel():
                 by_device[tensor.device][spec.name] = tensor.data
         for named in by_device.values():
-            norms = self._torch._foreach_norm(list(named.values()), math.inf)  # noqa: SLF001
+            norms = self._largest(named)
             finite = self._torch.stack([norm.float() for norm in norms]).isfinite().tolist()
             found += [name for name, good in zip(named, finite, strict=True) if not good]
         return sorted(found)
+
+    def _largest(self, named: Mapping[str, Array]) -> list[Array]:
+        """Each tensor's largest magnitude. Raises ``ValueError`` if a subclass cannot give it."""
+        try:
+            return list(self._torch._foreach_norm(list(named.values()), math.inf))  # noqa: SLF001
+        except NotImplementedError as error:
+            for name, tensor in named.items():
+                if type(tensor) is not self._torch.Tensor:
+                    raise ValueError(
+                        f"{name!r} is a {type(tensor).__name__}, which lacks operators that the "
+                        "exchange needs. Train it as a plain tensor, or leave it out with "
+                        "requires_grad=False"
+                    ) from error
+            raise
 
     def _by_device(self, arrays: Mapping[str, Array]) -> dict[Any, list[tuple[Array, Array]]]:
         """Pair each array with its parameter, and group the pairs by the parameter's device."""

@@ -55,8 +55,8 @@ UNCOUNTED = (0, 10**9)
 SPARE_BYTES = 2**14
 """A put needs up to this much space for its folders."""
 
-SHARE_RUN = "chgrp -R GROUP RUN; chmod -R g+rwX RUN; find RUN -type d -exec chmod g+s {} +"
-"""The shell commands that give a group access to an existing run."""
+SHARE_RUN = "chgrp -R GROUP RUN/; chmod -R g+rwX RUN/; find RUN/ -type d -exec chmod g+s {} +"
+"""The shell commands that give a group access to an existing run. The slashes follow a link."""
 
 ADVICE = {
     errno.ENOSPC: "the file system is full: free space there, or move the run. If it has space, it "

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.filesystem.os_errors import FORBIDDEN_BY_WINDOWS, SHARE_RUN
 
@@ -31,6 +32,8 @@ PATTERNS = ("units", "barriers")
 READ_BELOW = ("blobs/init", "blobs/rounds")
 """A joining node reads the files below these folders."""
 MOVE_WHOLE = "keep all folders of the run in one place; its root may be a link or a mount"
+SHARED = stat.S_ISGID | stat.S_IWGRP
+"""A folder with these bits is meant for its whole group."""
 ACL_GROUP = 4
 """The tag of the owning group's entry in a POSIX ACL."""
 
@@ -67,14 +70,14 @@ def make_root(root: str) -> None:
     If a new folder's parent is setgid and group-writable, the new folder also gets the parent's
     group permissions. Requiring setgid excludes public folders such as ``/tmp``.
     """
-    above, shared = os.path.dirname(root), stat.S_ISGID | stat.S_IWGRP
+    above = os.path.dirname(root)
     if not os.path.isdir(above):
         make_root(above)
     with suppress(FileExistsError):
         _make(root)
         status = os.stat(above)
         # For a user outside the group, ``chmod`` would clear the setgid bit.
-        if status.st_mode & shared == shared and _is_member(status.st_gid):
+        if status.st_mode & SHARED == SHARED and _is_member(status.st_gid):
             Sharing(_permissions(above) & 0o070).apply(root)
 
 
@@ -138,16 +141,16 @@ def access_of(root: str) -> tuple[int, int]:
     return status.st_mode, status.st_gid
 
 
-def sharing_of(root: str, probe: str) -> Sharing:
+def sharing_of(root: str, probe: str) -> Sharing | None:
     """Find out what new files in ``root`` need, by creating and removing the folder ``probe``.
 
-    If they cannot have the root's group, their own group gets only the rights of all users. If this
-    user cannot write into the root, they need nothing.
+    If they cannot have the root's group, their own group gets only the rights of all users. The
+    result is None if this user cannot create the probe.
     """
     try:
         os.mkdir(probe)
     except PermissionError:
-        return Sharing()
+        return None
     try:
         wanted, group, made = _permissions(root), os.stat(root).st_gid, os.stat(probe)
         public = wanted & (0o707 | (wanted & 0o007) << 3)
@@ -157,10 +160,26 @@ def sharing_of(root: str, probe: str) -> Sharing:
             now = os.stat(probe)
             if now.st_gid == group and not made.st_mode & ~now.st_mode & stat.S_ISGID:
                 return sharing
+            _warn_if_no_member(root)
         return Sharing(public & ~made.st_mode)
     finally:
         with suppress(PermissionError):  # a mount that forbids it is refused later, with advice
             os.rmdir(probe)
+
+
+def _warn_if_no_member(root: str) -> None:
+    """Warn if ``root`` is shared with a group that this process lacks."""
+    mode, group = access_of(root)
+    if mode & SHARED == SHARED and not _is_member(group):
+        detail = (
+            f"this process is not in group {group} of {root}, so that group's members cannot "
+            "write into the folders that it creates"
+        )
+        advice = (
+            "add this user to the group, log in again and restart the node; in a container, use "
+            f"--group-add. Then share the run again ({SHARE_RUN})"
+        )
+        log_events(MailboxCaution(subject="permissions", detail=detail, advice=advice))
 
 
 def make_folder(folder: str, own: str, sharing: Sharing) -> None:
@@ -204,7 +223,7 @@ def moved_cautions(root: str) -> Sequence[Caution]:
 def permission_cautions(root: str) -> Sequence[Caution]:
     """A caution if this user lacks access to a part of the run in ``root``. Writes nothing."""
     advice = (
-        "give the whole run to this user (chown -R USER RUN), or share it with a group "
+        "give the whole run to this user (chown -R USER RUN/), or share it with a group "
         f"({SHARE_RUN})"
     )
     patterns = (os.path.join(root, name) for name in PATTERNS)

@@ -54,9 +54,10 @@ class Staging:
         self._root, self._access = root, (0, 0)
 
     def measure_sharing(self, probe: str) -> None:
-        """Set ``sharing`` by a trial at the unused path ``probe``."""
+        """Set ``sharing`` by a trial at the unused path ``probe``, unless that is refused."""
         access = access_of(self._root)
-        self.sharing, self._access = sharing_of(self._root, probe), access
+        if (sharing := sharing_of(self._root, probe)) is not None:
+            self.sharing, self._access = sharing, access
 
     def new_path(self) -> str:
         """An unused path in the folder, named for this process."""
