@@ -9,6 +9,7 @@ delete a beat of its own and doing so deletes the newest one's, of the same numb
 """
 
 import asyncio
+import gc
 import random
 from collections.abc import Awaitable, Buffer, Callable, Iterable, Sequence
 
@@ -199,3 +200,23 @@ def test_a_first_beat_whose_answer_never_comes_is_released():
 
     box, begun = Mute(), asyncio.Event()
     assert asyncio.run(cancelled()) == []
+
+
+def test_a_first_beat_that_fails_after_a_cancellation_logs_no_traceback(caplog):
+    class Full(MemoryMailbox):
+        async def put_if_absent(self, key, data):
+            begun.set()
+            await asyncio.sleep(0.01)
+            raise OSError("full")
+
+    async def cancelled():
+        lease = Lease(Full(), "a", "token")
+        acquiring = asyncio.create_task(lease.acquire())
+        await begun.wait()
+        acquiring.cancel()
+        await lease.release()
+
+    begun = asyncio.Event()
+    asyncio.run(cancelled())
+    gc.collect()
+    assert "never retrieved" not in caplog.text

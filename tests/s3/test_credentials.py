@@ -1,6 +1,7 @@
 """Credentials that fail locally are named as the cause, kept secret, and looked up again."""
 
 import traceback
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
@@ -205,3 +206,26 @@ def test_a_certificate_file_that_cannot_be_used_is_named(moto, monkeypatch, bund
     requests = Requests(BUCKET, {}, endpoint_url=moto.replace("http:", "https:"), **options)
     with pytest.raises(gm.MailboxRefused, match=r"cannot be read.*AWS_CA_BUNDLE"):
         requests.exists("no-key")
+
+
+@pytest.mark.parametrize("code", ["MissingFields", "InvalidArgument"])
+def test_a_malformed_key_of_a_rotation_can_be_corrected(code, monkeypatch, tmp_path):
+    keys = tmp_path / "credentials"
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(keys))
+
+    def client(**_):
+        head = {"side_effect": answer(400, code)} if "," in keys.read_text() else {}
+        return Mock(head_object=Mock(return_value="there", **head))
+
+    monkeypatch.setattr("gradientmail.mailbox.s3.requests.make_client", client)
+    requests = Requests(BUCKET, {}, endpoint_url=None, checksums="when_required")
+    keys.write_text("old")
+    assert requests.call("looking", "head_object") == "there"
+    keys.write_text("new,secret")
+    requests._client = None  # as when the store rejects the old key
+    with pytest.raises(gm.MailboxRefused, match="access key" if code[0] == "M" else code):
+        requests.call("looking", "head_object")
+    keys.write_text("new")
+    with suppress(gm.MailboxRefused):  # a node repeats its calls
+        requests.call("looking", "head_object")
+    assert requests.call("looking", "head_object") == "there"

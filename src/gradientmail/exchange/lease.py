@@ -126,6 +126,8 @@ class Lease:
     async def _put_first(self, number: int) -> bool:
         """Like ``_put``, but go on after a cancellation, since the beat may land anyway."""
         self._first = asyncio.create_task(self._put(number))
+        # After a cancellation nobody reads its error, and asyncio would log a traceback.
+        self._first.add_done_callback(lambda done: done.cancelled() or done.exception())
         return await asyncio.shield(self._first)
 
     async def renew(self) -> bool:

@@ -21,7 +21,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import wait
-from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from itertools import repeat
@@ -36,6 +35,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.events.reporting import in_words
 from gradientmail.ranks.rendezvous import Members, turns
 from gradientmail.runtime.lanes import Lanes
+from gradientmail.runtime.signals import ignoring, is_from_signal
 
 FRAME_BYTES = 4096
 """A message travels in a frame of this many bytes. A larger one is sent in a separate transfer."""
@@ -102,7 +102,7 @@ class Link:
         if (tripwire := self._tripwire) is None:
             self.broken.wait(seconds)
         else:
-            with suppress(RuntimeError):
+            with ignoring(RuntimeError):
                 tripwire.wait(timedelta(seconds=seconds))
         self.check()
 
@@ -118,7 +118,7 @@ class Link:
         how = "left" if error is None else f"left with {in_words(error):.2000}"
         reason = f"rank {self.members.ranks[self.index]} of this node {how}"
         if not self._reason and not self.parting:
-            with suppress(RuntimeError):  # the process that served the store has ended
+            with ignoring(RuntimeError):  # the process that served the store has ended
                 self.members.store.compare_set("left", "", reason.encode(errors="replace").decode())
         self._break(reason)
 
@@ -137,7 +137,7 @@ class Link:
         self.background.release()
 
     def _note(self) -> str:
-        with suppress(RuntimeError):  # the process that served the store has ended
+        with ignoring(RuntimeError):  # the process that served the store has ended
             if not self.parting and self.members.store.check(["left"]):
                 return self.members.store.get("left").decode()
         return ""
@@ -272,7 +272,7 @@ class Channel:
     def disconnect(self) -> None:
         """Close all connections, which ends the waits on both ends of each."""
         for peer in {0, *self._link.followers} - {self._link.index}:
-            with suppress(RuntimeError):
+            with ignoring(RuntimeError):
                 receipt = self._group.recv([_Frame().tensor], peer, UNUSED_TAG)
                 receipt.wait(timedelta(milliseconds=1))
 
@@ -301,20 +301,20 @@ class Channel:
                     return
                 self._link.check()
         except TimeoutError as error:
+            if is_from_signal(error):
+                raise
             self._link.fail(error)
             raise self._link.lost() from None
 
     def _is_done(self, work: Any) -> bool:
         """Wait up to ``TURN_SECONDS`` for a collective; return whether it has completed."""
-        try:
+        with ignoring(RuntimeError):  # the wait timed out, or the collective failed
             return work.wait(_TURN)
-        except RuntimeError:  # the wait timed out, or the collective failed
-            if not work.is_completed():
-                return False
-        try:
+        if not work.is_completed():
+            return False
+        with ignoring(RuntimeError):
             return work.wait()
-        except RuntimeError:
-            raise self._link.lost() from None
+        raise self._link.lost() from None
 
     def _read(self, frame: "_Frame", source: int) -> Any:
         length = int.from_bytes(frame.data[:LENGTH_BYTES])

@@ -19,6 +19,8 @@ ADVICE = {
     ),
     "SignatureDoesNotMatch": "the secret key is not that of the access key, or a proxy changes the "
     "request: check the endpoint, and that the secret is right and ends in no line break",
+    "MissingFields": "the access key may be malformed: its line in ~/.aws/credentials must hold "
+    "only the key, without a comma or a comment",
     "AuthorizationHeaderMalformed": "the bucket is in another region: pass region=... as the store "
     "names it",
     "PermanentRedirect": "the bucket is elsewhere: pass its region=... or endpoint_url=...",

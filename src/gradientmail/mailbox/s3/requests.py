@@ -452,8 +452,10 @@ class Requests:
     def _renew(self, client: Any, error: Exception) -> bool:
         """Drop ``client`` if its credentials may be outdated. Return whether to try a new one."""
         meaning, now = meaning_of(error), time.monotonic()
-        is_denied = meaning is Meaning.REFUSED and code_of(error)[1] == 403
-        may_be_revoked = is_denied or (self._answered and meaning is Meaning.BLOCKED)
+        status = code_of(error)[1] if meaning is Meaning.REFUSED else 0
+        # A malformed key gets a 400. Most have other causes, so only the next call tries new keys.
+        is_unclear = status == 400 or meaning is Meaning.BLOCKED
+        may_be_revoked = status == 403 or (self._answered and is_unclear)
         if not (may_be_revoked or meaning is Meaning.EXPIRED):
             return False
         with self._lock:
@@ -465,7 +467,7 @@ class Requests:
                     return False
                 self._denied_at, self._denied_stamp = now, stamp
             self._client = None  # a new client looks up the credentials again
-        return True
+        return status != 400
 
     def _wanted(self, client: Any, operation: str) -> dict[str, str | bytes]:
         """The parameters that the bucket requires and that this operation takes."""
