@@ -105,3 +105,9 @@ def test_a_mailbox_can_be_sent_to_another_process_but_its_key_to_no_file(moto, p
     child.start()
     child.join()
     assert child.exitcode == 0
+
+
+@pytest.mark.parametrize("value", ["key\n", "ab\r\ncd"])
+def test_a_parameter_with_a_line_break_is_refused_at_once(value):
+    with pytest.raises(ValueError, match="SSEKMSKeyId in parameters contains a line break"):
+        gm.S3Mailbox("bucket", "run", parameters={"SSEKMSKeyId": value})

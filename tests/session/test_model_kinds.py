@@ -1,6 +1,7 @@
 """Models as users have them: wrapped, frozen in part, with odd parameters, with buffers."""
 
 import asyncio
+import copy
 import json
 import sys
 import threading
@@ -695,3 +696,46 @@ def test_a_trained_tensor_subclass_without_the_usual_operators_is_named():
     model.bias = nn.Parameter(Packed._make_wrapper_subclass(Packed, (4,)))
     with pytest.raises(ValueError, match=r"'bias' is a Packed.*requires_grad=False"):
         session(gm.MemoryMailbox(), model)
+
+
+def tied_head():
+    model = nn.ModuleDict({"embed": nn.Embedding(4, 4), "head": nn.Linear(4, 4, bias=False)})
+    model.head.weight = model.embed.weight
+    return model
+
+
+def frozen_copy(module):
+    module.weight = nn.Parameter(module.weight.detach().clone(), requires_grad=False)
+
+
+def frozen_module(model, name):
+    model[name] = copy.deepcopy(model[name]).requires_grad_(False)
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (lambda model: frozen_copy(model.head), "head"),
+        (lambda model: frozen_module(model, "head"), "head"),
+        (lambda model: frozen_module(model, "embed"), "embed"),
+    ],
+)
+def test_a_tied_parameter_that_gives_way_to_a_copy_is_named(change, name):
+    model = tied_head()
+    said = rf"'{name}\.weight' is no longer tied"
+    with pytest.raises(ValueError, match=said), session(gm.MemoryMailbox(), model):
+        change(model)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda model: model.update({"head": nn.Identity()}),
+        lambda model: model.update({"head": nn.Sequential(model.head)}),
+        lambda model: prune.identity(model.head, "weight"),
+    ],
+)
+def test_a_tied_head_may_be_dropped_or_wrapped(change):
+    model = tied_head()
+    with session(gm.MemoryMailbox(), model):
+        change(model)

@@ -297,6 +297,7 @@ class TrainedSet:
             if key.startswith("original") and parameter.requires_grad
         }
         """Maps the name of each trainable ``original`` tensor to its parametrization."""
+        self._ties = [uses for uses in self._uses().items() if len(uses[1]) > 1]
         self._is_training = True
         self._note_tables()
 
@@ -364,8 +365,29 @@ class TrainedSet:
                     f"the parametrization of {name!r} was removed since the session began, so a "
                     f"commit no longer fits the tensor. {_BEFORE}"
                 )
+        self._check_ties()
         self._check_buffers()
         self._note_tables()
+
+    def _uses(self) -> dict[int, list[tuple[str, str]]]:
+        """For the ``id`` of each trainable parameter, the prefix and key of all its places."""
+        uses: dict[int, list[tuple[str, str]]] = {id(one): [] for one in self.parameters.values()}
+        for prefix, _, module in modules(self._model):
+            for key, parameter in module._parameters.items():  # noqa: SLF001
+                uses.get(id(parameter), []).append((prefix, key))
+        return uses
+
+    def _check_ties(self) -> None:
+        """Raise if a tied parameter has lost a place to a copy, which no commit would reach."""
+        uses, present = self._uses(), {prefix: one for prefix, _, one in modules(self._model)}
+        for tied, before in self._ties:
+            lost = [at for at in before if at not in uses[tied] and len(uses[tied]) < len(before)]
+            for prefix, key in lost:
+                if getattr(present.get(prefix), key, None) is not None:
+                    raise ValueError(
+                        f"the parameter {prefix + key!r} is no longer tied as it was when the "
+                        f"session began, so commits would not reach it. {_BEFORE}"
+                    )
 
     def _check_buffers(self) -> None:
         tables = {id(module._buffers) for _, _, module in modules(self._model)}  # noqa: SLF001

@@ -55,7 +55,7 @@ def did_you_mean(name: object, known: Sequence[str]) -> str:
 
 
 def check_parameters(parameters: Mapping[str, str | bytes]) -> dict[str, str | bytes]:
-    """Return a copy; ``ValueError`` for a name outside ``PARAMETERS`` or an empty value."""
+    """Return a copy; ``ValueError`` for a name outside ``PARAMETERS`` or an unusable value."""
     checked = dict(parameters)
     for name, value in parameters.items():
         if name not in PARAMETERS:
@@ -65,6 +65,10 @@ def check_parameters(parameters: Mapping[str, str | bytes]) -> dict[str, str | b
             checked.setdefault("SSECustomerAlgorithm", "AES256")  # the only one that S3 has
         elif not isinstance(value, str) or not value:
             raise ValueError(f"{name} in parameters must be a non-empty string")
+        elif "\n" in value or "\r" in value:
+            raise ValueError(
+                f"{name} in parameters contains a line break, which no header can carry: remove it"
+            )
     return checked
 
 
