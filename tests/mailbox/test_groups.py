@@ -7,6 +7,7 @@ import subprocess
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unicodedata import normalize
 
 import pytest
 
@@ -130,3 +131,12 @@ def test_a_process_outside_the_group_says_that_it_cannot_share(
         put(box, "a/b")
         put(box, "a/c")
     assert caplog.text.count(f"this process is not in group {TEAM}") == warnings
+
+
+@as_root
+@pytest.mark.parametrize(("there", "typed"), [("NFD", "NFC"), ("NFC", "NFD")])
+def test_another_unicode_form_is_found_in_a_folder_that_cannot_be_listed(root, there, typed):
+    put(FilesystemMailbox(root / normalize(there, "Läufe")), "a")
+    root.chmod(0o711)
+    with as_owner():
+        assert asyncio.run(FilesystemMailbox(root / normalize(typed, "Läufe")).get("a")) == b"x"

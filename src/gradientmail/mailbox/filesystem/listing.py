@@ -72,10 +72,18 @@ def _spellings(path: str) -> Iterator[str]:
         if os.path.lexists(exact := os.path.join(parent, name)):
             yield exact
         if not name.isascii():
-            with suppress(OSError):
-                for other in sorted(os.listdir(parent)):
-                    if other != name and _composed(other) == _composed(name):
-                        yield os.path.join(parent, other)
+            for other in _candidates(parent, name):
+                if other != name and _composed(other) == _composed(name):
+                    yield os.path.join(parent, other)
+
+
+def _candidates(folder: str, name: str) -> list[str]:
+    """The names in ``folder``. If it cannot be listed, those that are usual forms of ``name``."""
+    with suppress(OSError):
+        return sorted(os.listdir(folder))
+    forms = (normalize(form, _composed(name)) for form in ("NFC", "NFD"))
+    names = (os.fsdecode(one.encode(errors="replace")) for one in forms)
+    return [one for one in names if os.path.lexists(os.path.join(folder, one))]
 
 
 def _composed(name: str) -> str:
