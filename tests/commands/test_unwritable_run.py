@@ -112,3 +112,18 @@ def test_the_doctor_leaves_the_mark_of_a_node_that_joined_meanwhile(run, monkeyp
     monkeypatch.setattr(doctor, "_checked", joined)
     assert main(["doctor", str(run), *QUICK]) == 0
     assert (run / ".tmp/no-links").is_dir()
+
+
+@pytest.mark.parametrize(("denied", "faults"), [(os.R_OK, 1), (os.W_OK, 0)])
+def test_nodes_must_list_the_requests_to_stop_but_need_not_write_them(
+    run, monkeypatch, denied, faults
+):
+    folder, access = run / "leases/_stop", os.access
+    folder.mkdir(parents=True)
+
+    def allowed(path, mode, **options):
+        return not (Path(path) == folder and mode & denied) and access(path, mode, **options)
+
+    monkeypatch.setattr(os, "access", allowed)
+    detail = f"this user cannot read {folder}, so its nodes cannot do their work"
+    assert [(one.detail, one.blocks_run) for one in cautions(run)] == [(detail, True)] * faults

@@ -699,8 +699,9 @@ def test_a_twin_with_other_files_does_not_hide_a_run(tmp_path: Path) -> None:
     assert FilesystemMailbox(typed).path == str(typed)
 
 
-def test_the_journal_of_nextcloud_marks_a_folder(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setenv("HOME", str(tmp_path))
+@pytest.mark.parametrize("home", [".", "another disk"])
+def test_the_journal_of_nextcloud_marks_a_folder(tmp_path: Path, monkeypatch, home) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / home))
     box = FilesystemMailbox(tmp_path / "sciebo/runs/a")
     assert synchronized_by(box.path) is None
     (tmp_path / "sciebo/.sync_1a2b3c4d5e6f.db").touch()

@@ -242,6 +242,7 @@ def permission_cautions(root: str) -> Sequence[Caution]:
 
 
 def _read_paths(root: str) -> Iterator[str]:
+    yield os.path.join(root, LISTED_BY_ALL)
     for name in READ_BELOW:
         yield os.path.join(root, name)
         for above, folders, files in os.walk(os.path.join(root, name)):

@@ -72,9 +72,13 @@ def synchronized_by(folder: str) -> str | None:
 
 
 def _holds_journal(folder: Path) -> bool:
-    """Whether a folder below the user's home has a ``JOURNAL``. Others may be slow to list."""
+    """Whether ``folder`` has a ``JOURNAL``.
+
+    Only folders that this user owns, or that lie below the user's home, are searched. Others, such
+    as the top of a cluster's scratch disk, may be slow to list.
+    """
     with suppress(OSError, RuntimeError):  # there may be no home
-        if Path.home().resolve() in folder.parents:
+        if folder.stat().st_uid == os.geteuid() or Path.home().resolve() in folder.parents:
             with os.scandir(folder) as entries:
                 return any(JOURNAL.fullmatch(one.name) for one in islice(entries, MOST_ENTRIES))
     return False
