@@ -23,6 +23,7 @@ import numpy as np
 import pytest
 
 import gradientmail as gm
+from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox import FilesystemMailbox
 from gradientmail.mailbox.filesystem import listing, placing, staging, store
 from gradientmail.mailbox.filesystem.synchronized import synchronized_by
@@ -711,3 +712,34 @@ def test_the_journal_of_nextcloud_marks_a_folder(tmp_path: Path, monkeypatch, ho
 def test_the_journal_of_owncloud_marks_a_folder(tmp_path: Path) -> None:
     (tmp_path / ".sync_journal.db").touch()
     assert synchronized_by(str(tmp_path / "run")) == "ownCloud or OpenCloud"
+
+
+@pytest.mark.parametrize(("is_member_there", "mode"), [(True, 0o2775), (False, 0o2755)])
+def test_the_server_decides_who_is_in_a_group(is_member_there, mode, tmp_path, monkeypatch, caplog):
+    tmp_path.chmod(0o2770)
+    (tmp_path / "trial").mkdir()
+    if not (tmp_path / "trial").stat().st_mode & 0o2000:
+        pytest.skip("new folders do not inherit setgid here")
+    chmod, kept = os.chmod, 0o7777 if is_member_there else 0o777
+    monkeypatch.setattr(os, "chmod", lambda path, bits: chmod(path, bits & kept))
+    monkeypatch.setattr("gradientmail.mailbox.filesystem.permissions._is_member", lambda _: False)
+    umask = os.umask(0o022)
+    try:
+        FilesystemMailbox(tmp_path / "runs/one")
+    finally:
+        os.umask(umask)
+    assert (tmp_path / "runs/one").stat().st_mode & 0o7777 == mode
+    assert [one.name for one in (tmp_path / "runs").iterdir()] == ["one"]
+    assert caplog.text.count("is not in group") == (not is_member_there)
+
+
+@pytest.mark.parametrize(("code", "hints"), [(errno.EIO, True), (errno.ENOTCONN, False)])
+def test_a_bad_sector_points_to_damage(code, hints, tmp_path, monkeypatch):
+    def failing(*_):
+        raise OSError(code, "failed")
+
+    (tmp_path / "a").write_bytes(b"x")
+    monkeypatch.setattr(os, "readv", failing)
+    with pytest.raises(MailboxUnavailable) as caught:
+        run(FilesystemMailbox(tmp_path).get("a"))
+    assert ("docs/damaged-mailbox.md" in str(caught.value)) == hints

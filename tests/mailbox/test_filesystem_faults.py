@@ -584,7 +584,7 @@ def test_a_disk_without_free_inodes_behind_sshfs_is_named(tmp_path, monkeypatch)
 
 def test_nodes_need_not_write_where_another_user_has_asked_them_to_stop(tmp_path, monkeypatch):
     (tmp_path / "leases/_stop").mkdir(parents=True)
-    monkeypatch.setattr(os, "access", lambda path, *_, **__: "_stop" not in path)
+    monkeypatch.setattr(os, "access", lambda at, mode, **_: "_stop" not in at or mode == os.R_OK)
     assert not run(FilesystemMailbox(tmp_path).cautions())
 
 

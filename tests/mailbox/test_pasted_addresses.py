@@ -201,3 +201,26 @@ def test_a_url_of_any_scheme_in_a_path_gets_a_warning(tmp_path, monkeypatch, cap
     monkeypatch.chdir(tmp_path)
     FilesystemMailbox(Path("gcs://b/a"))
     assert "'gcs:/' is taken literally" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("path", "warns"),
+    [
+        *((f"{host}:runs/x", True) for host in ("gpu.lab.edu", "10.0.0.5", "[::1]")),
+        *((path, True) for path in ("10.0.0.6:~/runs", "[::2]:9000/b/r", "s3%3A%2F%2Fb%2Fr")),
+        *((path, False) for path in ("llama3.1:latest/x", "2026.01.02T10:30/x")),
+    ],
+)
+def test_a_host_with_dots_gets_a_warning(path, warns, tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    open_mailbox(path)
+    assert ("is taken literally" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("encoding", ["latin-1", "koi8-r", "utf-8"])
+def test_a_prefix_that_the_locale_has_misread_gets_a_warning(encoding, monkeypatch, caplog):
+    monkeypatch.setattr("sys.getfilesystemencoding", lambda: encoding)
+    open_mailbox("s3://b/m%C3%BCller")
+    assert not caplog.text
+    open_mailbox("s3://b/müller".encode().decode(encoding))
+    assert ("m%C3%BCller" in caplog.text) == (encoding != "utf-8")

@@ -164,7 +164,6 @@ def test_a_small_object_is_one_request(proxy: FaultProxy, seen: list[Message], p
 
     run(main())
     assert [request.method for request in seen] == ["PUT", "GET", "GET", "PUT", "GET", "DELETE"]
-    assert [request.header("expect") for request in seen] == [""] * 6
 
 
 def test_keys_of_all_kinds_can_be_deleted(seaweedfs: str, prefix: str) -> None:

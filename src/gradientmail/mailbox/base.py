@@ -83,6 +83,11 @@ class Cautious(Protocol):
 MAX_KEY_BYTES = 1024
 """A key may have at most this many bytes in UTF-8. This is S3's limit."""
 
+MAYBE_DAMAGED = (
+    "if this object alone keeps failing, the store's copy may be damaged (docs/damaged-mailbox.md)"
+)
+"""Advice for a failed read. A store that detects damage answers as it does in an outage."""
+
 RESERVED = ".tmp"
 """The top-level folder that stores reserve for unfinished writes and probes."""
 

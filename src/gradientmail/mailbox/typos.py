@@ -2,9 +2,12 @@
 
 import os
 import re
+import sys
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cache
 from unicodedata import is_normalized
+from urllib.parse import quote
 
 from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import Caution
@@ -22,7 +25,8 @@ INVISIBLE = r"[\u00a0\u00ad\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\uf
 PASTED = rf"{INVISIBLE}|[\"'`\u2019\u201d\\*]$| --[a-z]+|/manifest\.json$"
 """Matches text that gets copied along with an address, such as quotes and invisible characters."""
 REMOTE = (
-    r":?[A-Za-z][\w-]+:(?=[A-Za-z~]|\d{4,5}/)"
+    r"(:?[A-Za-z][\w-]+|([\w-]+\.)+[A-Za-z]{2,}|\d+(\.\d+){3}|\[[\da-fA-F:]+\])"
+    r":(?=[A-Za-z~]|\d{4,5}/)|\w+%3[Aa]%2[Ff]"
     r"|((s3|oss|storage)[\w-]*(\.[\w-]+)+\.[a-z]{2,}|[\w.-]+\.com)(?=/)"
 )
 """Matches the start of a relative path that looks like a remote of rclone or scp, or a host."""
@@ -60,6 +64,10 @@ def typos_in_bucket(prefix: str, region: str | None, endpoint: str | None) -> It
     if not is_normalized("NFC", prefix):  # an umlaut can be one code point or two
         advice = "use the Unicode form NFC on every node: another spelling is another run"
         yield _literal(prefix, advice)
+    with suppress(UnicodeError):  # Python decodes arguments and variables by the locale
+        if (meant := prefix.encode(sys.getfilesystemencoding()).decode()) != prefix:
+            detail = f"this locale may have misread the prefix as {prefix!a}, which is another run"
+            yield Caution("address", detail, f"set PYTHONUTF8=1, or write {quote(meant)} in a URL")
     for part in re.findall(r"\b(?:REGION|ACCOUNT)\b", f"{region} {endpoint}"):
         yield Caution("address", f"{part} is a placeholder", f"replace it with your {part.lower()}")
 

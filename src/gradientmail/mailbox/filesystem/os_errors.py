@@ -12,6 +12,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 
 from gradientmail.errors import MailboxUnavailable
+from gradientmail.mailbox.base import MAYBE_DAMAGED
 
 
 def _codes(names: str) -> frozenset[int]:
@@ -88,6 +89,8 @@ def translate(error: OSError, doing: str, path: str) -> Exception:
     if code is None:
         return error
     reason = os.strerror(code)
+    if code == errno.EIO and doing == "reading":
+        reason += f"; {MAYBE_DAMAGED}"
     if code in UNAVAILABLE:
         return MailboxUnavailable(f"{doing} {path}: {reason}")
     if code == errno.ENAMETOOLONG:

@@ -9,6 +9,7 @@ into the folders that one user's node creates there.
 
 import errno
 import os
+import secrets
 import stat
 import struct
 import sys
@@ -17,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from gradientmail.events import MailboxCaution, log_events
-from gradientmail.mailbox.base import Caution
+from gradientmail.mailbox.base import RESERVED, Caution
 from gradientmail.mailbox.filesystem.os_errors import FORBIDDEN_BY_WINDOWS, SHARE_RUN
 
 WRITTEN = ("rounds", "blobs")
@@ -76,9 +77,28 @@ def make_root(root: str) -> None:
     with suppress(FileExistsError):
         _make(root)
         status = os.stat(above)
-        # For a user outside the group, ``chmod`` would clear the setgid bit.
-        if status.st_mode & SHARED == SHARED and _is_member(status.st_gid):
-            Sharing(_permissions(above) & 0o070).apply(root)
+        if status.st_mode & SHARED == SHARED:
+            sharing = Sharing(_permissions(above) & 0o070)
+            if _is_member(status.st_gid) or _keeps_setgid(root, sharing):
+                sharing.apply(root)
+            else:
+                _warn_if_no_member(above)
+
+
+def _keeps_setgid(root: str, sharing: Sharing) -> bool:
+    """Try ``sharing`` on a new folder in ``root``. A non-member's ``chmod`` clears the setgid bit.
+
+    On a mount such as sshfs, the account on the server counts, and its groups are unknown here.
+    """
+    probe = os.path.join(root, f"{RESERVED}-{secrets.token_hex(8)}")
+    os.mkdir(probe)
+    try:
+        before = os.stat(probe).st_mode
+        sharing.apply(probe)
+        return not before & ~os.stat(probe).st_mode & stat.S_ISGID
+    finally:
+        with suppress(OSError):
+            os.rmdir(probe)
 
 
 def _is_member(group: int) -> bool:

@@ -10,8 +10,8 @@ ADVICE = {
     "requester pays, pass parameters=... or add them to the URL (?RequestPayer=requester). "
     "Encryption with KMS also needs kms:GenerateDataKey and kms:Decrypt",
     "AccessControlListNotSupported": "the bucket has ACLs turned off: remove the parameter ACL",
-    "InvalidAccessKeyId": "the store does not know this access key: check which credentials are "
-    "in use, and that they are for this endpoint",
+    "InvalidAccessKeyId": "the store does not know this access key, or has disabled it: check "
+    "which credentials are in use, and that they are for this endpoint",
     **dict.fromkeys(
         ("InvalidToken", "InvalidTokenId"),
         "no valid credentials, because the session token is not this access key's: unset "

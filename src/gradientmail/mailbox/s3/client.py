@@ -20,6 +20,12 @@ CONNECT_SECONDS = 15.0
 """Seconds allowed for connecting, and for sending each chunk over a new connection."""
 READ_SECONDS = 30.0
 """Seconds to wait for the next bytes of an answer before dropping the connection."""
+CONTINUE_BYTES = 2**20
+"""A body of at least this many bytes waits for "100 Continue", so that a refused one is not sent.
+
+The wait costs a round trip, or a second if the store never agrees. Smaller bodies carry ``Expect``
+too: without it, MinIO closes the connection after a 412 and does not announce that.
+"""
 
 type Addressing = Literal["auto", "path", "virtual"]
 type Checksums = Literal["when_supported", "when_required"]
@@ -177,7 +183,7 @@ def make_client(
     _check_proxy(client.meta.endpoint_url)
     _register_hooks(client.meta.events, checksums)
     with suppress(AttributeError):  # botocore has no public way to choose its connections
-        client._endpoint.http_session._pool_classes_by_scheme["https"] = _tls_pool()  # noqa: SLF001
+        client._endpoint.http_session._pool_classes_by_scheme.update(_pools())  # noqa: SLF001
     # ``get_credentials`` would search again if there are none, which can take seconds.
     if isinstance(credentials := getattr(session, "_credentials", None), RefreshableCredentials):
         _credentials[client] = credentials, stamp
@@ -220,10 +226,6 @@ def _register_hooks(events: Any, checksums: Checksums) -> None:
     """Change how a client signs and sends requests, and how it reads answers."""
     for operation in ("PutObject", "UploadPart"):
         events.register(f"choose-signer.s3.{operation}", _choose)
-    # Waiting for "100 Continue" costs a round trip, or a second if the store never sends it. Small
-    # bodies skip the wait. So do parts, since the store has already agreed to the multipart upload.
-    events.register_last("before-call.s3.PutObject", _expect_if_large)
-    events.register_last("before-call.s3.UploadPart", _expect_nothing)
     events.register_first("needs-retry.s3.HeadBucket", _follow_only_regions)
     events.register("before-send.s3", _headers_as_text)
     events.register("before-parse.s3", drop_error_namespace)
@@ -234,28 +236,44 @@ def _register_hooks(events: Any, checksums: Checksums) -> None:
 
 
 @cache
-def _tls_pool() -> type[Any]:
-    """A pool of TLS connections that read the answer even if the store has not read the body.
-
-    MinIO closes the connection as soon as it has refused an upload. urllib3 reads such an answer
-    after a ``BrokenPipeError``, but TLS raises another error.
-    """
+def _pools() -> dict[str, type[Any]]:
+    """By scheme, a pool of connections that cope with an answer before the end of the body."""
     from ssl import SSLEOFError, SSLZeroReturnError
 
-    from botocore.awsrequest import AWSHTTPSConnection, AWSHTTPSConnectionPool
+    from botocore.awsrequest import AWSHTTPConnectionPool, AWSHTTPSConnectionPool
 
-    class TLSConnection(AWSHTTPSConnection):
-        def request(self, *arguments: Any, **options: Any) -> Any:
-            """Send a request."""
-            try:
-                return super().request(*arguments, **options)
-            except (SSLEOFError, SSLZeroReturnError) as error:
-                raise BrokenPipeError from error
+    def adapted(pool: Any) -> type[Any]:
+        class Connection(pool.ConnectionCls):
+            sock: Any
 
-    class TLSPool(AWSHTTPSConnectionPool):
-        ConnectionCls = TLSConnection
+            def request(
+                self, method: str, url: str, body: Any = None, headers: Any = None, **more: Any
+            ) -> Any:
+                """Send a request. botocore waits only if the value of ``Expect`` is bytes."""
+                headers = dict(headers or {})
+                if "Expect" in headers and int(headers.get("Content-Length", 0)) >= CONTINUE_BYTES:
+                    headers["Expect"] = b"100-continue"
+                try:
+                    return super().request(method, url, body, headers, **more)
+                except (SSLEOFError, SSLZeroReturnError) as error:
+                    # MinIO closes the connection as soon as it has refused an upload. urllib3
+                    # reads such an answer only after this error.
+                    raise BrokenPipeError from error
 
-    return TLSPool
+            def getresponse(self) -> Any:
+                """Read the answer. If the body was not sent, use the connection no more.
+
+                A server such as nginx would take the next request for that body.
+                """
+                response = super().getresponse()
+                if getattr(self, "_response_received", False) and self.sock is not None:
+                    self.sock.close()  # takes effect once the answer has been read
+                    self.sock = None
+                return response
+
+        return type(pool.__name__, (pool,), {"ConnectionCls": Connection})
+
+    return {"http": adapted(AWSHTTPConnectionPool), "https": adapted(AWSHTTPSConnectionPool)}
 
 
 @cache
@@ -313,15 +331,6 @@ def _headers_as_text(request: Any, **_: Any) -> None:
     for name, value in list(request.headers.items()):
         if isinstance(value, bytes):
             request.headers[name] = value.decode("latin-1")
-
-
-def _expect_if_large(params: Any, **_: Any) -> None:
-    if not hasattr(params["body"], "sha256"):
-        params["headers"].pop("Expect", None)
-
-
-def _expect_nothing(params: Any, **_: Any) -> None:
-    params["headers"].pop("Expect", None)
 
 
 def _sum_by_md5(params: Any, **_: Any) -> None:

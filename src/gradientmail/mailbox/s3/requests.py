@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.events import MailboxCaution, log_events
-from gradientmail.mailbox.base import Abandoned
+from gradientmail.mailbox.base import MAYBE_DAMAGED, Abandoned
 from gradientmail.mailbox.s3.advice import (
     ADVICE,
     EXPIRED_ADVICE,
@@ -213,13 +213,14 @@ class Requests:
                     break
                 done += count
         except Exception as error:
-            self._raise(f"getting {name!r}", error)
+            self._raise(f"getting {name!r}", error, broke_off=True)
         finally:
             if done < view.nbytes:
                 body.close()
         if done < view.nbytes:
             raise MailboxUnavailable(
-                f"getting {name!r} from {self.where}: only {done} of {view.nbytes} bytes arrived"
+                f"getting {name!r} from {self.where}: only {done} of {view.nbytes} bytes arrived; "
+                + MAYBE_DAMAGED
             )
 
     def get_range(
@@ -489,8 +490,8 @@ class Requests:
                     ) from error
             return self._client
 
-    def _raise(self, doing: str, error: Exception) -> NoReturn:
-        """Raise the translation of ``error``."""
+    def _raise(self, doing: str, error: Exception, *, broke_off: bool = False) -> NoReturn:
+        """Raise the translation of ``error``. Set ``broke_off`` if an answer's body ended early."""
         key = self._parameters.get("SSECustomerKey")
         if key and len(key) != KEY_BYTES and code_of(error)[0] == "InvalidArgument":
             raise MailboxRefused(
@@ -505,6 +506,9 @@ class Requests:
                 f"{told}. A store also denies a read with the wrong customer key: check "
                 f"{KEY_VARIABLE} or SSECustomerKey"
             )
+        is_unread = broke_off or (doing.startswith("getting") and code_of(error)[1] == 500)
+        if is_unread and isinstance(told, MailboxUnavailable):
+            told = MailboxUnavailable(f"{told}; {MAYBE_DAMAGED}")
         raise told from (None if quotes_header(error) else error)
 
     def follow_up[T](self, attempt: Callable[[], T]) -> T:

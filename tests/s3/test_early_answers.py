@@ -1,0 +1,93 @@
+"""A store may turn an upload away at its headers, or fail to read its own copy of an object."""
+
+import asyncio
+import threading
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from queue import Queue
+from unittest.mock import Mock
+
+import pytest
+
+import gradientmail as gm
+
+
+class Store(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def answer(self, status, body=b"", missing=0):
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(body) + missing))
+        self.send_header("Location", "http://127.0.0.1/sign-in")
+        self.send_header("x-amz-request-id", "1")
+        self.end_headers()
+        self.wfile.write(body)
+
+    def handle_expect_100(self):
+        if self.server.status == 200:
+            return super().handle_expect_100()
+        # Like nginx, keep the connection and discard as many bytes as were announced.
+        self.answer(self.server.status)
+        self.take_body()
+        return False
+
+    def take_body(self):
+        body = b""
+        with suppress(OSError):
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.received.put(len(body))
+
+    def do_PUT(self):
+        self.take_body()
+        self.answer(200)
+
+    def do_GET(self):
+        self.close_connection = True
+        self.answer(self.server.status, missing=self.server.status == 200)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def server():
+    with ThreadingHTTPServer(("127.0.0.1", 0), Store) as running:
+        running.received, running.status = Queue(), 200
+        endpoint = f"http://127.0.0.1:{running.server_port}"
+        running.box = gm.S3Mailbox("tests", "p", endpoint_url=endpoint, region="us-east-1")
+        running.box._here().proved = True
+        threading.Thread(target=running.serve_forever, args=(0.01,), daemon=True).start()
+        yield running
+        running.shutdown()
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    """Counts the waits for "100 Continue", and lets them outlast a busy machine."""
+    monkeypatch.setattr("urllib3.util.wait_for_read", wait := Mock(return_value=True))
+    return wait
+
+
+@pytest.mark.parametrize(("status", "words"), [(503, "503"), (413, "413"), (303, "sign-in")])
+def test_a_refused_payload_is_not_sent_and_spoils_no_later_request(server, waits, status, words):
+    server.status = status
+    with pytest.raises(gm.errors.GradientMailError, match=words):
+        asyncio.run(server.box.put_if_absent("key", bytes(2**21)))
+    assert server.received.get(timeout=60) == 0
+    server.status = 200
+    assert asyncio.run(server.box.put_if_absent("key", bytes(2**21)))
+    assert server.received.get(timeout=60) == 2**21
+
+
+@pytest.mark.parametrize(("size", "count"), [(0, 0), (2**20 - 1, 0), (2**20, 1)])
+def test_only_a_large_body_waits_for_consent(server, waits, size, count):
+    assert asyncio.run(server.box.put_if_absent("key", bytes(size)))
+    assert (waits.call_count, server.received.get(timeout=60)) == (count, size)
+
+
+@pytest.mark.parametrize(("status", "hints"), [(200, True), (500, True), (503, False)])
+def test_a_read_that_breaks_off_points_to_damage(server, status, hints):
+    server.status = status
+    with pytest.raises(gm.MailboxUnavailable) as caught:
+        asyncio.run(server.box.get("key"))
+    assert ("docs/damaged-mailbox.md" in str(caught.value)) == hints
