@@ -1,5 +1,6 @@
 """Statistics that begin as integers, or as another buffer's tensor, are named if they change."""
 
+import numpy as np
 import pytest
 import torch
 from tests.session.models import QUICK
@@ -125,3 +126,37 @@ def test_of_a_reference_adapter_only_the_factor_that_begins_as_zero_is_compared(
     model.add_module(factor, torch.nn.ParameterDict(pair))
     found = gm.backend.TorchBackend().bind(model).fingerprints()
     assert (f"{factor}.ref" in found, f"{factor}.x" in found) == (is_zero, True)
+
+
+@pytest.mark.parametrize("framework", ["torch", "mlx", "numpy"])
+@pytest.mark.parametrize(("name", "warns"), [("running_mean", 1), ("codes", 1), ("mask", 0)])
+def test_an_untrained_tensor_that_the_first_batch_makes(framework, name, warns):
+    if framework == "mlx":
+        nn, mx = pytest.importorskip("mlx.nn"), pytest.importorskip("mlx.core")
+        model = nn.Linear(2, 2)
+    else:
+        model = torch.nn.Linear(2, 2) if framework == "torch" else {"w": np.ones(2, "f")}
+
+    def change():
+        if framework == "torch":
+            setattr(model, name, torch.nn.Parameter(torch.rand(2), requires_grad=False))
+        elif framework == "mlx":
+            setattr(model, name, mx.ones(2))
+            model.freeze(keys=name)
+        else:
+            model.update({name: np.arange(2), "epoch": 1})
+
+    assert named(model, change) == [name] * warns
+
+
+def test_of_new_mlx_modules_only_normalizers_are_named():
+    nn = pytest.importorskip("mlx.nn")
+    model = nn.Linear(2, 2)
+    model.base = nn.Linear(64, 2).freeze()
+
+    def change():
+        model.base = model.base.to_quantized()
+        model.judge = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm(2, affine=False)).freeze()
+        model.norm = nn.BatchNorm(2, affine=False)
+
+    assert named(model, change) == ["base.weight", "norm.running_mean", "norm.running_var"]

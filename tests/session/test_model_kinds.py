@@ -739,3 +739,17 @@ def test_a_tied_head_may_be_dropped_or_wrapped(change):
     model = tied_head()
     with session(gm.MemoryMailbox(), model):
         change(model)
+
+
+@pytest.mark.parametrize("other", ["trained", "frozen", "computed", "view"])
+def test_a_head_may_be_tied_in_another_way(other):
+    model = tied_head()
+    model["other"] = nn.Embedding(4, 4).requires_grad_(other != "frozen")
+    with session(gm.MemoryMailbox(), model) as joined:
+        del model.head.weight
+        model.head.weight = {
+            "computed": 2 * model.embed.weight,
+            "view": model.embed.weight.detach(),
+        }.get(other, model.other.weight)
+        train(joined, idle)
+    assert joined.rounds_seen >= 0

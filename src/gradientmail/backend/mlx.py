@@ -17,7 +17,9 @@ from typing import Any
 from gradientmail.backend.attributes import named_by, overwritten_by
 from gradientmail.backend.base import Array
 from gradientmail.backend.fingerprints import (
+    MOMENT,
     MOST_HELD,
+    TABLE,
     TRANSIENT,
     VALUES,
     coordinates,
@@ -97,6 +99,8 @@ class MlxParameters(GrowingParameters):
             )
         self.schema: Schema = tuple(self._specs[name] for name in sorted(self._specs))
         self._frozen = {_name(path) for path, _ in self._once(model.parameters())} - {*self._paths}
+        self._modules = {id(one): (one, set(_own_arrays(one))) for one in model.modules()}
+        """By ``id``, each module and the keys of its arrays at binding."""
         self._scalars = self._transient_scalars()
         self._results = {
             f"{prefix}.{key}".removeprefix(".")
@@ -117,6 +121,7 @@ class MlxParameters(GrowingParameters):
     def let_go(self) -> None:
         """Drop the model."""
         self._model = nn.Module()
+        self._modules.clear()
 
     def _once(self, tree: Any) -> Iterator[tuple[Path, Any]]:
         """The arrays of ``tree``. Those of a module with several places have only their first."""
@@ -147,7 +152,7 @@ class MlxParameters(GrowingParameters):
         return found
 
     def saved_locally(self) -> Mapping[str, bool]:
-        """The arrays that were frozen at binding. ``check`` reports those that get unfrozen.
+        """The arrays that were frozen at binding, and new ones. ``check`` reports unfrozen ones.
 
         A scalar without a fingerprint is left out until it is a float with a new value.
         """
@@ -158,7 +163,28 @@ class MlxParameters(GrowingParameters):
             and name not in self._results
             and repr(value) != repr(float(self._scalars.get(name, value)))
         }
+        changed |= set(self._late_statistics()) - self._reported
         return dict.fromkeys((self._frozen - self._scalars.keys()) | changed, False)
+
+    def _late_statistics(self) -> Iterator[str]:
+        """The arrays that modules have gained since binding, except tables, counters and results.
+
+        A new module with weights is skipped with all its parts, as in PyTorch.
+        """
+        skipped: tuple[str, ...] = ()
+        for name, module in sorted(self._model.named_modules(), key=lambda pair: pair[0]):
+            prefix, arrays = f"{name}.".removeprefix("."), _own_arrays(module)
+            if id(module) in self._modules:
+                keys = arrays.keys() - self._modules[id(module)][1]
+            else:
+                keys = set(filter(MOMENT.search, arrays))
+                if any(path[-1] == "weight" for path, _ in _arrays(module.parameters(), ())):
+                    skipped += (prefix,)
+            for key in () if prefix.startswith(skipped) else keys:
+                is_counter = not arrays[key].ndim and mx.issubdtype(arrays[key].dtype, mx.integer)
+                is_result = key in overwritten_by("__call__", type(module))
+                if not (is_counter or is_result or TABLE.search(key)):
+                    yield prefix + key
 
     def _transient_scalars(self) -> dict[str, Any]:
         """The values of the frozen real scalars that have no fingerprint."""
@@ -271,6 +297,11 @@ def _arrays(tree: Any, path: Path) -> Iterator[tuple[Path, Any]]:
     elif isinstance(tree, (dict, list)):
         for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
             yield from _arrays(value, (*path, key))
+
+
+def _own_arrays(module: nn.Module) -> dict[str, Any]:
+    """The arrays that are public attributes of the module itself."""
+    return {key: x for key, x in module.items() if isinstance(x, mx.array) and key[:1] != "_"}
 
 
 def _name(path: Path) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequenc
 from typing import Any, Literal
 
 from gradientmail.backend.base import Array
-from gradientmail.backend.fingerprints import fingerprints, sampled
+from gradientmail.backend.fingerprints import TABLE, fingerprints, sampled
 from gradientmail.backend.growing import GrowingParameters
 from gradientmail.backend.numpy.chunks import CHUNK, Values, np, quiet
 from gradientmail.schema import Schema, TensorSpec
@@ -57,15 +57,19 @@ class NumpyParameters(GrowingParameters):
     def fingerprints(self) -> Mapping[str, str]:
         """Fingerprints of the integer and boolean arrays, except 0-d ones, which are counters."""
         found: dict[str, str] = {}
-        for name, x in self._model.items():
-            if isinstance(x, np.ndarray) and x.dtype.kind in "iub" and x.ndim:
-                values = np.asarray(x).flat[sampled(x.size)].astype(np.int64).tolist()
-                found |= fingerprints(str(name), x.shape, values)
+        for name, x in self._integer_arrays().items():
+            values = np.asarray(x).flat[sampled(x.size)].astype(np.int64).tolist()
+            found |= fingerprints(name, x.shape, values)
         return found
 
     def saved_locally(self) -> Mapping[str, bool]:
-        """The entries other than floating-point arrays that the model had when it was bound."""
-        return dict.fromkeys(self._untrained, False)
+        """The untrained entries at binding, and later integer arrays that are no tables."""
+        later = (name for name in self._integer_arrays() if not TABLE.search(name))
+        return dict.fromkeys(self._untrained.union(later), False)
+
+    def _integer_arrays(self) -> dict[str, Array]:
+        arrays = {str(name): x for name, x in self._model.items() if isinstance(x, np.ndarray)}
+        return {name: x for name, x in arrays.items() if x.dtype.kind in "iub" and x.ndim}
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Copy the model's arrays into ``arrays``. The copy is complete when this returns."""

@@ -119,4 +119,5 @@ def _shared(*names: str) -> str:
         f"the tensors {first!r} and {second!r} share memory, so that each commit would write one "
         "over the other; tie parameters by making them one (decoder.weight = encoder.weight, "
         "without .data), which is exchanged once, or clone one of them"
+        + (". With PEFT, leave out ensure_weight_tying" if "lora_" in first else "")
     )

@@ -22,6 +22,7 @@ from types import SimpleNamespace
 from typing import Any, Literal
 
 from gradientmail.backend.torch.shards import is_sharded
+from gradientmail.runtime.signals import ignoring
 from gradientmail.schema import TensorSpec
 
 _DTYPES = {"torch.float32": "F32", "torch.float16": "F16", "torch.bfloat16": "BF16"}
@@ -380,10 +381,12 @@ class TrainedSet:
     def _check_ties(self) -> None:
         """Raise if a tied parameter has lost a place to a copy, which no commit would reach."""
         uses, present = self._uses(), {prefix: one for prefix, _, one in modules(self._model)}
+        known = {id(parameter): parameter for _, _, _, parameter, _ in self._places}
         for tied, before in self._ties:
             lost = [at for at in before if at not in uses[tied] and len(uses[tied]) < len(before)]
             for prefix, key in lost:
-                if getattr(present.get(prefix), key, None) is not None:
+                now = getattr(present.get(prefix), key, None)
+                if now is not None and id(now) not in known and not _follows(now, known[tied]):
                     raise ValueError(
                         f"the parameter {prefix + key!r} is no longer tied as it was when the "
                         f"session began, so commits would not reach it. {_BEFORE}"
@@ -415,6 +418,13 @@ class TrainedSet:
             for parameter in chain.from_iterable(map(dict.values, self._tables[0]))
             if parameter is not None and id(parameter) not in known
         ]
+
+
+def _follows(value: Any, parameter: Any) -> bool:
+    """Whether ``value`` is computed from trained parameters, or is a view of ``parameter``."""
+    with ignoring(AttributeError, RuntimeError):  # a quantized layer's ``weight`` is a method
+        return value.requires_grad or 0 != value.data_ptr() == parameter.data_ptr()
+    return False
 
 
 _BEFORE = (

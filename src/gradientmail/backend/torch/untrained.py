@@ -11,8 +11,10 @@ from typing import Any
 from gradientmail.backend.attributes import named_by, overwritten_by
 from gradientmail.backend.fingerprints import (
     INDICES,
+    MOMENT,
     MOST_HELD,
     SAMPLED,
+    TABLE,
     TRANSIENT,
     VALUES,
     coordinates,
@@ -35,10 +37,6 @@ type Test = Callable[[Tensor], bool]
 
 _STATISTIC = re.compile(r"running|moving|(^|_)ema(_|$)|^(weight\w*)?_[uv]$")
 """Matches the names of buffers that training changes: averages, and spectral norm's vectors."""
-_MOMENT = re.compile(r"running|moving|(^|_)(ema|var|count)(_|$)")
-"""Matches the names of a normalizer's statistics. ``mean`` and ``std`` are often constants."""
-_TABLE = re.compile(r"cache|mask|freq|rope|rotary|(^|_)(pos|position(al|s)?|pe|sin|cos)(_|$)")
-"""Matches the names of buffers that a forward pass fills with constants."""
 _RANDOM_FACTOR = re.compile(r"(^|\.)(lora_embedding_B|hada_(?!w2_b)\w+|lokr_(w1_b|[wt]2\w*))\.ref$")
 """Matches the parameters of TRL's reference adapter that are multiplied by one of zeros."""
 _SOURCE = re.compile(r"(\w+)_(orig|raw|bar|g|mu|loc)")
@@ -79,21 +77,36 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
     frozen = [place for place in places(model, "parameter") if not place.tensor.requires_grad]
     first = {place.name: _shape(place.tensor) for place in places(model, "buffer")}
     holders = list(_compared(model))  # a module keeps its name here if it is wrapped later
+    filled = {name for name, _, _ in _own_parameters(holders)}
 
     def saved() -> dict[str, bool]:
         found = {one.name: one.tensor.requires_grad for one in frozen if one.tensor is not None}
         found |= dict.fromkeys(_late_statistics(model, {id(one) for _, one in holders}), False)
+        found |= {
+            name: False
+            for name, key, tensor in _own_parameters(holders)
+            if name not in filled and not tensor.requires_grad and not TABLE.search(key)
+            if key not in ("weight", "bias") and not _SOURCE.fullmatch(key)
+        }
         return found | {
             prefix + key: False
             for prefix, module in holders
             for key, tensor in module._buffers.items()  # noqa: SLF001
             if tensor is not None and prefix + key not in averaged
             if is_scripted(module) or key not in module._non_persistent_buffers_set  # noqa: SLF001
-            if not _TABLE.search(key) or _shape(tensor) in _usual(module, first.get(prefix + key))
+            if not TABLE.search(key) or _shape(tensor) in _usual(module, first.get(prefix + key))
             if prefix + key not in unchanged or _fails(unchanged[prefix + key], tensor)
         }
 
     return saved
+
+
+def _own_parameters(holders: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, str, Tensor]]:
+    """The name, key and tensor of each parameter. PEFT's dicts of adapters are left out."""
+    for prefix, module in holders:
+        for key, tensor in module._parameters.items():  # noqa: SLF001
+            if tensor is not None and not isinstance(module, torch.nn.ParameterDict):
+                yield prefix + key, key, tensor
 
 
 def _watch_integers(model: object, exchanged: Sequence[Place]) -> Iterator[tuple[str, Test]]:
@@ -162,7 +175,7 @@ def _late_statistics(model: object, known: Container[int]) -> Iterator[str]:
         else:
             saved = module._buffers.keys() - module._non_persistent_buffers_set  # noqa: SLF001
             filled = (key for key in saved if module._buffers[key] is not None)  # noqa: SLF001
-            yield from (prefix + key for key in filled if _MOMENT.search(key))
+            yield from (prefix + key for key in filled if MOMENT.search(key))
 
 
 def _dense_parts(name: str, tensor: Tensor) -> dict[str, Tensor]:
