@@ -112,3 +112,11 @@ def test_closing_waits_some_seconds_without_a_warning(monkeypatch):
     with gm.Session(model(), gm.MemoryMailbox(), **options) as session:
         session.step(samples=1)
     assert gm.events.ClosingWaits not in heard
+
+
+@pytest.mark.parametrize(("rate", "shown"), [(0.412, "0.41"), (3.0, "3"), (1234.5, "1,234")])
+def test_a_slow_run_is_not_said_to_stand_still(rate, shown):
+    event = gm.events.TrainingProgress(
+        round=1, learners=1, loss=None, samples_per_second=rate, exchange_share=0.0
+    )
+    assert f", {shown} samples a second" in str(event)

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
+from gradientmail.events.base import shown_rate
 from gradientmail.mailbox.base import Mailbox, flat
 
 RACERS = 16
@@ -326,7 +327,7 @@ async def large_object(store: Examination, nbytes: int) -> str:
             raise Fault(f"a payload of {nbytes} bytes came back as {_shown(view)}")
     await store.delete([name])
     up, down = (nbytes / 1e6 / max(span, 1e-9) for span in (written - began, read - written))
-    return f"{nbytes / 2**20:g} MiB: {up:,.0f} MB/s up, {down:,.0f} MB/s down"
+    return f"{nbytes / 2**20:g} MiB: {shown_rate(up)} MB/s up, {shown_rate(down)} MB/s down"
 
 
 def _same(found: Sequence[str], expected: Sequence[str], when: str) -> None:

@@ -21,7 +21,7 @@ from gradientmail.commands.base import (
     table,
 )
 from gradientmail.errors import MailboxRefused, MailboxUnavailable, ProtocolError
-from gradientmail.events.base import counted
+from gradientmail.events.base import counted, shown_rate
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.operations.diagnosis import ALL_LEFT, problems, shown_seconds
 from gradientmail.operations.status import MOST_BEATS, LearnerStatus, Status, read_status
@@ -216,9 +216,9 @@ def _pace(status: Status, now: float) -> str:
         ago = f" ({shown_seconds(max(now - status.committed_at, 0.0))} ago)"
     parts = [f"round {status.round}{ago}"]
     if status.rounds_per_hour is not None:
-        parts.append(f"{status.rounds_per_hour:,.0f} rounds an hour")
+        parts.append(f"{shown_rate(status.rounds_per_hour)} rounds an hour")
     if status.tokens_per_second is not None:
-        parts.append(f"{status.tokens_per_second:,.0f} samples a second")
+        parts.append(f"{shown_rate(status.tokens_per_second)} samples a second")
     if status.samples is not None:
         parts.append(f"{status.samples:,} samples so far")
     if status.loss is not None:
@@ -248,7 +248,7 @@ def _row(one: LearnerStatus) -> tuple[str, ...]:
         one.state,
         f"{one.share:.0%}",
         number(one.steps_per_second, ".3g"),
-        number(one.tokens_per_second, ",.0f"),
+        "-" if one.tokens_per_second is None else shown_rate(one.tokens_per_second),
         loss,
         "-" if one.seen_seconds is None else f"{shown_seconds(one.seen_seconds)} ago",
     )

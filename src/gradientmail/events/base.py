@@ -84,6 +84,11 @@ def shown_bytes(count: int) -> str:
     return f"{count / 2 ** (10 * power):.1f} {' KMG'[power]}iB"
 
 
+def shown_rate(rate: float) -> str:
+    """``1,234`` or ``0.41``: a slow rate is not rounded to 0."""
+    return format(rate, ",.0f" if rate >= 10 else ".2g")
+
+
 def counted(count: int, noun: str) -> str:
     """``1 round``, ``2 rounds``."""
     return f"{count} {noun}{'' if count == 1 else 's'}"

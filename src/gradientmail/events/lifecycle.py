@@ -10,6 +10,7 @@ from gradientmail.events.base import (
     event_class,
     shown_bytes,
     shown_names,
+    shown_rate,
 )
 
 
@@ -245,7 +246,7 @@ class TrainingProgress(Event):
     def __str__(self) -> str:
         loss = "" if self.loss is None else f", loss {self.loss:.4g}"
         rate = self.samples_per_second
-        pace = "" if rate is None else f", {rate:,.0f} samples a second"
+        pace = "" if rate is None else f", {shown_rate(rate)} samples a second"
         learners = f"{self.learners} learner{'' if self.learners == 1 else 's'}"
         return (
             f"round {self.round}: {learners}{loss}{pace}, "
