@@ -142,7 +142,11 @@ class Session:
         except BaseException:
             self._end(clean=False, joined=False)
             raise
-        self._begin(buffers)
+        try:
+            self._begin(buffers)
+        except BaseException as error:  # such as Ctrl-C: the caller gets no session to close
+            self._drop(error)
+            raise
 
     def _together[T](self, call: "Call", work: Callable[[], T]) -> T:
         """Run ``work``. In a group, all ranks must call this, and the first one runs ``work``."""

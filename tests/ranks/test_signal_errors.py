@@ -10,6 +10,7 @@ from tests.ranks.test_leaving import joined
 
 import gradientmail as gm
 from gradientmail.ranks.link import Channel
+from gradientmail.ranks.part import Order
 
 
 class Work:
@@ -50,3 +51,26 @@ def is_interrupted(folder, kind):
 @pytest.mark.parametrize("kind", [RuntimeError, TimeoutError])
 def test_the_error_keeps_its_class(tmp_path, kind):
     assert on_ranks(2, is_interrupted, tmp_path, kind) == [gm.SessionClosed, kind]
+
+
+def is_interrupted_after_an_order(folder):
+    session, send = joined(folder), Channel.send
+
+    def interrupted(channel, message):
+        send(channel, message)
+        if isinstance(message, Order) and channel is session._rank.link.training:
+            raise ValueError("my limit")
+
+    Channel.send = interrupted
+    try:
+        with session:
+            for _ in range(100):
+                session.step(samples=1)
+    except (ValueError, gm.SessionClosed) as error:
+        return type(error), "my limit" in str(error)
+    return None
+
+
+def test_an_error_between_an_order_and_its_answers_ends_all_ranks(tmp_path):
+    ends = on_ranks(2, is_interrupted_after_an_order, tmp_path)
+    assert ends == [(ValueError, True), (gm.SessionClosed, True)]

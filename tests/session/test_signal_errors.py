@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import sys
 import threading
 from functools import partial
 
@@ -105,3 +106,38 @@ def test_a_signal_during_a_callback_on_the_training_thread(on_signal, error):
     on_signal(raising(error))
     with pytest.raises(error):
         session.close()
+
+
+@pytest.mark.parametrize("kind", [TimeoutError, RuntimeError])
+@pytest.mark.parametrize(
+    ("call", "inside"),
+    [
+        ("send", "step"),
+        ("send", "submit"),
+        ("start", "reported_if_overdue"),
+        ("start", "_make_host"),
+        ("warn_about_model", "_begin"),
+    ],
+)
+def test_a_signal_as_a_thread_is_started_or_woken(on_signal, tmp_path, kind, call, inside):
+    def timing(frame, event, function):
+        name = function.__name__ if event == "c_return" else frame.f_code.co_name
+        if event.endswith("return") and name == call:
+            while frame and frame.f_code.co_name != inside:
+                frame = frame.f_back
+            if frame:
+                sys.setprofile(None)
+                send()
+
+    def program():
+        sys.setprofile(timing)
+        with gm.Session({"w": np.ones(2, "f")}, tmp_path, algorithm=gm.DiLoCo(1)) as session:
+            session.step(samples=1)
+
+    on_signal(raising(kind("my limit")))
+    try:
+        with pytest.raises(kind, match="my limit"):
+            program()
+    finally:
+        sys.setprofile(None)
+    assert not list(tmp_path.glob("leases/*/*"))

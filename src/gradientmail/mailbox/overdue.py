@@ -2,13 +2,14 @@
 
 import threading
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from gradientmail.events.reporting import is_due
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, Operation, WrappedMailbox
 from gradientmail.runtime.clock import Clock
+from gradientmail.runtime.signals import ignoring
 
 TICK_SECONDS = 15.0
 """Waiting calls are checked at intervals of this many seconds."""
@@ -29,13 +30,13 @@ def reported_if_overdue(on_overdue: Callable[[float], object]) -> Generator[None
                 on_overdue(ticks * TICK_SECONDS)
 
     thread = threading.Thread(target=tick, name="gradientmail-opening", daemon=True)
-    with suppress(RuntimeError):  # the interpreter exits, and starts no more threads
-        thread.start()
     try:
+        with ignoring(RuntimeError):  # the interpreter exits, and starts no more threads
+            thread.start()
         yield
     finally:
         ended.set()
-        if thread.ident is not None:
+        if thread.is_alive():
             thread.join(1.0)
 
 

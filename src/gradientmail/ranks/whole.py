@@ -161,12 +161,17 @@ class WholeParameters(Parameters):
 
         Only the leader's call gets the keyword arguments ``own``.
         """
-        self._link.training.send(Order(method, arguments, self.take_unused()))
+        channel = self._link.training
         try:
-            result: Any = method(self._part, *arguments, **own)
-        except Exception as error:  # raised below, when the followers have answered
-            result = error
-        answers: list[Any] = [result, *self._link.training.answers("the other ranks to answer")]
+            channel.send(Order(method, arguments, self.take_unused()))
+            try:
+                result: Any = method(self._part, *arguments, **own)
+            except Exception as error:  # raised below, when the followers have answered
+                result = error
+            answers: list[Any] = [result, *channel.answers("the other ranks to answer")]
+        except Exception as error:  # such as a signal handler's: the ranks are out of step
+            self._link.fail(error)
+            raise
         for answer in answers:
             if isinstance(answer, Exception):
                 raise answer

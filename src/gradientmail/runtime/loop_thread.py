@@ -15,7 +15,7 @@ from typing import Any
 from gradientmail.runtime.buffers import is_inside_take
 from gradientmail.runtime.exiting import until_exit
 from gradientmail.runtime.lanes import Lanes
-from gradientmail.runtime.signals import ignoring
+from gradientmail.runtime.signals import ignoring, is_from_signal
 
 logger = logging.getLogger("gradientmail")
 
@@ -45,12 +45,20 @@ ENDING = (
 )
 
 
+class _Loop(asyncio.SelectorEventLoop):
+    def _write_to_self(self) -> None:
+        """Wake the loop. asyncio's own method would ignore a signal handler's ``TimeoutError``."""
+        if (bell := vars(self)["_csock"]) is not None:
+            with ignoring(OSError):  # the socket is full or closed
+                bell.send(b"\0")
+
+
 class LoopThread:
     """A running event loop on a daemon thread."""
 
     def __init__(self, name: str) -> None:
         """Start the thread. The loop accepts work as soon as this returns."""
-        self.loop = asyncio.new_event_loop()
+        self.loop = _Loop()
         self._blocking = Lanes(16, f"{name}-store", lasting=True)
         # One thread for tensors: their operations are short, so two threads would contend for the
         # GIL and be slower than one. A hash is one long call that releases the GIL.
@@ -64,7 +72,10 @@ class LoopThread:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         try:
             self._thread.start()
-        except RuntimeError as error:
+        except BaseException as error:
+            if is_from_signal(error) or not isinstance(error, RuntimeError):  # the thread may run
+                self.notify(self.loop.stop)
+                raise
             self.loop.close()
             if "interpreter shutdown" in str(error):
                 raise RuntimeError(ENDING) from None
@@ -100,8 +111,9 @@ class LoopThread:
         """Begin ``work`` on the loop; cancelling the future cancels it."""
         try:
             return asyncio.run_coroutine_threadsafe(work, self.loop)
-        except RuntimeError:  # the loop is closed
-            work.close()
+        except RuntimeError:
+            if self.loop.is_closed():  # otherwise a signal handler has raised it
+                work.close()
             raise
 
     def call[T](self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
@@ -158,7 +170,7 @@ class LoopThread:
 
     def notify(self, callback: Callable[[], object]) -> None:
         """Have the loop call ``callback`` soon. If the loop has ended, do nothing."""
-        with suppress(RuntimeError):  # the loop is closed
+        with ignoring(RuntimeError):  # the loop is closed
             self.loop.call_soon_threadsafe(callback)
 
     def stop(self, patience: float) -> None:
