@@ -214,3 +214,16 @@ def test_every_node_can_list_a_request_made_with_a_strict_umask(tmp_path):
     finally:
         os.umask(before)
     assert (tmp_path / "run" / layout.STOPS).stat().st_mode & 0o777 == 0o755
+
+
+def test_rounds_that_wait_for_a_dead_learner_do_not_put_the_stop_off():
+    async def run():
+        world = World(gm.DiLoCo(8, 2))
+        a, b = (world.node(name, change=drift(1), step_seconds=0.2) for name in "ab")
+        await asyncio.gather(a.join(), b.join())
+        await asyncio.gather(a.train(300), b.train(40))
+        exchange, newest = a.node.exchange, a.node.watch.next_round - 1
+        return newest, await stop(exchange, read_run(await exchange.manifest()))
+
+    newest, said = run_virtual(run, limit_seconds=6000)
+    assert said.startswith(f"the learners end after round {newest + 6}")

@@ -35,8 +35,9 @@ def add_to(subcommands: Subcommands) -> None:
         "--like",
         type=local_path,
         metavar="FOLDER",
-        help="the model that the run began with, as save_pretrained writes it: configuration, "
-        "tokenizer and tensors that are not trained are copied, so that from_pretrained loads OUT",
+        help="the model that the run began with, as save_pretrained writes it: its untrained "
+        "tensors and its other files, such as configuration and tokenizer, are copied, so that "
+        "from_pretrained loads OUT",
     )
     parser.set_defaults(run=run)
 
@@ -61,6 +62,8 @@ def run(arguments: argparse.Namespace) -> int:
             "--like MODEL_FOLDER copies" if arguments.like is None else f"{arguments.like} lacks"
         )
         print(f"from_pretrained also needs the configuration, which {source}")
+        if arguments.like is not None:
+            print(f"any other files of {arguments.like} are copied too: check before you share")
     for warning in found.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     return FINE

@@ -104,7 +104,8 @@ def _check_target(out: Path, folder: Path, like: Path | None) -> None:
     if out == folder and out.suffix in WEIGHTS:
         raise ValueError(f"export writes safetensors: name the file {out.stem}.safetensors")
     if like is not None and not like.is_dir():
-        raise NotADirectoryError(ENOTDIR, "not a folder: save_pretrained writes one", str(like))
+        advice = "save_pretrained writes one, or save the model as FOLDER/model.safetensors"
+        raise NotADirectoryError(ENOTDIR, f"not a folder: {advice}", str(like))
     for pattern in ("adapter_config.json", f"{DIFFUSERS}*.safetensors"):
         if (old := next(out.glob(pattern), None)) and not (like and any(like.glob(pattern))):
             way_out = "" if like else ", and pass this one as --like"

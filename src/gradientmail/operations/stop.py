@@ -114,7 +114,12 @@ def _is_near(run: Run, record: RoundRecord | None, request: Request) -> bool:
 
 def _notice(run: Run, record: RoundRecord | None) -> int:
     """The number of rounds that may be published before every learner has read the request."""
-    seconds = (record.estimates.quorum or 0) + (record.estimates.sync or 0) if record else 0
+    seconds = 0.0
+    if record is not None:
+        known = record.estimates
+        # While a learner is missing, a round is nearly all grace. Longer graces soon pass.
+        grace = min(record.grace_seconds, (known.step or 0) * run.schedule.gap(record.round))
+        seconds = max((known.quorum or 0) + (known.sync or 0), grace)
     quick = math.ceil(NOTICE_SECONDS / max(seconds, 0.05)) if seconds else 0
     return run.algorithm.in_flight + max(NOTICE, quick)
 

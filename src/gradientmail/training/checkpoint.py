@@ -289,7 +289,8 @@ class Checkpoint:
                 raise ValueError(
                     f"the state was saved at version {row['version']} of fragment {p}, and the "
                     f"mailbox has version {version.number}: the mailbox was rolled back, or is a "
-                    "different copy of the run. Train on without load_state_dict"
+                    "different copy of the run, or holds a new run from the same initial weights. "
+                    "Train on without load_state_dict"
                 )
             same = row["version"] == version.number
             if same and row["anchor"] != version.payload.ref.sha256:
