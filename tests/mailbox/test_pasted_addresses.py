@@ -208,6 +208,7 @@ def test_a_url_of_any_scheme_in_a_path_gets_a_warning(tmp_path, monkeypatch, cap
     [
         *((f"{host}:runs/x", True) for host in ("gpu.lab.edu", "10.0.0.5", "[::1]")),
         *((path, True) for path in ("10.0.0.6:~/runs", "[::2]:9000/b/r", "s3%3A%2F%2Fb%2Fr")),
+        *((path, True) for path in ("gpu7:./runs", "minio.lab.edu/b", "10.0.0.7/b", "s3%3a//b/r")),
         *((path, False) for path in ("llama3.1:latest/x", "2026.01.02T10:30/x")),
     ],
 )
@@ -224,3 +225,11 @@ def test_a_prefix_that_the_locale_has_misread_gets_a_warning(encoding, monkeypat
     assert not caplog.text
     open_mailbox("s3://b/müller".encode().decode(encoding))
     assert ("m%C3%BCller" in caplog.text) == (encoding != "utf-8")
+
+
+def test_a_prefix_that_only_the_c_library_could_decode_gets_a_warning(monkeypatch, caplog):
+    monkeypatch.setattr("sys.getfilesystemencoding", lambda: "gbk")
+    open_mailbox("s3://b/实验一")
+    assert not caplog.text
+    open_mailbox("s3://b/瀹為獙涓€")
+    assert "may have misread" in caplog.text

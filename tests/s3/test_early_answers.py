@@ -5,18 +5,19 @@ import threading
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from queue import Queue
-from unittest.mock import Mock
+from unittest.mock import patch
 
 import pytest
 
 import gradientmail as gm
+from gradientmail.mailbox.s3 import connections
 
 
 class Store(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def answer(self, status, body=b"", missing=0):
-        self.send_response(status)
+        self.send_response(status, "")  # a gateway to HTTP/2 gives no reason
         self.send_header("Content-Length", str(len(body) + missing))
         self.send_header("Location", "http://127.0.0.1/sign-in")
         self.send_header("x-amz-request-id", "1")
@@ -64,8 +65,10 @@ def server():
 @pytest.fixture
 def waits(monkeypatch):
     """Counts the waits for "100 Continue", and lets them outlast a busy machine."""
-    monkeypatch.setattr("urllib3.util.wait_for_read", wait := Mock(return_value=True))
-    return wait
+    monkeypatch.setattr(connections, "CONTINUE_SECONDS", 60)
+    kind = connections.EarlyAnswers
+    with patch.object(kind, "_refusal", autospec=True, side_effect=kind._refusal) as wait:
+        yield wait
 
 
 @pytest.mark.parametrize(("status", "words"), [(503, "503"), (413, "413"), (303, "sign-in")])
@@ -91,3 +94,22 @@ def test_a_read_that_breaks_off_points_to_damage(server, status, hints):
     with pytest.raises(gm.MailboxUnavailable) as caught:
         asyncio.run(server.box.get("key"))
     assert ("docs/damaged-mailbox.md" in str(caught.value)) == hints
+
+
+def test_a_connection_waits_only_once_in_vain(server, waits, monkeypatch):
+    monkeypatch.setattr(connections, "CONTINUE_SECONDS", 0.01)
+    monkeypatch.setattr(Store, "handle_expect_100", lambda _: True)
+    for _ in range(3):
+        assert server.box._here().requests.put("key", bytes(2**20))
+    assert waits.call_count == 1
+
+
+@pytest.mark.parametrize("start", [b"", b"HTTP/1.1 100 Continue\r\n", b"SSH-2.0\r\n"])
+def test_an_answer_that_breaks_off_is_an_outage(server, waits, monkeypatch, start):
+    def cut(store):
+        store.wfile.write(start)
+        store.close_connection = True
+
+    monkeypatch.setattr(Store, "handle_expect_100", cut)
+    with pytest.raises(gm.MailboxUnavailable):
+        asyncio.run(server.box.put_if_absent("key", bytes(2**20)))

@@ -143,3 +143,23 @@ def test_a_certificate_outside_its_dates(said):
     error = translate(SSLError(endpoint_url="https://x", error=cause), "getting", answered=False)
     assert isinstance(error, MailboxRefused)
     assert str(error).endswith("renew it, or set this machine's clock")
+
+
+def test_a_gateway_may_ignore_expect(server):
+    class Ignoring(Refusing):
+        def handle_expect_100(self):
+            return True
+
+        def do_PUT(self):
+            sizes.append(len(self.rfile.read(int(self.headers["Content-Length"]))))
+            self.send_response(200)
+            self.send_header("Connection", "close")
+            self.end_headers()
+
+    server.RequestHandlerClass, sizes = Ignoring, []
+    server.socket.context.minimum_version = ssl.TLSVersion.TLSv1_3  # which sends tickets unasked
+    endpoint = f"https://127.0.0.1:{server.server_port}"
+    box = S3Mailbox("tests", "p", endpoint_url=endpoint, region="us-east-1")
+    box._here().proved = True
+    assert asyncio.run(box.put_if_absent("key", bytes(2**21)))
+    assert sizes == [2**21]

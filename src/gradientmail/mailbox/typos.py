@@ -4,7 +4,6 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from functools import cache
 from unicodedata import is_normalized
 from urllib.parse import quote
@@ -26,8 +25,8 @@ PASTED = rf"{INVISIBLE}|[\"'`\u2019\u201d\\*]$| --[a-z]+|/manifest\.json$"
 """Matches text that gets copied along with an address, such as quotes and invisible characters."""
 REMOTE = (
     r"(:?[A-Za-z][\w-]+|([\w-]+\.)+[A-Za-z]{2,}|\d+(\.\d+){3}|\[[\da-fA-F:]+\])"
-    r":(?=[A-Za-z~]|\d{4,5}/)|\w+%3[Aa]%2[Ff]"
-    r"|((s3|oss|storage)[\w-]*(\.[\w-]+)+\.[a-z]{2,}|[\w.-]+\.com)(?=/)"
+    r":(?=[A-Za-z~]|\.\D|\d{4,5}/)|\w+%3[Aa](%2[Ff]|/)|\d{1,3}(\.\d{1,3}){3}(?=/)"
+    r"|((s3|oss|storage|minio)[\w-]*(\.[\w-]+)+\.[a-z]{2,}|[\w.-]+\.com)(?=/)"
 )
 """Matches the start of a relative path that looks like a remote of rclone or scp, or a host."""
 REMOTE_ADVICE = (
@@ -64,12 +63,22 @@ def typos_in_bucket(prefix: str, region: str | None, endpoint: str | None) -> It
     if not is_normalized("NFC", prefix):  # an umlaut can be one code point or two
         advice = "use the Unicode form NFC on every node: another spelling is another run"
         yield _literal(prefix, advice)
-    with suppress(UnicodeError):  # Python decodes arguments and variables by the locale
-        if (meant := prefix.encode(sys.getfilesystemencoding()).decode()) != prefix:
-            detail = f"this locale may have misread the prefix as {prefix!a}, which is another run"
-            yield Caution("address", detail, f"set PYTHONUTF8=1, or write {quote(meant)} in a URL")
+    if encoded := _if_misread(prefix):
+        detail = f"this locale may have misread the prefix as {prefix!a}, which is another run"
+        yield Caution("address", detail, f"set PYTHONUTF8=1, or write {encoded} in a URL")
     for part in re.findall(r"\b(?:REGION|ACCOUNT)\b", f"{region} {endpoint}"):
         yield Caution("address", f"{part} is a placeholder", f"replace it with your {part.lower()}")
+
+
+def _if_misread(prefix: str) -> str:
+    """If ``prefix`` may be UTF-8 that was decoded by another locale, what to write; else empty."""
+    try:
+        meant = prefix.encode(sys.getfilesystemencoding()).decode()
+    except UnicodeDecodeError:
+        return ""
+    except UnicodeEncodeError:  # the C library decodes arguments, and maps stray bytes to these
+        return "it percent-encoded" if re.search(r"[\x80-\x9f\u20ac\ue000-\uf8ff]", prefix) else ""
+    return "" if meant == prefix else quote(meant)
 
 
 def warn_of(typos: Iterable[Caution]) -> None:

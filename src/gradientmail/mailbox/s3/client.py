@@ -20,12 +20,6 @@ CONNECT_SECONDS = 15.0
 """Seconds allowed for connecting, and for sending each chunk over a new connection."""
 READ_SECONDS = 30.0
 """Seconds to wait for the next bytes of an answer before dropping the connection."""
-CONTINUE_BYTES = 2**20
-"""A body of at least this many bytes waits for "100 Continue", so that a refused one is not sent.
-
-The wait costs a round trip, or a second if the store never agrees. Smaller bodies carry ``Expect``
-too: without it, MinIO closes the connection after a 412 and does not announce that.
-"""
 
 type Addressing = Literal["auto", "path", "virtual"]
 type Checksums = Literal["when_supported", "when_required"]
@@ -238,40 +232,13 @@ def _register_hooks(events: Any, checksums: Checksums) -> None:
 @cache
 def _pools() -> dict[str, type[Any]]:
     """By scheme, a pool of connections that cope with an answer before the end of the body."""
-    from ssl import SSLEOFError, SSLZeroReturnError
-
     from botocore.awsrequest import AWSHTTPConnectionPool, AWSHTTPSConnectionPool
 
+    from gradientmail.mailbox.s3.connections import EarlyAnswers
+
     def adapted(pool: Any) -> type[Any]:
-        class Connection(pool.ConnectionCls):
-            sock: Any
-
-            def request(
-                self, method: str, url: str, body: Any = None, headers: Any = None, **more: Any
-            ) -> Any:
-                """Send a request. botocore waits only if the value of ``Expect`` is bytes."""
-                headers = dict(headers or {})
-                if "Expect" in headers and int(headers.get("Content-Length", 0)) >= CONTINUE_BYTES:
-                    headers["Expect"] = b"100-continue"
-                try:
-                    return super().request(method, url, body, headers, **more)
-                except (SSLEOFError, SSLZeroReturnError) as error:
-                    # MinIO closes the connection as soon as it has refused an upload. urllib3
-                    # reads such an answer only after this error.
-                    raise BrokenPipeError from error
-
-            def getresponse(self) -> Any:
-                """Read the answer. If the body was not sent, use the connection no more.
-
-                A server such as nginx would take the next request for that body.
-                """
-                response = super().getresponse()
-                if getattr(self, "_response_received", False) and self.sock is not None:
-                    self.sock.close()  # takes effect once the answer has been read
-                    self.sock = None
-                return response
-
-        return type(pool.__name__, (pool,), {"ConnectionCls": Connection})
+        connection = type("Connection", (EarlyAnswers, pool.ConnectionCls), {})
+        return type(pool.__name__, (pool,), {"ConnectionCls": connection})
 
     return {"http": adapted(AWSHTTPConnectionPool), "https": adapted(AWSHTTPSConnectionPool)}
 
