@@ -689,3 +689,26 @@ def test_an_outage_during_a_commit_does_not_become_the_grace_of_later_rounds() -
         await asyncio.gather(busy.kill(), idle.kill())
 
     run_virtual(main, limit_seconds=4000)
+
+
+@pytest.mark.parametrize("names", ["ab", "cd"])
+@pytest.mark.parametrize("overlap_steps", [0, None])
+def test_the_first_rounds_after_a_restart_wait_like_those_of_a_new_run(names, overlap_steps):
+    async def life(node, delay):
+        await asyncio.sleep(delay)
+        await node.train(300)
+        await node.close()
+
+    async def job(world, ids):
+        nodes = [world.node(name, poll=1, step_seconds=0.05) for name in ids]
+        for node in nodes:
+            await node.join()
+        first = nodes[0].node.watch.next_round
+        await asyncio.gather(*map(life, nodes, (0, 0.5)))
+        return [one.learners for one in happened(nodes[0], RoundSeen) if one.round >= first][:4]
+
+    async def main():
+        world = World(DiLoCo(12, 2, overlap_steps=overlap_steps))
+        return await job(world, "ab"), await job(world, names)
+
+    assert run_virtual(main, limit_seconds=2000) == ([("a", "b")] * 4, [tuple(names)] * 4)

@@ -62,6 +62,8 @@ class Syncer:
         """The backend of ``node`` does the merging."""
         self._node, self._watch = node, node.watch
         self._quorum_size = node.run.algorithm.quorum_size
+        self._first_round = node.watch.next_round
+        """The round that was open when this node joined."""
         self._failures = Failures(node.announce)
         self._committer = Committer(node)
         self._stopping = Flag()
@@ -224,11 +226,15 @@ class Syncer:
         return known is not None and known == await self._node.exchange.readable_round(number - 1)
 
     def _is_beginning(self, number: int) -> bool:
-        """Whether the run has too few timing estimates to compute the regular grace."""
+        """Whether the run has just started or restarted, so that its timing is not known yet."""
         known = self._watch.estimates
-        # Round 0's quorum time includes the nodes' startup. So the estimates are not used until
-        # round 0 is no longer among the last ``RECENT`` rounds.
-        return number <= RECENT or None in (known.step, known.quorum, known.sync)
+        # The first round's quorum time includes the nodes' startup. So the estimates are not used
+        # until that round is no longer among the last ``RECENT`` rounds.
+        return number - self._first_round <= RECENT or None in (
+            known.step,
+            known.quorum,
+            known.sync,
+        )
 
     def _grace(self, collector: Collector) -> float:
         number, poll_interval = collector.number, self._watch.poll_interval
@@ -242,7 +248,7 @@ class Syncer:
         # An outage may have lengthened that.
         download = min(max(self._syncs, default=0.0), self._watch.transfer_seconds)
         if self._is_beginning(number):
-            return longest(collector.step_seconds()) + download
+            return longest(collector.step_seconds() or estimates.step) + download
         known = map(self._watch.progress.history.get, range(number - RECENT, number))
         quorums = [record.quorum_seconds for record in known if record is not None]
         estimates = replace(
