@@ -129,7 +129,10 @@ def test_of_a_reference_adapter_only_the_factor_that_begins_as_zero_is_compared(
 
 
 @pytest.mark.parametrize("framework", ["torch", "mlx", "numpy"])
-@pytest.mark.parametrize(("name", "warns"), [("running_mean", 1), ("codes", 1), ("mask", 0)])
+@pytest.mark.parametrize(
+    ("name", "warns"),
+    [("running_mean", 1), ("codes", 1), ("property_mean", 1), ("input_loc", 1), ("mask", 0)],
+)
 def test_an_untrained_tensor_that_the_first_batch_makes(framework, name, warns):
     if framework == "mlx":
         nn, mx = pytest.importorskip("mlx.nn"), pytest.importorskip("mlx.core")
@@ -157,6 +160,25 @@ def test_of_new_mlx_modules_only_normalizers_are_named():
     def change():
         model.base = model.base.to_quantized()
         model.judge = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm(2, affine=False)).freeze()
+        model._private = nn.BatchNorm(2, affine=False)
         model.norm = nn.BatchNorm(2, affine=False)
 
     assert named(model, change) == ["base.weight", "norm.running_mean", "norm.running_var"]
+
+
+@pytest.mark.parametrize("is_adapter", [False, True])
+def test_a_new_frozen_entry_of_a_dict(is_adapter):
+    model = torch.nn.Linear(2, 2)
+    model.stats = torch.nn.ParameterDict()
+    if is_adapter:
+        model.merged_adapters = []
+    late = {"mean": torch.nn.Parameter(torch.ones(2), requires_grad=False)}
+    assert named(model, lambda: model.stats.update(late)) == ["stats.mean"] * (not is_adapter)
+
+
+def test_a_new_frozen_entry_of_a_dict_in_mlx():
+    nn, mx = pytest.importorskip("mlx.nn"), pytest.importorskip("mlx.core")
+    model = nn.Linear(2, 2)
+    model.stats = {}
+    model.freeze(keys="stats")
+    assert named(model, lambda: model.stats.update(mean=mx.ones(2))) == ["stats.mean"]

@@ -1,5 +1,7 @@
 """A commit cannot reach an adapter that is merged into the frozen weights."""
 
+from contextlib import nullcontext
+
 import pytest
 from torch import nn
 
@@ -57,3 +59,16 @@ def test_a_removed_parametrization_is_noticed_whatever_the_tensor_is_called(case
     with pytest.raises(ValueError, match=r"parametrization of '1\.parametrizations\.weight"):
         session.close()
     assert model[1].weight.tolist() == finished
+
+
+@pytest.mark.parametrize("is_trained", [True, False])
+def test_an_unloaded_adapter_whose_vector_stays_on_the_tuner(is_trained):
+    shared = nn.Linear(2, 2).requires_grad_(is_trained)
+    layer = nn.ModuleDict({"base_layer": nn.Linear(2, 2), "vector": shared})
+    layer.merged_adapters = []
+    model = nn.ModuleDict({"vector": shared, "layer": layer})
+    session = gm.Session(model, gm.MemoryMailbox())
+    model["layer"] = layer.base_layer
+    raises = pytest.raises(ValueError, match="the adapter of 'layer' was merged or removed")
+    with raises if is_trained else nullcontext():
+        session.close()

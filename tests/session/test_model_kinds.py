@@ -753,3 +753,18 @@ def test_a_head_may_be_tied_in_another_way(other):
         }.get(other, model.other.weight)
         train(joined, idle)
     assert joined.rounds_seen >= 0
+
+
+def test_a_model_whose_unknown_attributes_raise_a_key_error():
+    class Configured(nn.Linear):
+        def __getattr__(self, name):
+            try:
+                return super().__getattr__(name)
+            except AttributeError:
+                raise KeyError(name) from None
+
+    model, box = nn.Linear(2, 2), gm.MemoryMailbox()
+    model.__class__ = Configured
+    with session(box, model) as joined:
+        train(joined, idle)
+    assert gm.align(model, box) == joined.rounds_seen

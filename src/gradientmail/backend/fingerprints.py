@@ -54,7 +54,9 @@ TRANSIENT = re.compile(
 """Matches the names of unregistered attributes that probably hold caches, counters or results."""
 MOMENT = re.compile(r"running|moving|(^|_)(ema|var|count)(_|$)")
 """Matches the names of a normalizer's statistics. ``mean`` and ``std`` are often constants."""
-TABLE = re.compile(r"cache|mask|freq|rope|rotary|(^|_)(pos|position(al|s)?|pe|sin|cos)(_|$)")
+TABLE = re.compile(
+    r"cache|mask|freq|(?<![a-z])m?rope|rotary|(^|_)(pos|position(al|s)?|pe|sin|cos)(_|$)"
+)
 """Matches the names of tensors that a forward pass fills with constants."""
 ROUNDING = 0.05
 """Repeated rounding changes a 16-bit tensor's magnitudes by less than this share of their sum."""

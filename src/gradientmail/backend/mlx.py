@@ -99,7 +99,7 @@ class MlxParameters(GrowingParameters):
             )
         self.schema: Schema = tuple(self._specs[name] for name in sorted(self._specs))
         self._frozen = {_name(path) for path, _ in self._once(model.parameters())} - {*self._paths}
-        self._modules = {id(one): (one, set(_own_arrays(one))) for one in model.modules()}
+        self._modules = {id(one): (one, set(_own_arrays(one))) for one in nn.Module.modules(model)}
         """By ``id``, each module and the keys of its arrays at binding."""
         self._scalars = self._transient_scalars()
         self._results = {
@@ -139,7 +139,7 @@ class MlxParameters(GrowingParameters):
     def fingerprints(self) -> Mapping[str, str]:
         """Fingerprints of frozen and private arrays, except statistics, caches and counters."""
         named = {_name(path): x for path, x in self._once(self._model.parameters())}
-        read = named_by("__call__", self._model.modules())
+        read = named_by("__call__", nn.Module.modules(self._model))
         named |= _unregistered(self._model, (), set(map(id, named.values())), read)
         known = self._paths.keys() | set(self.local_buffers)
         found: dict[str, str] = {}
@@ -180,9 +180,9 @@ class MlxParameters(GrowingParameters):
                 keys = set(filter(MOMENT.search, arrays))
                 if any(path[-1] == "weight" for path, _ in _arrays(module.parameters(), ())):
                     skipped += (prefix,)
-            for key in () if prefix.startswith(skipped) else keys:
+            for key in () if prefix.startswith(skipped) or "._" in f".{prefix}" else keys:
                 is_counter = not arrays[key].ndim and mx.issubdtype(arrays[key].dtype, mx.integer)
-                is_result = key in overwritten_by("__call__", type(module))
+                is_result = key.partition(".")[0] in overwritten_by("__call__", type(module))
                 if not (is_counter or is_result or TABLE.search(key)):
                     yield prefix + key
 
@@ -300,8 +300,16 @@ def _arrays(tree: Any, path: Path) -> Iterator[tuple[Path, Any]]:
 
 
 def _own_arrays(module: nn.Module) -> dict[str, Any]:
-    """The arrays that are public attributes of the module itself."""
-    return {key: x for key, x in module.items() if isinstance(x, mx.array) and key[:1] != "_"}
+    """The module's public arrays by name, also in dicts and lists, but not in other modules."""
+    found, pending = dict[str, Any](), [pair for pair in module.items() if pair[0][:1] != "_"]
+    while pending:
+        name, value = pending.pop()
+        if isinstance(value, mx.array):
+            found[name] = value
+        elif isinstance(value, (dict, list)) and not isinstance(value, nn.Module):
+            items = value.items() if isinstance(value, dict) else enumerate(value)
+            pending += [(f"{name}.{key}", item) for key, item in items]
+    return found
 
 
 def _name(path: Path) -> str:

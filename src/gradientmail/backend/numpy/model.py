@@ -119,8 +119,13 @@ class NumpyParameters(GrowingParameters):
         if isinstance(value, np.generic) and isinstance(self._model, MutableMapping):
             # Arithmetic turns a 0-d array into a scalar, which cannot be written in place.
             self._model[name] = value = np.array(value)
+        if value is None:
+            raise ValueError(
+                f"the array {name!r} was {spec} when the session began and is gone; remove it only "
+                "after the session"
+            )
         if not isinstance(value, np.ndarray):
-            now = "gone" if value is None else f"a {type(value).__qualname__}"
+            now = f"a {type(value).__qualname__}"
         else:
             dtype = _DTYPES.get(value.dtype.name)
             if dtype == spec.dtype and value.shape == spec.shape:

@@ -259,7 +259,11 @@ def unset_flags(model: Any) -> tuple[str, ...]:
     Layers such as ActNorm set this flag once they have initialized themselves from a first batch.
     """
     # Skip the flag of ema_pytorch's EMA. While it is unset, the EMA just copies the model.
-    emas = {f"{prefix}initted" for prefix, _, one in modules(model) if hasattr(one, "ema_model")}
+    emas = {
+        f"{prefix}initted"
+        for prefix, _, one in modules(model)
+        if "ema_model" in vars(one) or "ema_model" in one._modules  # noqa: SLF001
+    }
     return tuple(
         place.name
         for place in places(model, "buffer")
@@ -298,6 +302,11 @@ class TrainedSet:
             if key.startswith("original") and parameter.requires_grad
         }
         """Maps the name of each trainable ``original`` tensor to its parametrization."""
+        self._adapters = {
+            prefix.removesuffix("."): one
+            for prefix, _, one in modules(model)
+            if _trains_adapter(one)
+        }
         self._ties = [uses for uses in self._uses().items() if len(uses[1]) > 1]
         self._is_training = True
         self._note_tables()
@@ -366,6 +375,12 @@ class TrainedSet:
                     f"the parametrization of {name!r} was removed since the session began, so a "
                     f"commit no longer fits the tensor. {_BEFORE}"
                 )
+        for name, layer in self._adapters.items():  # a shared vector outlives its layers
+            if id(layer) not in present:
+                raise ValueError(
+                    f"the adapter of {name!r} was merged or removed since the session began, so "
+                    "commits would not reach that layer. Merge it after the session"
+                )
         self._check_ties()
         self._check_buffers()
         self._note_tables()
@@ -418,6 +433,16 @@ class TrainedSet:
             for parameter in chain.from_iterable(map(dict.values, self._tables[0]))
             if parameter is not None and id(parameter) not in known
         ]
+
+
+def is_adapted(module: Any) -> bool:
+    """Whether the module is a layer of PEFT, which holds adapters beside its base layer."""
+    return "merged_adapters" in vars(module)
+
+
+def _trains_adapter(module: Any) -> bool:
+    named = module.named_parameters() if is_adapted(module) else ()
+    return any(one.requires_grad and not name.startswith("base_layer.") for name, one in named)
 
 
 def _follows(value: Any, parameter: Any) -> bool:

@@ -23,7 +23,7 @@ from gradientmail.backend.fingerprints import (
     sampled,
 )
 from gradientmail.backend.torch.chunks import Tensor, torch
-from gradientmail.backend.torch.names import Place, is_scripted, modules, places
+from gradientmail.backend.torch.names import Place, is_adapted, is_scripted, modules, places
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of
 from gradientmail.runtime.signals import ignoring
 
@@ -86,7 +86,7 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
             name: False
             for name, key, tensor in _own_parameters(holders)
             if name not in filled and not tensor.requires_grad and not TABLE.search(key)
-            if key not in ("weight", "bias") and not _SOURCE.fullmatch(key)
+            if key not in ("weight", "bias") and name.removesuffix("_orig") not in filled
         }
         return found | {
             prefix + key: False
@@ -101,11 +101,12 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
     return saved
 
 
-def _own_parameters(holders: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, str, Tensor]]:
+def _own_parameters(holders: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, str, Tensor]]:
     """The name, key and tensor of each parameter. PEFT's dicts of adapters are left out."""
+    adapters = {id(child) for _, one in holders if is_adapted(one) for child in one.children()}
     for prefix, module in holders:
         for key, tensor in module._parameters.items():  # noqa: SLF001
-            if tensor is not None and not isinstance(module, torch.nn.ParameterDict):
+            if tensor is not None and id(module) not in adapters:
                 yield prefix + key, key, tensor
 
 
