@@ -26,6 +26,7 @@ import gradientmail as gm
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox import FilesystemMailbox
 from gradientmail.mailbox.filesystem import listing, placing, staging, store
+from gradientmail.mailbox.filesystem.os_errors import translate
 from gradientmail.mailbox.filesystem.synchronized import synchronized_by
 from gradientmail.runtime.buffers import BufferPool
 from gradientmail.testing.mailbox_contract import MailboxContract
@@ -743,3 +744,8 @@ def test_a_bad_sector_points_to_damage(code, hints, tmp_path, monkeypatch):
     with pytest.raises(MailboxUnavailable) as caught:
         run(FilesystemMailbox(tmp_path).get("a"))
     assert ("docs/damaged-mailbox.md" in str(caught.value)) == hints
+
+
+def test_the_advice_on_permissions_covers_an_acl():
+    error = translate(PermissionError(errno.EACCES, "denied"), "putting", "run/a")
+    assert "setfacl -R -m g::rwX,d:g::rwx RUN/" in str(error)

@@ -8,9 +8,10 @@ from queue import Queue
 from unittest.mock import patch
 
 import pytest
+from botocore.awsrequest import AWSHTTPConnectionPool
 
 import gradientmail as gm
-from gradientmail.mailbox.s3 import connections
+from gradientmail.mailbox.s3 import client, connections
 
 
 class Store(BaseHTTPRequestHandler):
@@ -113,3 +114,42 @@ def test_an_answer_that_breaks_off_is_an_outage(server, waits, monkeypatch, star
     monkeypatch.setattr(Store, "handle_expect_100", cut)
     with pytest.raises(gm.MailboxUnavailable):
         asyncio.run(server.box.put_if_absent("key", bytes(2**20)))
+
+
+def test_the_connections_of_another_urllib3_are_left_alone(monkeypatch):
+    monkeypatch.setattr(AWSHTTPConnectionPool, "ConnectionCls", type("Future", (), {}))
+    assert client._pools.__wrapped__()["http"] is AWSHTTPConnectionPool
+
+
+@pytest.mark.parametrize("status", [102, 103])
+def test_an_interim_answer_is_no_success(server, monkeypatch, status):
+    def put(store):
+        store.take_body()
+        store.answer(status)
+        store.answer(413)
+
+    monkeypatch.setattr(Store, "do_PUT", put)
+    with pytest.raises(gm.MailboxRefused, match="413"):
+        server.box._here().requests.put("key", b"x")
+
+
+@pytest.mark.parametrize("refusals", [1, 2])
+def test_a_refusal_that_ends_an_upload_is_kept(server, monkeypatch, refusals):
+    def post(store):
+        store.take_body()
+        status, code = answers.pop() if answers else (404, "NoSuchUpload")
+        store.answer(status, f"<Error><Code>{code}</Code><Message>quota</Message></Error>".encode())
+
+    answers, server.status = [(403, "AccessDenied")] * refusals, 404
+    monkeypatch.setattr(Store, "do_POST", post, raising=False)
+    requests = server.box._here().requests
+    monkeypatch.setattr(requests, "exists", lambda _: False)
+    with pytest.raises(gm.MailboxRefused, match=r"AccessDenied.*quota"):
+        requests.complete("key", "upload", [], threading.Event(), condition=False)
+
+
+def test_parts_that_wait_in_a_proxy_name_the_way_out(server, monkeypatch):
+    monkeypatch.setattr(client, "READ_SECONDS", 0.05)
+    monkeypatch.setattr(Store, "do_PUT", Store.take_body)
+    with pytest.raises(gm.MailboxUnavailable, match="max_concurrency"):
+        server.box._here().requests.put_part("key", "id", 1, memoryview(b"x"), threading.Event())

@@ -58,6 +58,8 @@ SPARE_BYTES = 2**14
 
 SHARE_RUN = "chgrp -R GROUP RUN/; chmod -R g+rwX RUN/; find RUN/ -type d -exec chmod g+s {} +"
 """The shell commands that give a group access to an existing run. The slashes follow a link."""
+SHARE_ACL = "if ls -l shows a +, also run: setfacl -R -m g::rwX,d:g::rwx RUN/"
+"""With an ACL, ``chmod`` changes only the mask, and the group keeps its rights."""
 
 ADVICE = {
     errno.ENOSPC: "the file system is full: free space there, or move the run. If it has space, it "
@@ -67,7 +69,7 @@ ADVICE = {
     errno.EROFS: "the file system is read-only: mount it for writing",
     errno.EACCES: "this user may not do that: check the folder's owner and permissions. For "
     "several users, the run's files need their common group, and its folders mode 2770: "
-    f"{SHARE_RUN}",
+    f"{SHARE_RUN} ({SHARE_ACL})",
     errno.EPERM: "the file system does not allow it: check the folder's owner and attributes",
     errno.EMFILE: "this process has too many files open: raise the limit (ulimit -n)",
     errno.ENFILE: "this machine has too many files open",

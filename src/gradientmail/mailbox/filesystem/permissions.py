@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import RESERVED, Caution
-from gradientmail.mailbox.filesystem.os_errors import FORBIDDEN_BY_WINDOWS, SHARE_RUN
+from gradientmail.mailbox.filesystem.os_errors import FORBIDDEN_BY_WINDOWS, SHARE_ACL, SHARE_RUN
 
 WRITTEN = ("rounds", "blobs")
 """Nodes write into these folders of a run. They are checked without being listed, since ``rounds``
@@ -244,7 +244,7 @@ def permission_cautions(root: str) -> Sequence[Caution]:
     """A caution if this user lacks access to a part of the run in ``root``. Writes nothing."""
     advice = (
         "give the whole run to this user (chown -R USER RUN/), or share it with a group "
-        f"({SHARE_RUN})"
+        f"({SHARE_RUN}); {SHARE_ACL}"
     )
     patterns = (os.path.join(root, name) for name in PATTERNS)
     for paths, mode, verb, blocks_run in (

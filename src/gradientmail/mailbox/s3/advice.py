@@ -193,6 +193,10 @@ LOST_ANSWER_ADVICE = (
     "small requests succeed. If uploads keep failing, the store may be refusing them (a quota, a "
     "policy) while a proxy loses its answer: read the store's log, or bypass the proxy"
 )
+SLOW_PARTS_ADVICE = (
+    "if this repeats, the parts may wait in a proxy for a slow link behind it: send fewer at once, "
+    "with S3Mailbox(..., max_concurrency=3)"
+)
 PARTS_BILLED = "its parts are billed until a lifecycle rule removes them"
 UPLOADS_ADVICE = (
     "allow s3:AbortMultipartUpload and s3:ListBucketMultipartUploads, or add a lifecycle rule with "

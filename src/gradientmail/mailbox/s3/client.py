@@ -232,11 +232,15 @@ def _register_hooks(events: Any, checksums: Checksums) -> None:
 @cache
 def _pools() -> dict[str, type[Any]]:
     """By scheme, a pool of connections that cope with an answer before the end of the body."""
+    from http.client import HTTPConnection
+
     from botocore.awsrequest import AWSHTTPConnectionPool, AWSHTTPSConnectionPool
 
     from gradientmail.mailbox.s3.connections import EarlyAnswers
 
     def adapted(pool: Any) -> type[Any]:
+        if not issubclass(pool.ConnectionCls, HTTPConnection):  # urllib3-future has its own
+            return pool
         connection = type("Connection", (EarlyAnswers, pool.ConnectionCls), {})
         return type(pool.__name__, (pool,), {"ConnectionCls": connection})
 

@@ -25,9 +25,18 @@ LINE_BYTES = 2**16
 """At most this many bytes of a status line are read."""
 
 
+class _FinalResponse(HTTPResponse):
+    def _read_status(self) -> tuple[str, int, str]:
+        """Skip every interim answer like a 100. botocore would take one for a success."""
+        parent: Any = super()
+        version, status, reason = parent._read_status()  # noqa: SLF001
+        return version, 100 if status < 200 else status, reason
+
+
 class EarlyAnswers(HTTPConnection):
     """A mixin for botocore's connections."""
 
+    response_class: type[HTTPResponse] = _FinalResponse
     _waits = _is_refused = False
     _ignored_at = -math.inf
 
@@ -66,7 +75,7 @@ class EarlyAnswers(HTTPConnection):
         usual = self.sock.gettimeout()
         try:
             self.sock.settimeout(CONTINUE_SECONDS)
-            line = self.sock.recv(1)
+            line = self.sock.recv(1) or b""  # urllib3 1 gives 0 at the end of a tunnel
         except TimeoutError:
             self._ignored_at = time.monotonic()
             return None

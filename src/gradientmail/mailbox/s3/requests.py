@@ -21,6 +21,7 @@ from gradientmail.mailbox.s3.advice import (
     EXPIRED_ADVICE,
     KEY_VARIABLE,
     PARTS_BILLED,
+    SLOW_PARTS_ADVICE,
     UPLOADS_ADVICE,
 )
 from gradientmail.mailbox.s3.answers import Content, content_of
@@ -63,6 +64,10 @@ FILL_BYTES = 2**18
 
 class Damaged(MailboxUnavailable):
     """The bytes that reached the store did not match the request's hash; nothing was created."""
+
+
+class Ended(MailboxUnavailable):
+    """The store no longer knows an upload in parts, so it must begin again."""
 
 
 class Requests:
@@ -307,13 +312,14 @@ class Requests:
                 if condition or code_of(error.__cause__ or error)[0] != "AccessDenied":
                     raise
                 # A bucket's policy may demand the condition with every write.
-                return self.complete(name, upload, parts, abandoned, condition=True)
+                again = partial(self.complete, name, upload, parts, abandoned, condition=True)
+                return self._after_denial(name, error, again)
             if answer is Meaning.ENDED:
                 # An earlier try may have succeeded and lost its answer. With a condition the
                 # object could also be another writer's, so the caller has to retry the put.
                 if not condition and self.exists(name):
                     return True
-                raise MailboxUnavailable(f"putting {name!r} in {self.where}: the upload has ended")
+                raise Ended(f"putting {name!r} in {self.where}: the upload has ended")
             if answer is not Meaning.EXISTS:
                 self._note_expiration(answer)
                 return True
@@ -321,6 +327,14 @@ class Requests:
                 return False
             self._sleep(pause)  # deleted between the two requests
         raise self._in_the_way(name)
+
+    def _after_denial(self, name: str, denial: MailboxRefused, again: Callable[[], bool]) -> bool:
+        """Try a completion ``again``. If its ``denial`` has ended the upload, raise that."""
+        with suppress(Ended):
+            return again()
+        if not self.exists(name):  # otherwise a try has succeeded, and lost its answer
+            raise denial
+        return True
 
     def abort(self, name: str, upload: str) -> bool:
         """Abort a multipart upload. Return False if a retry may help.
@@ -421,6 +435,7 @@ class Requests:
 
         If the credentials have expired or were revoked, it looks them up again and retries once.
         """
+        denied: Exception | None = None
         for last in (False, True):
             client = None
             if isinstance(params.get("Body"), Body):
@@ -440,6 +455,10 @@ class Requests:
                     if is_listed and not last:
                         continue  # the object may have been created since the request
                     meaning = Meaning.REFUSED if is_listed else Meaning.MISSING
+                if denied and meaning is Meaning.ENDED:
+                    self._raise(doing, denied)  # Garage ends an upload whose completion it denies
+                if "MultipartUpload" in params and code_of(error)[0] == "AccessDenied":
+                    denied = error
                 if meaning in expected:
                     self._answered = True
                     return meaning
@@ -509,6 +528,8 @@ class Requests:
         is_unread = broke_off or (doing.startswith("getting") and code_of(error)[1] == 500)
         if is_unread and isinstance(told, MailboxUnavailable):
             told = MailboxUnavailable(f"{told}; {MAYBE_DAMAGED}")
+        if doing.startswith("putting a part") and type(error).__name__ == "ReadTimeoutError":
+            told = MailboxUnavailable(f"{told}; {SLOW_PARTS_ADVICE}")
         raise told from (None if quotes_header(error) else error)
 
     def follow_up[T](self, attempt: Callable[[], T]) -> T:
