@@ -127,7 +127,9 @@ def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:
         return 'They are buffers, which the run leaves local: leave buffers="average" out'
     if averaged and run.averaged and ours - averaged == theirs - run.averaged and ours != theirs:
         return (
-            "Only buffers differ. If layers share a buffer, model.to gives each layer its own: "
+            "Only buffers differ. If the first batch fills them, as in quantization-aware "
+            "training, run one batch first. "
+            "If layers share a buffer, model.to gives each layer its own: "
             "register a clone in each layer, or build and move the model as the run's creator did"
         )
     if {f"online_model.{name}" for name in theirs} <= ours:

@@ -768,3 +768,21 @@ def test_a_model_whose_unknown_attributes_raise_a_key_error():
     with session(box, model) as joined:
         train(joined, idle)
     assert gm.align(model, box) == joined.rounds_seen
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_a_scripted_parametrization():
+    model, box = nn.Linear(2, 2), gm.MemoryMailbox()
+    nn.utils.parametrize.register_parametrization(model, "weight", torch.jit.script(nn.Softplus()))
+    with session(box, model) as joined:
+        train(joined, idle)
+    assert gm.align(model, box) == joined.rounds_seen
+
+
+def test_a_buffer_that_the_first_batch_has_not_filled_yet():
+    model, box = nn.BatchNorm1d(2), gm.MemoryMailbox()
+    model.register_buffer("max_val", torch.ones(2))
+    session(box, model, buffers="average").close()
+    model.max_val = None
+    with pytest.raises(gm.SchemaMismatch, match="run one batch"):
+        gm.align(model, box, buffers="average")

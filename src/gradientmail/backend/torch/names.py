@@ -298,8 +298,8 @@ class TrainedSet:
             prefix + key: module
             for prefix, _, module in modules(model)
             if "parametrizations." in prefix
-            for key, parameter in module.named_parameters(recurse=False)
-            if key.startswith("original") and parameter.requires_grad
+            for key, parameter in module._parameters.items()  # noqa: SLF001
+            if key.startswith("original") and parameter is not None and parameter.requires_grad
         }
         """Maps the name of each trainable ``original`` tensor to its parametrization."""
         self._adapters = {
@@ -307,6 +307,11 @@ class TrainedSet:
             for prefix, _, one in modules(model)
             if _trains_adapter(one)
         }
+        adapted = tuple(prefix for prefix, _, one in modules(model) if is_adapted(one))
+        frozen = ((place.name, p) for place, _, _, p, trained in self._places if not trained)
+        self._remade = {id(p) for name, p in frozen if name.startswith(adapted)}
+        """The ``id`` of each frozen parameter in a layer of PEFT. Its attention layer replaces
+        these in every forward pass."""
         self._ties = [uses for uses in self._uses().items() if len(uses[1]) > 1]
         self._is_training = True
         self._note_tables()
@@ -326,7 +331,7 @@ class TrainedSet:
         """
         for place, table, key, parameter, trained in self._places:
             now = table.get(key)
-            if now is not parameter:
+            if now is not parameter and (now is None or id(parameter) not in self._remade):
                 is_renamed = any(one is parameter for one in table.values())
                 raise ValueError(_replaced("parameter", place.name, now, is_renamed=is_renamed))
             if now.requires_grad is not trained and self._is_training:
@@ -353,6 +358,7 @@ class TrainedSet:
     def _check_modules(self) -> None:
         """Walk the model again. Wrapping or regrouping modules is fine if the tensors stay."""
         known = {id(parameter) for _, _, _, parameter, _ in self._places}
+        known |= {id(place.tensor) for place, *_ in self._places}  # PEFT may have remade it
         found: set[int] = set()
         for place in places(self._model, "parameter"):
             found.add(id(place.tensor))
@@ -375,8 +381,9 @@ class TrainedSet:
                     f"the parametrization of {name!r} was removed since the session began, so a "
                     f"commit no longer fits the tensor. {_BEFORE}"
                 )
+        adapted = {prefix[:-1] for prefix, _, one in modules(self._model) if is_adapted(one)}
         for name, layer in self._adapters.items():  # a shared vector outlives its layers
-            if id(layer) not in present:
+            if id(layer) not in present and name not in adapted:  # PEFT may have rebuilt it
                 raise ValueError(
                     f"the adapter of {name!r} was merged or removed since the session began, so "
                     "commits would not reach that layer. Merge it after the session"

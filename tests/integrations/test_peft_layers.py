@@ -1,0 +1,44 @@
+"""PEFT rebuilds some parameters and layers by itself. The trained tensors stay the same."""
+
+import peft
+import pytest
+import torch
+import transformers
+from tests.session.models import QUICK
+
+import gradientmail as gm
+
+LOCKSTEP = gm.DiLoCo(2, 1, overlap_steps=0)
+
+
+def test_lora_on_multihead_attention(caplog):
+    def make():
+        torch.manual_seed(0)
+        layer = torch.nn.TransformerEncoderLayer(8, 2, 8, dropout=0.0)
+        return peft.get_peft_model(layer, peft.LoraConfig(target_modules=["self_attn"]))
+
+    model, other, x, box = make(), make(), torch.randn(3, 2, 8), gm.MemoryMailbox()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with gm.Session(model, box, algorithm=LOCKSTEP, **QUICK) as session:
+        for _ in range(4):
+            model(x)[..., 0].sum().backward()
+            optimizer.step()
+            session.step(samples=2)
+    assert not torch.allclose(model(x), other(x), atol=1e-4)
+    assert gm.align(other, box) == 1
+    assert torch.allclose(model(x), other(x), atol=1e-4)
+    assert "training has changed" not in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_second_adapter_on_a_tied_head_is_no_merge():
+    config = transformers.GPT2Config(vocab_size=8, n_embd=4, n_layer=1, n_head=1)
+    options = {"target_modules": ["wte"], "token_indices": [1]}
+    base = transformers.GPT2LMHeadModel(config)
+    model = peft.get_peft_model(base, peft.TrainableTokensConfig(**options))
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
+        model.add_adapter("ref", peft.TrainableTokensConfig(**options))
+        model.set_adapter("default")
+        for _ in range(2):
+            session.step(samples=1)
+    assert session.rounds_seen == 0
