@@ -786,3 +786,21 @@ def test_a_buffer_that_the_first_batch_has_not_filled_yet():
     model.max_val = None
     with pytest.raises(gm.SchemaMismatch, match="run one batch"):
         gm.align(model, box, buffers="average")
+
+
+def test_an_average_that_starts_at_length_one_is_no_unit_vector():
+    model = nn.Linear(2, 2)
+    model.register_buffer("ema_v", torch.full((4,), 0.5))
+    with session(gm.MemoryMailbox(), model, buffers="average") as joined:
+        train(joined, lambda *_: model.ema_v.fill_(3), 6)
+    assert model.ema_v.tolist() == [3] * 4
+
+
+def test_an_average_of_an_averaged_model_aligns():
+    box, model = gm.MemoryMailbox(), nn.Linear(2, 2)
+    session(box, model).close()
+    twice = torch.optim.swa_utils.AveragedModel(
+        torch.optim.swa_utils.AveragedModel(nn.Linear(2, 2))
+    )
+    gm.align(twice, box)
+    assert torch.equal(twice.module.module.weight, model.weight)

@@ -95,7 +95,10 @@ class TorchParameters(Parameters):
         buffer = self._tensor(name)
         if not name.endswith(("_u", "_v")) or buffer.dim() != 1 or len(buffer) < 2:
             return False
-        return is_spectral(name, self._parameters) or abs(float(buffer.float().norm()) - 1) < 0.01
+        if is_spectral(name, self._parameters):
+            return True
+        is_average = {"ema", "running", "moving"} & set(name.rpartition(".")[2].split("_"))
+        return not is_average and abs(float(buffer.float().norm()) - 1) < 0.01
 
     def let_go(self) -> None:
         """Drop the tensors, and the functions that hold the model."""

@@ -93,6 +93,8 @@ def places(model: Any, kind: Kind) -> Iterator[Place]:
             if tensor is None or key in skipped or id(tensor) in tensors:
                 continue
             name = prefix + key
+            if name in names and key == "n_averaged":  # the counters of nested AveragedModels
+                continue
             if name in names:
                 raise ValueError(
                     f"two {kind}s are both called {name!r} once the wrappers around the model "
