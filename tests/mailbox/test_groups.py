@@ -140,3 +140,21 @@ def test_another_unicode_form_is_found_in_a_folder_that_cannot_be_listed(root, t
     root.chmod(0o711)
     with as_owner():
         assert asyncio.run(FilesystemMailbox(root / normalize(typed, "Läufe")).get("a")) == b"x"
+
+
+@as_root
+@pytest.mark.parametrize("below", ["runs", "runs/one/two"])
+def test_a_folder_that_another_user_is_about_to_share_is_waited_for(root, monkeypatch, below):
+    def share(_):
+        os.seteuid(0)
+        (root / "runs").chmod(0o2775)
+        os.seteuid(OWNER)
+
+    put(FilesystemMailbox(root / "imports"), "a")
+    os.chown(root, 0, TEAM)
+    root.chmod(0o2775)
+    (root / "runs").mkdir()
+    monkeypatch.setattr("time.sleep", share)
+    with as_owner(TEAM):
+        put(FilesystemMailbox(root / below), "a")
+    assert access(root / below) == (TEAM, 0o2775)

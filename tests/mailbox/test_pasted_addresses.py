@@ -21,6 +21,9 @@ POINT = "arn:aws:s3:us-east-1:123456789012:accesspoint/ap"
         ("s3://b.s3.amazonaws.com/x", "'s3://b/x?region=REGION'"),
         ("s3://s3.eu-west-1.amazonaws.com/b/x", "'s3://b/x?region=eu-west-1'"),
         ("s3://https://b.s3.eu-west-1.amazonaws.com/x", "'s3://b/x?region=eu-west-1'"),
+        ("s3\uff1a//b/x", "write s3://bucket/prefix"),
+        (POINT.replace("/", ":"), f"'s3://{POINT}/runs/example'"),
+        (f"s3://{POINT.replace('/', ':')}/x", f"'s3://{POINT}/x'"),
         ("s3://arn:aws:s3:::b/x", "'s3://b/x'"),
         ("s3://a.r2.cloudflarestorage.com/b/x", "'s3://b/x?endpoint=https://a.r2."),
         (f"https://b.0a1.{R2}/x/y", f"'s3://b/x/y?endpoint=https://0a1.{R2}&"),
@@ -233,3 +236,8 @@ def test_a_prefix_that_only_the_c_library_could_decode_gets_a_warning(monkeypatc
     assert not caplog.text
     open_mailbox("s3://b/瀹為獙涓€")
     assert "may have misread" in caplog.text
+
+
+def test_a_full_width_question_mark_gets_a_warning(caplog):
+    open_mailbox("s3://b/x\uff1fregion=auto?endpoint=http://127.0.0.1:1")
+    assert "put ? before the first option" in caplog.text

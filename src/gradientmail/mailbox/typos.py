@@ -11,7 +11,9 @@ from urllib.parse import quote
 from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import Caution
 
-OPTION = r"(?i)[&?;](endpoint|region|checksums|addressing|Request|Server|SSE|Expected|Storage)\w*="
+OPTION = (
+    r"(?i)[&?;\uff1f](endpoint|region|checksums|addressing|Request|Server|SSE|Expected|Storage)\w*="
+)
 """Matches an option of an ``s3://`` URL that has become a part of the prefix."""
 OPTION_ADVICE = (
     "put ? before the first option of the URL: s3://bucket/prefix?region=...&endpoint=..."

@@ -46,7 +46,7 @@ EXAMPLE = "s3://bucket/prefix, file:///folder, memory://name or the path of a fo
 NOT_LOCAL = re.compile(
     r"[\w.-]+@[\w.-]+:(?!\d\d)|\d+(\.\d+){3}:/"
     r"|(r2|b2|gcs|minio|remote|g?drive|dropbox|onedrive):\w"
-    r"|(s3|gs|https?)//|\$\{?[A-Z_][A-Z\d_]*\}?(/|$)"
+    r"|(s3|gs|https?)\uff1a?//|\$\{?[A-Z_][A-Z\d_]*\}?(/|$)"
 )
 """Matches scp, NFS and rclone addresses, a URL without its colon, and an unexpanded variable."""
 HIDDEN_OPTION = r"[?&;][\w-]*(?:key|secret|token|signature|credential|password)[\w-]*="
@@ -176,6 +176,7 @@ def _refuse_address(text: str) -> None:
     if text.startswith("s3://s3://"):
         raise ValueError(f"{_shown(text)} has the scheme twice; write s3://bucket/prefix")
     address = text if ":accesspoint/" in text else text.removeprefix("s3://")
+    address = address.replace(":accesspoint:", ":accesspoint/")
     if meant := mailbox_url(_masked(address)):
         raise ValueError(
             f"this is the address of a bucket; the URL of a mailbox in it is {meant!r}"

@@ -13,6 +13,7 @@ import secrets
 import stat
 import struct
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -35,6 +36,8 @@ READ_BELOW = ("blobs/init", "blobs/rounds")
 MOVE_WHOLE = "keep all folders of the run in one place; its root may be a link or a mount"
 SHARED = stat.S_ISGID | stat.S_IWGRP
 """A folder with these bits is meant for its whole group."""
+SHARING_PAUSES_SECONDS = (0.01, 0.04, 0.15, 0.8)
+"""Seconds between looks at a folder that another user may be about to share."""
 ACL_GROUP = 4
 """The tag of the owning group's entry in a POSIX ACL."""
 
@@ -74,6 +77,7 @@ def make_root(root: str) -> None:
     above = os.path.dirname(root)
     if not os.path.isdir(above):
         make_root(above)
+    wait_until_shared(above)
     with suppress(FileExistsError):
         _make(root)
         status = os.stat(above)
@@ -83,6 +87,15 @@ def make_root(root: str) -> None:
                 sharing.apply(root)
             else:
                 _warn_if_no_member(above)
+
+
+def wait_until_shared(folder: str) -> None:
+    """Wait briefly if another user's ``make_root`` may have made ``folder``, and not shared it."""
+    with suppress(OSError):
+        if os.stat(os.path.dirname(folder)).st_mode & SHARED == SHARED:
+            for pause in SHARING_PAUSES_SECONDS:
+                if _is_closed(folder, os.W_OK):
+                    time.sleep(pause)
 
 
 def _keeps_setgid(root: str, sharing: Sharing) -> bool:

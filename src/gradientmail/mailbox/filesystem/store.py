@@ -57,6 +57,7 @@ from gradientmail.mailbox.filesystem.permissions import (
     moved_cautions,
     permission_cautions,
     refuse_closed_ancestor,
+    wait_until_shared,
 )
 from gradientmail.mailbox.filesystem.placing import (
     TRIES,
@@ -132,6 +133,7 @@ class FilesystemMailbox:
                 make_root(self.path)
                 with suppress(OSError):  # this user may be unable to read the parent
                     flush_folder(os.path.dirname(self.path))
+            wait_until_shared(self.path)
             self._presence = Presence(self.path)
             try:
                 self._open_staging()
