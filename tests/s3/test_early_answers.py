@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from queue import Queue
@@ -148,8 +149,44 @@ def test_a_refusal_that_ends_an_upload_is_kept(server, monkeypatch, refusals):
         requests.complete("key", "upload", [], threading.Event(), condition=False)
 
 
-def test_parts_that_wait_in_a_proxy_name_the_way_out(server, monkeypatch):
+def test_an_upload_that_waits_in_a_proxy_gets_more_time(server, monkeypatch):
+    def put(store):
+        store.take_body()
+        time.sleep(0.3)
+        with suppress(OSError):
+            store.answer(200)
+
+    def succeeds():
+        with suppress(gm.MailboxUnavailable):
+            return server.box._here().requests.put("key", bytes(2**20))
+
     monkeypatch.setattr(client, "READ_SECONDS", 0.05)
-    monkeypatch.setattr(Store, "do_PUT", Store.take_body)
-    with pytest.raises(gm.MailboxUnavailable, match="max_concurrency"):
-        server.box._here().requests.put_part("key", "id", 1, memoryview(b"x"), threading.Event())
+    monkeypatch.setattr(Store, "do_PUT", put)
+    assert any(succeeds() for _ in range(6))
+
+
+def test_the_timeout_follows_the_link():
+    timeout = connections.AnswerTimeout()
+    for _ in range(8):  # parts that were sent together
+        timeout.expired(30)
+    assert timeout.seconds == 120
+    timeout.answered(100)
+    assert timeout.seconds == 300
+    timeout.expired(900)
+    assert timeout.seconds == 1800
+    for _ in range(100):
+        timeout.answered(1)
+    assert timeout.seconds < 30
+
+
+def test_a_proxy_that_rejects_expect_is_named(server):
+    server.status = 417
+    with pytest.raises(gm.MailboxRefused, match="Expect: 100-continue"):
+        asyncio.run(server.box.put_if_absent("key", bytes(2**20)))
+
+
+def test_a_broken_file_of_credentials_is_named(server, monkeypatch, tmp_path):
+    (tmp_path / "keys").write_text("aws_access_key_id = a\n")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "keys"))
+    with pytest.raises(gm.MailboxRefused, match=r"keys.*\[default\]"):
+        asyncio.run(server.box.get("key"))

@@ -19,7 +19,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-from gradientmail.errors import ProtocolError
+from gradientmail.errors import MailboxUnavailable, ProtocolError
 
 size_limit: ContextVar[int] = ContextVar("size_limit", default=sys.maxsize)
 """The size in bytes of the largest object that the caller of ``get`` accepts.
@@ -125,6 +125,10 @@ def is_key(key: str) -> bool:
         return check_key(key).partition("/")[0] != RESERVED
     except ValueError:
         return False
+
+
+class Unreadable(MailboxUnavailable):
+    """The store has tried to read an object, and failed. That may be damage or an outage."""
 
 
 class Abandoned(Exception):

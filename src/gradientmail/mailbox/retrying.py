@@ -1,12 +1,14 @@
 """Retries calls while a store is unavailable."""
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from random import Random
 from typing import override
 
 from gradientmail.errors import MailboxUnavailable
-from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.base import Mailbox, Unreadable
 from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.runtime.clock import Clock, Signal, wait_or_sleep
@@ -16,9 +18,23 @@ FIRST_DELAY_SECONDS = 0.5
 LAST_DELAY_SECONDS = 30.0
 OUTAGE_SECONDS = 5.0
 """A call that succeeds after failing for this long marks the end of an outage."""
+OPTIONAL_RETRIES = 2
+"""Within ``optional_reads``, an unreadable object is retried this many times."""
 
 type OnUnavailable = Callable[[str, MailboxUnavailable, float], None]
 """Called after each failed try, with the operation, the error and the seconds until the next."""
+
+_is_optional: ContextVar[bool] = ContextVar("is_optional", default=False)
+
+
+@contextmanager
+def optional_reads() -> Generator[None]:
+    """Let ``Unreadable`` propagate after a few tries: the caller can do without the object."""
+    token = _is_optional.set(True)
+    try:
+        yield
+    finally:
+        _is_optional.reset(token)
 
 
 class RetryingMailbox(WrappedMailbox):
@@ -74,7 +90,8 @@ class RetryingMailbox(WrappedMailbox):
             except MailboxUnavailable as error:
                 if successes != self._progress():
                     retried, successes = 0, self._progress()
-                if retried == self._retries:
+                is_optional = isinstance(error, Unreadable) and _is_optional.get()
+                if retried == self._retries or (is_optional and retried >= OPTIONAL_RETRIES):
                     raise
                 retried += 1
                 pause = delay * self._random.uniform(0.5, 1.0)

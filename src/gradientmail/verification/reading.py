@@ -8,8 +8,8 @@ from contextlib import suppress
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import MANIFEST_LIMIT, SnapshotRecord, expect_key
-from gradientmail.mailbox.base import Mailbox, get_at_most
+from gradientmail.exchange.records import MANIFEST_LIMIT, RoundRecord, SnapshotRecord, expect_key
+from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.runtime.clock import inline
 
 AT_ONCE = 64
@@ -110,6 +110,15 @@ def is_known(key: str) -> bool:
         or layout.parse_stop_key(key) is not None
         or layout.parse_blob_key(key) is not None
     )
+
+
+async def read_round(exchange: Exchange, number: int) -> RoundRecord | None:
+    """Like ``Exchange.round``. A record also counts as damaged if the store fails on it alone."""
+    try:
+        return await exchange.round(number)
+    except Unreadable as error:
+        await exchange.manifest()  # raises in an outage
+        raise ProtocolError(str(error)) from None
 
 
 async def read_snapshot(exchange: Exchange, number: int, learner: str) -> SnapshotRecord | None:

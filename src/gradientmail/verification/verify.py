@@ -19,6 +19,7 @@ from gradientmail.verification.reading import (
     all_keys,
     each,
     is_known,
+    read_round,
     read_snapshot,
     reading_exchange,
 )
@@ -152,7 +153,7 @@ class Verification:
     async def _read_record(self, number: int) -> RoundRecord | None:
         key = layout.round_key(number)
         try:
-            record = await self._exchange.round(number) if self._reads(key) else None
+            record = await read_round(self._exchange, number) if self._reads(key) else None
             return None if record is None else expect_key(record, key)
         except ProtocolError as error:
             self._violations.append(Violation("records", key, str(error)))

@@ -7,6 +7,8 @@ from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.records import RoundRecord
+from gradientmail.mailbox.base import Unreadable
+from gradientmail.mailbox.retrying import optional_reads
 
 AT_ONCE = 8
 """A node that catches up reads at most this many records concurrently."""
@@ -93,7 +95,11 @@ class Progress:
         """
         found: dict[int, RoundRecord] = {}
         known = self.next_round - 1
-        last = await self._last_taken(found)
+        try:
+            with optional_reads():
+                last = await self._last_taken(found)
+        except Unreadable:  # it is read again below if it is needed
+            last, listing = known, True
         if listing or last not in (known, *found):
             last = await self._newest_listed(max(found, default=known), found)
         wanted = range(max(self.next_round, last + 1 - self._fragments), last + 1)

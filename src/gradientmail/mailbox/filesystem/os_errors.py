@@ -12,7 +12,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 
 from gradientmail.errors import MailboxUnavailable
-from gradientmail.mailbox.base import MAYBE_DAMAGED
+from gradientmail.mailbox.base import MAYBE_DAMAGED, Unreadable
 
 
 def _codes(names: str) -> frozenset[int]:
@@ -92,7 +92,7 @@ def translate(error: OSError, doing: str, path: str) -> Exception:
         return error
     reason = os.strerror(code)
     if code == errno.EIO and doing == "reading":
-        reason += f"; {MAYBE_DAMAGED}"
+        return Unreadable(f"{doing} {path}: {reason}; {MAYBE_DAMAGED}")
     if code in UNAVAILABLE:
         return MailboxUnavailable(f"{doing} {path}: {reason}")
     if code == errno.ENAMETOOLONG:

@@ -149,6 +149,8 @@ ADVICE_BY_STATUS = {
     404: "nothing is there: check bucket and endpoint. The endpoint must not end in the bucket",
     411: ADVICE["MissingContentLength"],
     413: "the store, or a proxy on the way, takes no object of this size",
+    417: "a proxy on the way rejects the header Expect: 100-continue: bypass it, or have it ignore "
+    "that header",
     507: "the store is full: free space there, or move the run",
 }
 """Advice by status, for codes that are not in ``ADVICE``."""
@@ -166,6 +168,10 @@ EXPIRED_ADVICE = (
 PROFILE_ADVICE = (
     "no valid credentials, because ~/.aws has no such profile: add it there, or correct or unset "
     "AWS_PROFILE"
+)
+SYNTAX_ADVICE = (
+    "no valid credentials, because that file is malformed. It must be UTF-8 without a byte order "
+    "mark, begin with a profile such as [default], and name no profile or setting twice"
 )
 ROLE_ADVICE = (
     "no valid credentials, because the service that issues them has refused: check the role's ARN "
@@ -192,10 +198,6 @@ BLOCKED_ADVICE = (
 LOST_ANSWER_ADVICE = (
     "small requests succeed. If uploads keep failing, the store may be refusing them (a quota, a "
     "policy) while a proxy loses its answer: read the store's log, or bypass the proxy"
-)
-SLOW_PARTS_ADVICE = (
-    "if this repeats, the parts may wait in a proxy for a slow link behind it: send fewer at once, "
-    "with S3Mailbox(..., max_concurrency=3)"
 )
 PARTS_BILLED = "its parts are billed until a lifecycle rule removes them"
 UPLOADS_ADVICE = (

@@ -231,17 +231,17 @@ def _register_hooks(events: Any, checksums: Checksums) -> None:
 
 @cache
 def _pools() -> dict[str, type[Any]]:
-    """By scheme, a pool of connections that cope with an answer before the end of the body."""
+    """By scheme, a pool of connections that cope with early and late answers to an upload."""
     from http.client import HTTPConnection
 
     from botocore.awsrequest import AWSHTTPConnectionPool, AWSHTTPSConnectionPool
 
-    from gradientmail.mailbox.s3.connections import EarlyAnswers
+    from gradientmail.mailbox.s3.connections import EarlyAnswers, LateAnswers
 
     def adapted(pool: Any) -> type[Any]:
         if not issubclass(pool.ConnectionCls, HTTPConnection):  # urllib3-future has its own
             return pool
-        connection = type("Connection", (EarlyAnswers, pool.ConnectionCls), {})
+        connection = type("Connection", (EarlyAnswers, LateAnswers, pool.ConnectionCls), {})
         return type(pool.__name__, (pool,), {"ConnectionCls": connection})
 
     return {"http": adapted(AWSHTTPConnectionPool), "https": adapted(AWSHTTPSConnectionPool)}

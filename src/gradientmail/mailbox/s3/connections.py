@@ -1,4 +1,4 @@
-"""HTTP connections that cope with a store that answers before it has read a request's body.
+"""HTTP connections that cope with an answer before the end of a request's body, or long after.
 
 botocore's own wait for "100 Continue" is off, since the header ``Expect`` reaches it as text. That
 wait takes the session tickets of TLS 1.3 for an answer, and loses a status line without a reason.
@@ -7,6 +7,7 @@ wait takes the session tickets of TLS 1.3 for an answer, and loses a status line
 import math
 import re
 import time
+from dataclasses import dataclass
 from http.client import BadStatusLine, HTTPConnection, HTTPResponse, parse_headers
 from ssl import SSLEOFError, SSLZeroReturnError
 from typing import Any
@@ -23,6 +24,60 @@ IGNORED_SECONDS = 600.0
 """After a wait without an answer, a connection's bodies do not wait for this many seconds."""
 LINE_BYTES = 2**16
 """At most this many bytes of a status line are read."""
+LONGEST_SECONDS = 1800.0
+"""An upload waits at most this many seconds for its answer."""
+
+
+@dataclass(slots=True)
+class AnswerTimeout:
+    """How long a large upload waits for its answer, if that is longer than other requests do.
+
+    A proxy may take a body at once, and pass it on over a slow link. With a fixed timeout, every
+    try would fail. Threads need no lock here: a lost update costs at most one more try.
+    """
+
+    seconds: float = 0.0
+
+    def expired(self, waited: float) -> None:
+        """Back off. Uploads that have waited together count once."""
+        self.seconds = min(max(self.seconds, 4 * waited), LONGEST_SECONDS)
+
+    def answered(self, waited: float) -> None:
+        """Keep a margin above this wait, and shrink slowly towards it."""
+        self.seconds = min(max(0.95 * self.seconds, 3 * waited), LONGEST_SECONDS)
+
+
+_timeouts: dict[tuple[str, int], AnswerTimeout] = {}
+"""By host and port. They outlive a connection, since a timeout closes that."""
+
+
+class LateAnswers(HTTPConnection):
+    """A mixin for botocore's connections. It applies an ``AnswerTimeout``."""
+
+    _is_large = False
+
+    def request(
+        self, method: str, url: str, body: Any = None, headers: Any = None, **more: Any
+    ) -> None:
+        """Send a request."""
+        self._is_large = bool(headers) and int(headers.get("Content-Length", 0)) >= CONTINUE_BYTES
+        super().request(method, url, body, headers, **more)
+
+    def getresponse(self) -> Any:
+        """Read the answer. urllib3 2 sets ``timeout`` before this call, urllib3 1 the socket's."""
+        if not self._is_large or self.sock is None:
+            return super().getresponse()
+        timeout = _timeouts.setdefault((self.host, self.port), AnswerTimeout())
+        self.timeout = max(self.timeout or 0.0, timeout.seconds)
+        self.sock.settimeout(max(self.sock.gettimeout() or 0.0, timeout.seconds))
+        began = time.monotonic()
+        try:
+            response = super().getresponse()
+        except TimeoutError:
+            timeout.expired(time.monotonic() - began)
+            raise
+        timeout.answered(time.monotonic() - began)
+        return response
 
 
 class _FinalResponse(HTTPResponse):

@@ -27,6 +27,7 @@ from gradientmail.mailbox.s3.advice import (
     PROFILE_ADVICE,
     REDIRECT_ADVICE,
     ROLE_ADVICE,
+    SYNTAX_ADVICE,
     TLS_ADVICE,
     UNSUPPORTED_ADVICE,
     WEB_PAGE_ADVICE,
@@ -340,6 +341,8 @@ def _advice_if_fixable(error: BaseException, meaning: Meaning) -> str:
             return CA_ADVICE
         case Meaning.EXPIRED if type(error).__name__ == "ProfileNotFound":
             return PROFILE_ADVICE
+        case Meaning.EXPIRED if type(error).__name__ == "ConfigParseError":
+            return SYNTAX_ADVICE
         case Meaning.EXPIRED:
             is_role = code_of(error) != _answer_of(error)
             return ROLE_ADVICE if is_role else ADVICE.get(code_of(error)[0], EXPIRED_ADVICE)

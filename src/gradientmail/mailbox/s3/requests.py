@@ -15,13 +15,12 @@ from typing import Any, NoReturn
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.events import MailboxCaution, log_events
-from gradientmail.mailbox.base import MAYBE_DAMAGED, Abandoned
+from gradientmail.mailbox.base import MAYBE_DAMAGED, Abandoned, Unreadable
 from gradientmail.mailbox.s3.advice import (
     ADVICE,
     EXPIRED_ADVICE,
     KEY_VARIABLE,
     PARTS_BILLED,
-    SLOW_PARTS_ADVICE,
     UPLOADS_ADVICE,
 )
 from gradientmail.mailbox.s3.answers import Content, content_of
@@ -223,7 +222,7 @@ class Requests:
             if done < view.nbytes:
                 body.close()
         if done < view.nbytes:
-            raise MailboxUnavailable(
+            raise Unreadable(
                 f"getting {name!r} from {self.where}: only {done} of {view.nbytes} bytes arrived; "
                 + MAYBE_DAMAGED
             )
@@ -527,9 +526,7 @@ class Requests:
             )
         is_unread = broke_off or (doing.startswith("getting") and code_of(error)[1] == 500)
         if is_unread and isinstance(told, MailboxUnavailable):
-            told = MailboxUnavailable(f"{told}; {MAYBE_DAMAGED}")
-        if doing.startswith("putting a part") and type(error).__name__ == "ReadTimeoutError":
-            told = MailboxUnavailable(f"{told}; {SLOW_PARTS_ADVICE}")
+            told = Unreadable(f"{told}; {MAYBE_DAMAGED}")
         raise told from (None if quotes_header(error) else error)
 
     def follow_up[T](self, attempt: Callable[[], T]) -> T:
