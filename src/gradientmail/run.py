@@ -14,7 +14,7 @@ from gradientmail.algorithm.precision import (
 )
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend.base import Array, Backend
-from gradientmail.backend.fingerprints import BLANK, differing
+from gradientmail.backend.fingerprints import BLANK, differing, has_drifted
 from gradientmail.errors import ProtocolError, RunConfigMismatch, SchemaMismatch
 from gradientmail.events import UntrainedPartsDiffer
 from gradientmail.exchange.payload import PayloadLayout
@@ -158,8 +158,12 @@ def untrained_difference(
 
     ``untrained`` holds this model's fingerprints of them. Tensors in ``changing`` are ignored.
     """
-    found = differing(untrained, dict(manifest.untrained))
-    parts = tuple(name for name in found if name not in changing)
+    theirs = dict(manifest.untrained)
+    parts = tuple(
+        name
+        for name in differing(untrained, theirs)
+        if name not in changing and not has_drifted(name, untrained, theirs)
+    )
     return UntrainedPartsDiffer(parts=parts, created_by=manifest.created_by) if parts else None
 
 

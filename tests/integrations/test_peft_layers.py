@@ -1,5 +1,8 @@
 """PEFT rebuilds some parameters and layers by itself. The trained tensors stay the same."""
 
+import gc
+import weakref
+
 import peft
 import pytest
 import torch
@@ -42,3 +45,50 @@ def test_a_second_adapter_on_a_tied_head_is_no_merge():
         for _ in range(2):
             session.step(samples=1)
     assert session.rounds_seen == 0
+
+
+def attention(seed=0):
+    torch.manual_seed(seed)
+    layer = torch.nn.TransformerEncoderLayer(32, 2, 8).half().float()
+    config = peft.LoraConfig(target_modules=["self_attn"], init_lora_weights=False)
+    return peft.get_peft_model(layer, config)
+
+
+def test_replaced_attention_weights_are_freed():
+    model, seen = attention(), []
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
+        for _ in range(5):
+            seen.append(weakref.ref(model.self_attn.base_layer.in_proj_weight))
+            model(torch.randn(3, 2, 32))
+            session.step(samples=2)
+        gc.collect()
+        assert sum(one() is not None for one in seen) == 0
+
+
+def test_the_rounding_of_attention_weights_is_no_difference(caplog):
+    model, box = attention(), gm.MemoryMailbox()
+    gm.Session(model, box, **QUICK).close()
+    model(torch.randn(3, 2, 32))
+    gm.align(model, box)
+    assert "in_proj_weight" not in caplog.text
+    model.self_attn.base_layer.in_proj_weight.normal_()
+    gm.align(model, box)
+    assert "in_proj_weight" in caplog.text
+
+
+def test_a_merged_attention_layer_gets_the_usual_warning(caplog):
+    model = attention()
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
+        session.step(samples=1)
+        model.merge_adapter()
+    assert "merged" in caplog.text
+
+
+def test_an_unfrozen_attention_weight_is_still_noticed():
+    model = attention()
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
+        model(torch.randn(3, 2, 32))
+        session.step(samples=1)
+        model.self_attn.base_layer.in_proj_weight.requires_grad_()
+        with pytest.raises(ValueError, match="unfrozen"):
+            session.step(samples=1)

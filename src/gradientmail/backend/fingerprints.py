@@ -17,6 +17,7 @@ import re
 import struct
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 SAMPLED = 1024
@@ -58,6 +59,8 @@ TABLE = re.compile(
     r"cache|mask|freq|(?<![a-z])m?rope|rotary|(^|_)(pos|position(al|s)?|pe|sin|cos)(_|$)"
 )
 """Matches the names of tensors that a forward pass fills with constants."""
+DRIFTING = ("base_layer.in_proj_weight", "base_layer.out_proj.base_layer.weight")
+"""Endings of the names of weights that PEFT merges and unmerges in every forward pass."""
 ROUNDING = 0.05
 """Repeated rounding changes a 16-bit tensor's magnitudes by less than this share of their sum."""
 ONE = 0x3F80
@@ -142,6 +145,13 @@ def is_beyond_rounding(name: str, ours: Mapping[str, str], theirs: Mapping[str, 
         return any(abs(x - y) > 1 for x, y in pairs)
     change = sum(abs(_value(x) - _value(y)) for x, y in pairs)
     return change > ROUNDING * sum(_value(x) for x, _ in pairs)
+
+
+def has_drifted(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) -> bool:
+    """Whether a tensor that differs is ``DRIFTING``, and has changed only by rounding."""
+    with suppress(ValueError, struct.error):  # a manifest's sketch may be malformed
+        return name.endswith(DRIFTING) and not is_beyond_rounding(name, ours, theirs)
+    return False
 
 
 def _value(bfloat16: int) -> float:

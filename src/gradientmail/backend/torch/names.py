@@ -289,10 +289,17 @@ class TrainedSet:
         self._model = model
         self._buffers = {place.name: place for place in buffers}
         offloaded = _offloaded(model, buffers)
+        found = [one for one in places(model, "parameter") if id(one.tensor) not in offloaded]
+        adapted = tuple(prefix for prefix, _, one in modules(model) if is_adapted(one))
+        self._remade = dict.fromkeys(
+            one for one in found if one.name.startswith(adapted) and not one.tensor.requires_grad
+        )
+        """The places of frozen parameters in PEFT's layers. Its attention layer replaces these in
+        every forward pass, so a reference to one would keep a second copy in memory."""
         self._places = [
             (place, place.table, place.key, place.tensor, bool(place.tensor.requires_grad))
-            for place in places(model, "parameter")
-            if id(place.tensor) not in offloaded
+            for place in found
+            if place not in self._remade
         ]
         self.parameters = {place.name: p for place, _, _, p, trained in self._places if trained}
         """The trainable parameters by name."""
@@ -309,11 +316,6 @@ class TrainedSet:
             for prefix, _, one in modules(model)
             if _trains_adapter(one)
         }
-        adapted = tuple(prefix for prefix, _, one in modules(model) if is_adapted(one))
-        frozen = ((place.name, p) for place, _, _, p, trained in self._places if not trained)
-        self._remade = {id(p) for name, p in frozen if name.startswith(adapted)}
-        """The ``id`` of each frozen parameter in a layer of PEFT. Its attention layer replaces
-        these in every forward pass."""
         self._ties = [uses for uses in self._uses().items() if len(uses[1]) > 1]
         self._is_training = True
         self._note_tables()
@@ -333,16 +335,20 @@ class TrainedSet:
         """
         for place, table, key, parameter, trained in self._places:
             now = table.get(key)
-            if now is not parameter and (now is None or id(parameter) not in self._remade):
+            if now is not parameter:
                 is_renamed = any(one is parameter for one in table.values())
                 raise ValueError(_replaced("parameter", place.name, now, is_renamed=is_renamed))
             if now.requires_grad is not trained and self._is_training:
                 raise ValueError(_switched(place.name, now.requires_grad))
+        for place in self._remade:
+            if _is_trained(place.tensor) and self._is_training:
+                raise ValueError(_switched(place.name, trained=True))
         sizes = [list(map(len, tables)) for tables in self._tables]
         held = chain.from_iterable(map(dict.values, chain(*self._tables)))
         if (
             sizes != self._sizes
             or not all(map(is_, held, self._held))
+            or _trained_ids(self._loose) != self._loose_ids
             or any(parameter.requires_grad is not trained for parameter, trained in self._later)
         ):
             self._check_modules()
@@ -360,7 +366,7 @@ class TrainedSet:
     def _check_modules(self) -> None:
         """Walk the model again. Wrapping or regrouping modules is fine if the tensors stay."""
         known = {id(parameter) for _, _, _, parameter, _ in self._places}
-        known |= {id(place.tensor) for place, *_ in self._places}  # PEFT may have remade it
+        known |= {id(place.tensor) for place in self._remade}
         found: set[int] = set()
         for place in places(self._model, "parameter"):
             found.add(id(place.tensor))
@@ -406,6 +412,7 @@ class TrainedSet:
         """Raise if a tied parameter has lost a place to a copy, which no commit would reach."""
         uses, present = self._uses(), {prefix: one for prefix, _, one in modules(self._model)}
         known = {id(parameter): parameter for _, _, _, parameter, _ in self._places}
+        known |= {id(place.tensor): place.tensor for place in self._remade}
         for tied, before in self._ties:
             lost = [at for at in before if at not in uses[tied] and len(uses[tied]) < len(before)]
             for prefix, key in lost:
@@ -427,11 +434,15 @@ class TrainedSet:
         """Record every module's tables of parameters and children, with sizes and contents.
 
         This includes empty tables and tied parameters. It also records the frozen parameters that
-        were added after the model was bound.
+        were added after the model was bound. Of a table with a remade parameter, it records only
+        which parameters are trained.
         """
         found = [module for _, _, module in modules(self._model)]
+        loose = {id(place.table): place.table for place in self._remade}
+        self._loose = list(loose.values())
+        self._loose_ids = _trained_ids(self._loose)
         self._tables: tuple[list[dict[str, Any]], list[dict[str, Any]]] = (
-            [module._parameters for module in found],  # noqa: SLF001
+            [one._parameters for one in found if id(one._parameters) not in loose],  # noqa: SLF001
             [module._modules for module in found],  # noqa: SLF001
         )
         self._sizes = [list(map(len, tables)) for tables in self._tables]
@@ -442,6 +453,14 @@ class TrainedSet:
             for parameter in chain.from_iterable(map(dict.values, self._tables[0]))
             if parameter is not None and id(parameter) not in known
         ]
+
+
+def _is_trained(parameter: Any) -> bool:
+    return parameter is not None and parameter.requires_grad
+
+
+def _trained_ids(tables: Iterable[dict[str, Any]]) -> list[int]:
+    return [id(one) for table in tables for one in table.values() if _is_trained(one)]
 
 
 def is_adapted(module: Any) -> bool:
