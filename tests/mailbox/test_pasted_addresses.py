@@ -241,3 +241,13 @@ def test_a_prefix_that_only_the_c_library_could_decode_gets_a_warning(monkeypatc
 def test_a_full_width_question_mark_gets_a_warning(caplog):
     open_mailbox("s3://b/x\uff1fregion=auto?endpoint=http://127.0.0.1:1")
     assert "put ? before the first option" in caplog.text
+
+
+def test_a_folder_that_only_the_c_library_could_decode_gets_a_warning(
+    monkeypatch, caplog, tmp_path
+):
+    monkeypatch.setattr("sys.getfilesystemencoding", lambda: "gbk")
+    open_mailbox(tmp_path / "实验一")
+    assert not caplog.text
+    open_mailbox(tmp_path / "瀹為獙涓€")
+    assert "PYTHONUTF8=1" in caplog.text

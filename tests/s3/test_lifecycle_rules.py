@@ -28,9 +28,10 @@ from gradientmail.mailbox.s3.versions import version_cautions
 )
 def test_a_rule(filters, expiration, warns):
     rule = {"Status": "Enabled", "Filter": filters, "NoncurrentVersionExpiration": expiration}
+    markers = {"Status": "Enabled", "Expiration": {"ExpiredObjectDeleteMarker": True}}
     client = SimpleNamespace(meta=SimpleNamespace(endpoint_url="https://s3.amazonaws.com"))
     requests = SimpleNamespace(
-        client=lambda: client, keeps_versions=True, follow_up=lambda _: {"Rules": [rule]}
+        client=lambda: client, keeps_versions=True, follow_up=lambda _: {"Rules": [rule, markers]}
     )
     assert bool(version_cautions(requests, "runs/a/")) == warns
 

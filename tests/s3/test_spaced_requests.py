@@ -13,7 +13,8 @@ from gradientmail.mailbox.s3.versions import version_cautions
 
 RULES = (
     "<R><Rule><Status>Enabled</Status><NoncurrentVersionExpiration><NoncurrentDays>1"
-    "</NoncurrentDays></NoncurrentVersionExpiration></Rule></R>"
+    "</NoncurrentDays></NoncurrentVersionExpiration><Expiration>"
+    "<ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration></Rule></R>"
 )
 
 

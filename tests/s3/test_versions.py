@@ -32,6 +32,7 @@ def test_versions_are_noticed_until_a_rule_removes_them(moto: str) -> None:
             "Status": "Enabled",
             "Filter": {"Prefix": "one/"},
             "NoncurrentVersionExpiration": {"NoncurrentDays": 1},
+            "Expiration": {"ExpiredObjectDeleteMarker": True},
             **changes,
         }
         client.put_bucket_lifecycle_configuration(
@@ -43,6 +44,8 @@ def test_versions_are_noticed_until_a_rule_removes_them(moto: str) -> None:
     assert subjects(moto, bucket, "other") == ["versions"]
     rule(Filter={"Prefix": ""})
     assert subjects(moto, bucket, "other") == []
+    rule(Expiration={"ExpiredObjectDeleteMarker": False})
+    assert subjects(moto, bucket) == ["delete markers"]
     rule(Status="Disabled")
     assert subjects(moto, bucket) == ["versions"]
     rule(Filter={"Tag": {"Key": "a", "Value": "b"}})
@@ -54,6 +57,7 @@ def test_versions_are_noticed_until_a_rule_removes_them(moto: str) -> None:
 def test_a_locked_bucket_takes_writes_and_no_rule_shortens_its_retention(moto: str) -> None:
     client = servers.client(moto)
     rule = {"Status": "Enabled", "Prefix": "", "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
+    rule |= {"Expiration": {"ExpiredObjectDeleteMarker": True}}
     for unit, count, expected in ("Years", 1, [True]), ("Days", 8, [True]), ("Days", 7, []):
         bucket = f"locked-{count}"
         client.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)

@@ -57,6 +57,9 @@ def typos_in_folder(path: str) -> Iterator[Caution]:
         yield _literal(found[0], advice)
     if (found := re.match(r"//[^/]+/", path)) and not os.path.lexists(found[0]):
         yield _literal(found[0], "mount the share first, and pass a path below its mount point")
+    if _is_garbled(path):
+        detail = f"this locale may have misread the path as {path!a}, which is another folder"
+        yield Caution("address", detail, "set PYTHONUTF8=1")
 
 
 def typos_in_bucket(prefix: str, region: str | None, endpoint: str | None) -> Iterator[Caution]:
@@ -76,11 +79,18 @@ def _if_misread(prefix: str) -> str:
     """If ``prefix`` may be UTF-8 that was decoded by another locale, what to write; else empty."""
     try:
         meant = prefix.encode(sys.getfilesystemencoding()).decode()
-    except UnicodeDecodeError:
-        return ""
-    except UnicodeEncodeError:  # the C library decodes arguments, and maps stray bytes to these
-        return "it percent-encoded" if re.search(r"[\x80-\x9f\u20ac\ue000-\uf8ff]", prefix) else ""
+    except UnicodeError:
+        return "it percent-encoded" if _is_garbled(prefix) else ""
     return "" if meant == prefix else quote(meant)
+
+
+def _is_garbled(argument: str) -> bool:
+    """Whether the C library may have decoded ``argument`` in a way that Python cannot undo."""
+    try:
+        argument.encode(sys.getfilesystemencoding(), "surrogateescape")
+    except UnicodeEncodeError:  # it maps stray bytes to these
+        return bool(re.search(r"[\x80-\x9f\u20ac\ue000-\uf8ff]", argument))
+    return False
 
 
 def warn_of(typos: Iterable[Caution]) -> None:

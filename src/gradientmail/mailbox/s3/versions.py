@@ -17,8 +17,15 @@ KEPT = Caution(
     "versions",
     "the bucket keeps a version of every object that the run deletes, and bills it for as long as "
     "it exists",
-    "add a lifecycle rule that deletes noncurrent versions after a day (docs/mailboxes.md has the "
-    "command), or use a bucket without versioning",
+    "add a lifecycle rule that deletes noncurrent versions after a day, and expired delete "
+    "markers (docs/mailboxes.md has the command), or use a bucket without versioning",
+)
+
+MARKERS = Caution(
+    "delete markers",
+    "no lifecycle rule removes the marker that each deletion leaves, so listings slow down in a "
+    "run of many days",
+    "add ExpiredObjectDeleteMarker to the rule (docs/mailboxes.md has the command)",
 )
 
 RULES_UNREAD = Caution(
@@ -64,7 +71,7 @@ def log_expiration(header: str) -> None:
 def version_cautions(requests: Requests, base: str) -> Sequence[Caution]:
     """Return a caution if deleted objects below ``base`` are kept for over ``MOST_DAYS`` days.
 
-    It also returns one if the lifecycle rules cannot be read.
+    It also returns one if the lifecycle rules cannot be read, or leave the delete markers.
     """
     if not requests.keeps_versions:
         return ()
@@ -80,8 +87,11 @@ def version_cautions(requests: Requests, base: str) -> Sequence[Caution]:
         return (Caution("versions", detail, "use a bucket without a default retention"),)
     if (lifecycle := _setting(requests, "get_bucket_lifecycle_configuration")) is None:
         return (RULES_UNREAD,)
-    rules = lifecycle.get("Rules", ())
-    return () if any(_removes_versions(rule, base) for rule in rules) else (KEPT,)
+    rules = [rule for rule in lifecycle.get("Rules", ()) if _covers(rule, base)]
+    if not any(map(_removes_versions, rules)):
+        return (KEPT,)
+    # A rule that expires current objects removes the markers too.
+    return () if any(any(rule.get("Expiration", {}).values()) for rule in rules) else (MARKERS,)
 
 
 def _setting(requests: Requests, operation: str) -> dict[str, Any] | None:
@@ -92,16 +102,22 @@ def _setting(requests: Requests, operation: str) -> dict[str, Any] | None:
         return None if code_of(error.__cause__ or error)[1] in (401, 403) else {}
 
 
-def _removes_versions(rule: dict[str, Any], base: str) -> bool:
-    """Whether a rule expires the noncurrent versions of everything below ``base`` soon."""
+def _covers(rule: dict[str, Any], base: str) -> bool:
+    """Whether a rule applies to everything below ``base``."""
     filters = rule.get("Filter") or {}
     filters = {name: value for name, value in filters.get("And", filters).items() if value}
-    expiration = rule.get("NoncurrentVersionExpiration", {})
     prefix = filters.get("Prefix", rule.get("Prefix") or "")
     return (
         rule.get("Status") == "Enabled"
-        and 0 < expiration.get("NoncurrentDays", 0) <= MOST_DAYS
-        and not expiration.get("NewerNoncurrentVersions")  # would keep each key's only version
         and not filters.keys() - {"Prefix"}  # a filter by tag or size would miss some objects
         and base.startswith(prefix)
+    )
+
+
+def _removes_versions(rule: dict[str, Any]) -> bool:
+    """Whether a rule expires all noncurrent versions soon."""
+    expiration = rule.get("NoncurrentVersionExpiration", {})
+    return (
+        0 < expiration.get("NoncurrentDays", 0) <= MOST_DAYS
+        and not expiration.get("NewerNoncurrentVersions")  # would keep each key's only version
     )
