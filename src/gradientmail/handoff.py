@@ -20,6 +20,7 @@ from gradientmail.backend.base import Array
 from gradientmail.events import Event
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
+from gradientmail.runtime.signals import ignoring
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +175,7 @@ class Handoff:
     def wait(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for news, and return whether there is any. May return early."""
         if not self.news:
-            with contextlib.suppress(queue.Empty):
+            with ignoring(queue.Empty):
                 self._bell.get(timeout=seconds)
         return self.news
 

@@ -92,3 +92,13 @@ def test_an_unfrozen_attention_weight_is_still_noticed():
         model.self_attn.base_layer.in_proj_weight.requires_grad_()
         with pytest.raises(ValueError, match="unfrozen"):
             session.step(samples=1)
+
+
+def test_the_projections_of_a_second_adapter_are_no_statistics(caplog):
+    base, options = torch.nn.Sequential(torch.nn.Linear(4, 4)), {"target_modules": ["0"], "r": 2}
+    model = peft.get_peft_model(base, peft.VeraConfig(**options))
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
+        model.add_adapter("other", peft.VeraConfig(**options))
+        model.set_adapter("default")
+        session.step(samples=1)
+    assert "training has changed" not in caplog.text

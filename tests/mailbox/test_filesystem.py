@@ -749,3 +749,17 @@ def test_a_bad_sector_points_to_damage(code, hints, tmp_path, monkeypatch):
 def test_the_advice_on_permissions_covers_an_acl():
     error = translate(PermissionError(errno.EACCES, "denied"), "putting", "run/a")
     assert "setfacl -R -m g::rwX,d:g::rwx RUN/" in str(error)
+
+
+def test_a_size_that_the_mount_corrects_during_the_read(tmp_path, monkeypatch):
+    """Just after a link, gocryptfs gives the encrypted size, and the kernel pads with zeros."""
+
+    def read(descriptor, buffers):
+        count = real(descriptor, buffers)
+        os.truncate(tmp_path / "a", 2)
+        return count
+
+    box, real = FilesystemMailbox(tmp_path), os.readv
+    run(box.put_if_absent("a", b"{}" + bytes(50)))
+    monkeypatch.setattr(os, "readv", read)
+    assert run(box.get("a")) == b"{}"

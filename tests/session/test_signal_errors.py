@@ -1,10 +1,12 @@
 """An error that a signal handler raises reaches the program, wherever the library was."""
 
 import asyncio
+import queue
 import signal
 import sys
 import threading
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +14,7 @@ import torch
 
 import gradientmail as gm
 from gradientmail.backend.torch import untrained
+from gradientmail.handoff import Handoff
 from gradientmail.runtime.signals import ignoring
 
 
@@ -141,3 +144,10 @@ def test_a_signal_as_a_thread_is_started_or_woken(on_signal, tmp_path, kind, cal
     finally:
         sys.setprofile(None)
     assert not list(tmp_path.glob("leases/*/*"))
+
+
+def test_a_handlers_empty_queue_is_no_end_of_a_wait(on_signal):
+    on_signal(raising(queue.Empty))
+    waiting = SimpleNamespace(news=False, _bell=SimpleNamespace(get=lambda **_: send()))
+    with pytest.raises(queue.Empty):
+        Handoff.wait(waiting, 1)

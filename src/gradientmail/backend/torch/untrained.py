@@ -77,6 +77,7 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
     frozen = [place for place in places(model, "parameter") if not place.tensor.requires_grad]
     first = {place.name: _shape(place.tensor) for place in places(model, "buffer")}
     holders = list(_compared(model))  # a module keeps its name here if it is wrapped later
+    adapters = _adapter_dicts(holders)
     filled = {name for name, _, _ in _own_parameters(holders)}
 
     def saved() -> dict[str, bool]:
@@ -93,6 +94,7 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
             for prefix, module in holders
             for key, tensor in module._buffers.items()  # noqa: SLF001
             if tensor is not None and prefix + key not in averaged
+            if id(module) not in adapters or prefix + key in first
             if is_scripted(module) or key not in module._non_persistent_buffers_set  # noqa: SLF001
             if not TABLE.search(key) or _shape(tensor) in _usual(module, first.get(prefix + key))
             if prefix + key not in unchanged or _fails(unchanged[prefix + key], tensor)
@@ -101,9 +103,14 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
     return saved
 
 
+def _adapter_dicts(holders: Sequence[tuple[str, Any]]) -> set[int]:
+    """The ``id`` of each child of a layer of PEFT. Those gain a tensor with every new adapter."""
+    return {id(child) for _, one in holders if is_adapted(one) for child in one.children()}
+
+
 def _own_parameters(holders: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, str, Tensor]]:
     """The name, key and tensor of each parameter. PEFT's dicts of adapters are left out."""
-    adapters = {id(child) for _, one in holders if is_adapted(one) for child in one.children()}
+    adapters = _adapter_dicts(holders)
     for prefix, module in holders:
         for key, tensor in module._parameters.items():  # noqa: SLF001
             if tensor is not None and id(module) not in adapters:
@@ -171,7 +178,9 @@ def _late_statistics(model: object, known: Container[int]) -> Iterator[str]:
     for prefix, module in _compared(model):
         if id(module) in known or is_scripted(module) or prefix.startswith(frozen):
             continue
-        if list(module.parameters()):
+        if isinstance(module, torch.nn.ParameterDict):
+            yield from (prefix + key for key in module if MOMENT.search(key))
+        elif list(module.parameters()):
             frozen += (prefix,)
         else:
             saved = module._buffers.keys() - module._non_persistent_buffers_set  # noqa: SLF001

@@ -305,6 +305,9 @@ class FilesystemMailbox:
             if count == 0:
                 break
             done += count
+        if done and not buffer[done - 1]:  # gocryptfs overstates a new link's size at first
+            with suppress(OSError):  # another machine may have deleted it by now
+                done = min(done, os.fstat(descriptor).st_size)
         return bytes(buffer[:done]) if done < POOLED_BYTES else buffer[:done].toreadonly()
 
     def _list(self, prefix: str, after: str) -> Sequence[str]:
