@@ -8,6 +8,7 @@ import pytest
 import torch
 import transformers
 from tests.session.models import QUICK
+from torch.nn.utils import parametrizations, prune
 
 import gradientmail as gm
 
@@ -102,3 +103,21 @@ def test_the_projections_of_a_second_adapter_are_no_statistics(caplog):
         model.set_adapter("default")
         session.step(samples=1)
     assert "training has changed" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda base: prune.l1_unstructured(base, "weight", 0.5),
+        parametrizations.spectral_norm,
+        lambda base: setattr(base, "bias", None),
+    ],
+)
+def test_a_frozen_weight_that_leaves_an_adapted_layer(change):
+    layers = torch.nn.Sequential(torch.nn.Linear(4, 4))
+    model = peft.get_peft_model(layers, peft.LoraConfig(target_modules=["0"]))
+    session = gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK)
+    session.step(samples=1)
+    change(layers[0].base_layer)
+    with pytest.raises(ValueError, match=r"renamed|removed"), session:
+        session.step(samples=1)

@@ -143,8 +143,9 @@ def test_another_unicode_form_is_found_in_a_folder_that_cannot_be_listed(root, t
 
 
 @as_root
+@pytest.mark.parametrize("mode", [0o755, 0o700])
 @pytest.mark.parametrize("below", ["runs", "runs/one/two"])
-def test_a_folder_that_another_user_is_about_to_share_is_waited_for(root, monkeypatch, below):
+def test_a_folder_that_another_user_is_about_to_share_is_waited_for(root, monkeypatch, below, mode):
     def share(_):
         os.seteuid(0)
         (root / "runs").chmod(0o2775)
@@ -153,7 +154,7 @@ def test_a_folder_that_another_user_is_about_to_share_is_waited_for(root, monkey
     put(FilesystemMailbox(root / "imports"), "a")
     os.chown(root, 0, TEAM)
     root.chmod(0o2775)
-    (root / "runs").mkdir()
+    (root / "runs").mkdir(mode)
     monkeypatch.setattr("time.sleep", share)
     with as_owner(TEAM):
         put(FilesystemMailbox(root / below), "a")

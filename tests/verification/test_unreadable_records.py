@@ -12,6 +12,8 @@ from gradientmail.exchange import layout
 from gradientmail.mailbox.filesystem.os_errors import translate
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.operations.report import read_report
+from gradientmail.operations.status import read_status
+from gradientmail.operations.stop import stop
 from gradientmail.run import read_run
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
 from gradientmail.verification import verify
@@ -20,8 +22,8 @@ from gradientmail.watching.progress import Progress
 
 
 class Rotten(FrozenMailbox):
-    def __init__(self, *rounds, times=10**9, spreads=False):
-        objects = long_run(40)
+    def __init__(self, *rounds, times=10**9, spreads=False, older=40):
+        objects = long_run(older)
         super().__init__(objects)
         self.newest = max(filter(None, map(layout.parse_round_key, objects)))
         self.bad = {layout.round_key(one % (self.newest + 1)) for one in rounds}
@@ -80,3 +82,33 @@ def test_the_report_plots_the_rest():
     exchange = reading_exchange(Rotten(3))
     run = read_run(asyncio.run(exchange.manifest()))
     assert "1 record missing or damaged" in asyncio.run(read_report(exchange, run, "", max))
+
+
+def test_status_shows_the_rest():
+    assert asyncio.run(read_status(reading_exchange(Rotten(0, 50)), 0)).damaged == (50,)
+
+
+def test_a_stop_that_was_written_is_no_failure():
+    class Writable(Rotten):
+        async def put_if_absent(self, key, data):
+            self._objects[key] = data
+
+    store = Writable(0, spreads=True)
+    exchange = reading_exchange(store)
+    run = read_run(asyncio.run(exchange.manifest()))
+    assert asyncio.run(stop(exchange, run, at_round=99)) == "the learners end after round 99"
+    assert layout.stop_key("round", 99) in store._objects
+
+
+@pytest.mark.parametrize("apart", [10, 70])
+def test_verify_waits_for_many_such_records_together(apart):
+    async def main():
+        clock, options = VirtualClock(), {"retries": 3, "while_others_succeed": True}
+        began = clock.now()
+        report = await verify(RetryingMailbox(store, clock=clock, random=Random(1), **options))
+        return len(report.violations), clock.now() - began
+
+    store = Rotten(*range(0, 630, apart), older=700)
+    count, virtual_seconds = run_virtual(main)
+    assert count == 630 // apart
+    assert virtual_seconds < 20

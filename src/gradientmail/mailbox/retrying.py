@@ -18,8 +18,10 @@ FIRST_DELAY_SECONDS = 0.5
 LAST_DELAY_SECONDS = 30.0
 OUTAGE_SECONDS = 5.0
 """A call that succeeds after failing for this long marks the end of an outage."""
-OPTIONAL_RETRIES = 2
-"""Within ``optional_reads``, an unreadable object is retried this many times."""
+OPTIONAL_TRIES = 3
+"""Within ``optional_reads``, an unreadable object is tried this many times."""
+UNREADABLE_TRIES = 8
+"""If retries are limited, an unreadable object is tried this many times, even if others succeed."""
 
 type OnUnavailable = Callable[[str, MailboxUnavailable, float], None]
 """Called after each failed try, with the operation, the error and the seconds until the next."""
@@ -80,18 +82,24 @@ class RetryingMailbox(WrappedMailbox):
         """A count that changes when a call succeeds, or a part of this download arrives."""
         return self._successes + len(current_download().parts) if self._while_others_succeed else 0
 
+    def _unreadable_tries(self) -> float:
+        if _is_optional.get():
+            return OPTIONAL_TRIES
+        return math.inf if self._retries is None else UNREADABLE_TRIES
+
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         """Retry ``act`` until the store answers."""
         delay, retried, doubled, successes = FIRST_DELAY_SECONDS, 0, 0, self._progress()
         failed_at: float | None = None
+        unread = 0
         while True:
             try:
                 answer = await uncancelled(act())
             except MailboxUnavailable as error:
                 if successes != self._progress():
                     retried, successes = 0, self._progress()
-                is_optional = isinstance(error, Unreadable) and _is_optional.get()
-                if retried == self._retries or (is_optional and retried >= OPTIONAL_RETRIES):
+                unread += isinstance(error, Unreadable) and not current_download().parts
+                if retried == self._retries or unread >= self._unreadable_tries():
                     raise
                 retried += 1
                 pause = delay * self._random.uniform(0.5, 1.0)

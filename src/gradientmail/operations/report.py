@@ -3,9 +3,9 @@
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from importlib.resources import files
 
-from gradientmail.errors import ProtocolError
 from gradientmail.events.base import counted, shown_bytes
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
@@ -13,7 +13,7 @@ from gradientmail.operations.bill import EGRESS, GB, MONTH_SECONDS, Plan, Prices
 from gradientmail.operations.diagnosis import shown_seconds
 from gradientmail.operations.status import mean_metrics
 from gradientmail.run import Run
-from gradientmail.verification.reading import each, read_round
+from gradientmail.verification.reading import each, sound_round
 from gradientmail.watching.pace import LOSS, mean_loss, samples_per_second
 
 MOST_METRICS = 8
@@ -32,13 +32,7 @@ async def read_report(
     numbers = await exchange.rounds_from(0)
     records: list[RoundRecord] = []
 
-    async def read(number: int) -> RoundRecord | None:
-        try:
-            return await read_round(exchange, number)
-        except ProtocolError:
-            return None
-
-    async for _, record in each(numbers, read):
+    async for _, record in each(numbers, partial(sound_round, exchange)):
         records += [] if record is None else [record]
         on_progress(len(records), len(numbers))
     data = columns(run, records, title)

@@ -13,6 +13,7 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import BEAT_SECONDS, Participant, RoundRecord
 from gradientmail.node.joining import find_manifest
 from gradientmail.run import Run, read_run
+from gradientmail.verification.reading import sound_round
 from gradientmail.watching.pace import LOSS, mean_loss
 from gradientmail.watching.progress import Progress
 
@@ -161,7 +162,7 @@ async def _stop(exchange: Exchange, leases: Sequence[str], past: int) -> tuple[s
         return stop
     if stop[0] == "round":
         return stop if stop[1] > past else None
-    record = await exchange.readable_round(past)
+    record = await sound_round(exchange, past)
     return stop if record is None or stop[1] > (record.samples or 0) else None
 
 
@@ -204,7 +205,7 @@ async def newest_round(exchange: Exchange, fragments: int) -> int:
 
 async def _read(exchange: Exchange, numbers: Sequence[int]) -> list[RoundRecord]:
     """The readable records of these rounds, in order."""
-    found = await asyncio.gather(*map(exchange.readable_round, numbers))
+    found = await asyncio.gather(*(sound_round(exchange, number) for number in numbers))
     return [record for record in found if record is not None]
 
 

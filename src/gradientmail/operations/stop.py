@@ -4,7 +4,7 @@ import math
 import time
 from contextlib import suppress
 
-from gradientmail.errors import ProtocolError
+from gradientmail.errors import GradientMailError, ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
@@ -55,7 +55,14 @@ async def stop(
             "; a node of an older version closed the newest round, and nodes of that version "
             "ignore stop requests"
         )
-    status = await read_status(exchange, time.time())
+    with suppress(GradientMailError, OSError):  # the request stands, so this is no failure
+        text += await _if_nobody_trains(exchange)
+    return f"the learners end {text}"
+
+
+async def _if_nobody_trains(exchange: Exchange) -> str:
+    """A remark if no live learner will read the request; otherwise empty."""
+    status, text = await read_status(exchange, time.time()), ""
     states = {one.state for one in status.learners} if status is not None else set[str]()
     if states <= {"left"}:
         text += ". No learner is in the run now, so that applies to those that start next"
@@ -66,7 +73,7 @@ async def stop(
         )
     if states <= {"left", "silent"}:
         text += "; stop --cancel withdraws it"
-    return f"the learners end {text}"
+    return text
 
 
 async def _newest(exchange: Exchange, run: Run) -> RoundRecord | None:

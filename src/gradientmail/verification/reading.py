@@ -14,6 +14,8 @@ from gradientmail.runtime.clock import inline
 
 AT_ONCE = 64
 """This many small objects are requested at once, to hide the latency of a distant store."""
+AHEAD = 1024
+"""While one read is being retried, up to this many later ones are made."""
 OURS = (
     layout.MANIFEST,
     layout.ROUNDS,
@@ -65,12 +67,15 @@ def reading_exchange(mailbox: Mailbox) -> Exchange:
 async def each[K, V](
     wanted: Iterable[K], read: Callable[[K], Awaitable[V]]
 ) -> AsyncGenerator[tuple[K, V]]:
-    """Yield each item with the result of ``read``, in order, reading ``AT_ONCE`` ahead."""
+    """Yield each item with the result of ``read``, in order, with ``AT_ONCE`` reads at a time."""
     ahead: deque[tuple[K, asyncio.Future[V]]] = deque()
+    slots = asyncio.Semaphore(AT_ONCE)
     try:
         for one in wanted:
+            await slots.acquire()
             ahead.append((one, asyncio.ensure_future(read(one))))
-            if len(ahead) == AT_ONCE:
+            ahead[-1][1].add_done_callback(lambda _: slots.release())
+            while ahead and (ahead[0][1].done() or len(ahead) == AHEAD):
                 first, task = ahead.popleft()
                 yield first, await task
         while ahead:
@@ -119,6 +124,14 @@ async def read_round(exchange: Exchange, number: int) -> RoundRecord | None:
     except Unreadable as error:
         await exchange.manifest()  # raises in an outage
         raise ProtocolError(str(error)) from None
+
+
+async def sound_round(exchange: Exchange, number: int) -> RoundRecord | None:
+    """Like ``read_round``, but None for a damaged record."""
+    try:
+        return await read_round(exchange, number)
+    except ProtocolError:
+        return None
 
 
 async def read_snapshot(exchange: Exchange, number: int, learner: str) -> SnapshotRecord | None:

@@ -21,6 +21,7 @@ from operator import is_
 from types import SimpleNamespace
 from typing import Any, Literal
 
+from gradientmail.backend.fingerprints import DRIFTING
 from gradientmail.backend.torch.shards import is_sharded
 from gradientmail.runtime.signals import ignoring
 from gradientmail.schema import TensorSpec
@@ -341,6 +342,10 @@ class TrainedSet:
             if now.requires_grad is not trained and self._is_training:
                 raise ValueError(_switched(place.name, now.requires_grad))
         for place in self._remade:
+            # While PEFT's attention layer is merged, its weights are plain attributes.
+            if place.tensor is None and not (place.name.endswith(DRIFTING) and self._is_merged()):
+                is_pruned = f"{place.key}_orig" in place.table
+                raise ValueError(_replaced("parameter", place.name, None, is_renamed=is_pruned))
             if _is_trained(place.tensor) and self._is_training:
                 raise ValueError(_switched(place.name, trained=True))
         sizes = [list(map(len, tables)) for tables in self._tables]
@@ -352,6 +357,9 @@ class TrainedSet:
             or any(parameter.requires_grad is not trained for parameter, trained in self._later)
         ):
             self._check_modules()
+
+    def _is_merged(self) -> bool:
+        return any(layer.merged_adapters for layer in self._adapters.values())
 
     def merged_adapters(self) -> tuple[str, ...]:
         """The trained modules that PEFT, loralib or LitGPT has marked as merged."""

@@ -150,11 +150,11 @@ def refuse_closed_ancestor(root: str, visible: str) -> None:
 
     ``visible`` is the longest part of the path that this user can see.
     """
-    try:
-        os.lstat(root)
-    except OSError as error:
-        if error.errno != errno.EACCES:
+    for pause in SHARING_PAUSES_SECONDS:  # another user may be making a folder on the way
+        if not _is_hidden(root):
             return
+        time.sleep(pause)
+    if _is_hidden(root):
         reason = (
             f"this user cannot enter {visible}, and a mailbox is opened by its absolute path: "
             "give this user execute permission on that folder, or use a folder outside it"
@@ -165,7 +165,15 @@ def refuse_closed_ancestor(root: str, visible: str) -> None:
                 f"this user cannot access {os.path.join(visible, name)}. If another user has "
                 "mounted it with FUSE, such as with sshfs, mount it with -o allow_other"
             )
-        raise PermissionError(errno.EACCES, reason, root) from None
+        raise PermissionError(errno.EACCES, reason, root)
+
+
+def _is_hidden(path: str) -> bool:
+    try:
+        os.lstat(path)
+    except OSError as error:
+        return error.errno == errno.EACCES
+    return False
 
 
 def access_of(root: str) -> tuple[int, int]:

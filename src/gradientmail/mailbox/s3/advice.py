@@ -148,7 +148,8 @@ ADVICE_BY_STATUS = {
     "under its prefix",
     404: "nothing is there: check bucket and endpoint. The endpoint must not end in the bucket",
     411: ADVICE["MissingContentLength"],
-    413: "the store, or a proxy on the way, takes no object of this size",
+    413: "the store, or a proxy on the way, takes no object of this size: raise its limit (in "
+    "nginx, client_max_body_size), or begin a run with more fragments",
     417: "a proxy on the way rejects the header Expect: 100-continue: bypass it, or have it ignore "
     "that header",
     507: "the store is full: free space there, or move the run",
