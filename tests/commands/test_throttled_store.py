@@ -73,7 +73,7 @@ def test_it_slows_down_and_finishes(opened, command):
     [
         (lambda _, __: True, 4),
         (lambda _, now: now > 10, 30),
-        (lambda call, _: call.key == "rounds/0000000005.json", 30),
+        (lambda call, _: call.key == "rounds/0000000005.json", 30 + ROUNDS / RATE),  # reads on
     ],
     ids=["down", "down after 10 s", "one key"],
 )

@@ -121,3 +121,12 @@ def test_a_frozen_weight_that_leaves_an_adapted_layer(change):
     change(layers[0].base_layer)
     with pytest.raises(ValueError, match=r"renamed|removed"), session:
         session.step(samples=1)
+
+
+def test_a_late_statistic_of_a_base_layer_is_named(caplog):
+    layers = torch.nn.Sequential(torch.nn.Linear(4, 4))
+    model = peft.get_peft_model(layers, peft.LoraConfig(target_modules=["0"]))
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
+        layers[0].base_layer.register_buffer("scale", torch.ones(4))
+        session.step(samples=1)
+    assert "base_layer.scale" in caplog.text

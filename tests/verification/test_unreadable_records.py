@@ -8,6 +8,7 @@ import pytest
 from tests.verification.long_runs import long_run
 
 import gradientmail as gm
+from gradientmail.commands.verify import check
 from gradientmail.exchange import layout
 from gradientmail.mailbox.filesystem.os_errors import translate
 from gradientmail.mailbox.retrying import RetryingMailbox
@@ -17,7 +18,7 @@ from gradientmail.operations.stop import stop
 from gradientmail.run import read_run
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
 from gradientmail.verification import verify
-from gradientmail.verification.reading import FrozenMailbox, reading_exchange
+from gradientmail.verification.reading import FrozenMailbox, reading_exchange, sound_round
 from gradientmail.watching.progress import Progress
 
 
@@ -111,4 +112,16 @@ def test_verify_waits_for_many_such_records_together(apart):
     store = Rotten(*range(0, 630, apart), older=700)
     count, virtual_seconds = run_virtual(main)
     assert count == 630 // apart
-    assert virtual_seconds < 20
+    assert virtual_seconds < 22
+
+
+def test_an_outage_that_has_just_ended_is_no_damage():
+    assert asyncio.run(sound_round(reading_exchange(Rotten(50, times=1)), 50)).round == 50
+
+
+@pytest.mark.parametrize("times", [1, 2])
+def test_the_payloads_of_a_record_that_comes_back_are_checked(times):
+    store = Rotten(-2, times=times)
+    key = asyncio.run(store.list(f"blobs/rounds/{store.newest - 1:010d}/"))[0]
+    store._objects[key] = b"cut"
+    assert [one.key for one in asyncio.run(check(store, None, pause=0)).violations] == [key]

@@ -158,22 +158,22 @@ async def check(
     only its violations count.
     """
 
-    async def look(only: set[str] | None = None) -> tuple[Report, set[str]]:
+    async def look(only: set[str] | None = None) -> tuple[Report, Verification]:
         keys = await all_keys(mailbox)
         swept = not was_never_swept(keys)
         computes = backend if only is None else None
         verification = Verification(mailbox, computes, on_payload, swept=swept, only=only)
-        return await verification.report(keys, since, on_progress), verification.suspects
+        return await verification.report(keys, since, on_progress), verification
 
     for _ in range(2):
-        report, suspects = await look()
+        report, first = await look()
         lasting = [one for one in report.violations if one.invariant not in PASSING]
         if len(lasting) == len(report.violations):
             break
         await asyncio.sleep(PAUSE_SECONDS if pause is None else pause)
-        again, remaining = await look(suspects)
-        # If the manifest has just appeared, no commit is checked yet, so the check starts over.
-        if layout.MANIFEST not in suspects - remaining:
+        again, second = await look(first.suspects)
+        # If the manifest or a recent record has just become readable, the check starts over.
+        if first.obstacles.isdisjoint(first.suspects - second.suspects):
             return replace(report, violations=tuple(dict.fromkeys((*lasting, *again.violations))))
     return report
 

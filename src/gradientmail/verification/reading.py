@@ -10,6 +10,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import MANIFEST_LIMIT, RoundRecord, SnapshotRecord, expect_key
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
+from gradientmail.mailbox.retrying import optional_reads
 from gradientmail.runtime.clock import inline
 
 AT_ONCE = 64
@@ -119,10 +120,13 @@ def is_known(key: str) -> bool:
 
 async def read_round(exchange: Exchange, number: int) -> RoundRecord | None:
     """Like ``Exchange.round``. A record also counts as damaged if the store fails on it alone."""
-    try:
+    with suppress(Unreadable):
         return await exchange.round(number)
+    await exchange.manifest()  # raises in an outage, or waits for its end
+    try:
+        with optional_reads():
+            return await exchange.round(number)
     except Unreadable as error:
-        await exchange.manifest()  # raises in an outage
         raise ProtocolError(str(error)) from None
 
 

@@ -86,6 +86,8 @@ class Verification:
         self._only = only
         self.suspects: set[str] = set()
         """The keys that a later pass must read to find this pass's violations again."""
+        self.obstacles = {layout.MANIFEST}
+        """If one of these keys is a suspect, the payloads that it names were not checked."""
         self._swept = swept
         self._violations: list[Violation] = []
         self._strays: list[str] = []
@@ -117,6 +119,7 @@ class Verification:
 
         # The newest rounds come first: a live run would sweep them while older records are read.
         newest = {number: one async for number, one in read(wanted[split:]) if one is not None}
+        self.obstacles.update(layout.round_key(one) for one in wanted[split:] if one not in newest)
         counts = Counter[str]() if run is None else await self._check_run(run, keys, newest, last)
         self._next_number = first
         async with aclosing(read(wanted[:split])) as older:

@@ -104,8 +104,9 @@ def watch_saved(model: object, exchanged: Sequence[Place]) -> Callable[[], dict[
 
 
 def _adapter_dicts(holders: Sequence[tuple[str, Any]]) -> set[int]:
-    """The ``id`` of each child of a layer of PEFT. Those gain a tensor with every new adapter."""
-    return {id(child) for _, one in holders if is_adapted(one) for child in one.children()}
+    """The ``id`` of each dict in a layer of PEFT. Those gain a tensor with every new adapter."""
+    children = (pair for _, one in holders if is_adapted(one) for pair in one.named_children())
+    return {id(child) for name, child in children if name != "base_layer"}
 
 
 def _own_parameters(holders: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, str, Tensor]]:
