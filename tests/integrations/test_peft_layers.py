@@ -130,3 +130,13 @@ def test_a_late_statistic_of_a_base_layer_is_named(caplog):
         layers[0].base_layer.register_buffer("scale", torch.ones(4))
         session.step(samples=1)
     assert "base_layer.scale" in caplog.text
+
+
+def test_a_frozen_adapter_on_attention_may_be_merged():
+    model = attention().requires_grad_(False)
+    model.linear2.requires_grad_()
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
+        model.merge_adapter()
+        for _ in range(2):
+            session.step(samples=1)
+    assert session.rounds_seen == 0

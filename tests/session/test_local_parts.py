@@ -559,5 +559,5 @@ def test_a_mask_that_grows_is_a_table_and_one_that_is_pruned_is_not(size, named)
 
 def test_the_statistics_in_a_late_dict_of_parameters_are_named():
     model, mean = torch.nn.Linear(2, 2), torch.nn.Parameter(torch.ones(2), requires_grad=False)
-    late = torch.nn.ParameterDict({"running_mean": mean})
+    late = torch.nn.ParameterDict({"running_mean": mean, "log_var": model.bias})
     assert statistics(model, lambda: model.add_module("x", late)) == [("x.running_mean",)]

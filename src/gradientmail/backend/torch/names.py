@@ -359,7 +359,7 @@ class TrainedSet:
             self._check_modules()
 
     def _is_merged(self) -> bool:
-        return any(layer.merged_adapters for layer in self._adapters.values())
+        return any(vars(one).get("merged_adapters") for _, _, one in modules(self._model))
 
     def merged_adapters(self) -> tuple[str, ...]:
         """The trained modules that PEFT, loralib or LitGPT has marked as merged."""

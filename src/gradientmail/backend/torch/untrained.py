@@ -180,7 +180,8 @@ def _late_statistics(model: object, known: Container[int]) -> Iterator[str]:
         if id(module) in known or is_scripted(module) or prefix.startswith(frozen):
             continue
         if isinstance(module, torch.nn.ParameterDict):
-            yield from (prefix + key for key in module if MOMENT.search(key))
+            keys = (key for key, one in module.named_parameters() if not one.requires_grad)
+            yield from (prefix + key for key in keys if MOMENT.search(key))
         elif list(module.parameters()):
             frozen += (prefix,)
         else:
