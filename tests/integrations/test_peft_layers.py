@@ -2,6 +2,7 @@
 
 import gc
 import weakref
+from unittest.mock import patch
 
 import peft
 import pytest
@@ -11,6 +12,7 @@ from tests.session.models import QUICK
 from torch.nn.utils import parametrizations, prune
 
 import gradientmail as gm
+from gradientmail.backend.torch import names
 
 LOCKSTEP = gm.DiLoCo(2, 1, overlap_steps=0)
 
@@ -140,3 +142,13 @@ def test_a_frozen_adapter_on_attention_may_be_merged():
         for _ in range(2):
             session.step(samples=1)
     assert session.rounds_seen == 0
+
+
+def test_merged_attention_layers_cost_one_walk_together():
+    layers = [attention() for _ in range(3)]
+    trained = names.TrainedSet(torch.nn.Sequential(*layers))
+    for layer in layers:
+        layer.merge_adapter()
+    with patch.object(names, "modules", wraps=names.modules) as walk:
+        trained.check()
+    assert walk.call_count == 1

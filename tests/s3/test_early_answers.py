@@ -12,6 +12,7 @@ import pytest
 from botocore.awsrequest import AWSHTTPConnectionPool
 
 import gradientmail as gm
+from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.s3 import client, connections
 
 
@@ -73,7 +74,9 @@ def waits(monkeypatch):
         yield wait
 
 
-@pytest.mark.parametrize(("status", "words"), [(503, "503"), (413, "413"), (303, "sign-in")])
+@pytest.mark.parametrize(
+    ("status", "words"), [(503, "503"), (413, "413.*client_max_body_size"), (303, "sign-in")]
+)
 def test_a_refused_payload_is_not_sent_and_spoils_no_later_request(server, waits, status, words):
     server.status = status
     with pytest.raises(gm.errors.GradientMailError, match=words):
@@ -96,6 +99,7 @@ def test_a_read_that_breaks_off_points_to_damage(server, status, hints):
     with pytest.raises(gm.MailboxUnavailable) as caught:
         asyncio.run(server.box.get("key"))
     assert ("docs/damaged-mailbox.md" in str(caught.value)) == hints
+    assert isinstance(caught.value, Unreadable) == hints
 
 
 def test_a_connection_waits_only_once_in_vain(server, waits, monkeypatch):

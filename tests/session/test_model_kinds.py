@@ -736,9 +736,11 @@ def test_a_tied_parameter_that_gives_way_to_a_copy_is_named(change, name):
     ],
 )
 def test_a_tied_head_may_be_dropped_or_wrapped(change):
-    model = tied_head()
-    with session(gm.MemoryMailbox(), model):
+    model, box = tied_head(), gm.MemoryMailbox()
+    with session(box, model) as joined:
         change(model)
+        train(joined, idle)
+    assert gm.align(tied_head(), box) == joined.rounds_seen >= 0
 
 
 @pytest.mark.parametrize("other", ["trained", "frozen", "computed", "view"])

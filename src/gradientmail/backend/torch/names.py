@@ -341,13 +341,7 @@ class TrainedSet:
                 raise ValueError(_replaced("parameter", place.name, now, is_renamed=is_renamed))
             if now.requires_grad is not trained and self._is_training:
                 raise ValueError(_switched(place.name, now.requires_grad))
-        for place in self._remade:
-            # While PEFT's attention layer is merged, its weights are plain attributes.
-            if place.tensor is None and not (place.name.endswith(DRIFTING) and self._is_merged()):
-                is_pruned = f"{place.key}_orig" in place.table
-                raise ValueError(_replaced("parameter", place.name, None, is_renamed=is_pruned))
-            if _is_trained(place.tensor) and self._is_training:
-                raise ValueError(_switched(place.name, trained=True))
+        self._check_remade()
         sizes = [list(map(len, tables)) for tables in self._tables]
         held = chain.from_iterable(map(dict.values, chain(*self._tables)))
         if (
@@ -358,8 +352,17 @@ class TrainedSet:
         ):
             self._check_modules()
 
-    def _is_merged(self) -> bool:
-        return any(vars(one).get("merged_adapters") for _, _, one in modules(self._model))
+    def _check_remade(self) -> None:
+        gone = [place for place in self._remade if place.tensor is None]
+        if gone and any(vars(one).get("merged_adapters") for _, _, one in modules(self._model)):
+            # While PEFT's attention layer is merged, its weights are plain attributes.
+            gone = [place for place in gone if not place.name.endswith(DRIFTING)]
+        if gone:
+            is_pruned = f"{gone[0].key}_orig" in gone[0].table
+            raise ValueError(_replaced("parameter", gone[0].name, None, is_renamed=is_pruned))
+        for place in self._remade:
+            if _is_trained(place.tensor) and self._is_training:
+                raise ValueError(_switched(place.name, trained=True))
 
     def merged_adapters(self) -> tuple[str, ...]:
         """The trained modules that PEFT, loralib or LitGPT has marked as merged."""
