@@ -88,7 +88,8 @@ class Run:
 def read_run(manifest: Manifest) -> Run:
     """The run of a manifest; ``ProtocolError`` when its options or its plan cannot be used."""
     try:
-        return Run(manifest, DiLoCo.from_json(manifest.algorithm))
+        # The copy holds plain numbers, which yield to no other run's and fit any checkpoint.
+        return Run(manifest, replace(DiLoCo.from_json(manifest.algorithm)))
     except ValueError as error:
         raise ProtocolError(
             f"the run's manifest has options this version cannot use: {error}"
@@ -120,8 +121,8 @@ def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:
         return "Only the dtypes differ: convert the model to the run's dtypes before joining"
     if run.averaged and ours == theirs - run.averaged:
         return (
-            'They are buffers, which the run exchanges: pass buffers="average". Only PyTorch can '
-            "join such a run; in another framework, load the file that gradientmail export writes"
+            'They are buffers, which the run exchanges: pass buffers="average". If the model '
+            "is not PyTorch's, load the file that gradientmail export writes"
         )
     if averaged and theirs == ours - averaged:
         return 'They are buffers, which the run leaves local: leave buffers="average" out'

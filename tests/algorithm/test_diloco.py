@@ -356,3 +356,19 @@ def test_differences_name_each_option_with_both_values() -> None:
         "outer_lr: 0.5 here, 0.7 in the run",
         "merge: WeightedMean() here, Rda(direct_pattern='embed') in the run",
     ]
+
+
+@pytest.mark.parametrize("of_run", [0, 60])
+def test_options_that_went_through_json_adopt_the_runs_warmup_like_the_defaults(of_run):
+    run = DiLoCo(4, 2, momentum_warmup=of_run, sync_warmup=0)
+    for row in (DiLoCo(4, 2).to_json(), {"sync_every": 4, "fragments": 2}):
+        assert DiLoCo.from_json(row).differences(run) == []
+    chosen = DiLoCo.from_json(DiLoCo(4, 2, momentum_warmup=7).to_json())
+    assert chosen.differences(run) == [f"momentum_warmup: 7 here, {of_run} in the run"]
+
+
+@pytest.mark.parametrize("options", [{}, {"outer_momentum": 0}, {"momentum_warmup": 0}])
+def test_options_that_would_create_the_same_run_are_equal(options):
+    given = DiLoCo(4, 2, **options)
+    assert {DiLoCo.from_json(given.to_json())} == {given}
+    assert given != DiLoCo(4, 2, momentum_warmup=7)

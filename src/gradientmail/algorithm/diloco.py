@@ -169,6 +169,13 @@ class DiLoCo:
         if not isinstance(self.flush_on_close, bool):
             raise ValueError(f"flush_on_close={self.flush_on_close!r} is neither True nor False")
 
+    def __eq__(self, other: object) -> bool:
+        """Whether both would create the same run."""
+        return self.to_json() == other.to_json() if isinstance(other, DiLoCo) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(repr(self.to_json()))
+
     def _check_together(self) -> None:
         if self.fragments > self.sync_every:
             raise ValueError(
@@ -243,11 +250,15 @@ class DiLoCo:
             if isinstance(value := known.get(name), Mapping) and value.get("buffers") == "F32":
                 _check_known(value, {"parameters", "buffers"}, f"{name}.")
                 known[name] = value.get("parameters", value)
-        return cls(**known)
+        options = cls(**known)
+        for warmup, default in _USUAL_WARMUPS:  # JSON does not tell whether these were chosen
+            if known[warmup] == default:
+                object.__setattr__(options, warmup, _Default(default))
+        return options
 
     def differences(self, other: "DiLoCo") -> list[str]:
         """Return one line for each option whose value differs in ``other``, the run's options."""
-        free = {warmup for warmup in _WARMUPS.values() if getattr(self, warmup) is None}
+        free = {warmup for warmup in _WARMUPS.values() if type(getattr(self, warmup)) is not int}
         free |= set() if self.outer_momentum else {"momentum_warmup"}
         return [
             f"{name}: {ours!r} here, {theirs!r} in the run"
@@ -287,6 +298,9 @@ _FRACTIONS = {
 
 _WARMUPS = {"outer_momentum": "momentum_warmup", "sync_every": "sync_warmup"}
 """Maps each option that has a warmup to the option that sets the warmup's length."""
+
+_USUAL_WARMUPS = (("momentum_warmup", MOMENTUM_WARMUP), ("momentum_warmup", 0), ("sync_warmup", 0))
+"""The warmups that a release has by default. Read from JSON, they yield to those of a run."""
 
 _CHOICES: dict[str, dict[str, type]] = {
     "merge": {"rda": Rda, "weighted_mean": WeightedMean},
