@@ -101,6 +101,13 @@ def test_parameters_that_this_user_cannot_read_are_a_fault(run, monkeypatch, pat
     assert caution.blocks_run
 
 
+def test_a_newest_record_that_this_user_cannot_read_is_a_fault(run, monkeypatch):
+    closed, access = max(run.glob("rounds/*.json")), os.access
+    monkeypatch.setattr(os, "access", lambda p, *a, **k: Path(p) != closed and access(p, *a, **k))
+    (caution,) = cautions(run)
+    assert caution.detail.startswith(f"this user cannot read {closed}, so")
+
+
 def test_the_doctor_leaves_the_mark_of_a_node_that_joined_meanwhile(run, monkeypatch):
     examine = doctor._checked
 

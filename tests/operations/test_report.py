@@ -188,7 +188,7 @@ def test_the_cost_is_that_of_the_runs_dtypes(tmp_path, monkeypatch):
     assert (plan.dtype, plan.delta_dtype, plan.commit_dtype) == ("F16", "F4", "F8_E4M3")
 
 
-def test_the_records_of_another_run_are_not_charted(tmp_path):
+def test_the_records_of_another_run_are_not_charted(tmp_path, capsys):
     for name in "ab":
         model, algorithm = net(), gm.DiLoCo(1, 1, overlap_steps=0)
         with gm.Session(model, tmp_path / name, algorithm=algorithm, poll_interval=0.01) as session:
@@ -196,3 +196,4 @@ def test_the_records_of_another_run_are_not_charted(tmp_path):
     (tmp_path / "b/rounds/0000000000.json").replace(tmp_path / "a/rounds/0000000000.json")
     assert main(["report", str(tmp_path / "a"), "-o", str(tmp_path / "a.html")]) == 0
     assert "1 record missing or damaged" in (tmp_path / "a.html").read_text()
+    assert "warning: 1 record missing or damaged" in capsys.readouterr().err

@@ -125,3 +125,10 @@ def test_the_payloads_of_a_record_that_comes_back_are_checked(times):
     key = asyncio.run(store.list(f"blobs/rounds/{store.newest - 1:010d}/"))[0]
     store._objects[key] = b"cut"
     assert [one.key for one in asyncio.run(check(store, None, pause=0)).violations] == [key]
+
+
+def test_status_shows_a_learner_whose_lease_is_unreadable():
+    store, key = Rotten(), layout.beat_key("rotten", 1)
+    store._objects[key], store.bad = b"{}", {key}
+    learners = asyncio.run(read_status(reading_exchange(store), 0)).learners
+    assert [one.state for one in learners if one.learner == "rotten"] == ["unknown"]

@@ -61,7 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
         source = (
             "--like MODEL_FOLDER copies" if arguments.like is None else f"{arguments.like} lacks"
         )
-        print(f"from_pretrained also needs the configuration, which {source}")
+        print(f"if you use from_pretrained, it also needs the configuration, which {source}")
         if arguments.like is not None:
             print(f"any other files of {arguments.like} are copied too: check before you share")
     for warning in found.warnings:

@@ -41,8 +41,13 @@ def run(arguments: argparse.Namespace) -> int:
     target = arguments.output.resolve()
     if not is_stream:
         check_writable(target.parent, target.name)
+    warnings: list[str] = []
     with Progress(sys.stderr) as progress:
-        page = complete(read_report(exchange, opened, arguments.url, progress.show))
+        page = complete(
+            read_report(exchange, opened, arguments.url, progress.show, warnings.append)
+        )
+    for warning in warnings:
+        print(f"warning: {warning}", file=sys.stderr)
     if is_stream:  # a pipe or a device, which must not be replaced
         with arguments.output.open("a", encoding="utf-8") as stream:
             stream.write(page)

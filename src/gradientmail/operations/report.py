@@ -23,11 +23,16 @@ MOST_LEARNERS = 24
 
 
 async def read_report(
-    exchange: Exchange, run: Run, title: str, on_progress: Callable[[int, int], object]
+    exchange: Exchange,
+    run: Run,
+    title: str,
+    on_progress: Callable[[int, int], object],
+    warn: Callable[[str], object] = lambda _: None,
 ) -> str:
     """The HTML of a run's history.
 
-    ``on_progress`` is called with the number of records read so far, and their total.
+    ``on_progress`` is called with the number of records read so far, and their total. ``warn`` is
+    called if records are left out.
     """
     numbers = await exchange.rounds_from(0)
     records: list[RoundRecord] = []
@@ -39,6 +44,7 @@ async def read_report(
     if lost := max(len(numbers), records[-1].round + 1 if records else 0) - len(records):
         damage = f"{counted(lost, 'record')} missing or damaged: run gradientmail verify"
         data["about"] = f"{data['about']}. {damage}"
+        warn(damage)
     return as_html(data)
 
 

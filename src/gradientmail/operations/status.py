@@ -4,6 +4,7 @@ import asyncio
 import math
 import statistics
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -11,6 +12,8 @@ from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import BEAT_SECONDS, Participant, RoundRecord
+from gradientmail.mailbox.base import Unreadable
+from gradientmail.mailbox.retrying import optional_reads
 from gradientmail.node.joining import find_manifest
 from gradientmail.run import Run, read_run
 from gradientmail.verification.reading import sound_round
@@ -249,9 +252,10 @@ async def _beats(
 
     async def read(learner: str) -> None:
         number = leases[learner].beats
-        if (beat := await exchange.beat(layout.beat_key(learner, number))) is not None:
-            every = max(beat.every or 0.0, BEAT_SECONDS)
-            leases[learner] = _Lease(number, beat.at, every, beat.since or 0.0)
+        with suppress(Unreadable), optional_reads():
+            if (beat := await exchange.beat(layout.beat_key(learner, number))) is not None:
+                every = max(beat.every or 0.0, BEAT_SECONDS)
+                leases[learner] = _Lease(number, beat.at, every, beat.since or 0.0)
 
     active = {part.learner for record in records[-1:] for part in record.participants}
     is_old = any(now - (one.closed_at or now) > SILENT_BEATS * BEAT_SECONDS for one in records[-1:])

@@ -290,6 +290,8 @@ def _read_paths(root: str) -> Iterator[str]:
             folders[:] = filter(str.isdigit, folders)
             payloads = (one for one in files if ".safetensors" in one and one[0] != ".")
             yield from (os.path.join(above, one) for one in (*folders, *payloads))
+            # The rounds that still have payloads are the newest, whose records a node needs.
+            yield from (os.path.join(root, "rounds", f"{one}.json") for one in folders)
 
 
 def _written_folders(root: str) -> Iterator[str]:
