@@ -10,6 +10,7 @@ from gradientmail.events.base import Callback, Event, OfLearner, counted
 from gradientmail.events.problems import ParametersStayLocal, TaskFailed
 from gradientmail.runtime.daemon_calls import is_main_thread
 from gradientmail.runtime.exiting import until_exit, was_interrupted
+from gradientmail.runtime.log_locks import log_when_free
 from gradientmail.runtime.signals import ignoring, is_from_signal
 
 logger = logging.getLogger("gradientmail")
@@ -50,7 +51,7 @@ class EventLog:
         if event.level >= logging.WARNING and not isinstance(event, ParametersStayLocal):
             topic = getattr(event, "learner", ""), _DETAILS.sub("", str(event))
         if (note := "" if topic is None else self.admit(topic)) is not None:
-            logger.log(event.level, "%s" + note, event)  # noqa: G003 - the event stays the argument
+            log_when_free(logger, event.level, "%s" + note, event)  # the event stays the argument
 
     def admit(self, topic: object) -> str | None:
         """Count an occurrence. Return a suffix for its log line, or None to omit the line."""

@@ -2,6 +2,9 @@
 
 Daemon threads die with the process. But if an operation of PyTorch returns while the interpreter
 finalizes, Python ends its thread inside C++ code, and that aborts the process.
+
+The exception that ends such work may come at any point, even right after a lock was acquired. So it
+is raised only after all exit hooks, which might wait for that lock.
 """
 
 import atexit
@@ -10,6 +13,8 @@ import os
 import threading
 import time
 from collections.abc import Callable
+
+from gradientmail.runtime import log_locks
 
 EXIT_SECONDS = 2.0
 """At interpreter exit, the operations that are running get this many seconds to end."""
@@ -28,6 +33,8 @@ def until_exit[T](work: Callable[[], T]) -> T:
         return work()
     finally:
         if is_outermost:
+            if thread in _interrupted:  # a finalizer may still log
+                log_locks.release_own()
             _working.discard(thread)
         del work  # an error refers to this frame, and must not keep the arguments' buffers alive
 
@@ -37,7 +44,6 @@ def was_interrupted() -> bool:
     return threading.current_thread() in _interrupted
 
 
-@atexit.register  # at import, so that it runs after the open sessions have been abandoned
 def _interrupt() -> None:
     """Raise ``SystemExit`` in each working thread when it next runs Python code, and wait."""
     for thread in tuple(_working):
@@ -48,6 +54,21 @@ def _interrupt() -> None:
     while _working and time.monotonic() < ends:
         time.sleep(0.005)
 
+
+class _AfterExitHooks:
+    """An exit hook that acts when ``atexit`` drops it, which is after all hooks have run."""
+
+    _is_exiting = False
+
+    def __call__(self) -> None:
+        self._is_exiting = True
+
+    def __del__(self) -> None:
+        if self._is_exiting:
+            _interrupt()
+
+
+atexit.register(_AfterExitHooks())
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_working.clear)
