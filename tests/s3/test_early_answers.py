@@ -194,3 +194,10 @@ def test_a_broken_file_of_credentials_is_named(server, monkeypatch, tmp_path):
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "keys"))
     with pytest.raises(gm.MailboxRefused, match=r"keys.*\[default\]"):
         asyncio.run(server.box.get("key"))
+
+
+def test_too_few_sound_drives_of_minio_point_to_damage(server, monkeypatch):
+    body = b"<Error><Code>SlowDownRead</Code><Message>unreadable</Message></Error>"
+    monkeypatch.setattr(Store, "do_GET", lambda self: self.answer(503, body))
+    with pytest.raises(Unreadable):
+        asyncio.run(server.box.get("key"))

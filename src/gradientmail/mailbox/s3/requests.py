@@ -524,7 +524,8 @@ class Requests:
                 f"{told}. A store also denies a read with the wrong customer key: check "
                 f"{KEY_VARIABLE} or SSECustomerKey"
             )
-        is_unread = broke_off or (doing.startswith("getting") and code_of(error)[1] == 500)
+        has_failed = code_of(error)[1] == 500 or code_of(error)[0] == "SlowDownRead"  # MinIO's
+        is_unread = broke_off or (doing.startswith("getting") and has_failed)
         if is_unread and isinstance(told, MailboxUnavailable):
             told = Unreadable(f"{told}; {MAYBE_DAMAGED}")
         raise told from (None if quotes_header(error) else error)
