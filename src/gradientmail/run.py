@@ -88,7 +88,7 @@ class Run:
 def read_run(manifest: Manifest) -> Run:
     """The run of a manifest; ``ProtocolError`` when its options or its plan cannot be used."""
     try:
-        # The copy holds plain numbers, which yield to no other run's and fit any checkpoint.
+        # In the copy, the warmups count as chosen: they yield to no other run's.
         return Run(manifest, replace(DiLoCo.from_json(manifest.algorithm)))
     except ValueError as error:
         raise ProtocolError(

@@ -2,7 +2,8 @@
 
 import json
 import math
-from dataclasses import FrozenInstanceError, fields, replace
+import pickle
+from dataclasses import FrozenInstanceError, asdict, fields, replace
 from typing import Any
 
 import numpy as np
@@ -372,3 +373,9 @@ def test_options_that_would_create_the_same_run_are_equal(options):
     given = DiLoCo(4, 2, **options)
     assert {DiLoCo.from_json(given.to_json())} == {given}
     assert given != DiLoCo(4, 2, momentum_warmup=7)
+
+
+def test_options_from_json_hold_plain_values_that_fit_any_checkpoint():
+    options = DiLoCo.from_json(DiLoCo().to_json())
+    assert b"gradientmail" not in pickle.dumps((options.to_json(), asdict(options)))
+    assert pickle.loads(pickle.dumps(options)).differences(options) == []

@@ -92,8 +92,14 @@ class Strided:
             )
 
 
+class _Yielding:
+    """Holds the names of options that yield to a run's. They are no field, and are not copied."""
+
+    __slots__ = ("_yielding",)
+
+
 @dataclass(frozen=True, slots=True)
-class DiLoCo:
+class DiLoCo(_Yielding):
     """The algorithm's options, equal on all nodes of a run. A bad value raises ``ValueError``.
 
     Defaults adapt to the given options, so that ``in_flight <= fragments <= sync_every``.
@@ -251,14 +257,14 @@ class DiLoCo:
                 _check_known(value, {"parameters", "buffers"}, f"{name}.")
                 known[name] = value.get("parameters", value)
         options = cls(**known)
-        for warmup, default in _USUAL_WARMUPS:  # JSON does not tell whether these were chosen
-            if known[warmup] == default:
-                object.__setattr__(options, warmup, _Default(default))
+        usual = {warmup for warmup, default in _USUAL_WARMUPS if known[warmup] == default}
+        object.__setattr__(options, "_yielding", usual)  # JSON does not tell if they were chosen
         return options
 
     def differences(self, other: "DiLoCo") -> list[str]:
         """Return one line for each option whose value differs in ``other``, the run's options."""
-        free = {warmup for warmup in _WARMUPS.values() if type(getattr(self, warmup)) is not int}
+        free = {warmup for warmup in _WARMUPS.values() if getattr(self, warmup) is None}
+        free.update(getattr(self, "_yielding", ()))
         free |= set() if self.outer_momentum else {"momentum_warmup"}
         return [
             f"{name}: {ours!r} here, {theirs!r} in the run"
