@@ -27,14 +27,17 @@ with shared_queue({"a": 0}, mailbox=gm.MemoryMailbox(), learner_id="a", load=loa
     sys.exit(3)
 """
 START = """
-import atexit, logging, sys, threading
+import atexit, logging, multiprocessing, sys, threading
 logging.basicConfig()
 loading, lock = threading.Event(), logging.root.handlers[0].lock
 """
+FINALIZER = "sys.last = type('', (), {'__del__': lambda _, lock=lock: lock.acquire()})()"
 NEEDED_BY = {
     "logging.shutdown": "",
     "an exit hook": "lock = threading.Lock(); atexit.register(lock.acquire)",
-    "a finalizer": "sys.last = type('', (), {'__del__': lambda _, lock=lock: lock.acquire()})()",
+    "a finalizer that logs": FINALIZER,
+    "a progress bar, for threads": f"lock = threading.RLock(); {FINALIZER}",
+    "a progress bar, for processes": f"lock = multiprocessing.RLock(); {FINALIZER}",
 }
 
 

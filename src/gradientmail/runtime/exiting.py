@@ -9,12 +9,14 @@ is raised only after all exit hooks, which might wait for that lock.
 
 import atexit
 import ctypes
+import gc
 import os
+import sys
 import threading
 import time
+from _thread import RLock
 from collections.abc import Callable
-
-from gradientmail.runtime import log_locks
+from contextlib import suppress
 
 EXIT_SECONDS = 2.0
 """At interpreter exit, the operations that are running get this many seconds to end."""
@@ -33,10 +35,22 @@ def until_exit[T](work: Callable[[], T]) -> T:
         return work()
     finally:
         if is_outermost:
-            if thread in _interrupted:  # a finalizer may still log
-                log_locks.release_own()
+            if thread in _interrupted:
+                _release_own_locks()
             _working.discard(thread)
         del work  # an error refers to this frame, and must not keep the arguments' buffers alive
+
+
+def _release_own_locks() -> None:
+    """Release the reentrant locks that this thread holds, such as those of logging and tqdm.
+
+    A finalizer may still need them. Other locks do not know their owner.
+    """
+    shared = getattr(sys.modules.get("multiprocessing.synchronize"), "RLock", RLock)
+    for lock in [one for one in gc.get_referrers(RLock, shared) if type(one) in (RLock, shared)]:
+        with suppress(RuntimeError, AssertionError, AttributeError):  # it is not this thread's
+            while True:
+                lock.release()
 
 
 def was_interrupted() -> bool:

@@ -36,15 +36,6 @@ def log_when_free(logger: logging.Logger, level: int, text: str, argument: objec
     logger.log(level, text, argument)
 
 
-def release_own() -> None:
-    """Release the locks of log handlers that this thread holds."""
-    for logger in (logging.root, *logging.root.manager.loggerDict.values()):
-        for lock in _locks_of(logger):
-            with suppress(RuntimeError):  # it is not, or no longer, this thread's
-                while True:
-                    lock.release()
-
-
 def _is_free(logger: logging.Logger, seconds: float) -> bool:
     handlers_of = (logger, logging.root) if logger.propagate else (logger,)
     for lock in (lock for one in handlers_of for lock in _locks_of(one)):
@@ -54,9 +45,9 @@ def _is_free(logger: logging.Logger, seconds: float) -> bool:
     return True
 
 
-def _locks_of(logger: logging.Logger | logging.PlaceHolder) -> list[RLock]:
+def _locks_of(logger: logging.Logger) -> list[RLock]:
     """The standard locks of a logger's handlers. A handler may also have none, or another kind."""
-    locks = (getattr(handler, "lock", None) for handler in getattr(logger, "handlers", ()))
+    locks = (getattr(handler, "lock", None) for handler in logger.handlers)
     return [lock for lock in locks if isinstance(lock, RLock)]
 
 
