@@ -11,6 +11,7 @@ from gradientmail import FilesystemMailbox, MemoryMailbox
 from gradientmail.commands import checks, main
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.filesystem import staging
+from gradientmail.mailbox.filesystem.os_errors import translate
 from gradientmail.mailbox.filesystem.permissions import Sharing
 from gradientmail.mailbox.filesystem.synchronized import synchronized_by
 from gradientmail.memory import budget
@@ -58,7 +59,14 @@ def test_a_missing_operation(tmp_path, monkeypatch, code, calls):
 
 
 @pytest.mark.parametrize(
-    "top", ["/content/drive/MyDrive", "/mnt/g/Shared drives", "/Dropbox (Lab)"]
+    "top",
+    [
+        "/content/drive/MyDrive",
+        "/mnt/g/Shared drives",
+        "/Dropbox (Lab)",
+        "/Google Drive",
+        "/mnt/g/Meine Ablage",
+    ],
 )
 def test_drives_without_a_mark(top):
     assert synchronized_by(f"{top}/run")
@@ -229,3 +237,9 @@ def test_a_root_with_a_character_that_the_mount_forbids(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "mkdir", mkdir)
     with pytest.raises(ValueError, match="refuses a character of this name"):
         FilesystemMailbox(tmp_path / "run-12:30")
+
+
+def test_a_forbidden_rename_is_named():
+    error = OSError(errno.EPERM, "", "own", None, "rounds")
+    assert "must allow renaming" in str(translate(error, "writing", "rounds"))
+    assert "renaming" not in str(translate(OSError(errno.EPERM, "", "own"), "writing", "rounds"))

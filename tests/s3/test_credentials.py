@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 from botocore.credentials import AssumeRoleCredentialFetcher, DeferredRefreshableCredentials
-from botocore.exceptions import ClientError, InvalidConfigError, ProfileNotFound
+from botocore.exceptions import ClientError, ConfigParseError, InvalidConfigError, ProfileNotFound
 from tests.s3.conftest import BUCKET
 from tests.s3.fault_proxy import Fault, FaultProxy
 
@@ -113,6 +113,7 @@ def test_any_denial_looks_for_new_keys(code, monkeypatch):
         (answer(400, "AccessDenied", "headers which were not signed"), "a proxy adds or removes"),
         (answer(400, "InvalidToken"), "unset AWS_SESSION_TOKEN"),
         (ProfileNotFound(profile="typo"), "unset AWS_PROFILE"),
+        (ConfigParseError(path="credentials"), "PYTHONUTF8=1"),
         (answer(501, "NotImplemented", "but KMS is not configured"), "ServerSideEncryption"),
         (answer(400, "InvalidArgument", "requires x-amz-server-side-encryption"), "SSEKMSKeyId"),
         (answer(400, "InvalidArgument", "Credential access key has length 3"), "is malformed"),

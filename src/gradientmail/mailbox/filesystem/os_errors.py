@@ -115,6 +115,8 @@ def translate(error: OSError, doing: str, path: str) -> Exception:
     advice = f"; {ADVICE[code]}" if code in ADVICE else ""
     if code == errno.EPERM and doing.startswith("deleting"):
         advice += ". A run deletes its old objects, so the mount must allow deleting"
+    elif code == errno.EPERM and error.filename2 is not None:
+        advice += ". The mount must allow renaming"
     return OSError(code, f"{reason} while {doing.removesuffix(' in')}{advice}", path)
 
 

@@ -35,7 +35,8 @@ PLACES = {
     r"/(OneDrive)( - [^/]+)?(/|$)": "",
     r"/(Dropbox)( \([^/]+\))?(/|$)": "",
     r"/(Nextcloud|ownCloud|Seafile)(/|$)": "",
-    r"/(My ?Drive|Shared ?drives)(/|$)": "Google Drive",
+    r"/(My ?Drive|Shared ?drives|Google Drive)(/|$)": "Google Drive",
+    r"/(Meine Ablage|Mon Drive|Mi unidad|Meu Drive|Il mio Drive)(/|$)": "Google Drive",
 }
 """Maps a path pattern to the program that synchronizes such folders. If the program's name is
 empty, the pattern's first group holds it."""

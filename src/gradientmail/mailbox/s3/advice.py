@@ -172,7 +172,8 @@ PROFILE_ADVICE = (
 )
 SYNTAX_ADVICE = (
     "no valid credentials, because that file is malformed. It must be UTF-8 without a byte order "
-    "mark, begin with a profile such as [default], and name no profile or setting twice"
+    "mark, begin with a profile such as [default], and name no profile or setting twice. If it "
+    "has non-ASCII characters, this locale may misread them: set PYTHONUTF8=1"
 )
 ROLE_ADVICE = (
     "no valid credentials, because the service that issues them has refused: check the role's ARN "
