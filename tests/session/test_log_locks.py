@@ -36,6 +36,7 @@ NEEDED_BY = {
     "logging.shutdown": "",
     "an exit hook": "lock = threading.Lock(); atexit.register(lock.acquire)",
     "a finalizer that logs": FINALIZER,
+    "a finalizer after gc.freeze": f"import gc; gc.freeze(); {FINALIZER}",
     "a progress bar, for threads": f"lock = threading.RLock(); {FINALIZER}",
     "a progress bar, for processes": f"lock = multiprocessing.RLock(); {FINALIZER}",
 }

@@ -46,6 +46,7 @@ def _release_own_locks() -> None:
 
     A finalizer may still need them. Other locks do not know their owner.
     """
+    gc.unfreeze()  # or the search would miss the locks that are older than a ``gc.freeze``
     shared = getattr(sys.modules.get("multiprocessing.synchronize"), "RLock", RLock)
     for lock in [one for one in gc.get_referrers(RLock, shared) if type(one) in (RLock, shared)]:
         with suppress(RuntimeError, AssertionError, AttributeError):  # it is not this thread's
