@@ -379,3 +379,8 @@ def test_options_from_json_hold_plain_values_that_fit_any_checkpoint():
     options = DiLoCo.from_json(DiLoCo().to_json())
     assert b"gradientmail" not in pickle.dumps((options.to_json(), asdict(options)))
     assert pickle.loads(pickle.dumps(options)).differences(options) == []
+
+
+def test_every_listed_attribute_can_be_read():
+    for options in (DiLoCo(), pickle.loads(pickle.dumps(DiLoCo()))):
+        assert [name for name in dir(options) if not hasattr(options, name)] == []

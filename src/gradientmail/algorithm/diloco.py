@@ -97,6 +97,10 @@ class _Yielding:
 
     __slots__ = ("_yielding",)
 
+    def __dir__(self) -> list[str]:
+        """Leave the slot out: it may be unset, and programs log options by walking ``dir``."""
+        return [name for name in super().__dir__() if name != "_yielding"]
+
 
 @dataclass(frozen=True, slots=True)
 class DiLoCo(_Yielding):
