@@ -41,6 +41,17 @@ with shared_queue({"a": 0}, mailbox=gm.MemoryMailbox(), learner_id="a", load=loa
     assert computing.wait(60)
     sys.exit(3)
 """
+OPERATORS = LOADING.replace(
+    "torch.ones(2**20).exp_()", "x = torch.ones(2**20)\n        while True: x * x"
+)
+STUBBORN = LOADING.replace(
+    "torch.ones(2**20).exp_()",
+    """try:
+            while True:
+                torch.ones(2**20).exp_()
+        except:
+            pass""",
+)
 EVALUATING = """
 def evaluate(event):
     while isinstance(event, gm.events.RoundSeen):
@@ -56,7 +67,11 @@ with gm.Session(torch.nn.Linear(2, 2), gm.MemoryMailbox(), **options) as session
 """
 
 
-@pytest.mark.parametrize("work", [MERGING, LOADING, EVALUATING], ids=["merge", "load", "callback"])
+@pytest.mark.parametrize(
+    "work",
+    [MERGING, LOADING, EVALUATING, OPERATORS, STUBBORN],
+    ids=["merge", "load", "callback", "no calls", "a bare except"],
+)
 def test_an_exit_during_background_work_does_not_abort(work):
     line = [sys.executable, "-c", START + work]
     done = subprocess.run(line, capture_output=True, text=True, check=False, timeout=120)

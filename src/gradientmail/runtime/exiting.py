@@ -3,71 +3,71 @@
 Daemon threads die with the process. But if an operation of PyTorch returns while the interpreter
 finalizes, Python ends its thread inside C++ code, and that aborts the process.
 
-The exception that ends such work may come at any point, even right after a lock was acquired. So it
-is raised only after all exit hooks, which might wait for that lock.
+So after all exit hooks, such work gets a ``SystemExit``. Work that goes on in spite of it is put to
+sleep. Both happen at a safe point, because a finalizer may need the locks that the work uses.
 """
 
 import atexit
-import ctypes
-import gc
 import os
-import sys
 import threading
 import time
-from _thread import RLock
 from collections.abc import Callable
-from contextlib import suppress
+from types import FrameType
+
+from gradientmail.runtime.safe_points import before_operations, lock_depth
 
 EXIT_SECONDS = 2.0
 """At interpreter exit, the operations that are running get this many seconds to end."""
+PARK_SECONDS = 1.0
+"""Work that has not ended by then gets this many seconds to reach a point where it can sleep."""
 
-_working: set[threading.Thread] = set()
-"""The threads that are inside ``until_exit``."""
-_interrupted: set[threading.Thread] = set()
+_working: set[int] = set()
+"""The ids of the threads that are inside ``until_exit``."""
+_interrupted: set[int] = set()
 
 
 def until_exit[T](work: Callable[[], T]) -> T:
     """Call ``work`` on this daemon thread. If the program ends, ``work`` gets a ``SystemExit``."""
-    thread = threading.current_thread()
+    thread = threading.get_ident()
     is_outermost = thread not in _working
     try:
         _working.add(thread)
         return work()
     finally:
         if is_outermost:
-            if thread in _interrupted:
-                _release_own_locks()
             _working.discard(thread)
         del work  # an error refers to this frame, and must not keep the arguments' buffers alive
 
 
-def _release_own_locks() -> None:
-    """Release the reentrant locks that this thread holds, such as those of logging and tqdm.
-
-    A finalizer may still need them. Other locks do not know their owner.
-    """
-    gc.unfreeze()  # or the search would miss the locks that are older than a ``gc.freeze``
-    shared = getattr(sys.modules.get("multiprocessing.synchronize"), "RLock", RLock)
-    for lock in [one for one in gc.get_referrers(RLock, shared) if type(one) in (RLock, shared)]:
-        with suppress(RuntimeError, AssertionError, AttributeError):  # it is not this thread's
-            while True:
-                lock.release()
-
-
 def was_interrupted() -> bool:
     """Whether the program's end has interrupted this thread. It should start no more work."""
-    return threading.current_thread() in _interrupted
+    return threading.get_ident() in _interrupted
 
 
-def _interrupt() -> None:
-    """Raise ``SystemExit`` in each working thread when it next runs Python code, and wait."""
-    for thread in tuple(_working):
-        _interrupted.add(thread)
-        ident, error = ctypes.c_ulong(thread.ident or 0), ctypes.py_object(SystemExit)
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, error)
-    ends = time.monotonic() + EXIT_SECONDS
-    while _working and time.monotonic() < ends:
-        time.sleep(0.005)
+def _end_work() -> None:
+    """Stop each working thread at its next safe point, and wait for that a limited time."""
+    began = time.monotonic()
+    least_depth: dict[int, int] = {}
+
+    def stop_if_safe(frame: FrameType) -> None:
+        thread, seconds = threading.get_ident(), time.monotonic() - began
+        if frame.f_code is until_exit.__code__:
+            return
+        depth = lock_depth(frame, until_exit.__code__)
+        least_depth[thread] = min(depth, least_depth.get(thread, depth))
+        # Work that holds some lock all the time is stopped where it holds no further one.
+        if depth > (least_depth[thread] if seconds > EXIT_SECONDS / 2 else 0):
+            return
+        if thread not in _interrupted:
+            _interrupted.add(thread)
+            raise SystemExit
+        if seconds > EXIT_SECONDS:
+            _working.discard(thread)
+            threading.Event().wait()
+
+    with before_operations(_working, stop_if_safe):
+        while _working and time.monotonic() - began < EXIT_SECONDS + PARK_SECONDS:
+            time.sleep(0.005)
 
 
 class _AfterExitHooks:
@@ -79,8 +79,8 @@ class _AfterExitHooks:
         self._is_exiting = True
 
     def __del__(self) -> None:
-        if self._is_exiting:
-            _interrupt()
+        if self._is_exiting and _working:
+            _end_work()
 
 
 atexit.register(_AfterExitHooks())

@@ -1,0 +1,67 @@
+"""Finds the points at which another thread can be stopped without leaving a lock held.
+
+An asynchronous exception may come anywhere, such as between the ``acquire`` and the ``release`` of
+tqdm's lock. A safe point is just before a call or an operator, which might raise anyway, while no
+function that handles a lock is running. Such functions are recognized by the names that they use.
+"""
+
+import dis
+import re
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from types import CodeType, FrameType
+
+_OF_LOCKS = re.compile(r"_?(acquire|release)(Lock)?|(\w*_)?lock")
+_UNINTERRUPTIBLE = ("__enter__", "__exit__", "__del__")
+_OPERATIONS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX", "BINARY_OP")
+_TOOL_IDS = (4, 3, 5, 2, 1, 0)
+"""The ids of ``sys.monitoring``. The first two are not set aside for any kind of tool."""
+
+
+@contextmanager
+def before_operations(threads: set[int], visit: Callable[[FrameType], None]) -> Iterator[None]:
+    """Have these threads call ``visit`` before each call and operator. ``visit`` may raise."""
+    monitoring, events = sys.monitoring, sys.monitoring.events
+
+    def before_instruction(code: CodeType, offset: int) -> None:
+        if threading.get_ident() in threads and offset in _operations(code):
+            visit(sys._getframe(1))  # noqa: SLF001
+
+    tool = next(one for one in _TOOL_IDS if monitoring.get_tool(one) is None)
+    monitoring.use_tool_id(tool, "gradientmail")
+    monitoring.register_callback(tool, events.INSTRUCTION, before_instruction)
+    try:
+        monitoring.set_events(tool, events.INSTRUCTION)
+        yield
+    finally:
+        monitoring.set_events(tool, events.NO_EVENTS)
+        monitoring.free_tool_id(tool)
+
+
+def lock_depth(frame: FrameType | None, base: CodeType) -> int:
+    """Count the functions that handle a lock, from ``frame`` back to the call of ``base``."""
+    depth = 0
+    while frame is not None and frame.f_code is not base:
+        depth += _handles_lock(frame.f_code)
+        frame = frame.f_back
+    return depth
+
+
+@cache
+def _handles_lock(code: CodeType) -> bool:
+    return code.co_name in _UNINTERRUPTIBLE or any(map(_OF_LOCKS.fullmatch, code.co_names))
+
+
+@cache
+def _operations(code: CodeType) -> frozenset[int]:
+    """The offsets of calls and operators, without a block's ``__exit__(None, None, None)``."""
+    steps = [one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG"]
+    return frozenset(
+        step.offset
+        for at, step in enumerate(steps)
+        if step.opname in _OPERATIONS
+        and [one.argrepr for one in steps[at - 3 : at]] != ["None"] * 3
+    )

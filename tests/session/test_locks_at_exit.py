@@ -1,0 +1,88 @@
+"""The exit ends background work where it holds no lock that a hook or a finalizer needs."""
+
+import subprocess
+import sys
+
+import pytest
+
+PROGRAM = """
+import atexit, gc, logging, multiprocessing, os, sys, threading, time, gradientmail as gm
+from gradientmail.patterns.shared_queue import shared_queue
+
+loading, lock, outer = threading.Event(), threading.Lock(), threading.Lock()
+{setup}
+
+class Bar:
+    def draw(self):  # as in tqdm, there is no ``try``
+        lock.acquire()
+        loading.set()
+        time.sleep(0.01)
+        lock.release()
+
+    def __del__(self, lock=lock, write=os.write):
+        with lock:
+            write(1, b"closed")
+
+def draws(_):
+    while True:
+        Bar.draw(None)
+        time.sleep(1e-4)  # locks are not fair
+
+def cleans_up_slowly(_):
+    try:
+        draws(_)
+    finally:
+        time.sleep(600)
+
+def catches_everything(_):
+    while True:
+        try:
+            draws(_)
+        except:
+            pass
+
+def holds_another(_):
+    outer.acquire()
+    draws(_)
+
+def leaves_a_with_block(_):
+    other = globals()["lock"]
+    loading.set()
+    while True:
+        with other:
+            time.sleep(0.01)
+
+sys.bar = Bar()
+with shared_queue(dict(a=0), mailbox=gm.MemoryMailbox(), learner_id="a", load={load}):
+    assert loading.wait(60)
+    sys.exit(3)
+"""
+
+
+def outcome(setup="", load="draws"):
+    command = [sys.executable, "-c", PROGRAM.format(setup=setup, load=load)]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    return ended.returncode, ended.stdout, ended.stderr
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "lock = threading.Lock()",
+        "lock = threading.RLock(); gc.freeze()",
+        "lock = multiprocessing.Lock()",
+        "logging.basicConfig(); lock = logging.root.handlers[0].lock",
+        "atexit.register(lambda: Bar.draw(None))",
+        "lock = multiprocessing.RLock()",
+        "sys.monitoring.use_tool_id(4, 'a profiler'); threading.settrace(lambda *_: None)",
+    ],
+)
+def test_any_kind_of_lock_is_free_for_a_finalizer(setup):
+    assert outcome(setup) == (3, "closed", "")
+
+
+@pytest.mark.parametrize(
+    "load", ["cleans_up_slowly", "catches_everything", "holds_another", "leaves_a_with_block"]
+)
+def test_the_lock_is_free_however_the_work_ends(load):
+    assert outcome(load=load) == (3, "closed", "")
