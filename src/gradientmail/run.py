@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from gradientmail.algorithm.diloco import DiLoCo, has_exact_buffers
+from gradientmail.algorithm.diloco import DiLoCo, has_exact_buffers, with_fragments
 from gradientmail.algorithm.precision import (
     QUANTIZED,
     ExactSpec,
@@ -195,8 +195,7 @@ def matching_run(
     check_schema(run, schema, averaged)
     tensors = len(schema)
     if algorithm is not None and algorithm.fragments > tensors == run.algorithm.fragments:
-        in_flight = min(algorithm.in_flight, tensors)  # both ask for one fragment per tensor
-        algorithm = replace(algorithm, fragments=tensors, in_flight=in_flight)
+        algorithm = with_fragments(algorithm, tensors)  # both ask for one fragment per tensor
     if algorithm is not None and (lines := algorithm.differences(run.algorithm)):
         shown = "\n  ".join(lines)
         raise RunConfigMismatch(

@@ -72,3 +72,16 @@ def test_an_unloaded_adapter_whose_vector_stays_on_the_tuner(is_trained):
     raises = pytest.raises(ValueError, match="the adapter of 'layer' was merged or removed")
     with raises if is_trained else nullcontext():
         session.close()
+
+
+def test_looking_for_merged_adapters_does_not_change_the_model():
+    class Attention(nn.Linear):
+        def named_modules(self, *arguments, **options):  # PEFT's registers a parameter here
+            walks.append(self)
+            return super().named_modules(*arguments, **options)
+
+    model, walks = Attention(2, 2), []
+    with gm.Session(model, gm.MemoryMailbox(), callbacks=[]):
+        model.merged = True
+        walks.clear()
+    assert walks == []

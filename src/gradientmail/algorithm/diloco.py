@@ -12,7 +12,7 @@ import math
 import operator
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from numbers import Real
 from typing import Any, cast
 
@@ -275,6 +275,13 @@ class DiLoCo(_Yielding):
             for name in (option.name for option in fields(self) if option.name not in free)
             if (ours := getattr(self, name)) != (theirs := getattr(other, name))
         ]
+
+
+def with_fragments(options: DiLoCo, fragments: int) -> DiLoCo:
+    """Return ``options`` with fewer fragments. Warmups that yield to a run's still do."""
+    yielding: dict[str, Any] = dict.fromkeys(getattr(options, "_yielding", ()))
+    in_flight = min(options.in_flight, fragments)
+    return replace(options, fragments=fragments, in_flight=in_flight, **yielding)
 
 
 def has_exact_buffers(row: Mapping[str, Any]) -> bool:

@@ -22,6 +22,7 @@ TOO_NEAR = (
 )
 TOO_LATE = ". But the earlier request is so near that some learners may end there all the same"
 REACHED = ". But the run has reached an earlier request, and learners that obey it have ended"
+STAYS = ". This request stays in the mailbox and also applies to the next job on this run"
 
 type Request = tuple[str, int]
 """The round or the total of samples after which the learners end."""
@@ -47,7 +48,7 @@ async def stop(
     if request not in earlier and _is_near(run, record, request):
         text += TOO_NEAR
     elif caution := _caution(run, record, earlier - {request}):
-        text += caution + (", so this one may end the next job" if caution == REACHED else "")
+        text += caution + (STAYS if caution == REACHED else "")
     await exchange.mailbox.put_if_absent(key, b"{}")  # first, so a request always exists
     await exchange.delete(set(stored) - {key})
     if record is not None and record.closed_at is None:

@@ -371,7 +371,7 @@ class TrainedSet:
             prefix.removesuffix(".") or "the model"
             for prefix, _, module in modules(self._model)
             if (vars(module).get("merged_adapters") or vars(module).get("merged") is True)
-            and not trained.isdisjoint(map(id, module.parameters()))
+            and not trained.isdisjoint(id(place.tensor) for place in places(module, "parameter"))
         )
 
     def _check_modules(self) -> None:
