@@ -76,3 +76,38 @@ def test_an_exit_during_background_work_does_not_abort(work):
     line = [sys.executable, "-c", START + work]
     done = subprocess.run(line, capture_output=True, text=True, check=False, timeout=120)
     assert (done.returncode, done.stderr) == (3, "")
+
+
+COSTLY = """
+class Costly:  # like thousands of tensors, each of which releases the GIL when it is freed
+    def __del__(self, ones=torch.ones, now=time.monotonic):
+        computing.set()
+        ends = now() + 0.5
+        while now() < ends:
+            ones(2**20).exp_()
+
+thread = gm.runtime.loop_thread.LoopThread("gradientmail-test")
+"""
+FREEING = {
+    "an interrupted callback": EVALUATING.replace(
+        "    while isi",
+        "    held = isinstance(event, gm.events.RoundSeen) and Costly()\n    while isi",
+    ),
+    "the loop": "thread.notify(Costly); assert computing.wait(60); sys.exit(3)",
+    "abandoned work": """
+begun, cancelled = threading.Event(), threading.Event()
+future = thread.submit(thread.offload(lambda: (begun.set(), cancelled.wait(), Costly())))
+assert begun.wait(60)
+thread.stop(60)
+cancelled.set()
+assert computing.wait(60)
+sys.exit(3)
+""",
+}
+
+
+@pytest.mark.parametrize("who", FREEING)
+def test_an_exit_while_tensors_are_freed_does_not_abort(who):
+    line = [sys.executable, "-c", START + COSTLY + FREEING[who]]
+    done = subprocess.run(line, capture_output=True, text=True, check=False, timeout=120)
+    assert (done.returncode, done.stderr) == (3, "")

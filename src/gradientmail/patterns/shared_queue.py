@@ -24,7 +24,7 @@ from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.blocking import STOP_SECONDS, Store
 from gradientmail.runtime.clock import Clock
-from gradientmail.runtime.exiting import until_exit
+from gradientmail.runtime.exiting import until_exit, wait_at_exit
 
 CLOSE_SECONDS = 5.0
 """A clean exit waits this many seconds for a running ``load``, then abandons its thread."""
@@ -235,6 +235,7 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
     # The background thread
 
     def _fill(self, store: Store) -> None:
+        wait_at_exit()
         error: BaseException | None = None
         try:
             for item in self._items(store):

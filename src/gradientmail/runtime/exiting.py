@@ -5,14 +5,17 @@ finalizes, Python ends its thread inside C++ code, and that aborts the process.
 
 So after all exit hooks, such work gets a ``SystemExit``. Work that goes on in spite of it is put to
 sleep. Both happen at a safe point, because a finalizer may need the locks that the work uses.
+Freeing a tensor is such an operation too, so the exit also waits until these threads are idle.
 """
 
 import atexit
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
 from types import FrameType
+from weakref import WeakSet
 
 from gradientmail.runtime.safe_points import before_operations, lock_depth
 
@@ -21,9 +24,17 @@ EXIT_SECONDS = 2.0
 PARK_SECONDS = 1.0
 """Work that has not ended by then gets this many seconds to reach a point where it can sleep."""
 
+_WAITS = (("threading", "wait"), ("selectors", "select"), ("selectors", "_select"))
+
 _working: set[int] = set()
 """The ids of the threads that are inside ``until_exit``."""
 _interrupted: set[int] = set()
+_watched: WeakSet[threading.Thread] = WeakSet()
+
+
+def wait_at_exit() -> None:
+    """Have the program's end wait until this thread is idle, because it may free tensors."""
+    _watched.add(threading.current_thread())
 
 
 def until_exit[T](work: Callable[[], T]) -> T:
@@ -42,6 +53,17 @@ def until_exit[T](work: Callable[[], T]) -> T:
 def was_interrupted() -> bool:
     """Whether the program's end has interrupted this thread. It should start no more work."""
     return threading.get_ident() in _interrupted
+
+
+def _is_quiet() -> bool:
+    """Whether no work is running, and each watched thread waits or has ended."""
+    alive = {thread.ident for thread in threading.enumerate() if thread in _watched}
+    frames = sys._current_frames() if alive else {}  # noqa: SLF001
+    return all(_is_waiting(frames[one]) for one in frames if one in alive) and not _working
+
+
+def _is_waiting(frame: FrameType) -> bool:
+    return (frame.f_globals.get("__name__"), frame.f_code.co_name) in _WAITS
 
 
 def _end_work() -> None:
@@ -65,9 +87,13 @@ def _end_work() -> None:
             _working.discard(thread)
             threading.Event().wait()
 
-    with before_operations(_working, stop_if_safe):
-        while _working and time.monotonic() - began < EXIT_SECONDS + PARK_SECONDS:
-            time.sleep(0.005)
+    def must_wait() -> bool:
+        return time.monotonic() - began < EXIT_SECONDS + PARK_SECONDS and not _is_quiet()
+
+    while must_wait():  # a thread may wake while the monitoring is turned off
+        with before_operations(_working, stop_if_safe):
+            while must_wait():
+                time.sleep(0.005)
 
 
 class _AfterExitHooks:
@@ -79,7 +105,7 @@ class _AfterExitHooks:
         self._is_exiting = True
 
     def __del__(self) -> None:
-        if self._is_exiting and _working:
+        if self._is_exiting:
             _end_work()
 
 

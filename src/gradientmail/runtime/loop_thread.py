@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from gradientmail.runtime.buffers import is_inside_take
-from gradientmail.runtime.exiting import until_exit
+from gradientmail.runtime.exiting import until_exit, wait_at_exit
 from gradientmail.runtime.lanes import Lanes
 from gradientmail.runtime.signals import ignoring, is_from_signal
 
@@ -82,6 +82,7 @@ class LoopThread:
             raise
 
     def _run(self) -> None:
+        wait_at_exit()
         asyncio.set_event_loop(self.loop)
         with closing(self.loop):
             while True:
@@ -102,6 +103,7 @@ class LoopThread:
         return await self._hashes.run(self._after_training, partial(work, *args, **kwargs))
 
     def _after_training[T](self, work: Callable[[], T]) -> T:
+        wait_at_exit()
         ends = time.monotonic() + GIVE_WAY_SECONDS
         while self.gives_way() and time.monotonic() < ends:
             time.sleep(0.002)
