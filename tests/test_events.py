@@ -299,7 +299,8 @@ SENTENCES: list[tuple[Event, str]] = [
             "the last 4 deltas of b were the same as those before them: its parameters do not "
             "change from step to step, and it adds nothing to the run. Does the optimizer train "
             "the very model that the session was given? If the loop skips steps whose gradients "
-            "are not finite, see docs/errors.md"
+            "are not finite, see docs/errors.md. "
+            "A test loop that adds a constant at each step also gets this warning"
         ),
     ),
     (

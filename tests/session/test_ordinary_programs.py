@@ -54,6 +54,8 @@ def test_a_time_is_no_host_and_acceleration_no_region():
     assert path_of("llama@2025-01-01T12:30") == "llama@2025-01-01T12:30"
     with pytest.raises(ValueError, match="region=REGION"):
         path_of("https://b.s3-accelerate.amazonaws.com/r")
+    with pytest.raises(ValueError, match="region=REGION"):
+        path_of("https://b.s3-external-1.amazonaws.com/r")
 
 
 @pytest.mark.parametrize("text", ["none", "None", "$SCRATCH/s"])

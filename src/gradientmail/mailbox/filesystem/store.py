@@ -267,6 +267,8 @@ class FilesystemMailbox:
             try:
                 if stat.S_ISREG(os.fstat(descriptor).st_mode):
                     return True
+            except FileNotFoundError:  # sshfs loses an open file if another machine deletes it
+                return False
             finally:
                 os.close(descriptor)
             with suppress(OSError):
@@ -288,6 +290,9 @@ class FilesystemMailbox:
             try:
                 self._presence.witness(key)
                 return self._read(descriptor, key)
+            except FileNotFoundError:  # sshfs loses an open file if another machine deletes it
+                self._check_root()
+                return None
             finally:
                 os.close(descriptor)
 

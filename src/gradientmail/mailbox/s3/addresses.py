@@ -5,7 +5,7 @@ from urllib.parse import parse_qs, quote, unquote
 
 BUCKET, PREFIX = r"(?P<bucket>[\w.-]+)", r"/?(?P<prefix>.*)"
 AWS = (
-    r"s3(?:-accelerate|-fips|-website)?(?:\.dualstack)?(?:[.-](?P<region>[\w-]+))?"
+    r"s3(?:-accelerate|-fips|-website|-external-1)?(?:\.dualstack)?(?:[.-](?P<region>[\w-]+))?"
     r"\.amazonaws\.com(?:\.cn)?"
 )
 CONSOLE = r"(?:aws\.amazon\.com|amazonaws\.cn|amazonaws-us-gov\.com)"
