@@ -49,8 +49,13 @@ class Commits:
     async def initial(self, fragment: Fragment) -> Held | None:
         """A fragment's initial parameters. If unreadable, report a violation and return None."""
         ref = self._run.manifest.init[fragment.index]
-        theta = await self.payload(ref, fragment.theta, "manifest")
+        theta = await self._operand(ref, fragment.theta, "manifest")
         return None if theta is None else Held(0, theta, None)
+
+    async def _operand(self, ref: Ref, shape: PayloadLayout, invariant: str) -> Payload | None:
+        """Check a payload, and keep it in memory only if there is a backend to compute with it."""
+        payload = await self.payload(ref, shape, invariant)
+        return None if self._arithmetic is None else payload
 
     async def payload(
         self, ref: Ref, payload_layout: PayloadLayout, invariant: str | None
@@ -80,17 +85,15 @@ class Commits:
         must exist; otherwise deltas may have been swept.
         """
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
-        theta = await self.payload(record.theta, fragment.theta, "payloads")
-        outer = await self.payload(record.outer, fragment.outer, "payloads")
+        theta = await self._operand(record.theta, fragment.theta, "payloads")
+        outer = await self._operand(record.outer, fragment.outer, "payloads")
         update = None
         if record.update is not None and fragment.update is not None:
-            update = await self.payload(record.update.payload, fragment.update, "payloads")
+            update = await self._operand(record.update.payload, fragment.update, "payloads")
         fold, final = await self._merge(record, fragment, complete=complete)
-        if theta is None or outer is None:
+        if theta is None or outer is None or self._arithmetic is None:
             return None
         new, arithmetic = Held(record.version, theta, outer), self._arithmetic
-        if arithmetic is None:
-            return new
 
         def report(invariant: str, faults: Iterable[str]) -> None:
             for text in faults:

@@ -189,6 +189,16 @@ class Verification:
         self._violations.append(Violation("manifest", layout.MANIFEST, text))
         return None
 
+    async def _newest_from(self, last: int) -> int:
+        """Find the newest round by exponential search, which overtakes a run of any speed."""
+        step = 1
+        while await self._exchange.readable_round(last + step):
+            last, step = last + step, 2 * step
+        while step := step // 2:
+            if await self._exchange.readable_round(last + step):
+                last += step
+        return last
+
     async def _check_run(
         self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int
     ) -> Counter[str]:
@@ -213,9 +223,7 @@ class Verification:
                     if len(doubtful) > before:
                         self.suspects.add(record.key)
         await self._check_snapshots(run, commits, keys, last)
-        # Nodes may have committed and swept while this was reading.
-        while await self._exchange.readable_round(last + 1):
-            last += 1
+        last = await self._newest_from(last)  # nodes may have committed and swept meanwhile
         # Going back after damage leaves the payloads of up to P rounds without a record.
         newest, spare = layout.newest_commit(keys), len(run.fragments) if last >= 0 else 0
         if newest > last + 1 + spare and (key := layout.round_key(last + 1)) not in keys:

@@ -1,0 +1,40 @@
+"""Verification does not follow a live run round by round, which might never end."""
+
+import asyncio
+
+import numpy as np
+
+import gradientmail as gm
+from gradientmail.exchange import layout
+from gradientmail.verification import verify
+
+
+class Overtaken(gm.MemoryMailbox):
+    """Its run makes many rounds just when the first payload is read."""
+
+    train = None
+    records = 0
+
+    async def get(self, key):
+        if self.train and layout.parse_blob_key(key):
+            train, self.train = self.train, None
+            await asyncio.to_thread(train)
+            self.records = 0
+        self.records += layout.parse_round_key(key) is not None
+        return await super().get(key)
+
+
+def test_a_hundred_new_rounds_take_few_reads():
+    box, model = Overtaken(), {"w": np.ones(2, "f")}
+
+    def train(rounds=100):
+        options = {"algorithm": gm.DiLoCo(1, overlap_steps=0), "poll_interval": 0.005}
+        with gm.Session(model, box, **options) as session:
+            for _ in range(rounds):
+                model["w"] *= 0.9
+                session.step(samples=1)
+
+    train(2)
+    box.train = train
+    assert asyncio.run(verify(box)).holds
+    assert 0 < box.records < 30
