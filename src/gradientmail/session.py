@@ -228,8 +228,14 @@ class Session:
 
     @property
     def algorithm(self) -> DiLoCo:
-        """The run's options."""
+        """The run's options. Assigning to this attribute does not change them."""
+        if "algorithm" in vars(self):  # a subclass may read it before ``__init__``
+            return vars(self)["algorithm"]
         return self._algorithm
+
+    @algorithm.setter
+    def algorithm(self, value: Any) -> None:  # programs for version 0.1.0 may use the name
+        vars(self)["algorithm"] = value
 
     @property
     def rounds_seen(self) -> int:
@@ -242,7 +248,11 @@ class Session:
 
         Leave the training loop once this is true. If you stay, ``step`` still works.
         """
-        return self._outlook().stopping
+        return vars(self)["stopping"] if "stopping" in vars(self) else self._outlook().stopping
+
+    @stopping.setter
+    def stopping(self, value: Any) -> None:  # programs for version 0.1.0 may use the name
+        vars(self)["stopping"] = value
 
     @property
     def batch_size(self) -> int | None:

@@ -93,6 +93,23 @@ FREEING = {
         "    while isi",
         "    held = isinstance(event, gm.events.RoundSeen) and Costly()\n    while isi",
     ),
+    "a thread that has ended": """
+local = threading.local()
+thread.notify(lambda: setattr(local, "cache", Costly()))
+thread.notify(thread.loop.stop)
+assert computing.wait(60)
+sys.exit(3)
+""",
+    "a second Ctrl-C": """
+import signal
+signal.signal(signal.SIGALRM, signal.default_int_handler)
+quiet = gm.runtime.exiting._is_quiet
+def interrupted():
+    gm.runtime.exiting._is_quiet = quiet
+    signal.raise_signal(signal.SIGALRM)
+gm.runtime.exiting._is_quiet = interrupted
+thread.notify(Costly); assert computing.wait(60); sys.exit(3)
+""",
     "the loop": "thread.notify(Costly); assert computing.wait(60); sys.exit(3)",
     "abandoned work": """
 begun, cancelled = threading.Event(), threading.Event()

@@ -72,3 +72,8 @@ def test_a_report_to_standard_output_is_appended_to_a_log(tmp_path):
         command = ["-m", "gradientmail", "report", tmp_path / "run", "-o", "/dev/stdout"]
         subprocess.run([sys.executable, *command], stdout=output, check=True)
     assert log.read_bytes().startswith(b"earlier<")
+
+
+def test_a_port_is_no_prefix():
+    with pytest.raises(ValueError, match=r"s3://b/r\?"):
+        path_of("https://b.s3.amazonaws.com:443/r")

@@ -306,9 +306,10 @@ def parse_arrival_key(key: str) -> tuple[str, str] | None:
     """The barrier's name and the learner in an arrival's key."""
     name, _, learner = key.removeprefix(BARRIERS).partition("/")
     try:
-        return (name, learner) if arrival_key(name, learner) == key else None
+        is_arrival = arrival_key(name, learner) == unicodedata.normalize("NFC", key)
     except ValueError:
         return None
+    return (name, learner) if is_arrival else None
 
 
 def newest_commit(keys: Iterable[str]) -> int:

@@ -7,6 +7,7 @@ be used once in a run, a learner counts once, and a late learner passes at once.
 import asyncio
 import math
 import threading
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -69,13 +70,24 @@ class Meeting:
                 await self.mailbox.put_if_absent(layout.arrival_key(self.name, self.learner), b"")
                 self.present = True
             self.is_listing = True
-            keys = await self.mailbox.list(layout.arrivals_prefix(self.name))
+            keys = await self._arrivals()
             self.is_listing = False
             self.arrived = frozenset(one[1] for one in map(layout.parse_arrival_key, keys) if one)
             remaining = ends - self.clock.now()
             if len(self.arrived) >= self.parties or remaining <= 0:
                 return len(self.arrived) >= self.parties
             await self.clock.sleep(min(self.poll_interval, remaining))
+
+    async def _arrivals(self) -> list[str]:
+        """List the arrivals. Also meet nodes of version 0.1.0, which do not normalize the name."""
+        prefix, as_it_is = layout.arrivals_prefix(self.name), f"{layout.BARRIERS}{self.name}/"
+        keys = list(await self.mailbox.list(prefix))
+        if as_it_is != prefix:
+            with suppress(ValueError):  # the store cannot hold that spelling
+                keys += await self.mailbox.list(as_it_is)
+                if as_it_is + self.learner not in keys:
+                    await self.mailbox.put_if_absent(as_it_is + self.learner, b"")
+        return keys
 
 
 class Barrier:

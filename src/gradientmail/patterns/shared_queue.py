@@ -7,6 +7,7 @@ removed, so a node that restarts with the same id gets its units again.
 import asyncio
 import os
 import queue
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -24,7 +25,9 @@ from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.blocking import STOP_SECONDS, Store
 from gradientmail.runtime.clock import Clock
-from gradientmail.runtime.exiting import until_exit, wait_at_exit
+from gradientmail.runtime.exiting import until_exit
+from gradientmail.runtime.idle_threads import wait_at_exit
+from gradientmail.runtime.loop_thread import WAKE_SECONDS
 
 CLOSE_SECONDS = 5.0
 """A clean exit waits this many seconds for a running ``load``, then abandons its thread."""
@@ -85,9 +88,16 @@ async def claim_unit(mailbox: Mailbox, clock: Clock, unit: str, learner: str) ->
     this id.
     """
     key, as_it_is = layout.unit_key(unit), layout.UNITS + unit
-    with suppress(ValueError):  # the store cannot hold that spelling, so nobody has claimed it
-        if as_it_is != key and await mailbox.get(as_it_is) is not None:  # claimed by version 0.1.0
-            key = as_it_is
+    if as_it_is != key:  # version 0.1.0 does not normalize ids, so both spellings are claimed
+        if (is_ours := await _is_held_by(mailbox, key, learner)) is not None:
+            return is_ours
+        with suppress(ValueError):  # the store cannot hold that spelling, so nobody has claimed it
+            if not await _claim(mailbox, clock, as_it_is, learner):
+                return False
+    return await _claim(mailbox, clock, key, learner)
+
+
+async def _claim(mailbox: Mailbox, clock: Clock, key: str, learner: str) -> bool:
     while True:
         await mailbox.put_if_absent(key, learner.encode())
         if (is_ours := await _is_held_by(mailbox, key, learner)) is not None:
@@ -190,6 +200,8 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
         """Stop claiming and end the threads. Waits a limited time for a running ``load``."""
         if self._store is None or self._thread is None or self._process != os.getpid():
             return
+        if sys.is_finalizing():  # a generator has kept the queue open, and its threads are frozen
+            return
         with self._lock:
             self._closed = True
             if self._claiming is not None:
@@ -203,7 +215,10 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
     def __next__(self) -> T:
         """Wait for the next item and take it."""
         self._check_usable()
-        outcome = self._ready.get()
+        outcome = None
+        while outcome is None:
+            with suppress(queue.Empty):
+                outcome = self._ready.get(timeout=WAKE_SECONDS)
         if isinstance(outcome, _End):
             self._ready.put(outcome)  # for the next call
             self._check_usable()

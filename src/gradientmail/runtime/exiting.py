@@ -10,13 +10,13 @@ Freeing a tensor is such an operation too, so the exit also waits until these th
 
 import atexit
 import os
-import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
-from weakref import WeakSet
 
+from gradientmail.runtime.idle_threads import are_idle
 from gradientmail.runtime.safe_points import before_operations, lock_depth
 
 EXIT_SECONDS = 2.0
@@ -24,17 +24,9 @@ EXIT_SECONDS = 2.0
 PARK_SECONDS = 1.0
 """Work that has not ended by then gets this many seconds to reach a point where it can sleep."""
 
-_WAITS = (("threading", "wait"), ("selectors", "select"), ("selectors", "_select"))
-
 _working: set[int] = set()
 """The ids of the threads that are inside ``until_exit``."""
 _interrupted: set[int] = set()
-_watched: WeakSet[threading.Thread] = WeakSet()
-
-
-def wait_at_exit() -> None:
-    """Have the program's end wait until this thread is idle, because it may free tensors."""
-    _watched.add(threading.current_thread())
 
 
 def until_exit[T](work: Callable[[], T]) -> T:
@@ -57,18 +49,11 @@ def was_interrupted() -> bool:
 
 def _is_quiet() -> bool:
     """Whether no work is running, and each watched thread waits or has ended."""
-    alive = {thread.ident for thread in threading.enumerate() if thread in _watched}
-    frames = sys._current_frames() if alive else {}  # noqa: SLF001
-    return all(_is_waiting(frames[one]) for one in frames if one in alive) and not _working
+    return are_idle() and not _working
 
 
-def _is_waiting(frame: FrameType) -> bool:
-    return (frame.f_globals.get("__name__"), frame.f_code.co_name) in _WAITS
-
-
-def _end_work() -> None:
+def _end_work(began: float) -> None:
     """Stop each working thread at its next safe point, and wait for that a limited time."""
-    began = time.monotonic()
     least_depth: dict[int, int] = {}
 
     def stop_if_safe(frame: FrameType) -> None:
@@ -105,8 +90,13 @@ class _AfterExitHooks:
         self._is_exiting = True
 
     def __del__(self) -> None:
-        if self._is_exiting:
-            _end_work()
+        if not self._is_exiting:
+            return
+        began = time.monotonic()
+        while True:
+            with suppress(KeyboardInterrupt, SystemExit):  # a second signal; the wait is bounded
+                _end_work(began)
+                return
 
 
 atexit.register(_AfterExitHooks())

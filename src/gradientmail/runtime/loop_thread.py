@@ -10,10 +10,12 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import partial
+from sys import is_finalizing
 from typing import Any
 
 from gradientmail.runtime.buffers import is_inside_take
-from gradientmail.runtime.exiting import until_exit, wait_at_exit
+from gradientmail.runtime.exiting import until_exit
+from gradientmail.runtime.idle_threads import wait_at_exit
 from gradientmail.runtime.lanes import Lanes
 from gradientmail.runtime.signals import ignoring, is_from_signal
 
@@ -177,6 +179,8 @@ class LoopThread:
 
     def stop(self, patience: float) -> None:
         """Cancel all tasks, end the loop, and wait up to ``patience`` seconds for its thread."""
+        if is_finalizing():  # no other thread runs any more
+            return
         self.notify(self._cancel_all)
         self._thread.join(patience)
         executors = (self._tensors, self._hashes, self._blocking)

@@ -72,6 +72,7 @@ def mailbox_url(address: str) -> str | None:
     if address.startswith("arn:"):
         address = address.partition("*")[0]  # an ARN from a policy may have a wildcard
     plain, _, query = re.sub(r"^https?://", "", address).partition("?")
+    plain = re.sub(r"^([\w.-]+):443(?=/|$)", r"\1", plain)
     for form, options in KNOWN.items():
         spaced = plain.replace("+", "%20") if AWS in form else plain  # as AWS writes object URLs
         if found := re.fullmatch(form, spaced):
