@@ -3,6 +3,7 @@
 import asyncio
 
 import numpy as np
+import pytest
 
 import gradientmail as gm
 from gradientmail.exchange.layout import BARRIERS, UNITS
@@ -42,3 +43,16 @@ def test_a_program_may_keep_its_own_attributes_on_a_session():
         session.algorithm, session.stopping = "mine", True
         session.step(samples=1)
     assert (session.algorithm, session.stopping) == ("mine", True)
+
+
+@pytest.mark.parametrize("error", [gm.errors.MailboxRefused, OSError], ids=["MinIO", "sshfs"])
+def test_a_name_works_that_only_fits_the_store_when_normalized(error):
+    class Short(gm.MemoryMailbox):
+        async def put_if_absent(self, key, data):
+            if len(key.encode()) > 255:
+                raise error("bad name")
+            return await super().put_if_absent(key, data)
+
+    box, name = Short(), "e\u0301" * 100
+    assert (taken(box, name, "a"), taken(box, name, "b")) == ([1], [])
+    assert Barrier(mailbox=box, learner_id="a").wait(name, parties=1, timeout=30) == {"a"}

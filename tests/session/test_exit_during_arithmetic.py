@@ -44,6 +44,18 @@ with shared_queue({"a": 0}, mailbox=gm.MemoryMailbox(), learner_id="a", load=loa
 OPERATORS = LOADING.replace(
     "torch.ones(2**20).exp_()", "x = torch.ones(2**20)\n        while True: x * x"
 )
+INDEXING = OPERATORS.replace("x * x", "x[x > 0]")
+SWALLOWED = LOADING.replace(
+    "torch.ones(2**20).exp_()",
+    """import weakref
+        def spin(_):
+            while True:
+                torch.ones(2**20).exp_()
+        thing = set()
+        reference = weakref.ref(thing, spin)
+        del thing
+        spin(None)""",
+)
 STUBBORN = LOADING.replace(
     "torch.ones(2**20).exp_()",
     """try:
@@ -69,8 +81,8 @@ with gm.Session(torch.nn.Linear(2, 2), gm.MemoryMailbox(), **options) as session
 
 @pytest.mark.parametrize(
     "work",
-    [MERGING, LOADING, EVALUATING, OPERATORS, STUBBORN],
-    ids=["merge", "load", "callback", "no calls", "a bare except"],
+    [MERGING, LOADING, EVALUATING, OPERATORS, STUBBORN, INDEXING, SWALLOWED],
+    ids=["merge", "load", "callback", "no calls", "a bare except", "indexing", "a weakref"],
 )
 def test_an_exit_during_background_work_does_not_abort(work):
     line = [sys.executable, "-c", START + work]

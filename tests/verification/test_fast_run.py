@@ -38,3 +38,22 @@ def test_a_hundred_new_rounds_take_few_reads():
     box.train = train
     assert asyncio.run(verify(box)).holds
     assert 0 < box.records < 30
+
+
+def test_records_that_a_slow_listing_has_missed_are_not_missing():
+    class Unordered(gm.MemoryMailbox):
+        unlisted = ()
+
+        async def list(self, *arguments, **options):
+            keys = await super().list(*arguments, **options)
+            return [key for key in keys if layout.parse_round_key(key) not in self.unlisted]
+
+    box, model = Unordered(), {"w": np.ones(2, "f")}
+    options = {"algorithm": gm.DiLoCo(1, overlap_steps=0), "poll_interval": 0.005}
+    with gm.Session(model, box, **options) as session:
+        for _ in range(10):
+            model["w"] *= 0.9
+            session.step(samples=1)
+    asyncio.run(box.delete([layout.round_key(2)]))
+    box.unlisted = (5, 7, 8)
+    assert [one.key for one in asyncio.run(verify(box)).violations] == [layout.round_key(2)]

@@ -7,7 +7,6 @@ be used once in a run, a learner counts once, and a late learner passes at once.
 import asyncio
 import math
 import threading
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from gradientmail.events.reporting import called, logger
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
+from gradientmail.patterns.spelling import if_storable
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.clock import Clock
 
@@ -83,7 +83,7 @@ class Meeting:
         prefix, as_it_is = layout.arrivals_prefix(self.name), f"{layout.BARRIERS}{self.name}/"
         keys = list(await self.mailbox.list(prefix))
         if as_it_is != prefix:
-            with suppress(ValueError):  # the store cannot hold that spelling
+            with if_storable(self.name):
                 keys += await self.mailbox.list(as_it_is)
                 if as_it_is + self.learner not in keys:
                     await self.mailbox.put_if_absent(as_it_is + self.learner, b"")

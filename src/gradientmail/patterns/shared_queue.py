@@ -24,6 +24,7 @@ from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.blocking import STOP_SECONDS, Store
+from gradientmail.patterns.spelling import if_storable
 from gradientmail.runtime.clock import Clock
 from gradientmail.runtime.exiting import until_exit
 from gradientmail.runtime.idle_threads import wait_at_exit
@@ -91,7 +92,7 @@ async def claim_unit(mailbox: Mailbox, clock: Clock, unit: str, learner: str) ->
     if as_it_is != key:  # version 0.1.0 does not normalize ids, so both spellings are claimed
         if (is_ours := await _is_held_by(mailbox, key, learner)) is not None:
             return is_ours
-        with suppress(ValueError):  # the store cannot hold that spelling, so nobody has claimed it
+        with if_storable(unit):
             if not await _claim(mailbox, clock, as_it_is, learner):
                 return False
     return await _claim(mailbox, clock, key, learner)

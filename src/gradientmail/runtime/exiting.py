@@ -10,10 +10,11 @@ Freeing a tensor is such an operation too, so the exit also waits until these th
 
 import atexit
 import os
+import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from types import FrameType
 
 from gradientmail.runtime.idle_threads import are_idle
@@ -52,6 +53,24 @@ def _is_quiet() -> bool:
     return are_idle() and not _working
 
 
+@contextmanager
+def _repeating_lost_exits() -> Iterator[None]:
+    """Interrupt a thread again if Python has ignored its ``SystemExit``, as in a finalizer."""
+    earlier = sys.unraisablehook
+
+    def on_ignored(ignored: "sys.UnraisableHookArgs") -> None:
+        if ignored.exc_type is SystemExit and was_interrupted():
+            _interrupted.discard(threading.get_ident())
+        else:
+            earlier(ignored)
+
+    try:
+        sys.unraisablehook = on_ignored
+        yield
+    finally:
+        sys.unraisablehook = earlier
+
+
 def _end_work(began: float) -> None:
     """Stop each working thread at its next safe point, and wait for that a limited time."""
     least_depth: dict[int, int] = {}
@@ -76,7 +95,7 @@ def _end_work(began: float) -> None:
         return time.monotonic() - began < EXIT_SECONDS + PARK_SECONDS and not _is_quiet()
 
     while must_wait():  # a thread may wake while the monitoring is turned off
-        with before_operations(_working, stop_if_safe):
+        with before_operations(_working, stop_if_safe), _repeating_lost_exits():
             while must_wait():
                 time.sleep(0.005)
 

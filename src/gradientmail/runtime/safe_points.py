@@ -16,7 +16,10 @@ from types import CodeType, FrameType
 
 _OF_LOCKS = re.compile(r"_?(acquire|release)(Lock)?|(\w*_)?lock")
 _UNINTERRUPTIBLE = ("__enter__", "__exit__", "__del__")
-_OPERATIONS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX", "BINARY_OP")
+_OPERATIONS = re.compile(
+    r"CALL(_KW|_FUNCTION_EX)?|(BINARY|STORE)_(SUBSCR|SLICE)|(BINARY|COMPARE|CONTAINS)_OP"
+    r"|UNARY_(NEGATIVE|INVERT)|FOR_ITER"
+)
 _TOOL_IDS = (4, 3, 5, 2, 1, 0)
 """The ids of ``sys.monitoring``. The first two are not set aside for any kind of tool."""
 
@@ -62,6 +65,6 @@ def _operations(code: CodeType) -> frozenset[int]:
     return frozenset(
         step.offset
         for at, step in enumerate(steps)
-        if step.opname in _OPERATIONS
+        if _OPERATIONS.fullmatch(step.opname)
         and [one.argrepr for one in steps[at - 3 : at]] != ["None"] * 3
     )

@@ -107,7 +107,7 @@ class Verification:
         last = await self._last_readable(numbers)
         kept = last - 2 * len(run.fragments) if run is not None and self._swept else -1
         first = max(min(since, kept + 1 if self._swept else last), 0)
-        wanted = numbers[bisect_left(numbers, first) :]
+        wanted = await self._with_unlisted(numbers[bisect_left(numbers, first) :], first, last)
         split = len(wanted) if run is None else bisect_left(wanted, kept + 1)
         count = itertools.count(1)
 
@@ -138,6 +138,15 @@ class Verification:
             strays=tuple(self._strays),
             violations=tuple(self._violations),
         )
+
+    async def _with_unlisted(self, numbers: list[int], first: int, last: int) -> list[int]:
+        """Add the rounds that closed during the listing. A folder may list only some of those."""
+        found = set(numbers)
+        for number in range(last, first - 1, -1):
+            if number not in found and not await self._exchange.readable_round(number):
+                break
+            found.add(number)
+        return sorted(found)
 
     def _check_record(self, run: Run | None, number: int, record: RoundRecord | None) -> None:
         """Check a record, and report rounds missing before it. Call it in the order of rounds."""

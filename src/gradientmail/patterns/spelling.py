@@ -1,0 +1,15 @@
+"""Keys in the Unicode form that the user gave, which nodes of version 0.1.0 read and write."""
+
+from contextlib import suppress
+
+from gradientmail.errors import MailboxRefused
+
+NAME_BYTES = 255
+"""Many stores refuse a longer part of a key, each with an error of its own."""
+
+
+def if_storable(name: str) -> suppress:
+    """Ignore a store's refusal of this spelling of ``name``. No other node can have used it."""
+    if len(name.encode()) > NAME_BYTES:
+        return suppress(ValueError, OSError, MailboxRefused)
+    return suppress(ValueError)
