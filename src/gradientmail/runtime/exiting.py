@@ -95,7 +95,7 @@ def _end_work(began: float) -> None:
         return time.monotonic() - began < EXIT_SECONDS + PARK_SECONDS and not _is_quiet()
 
     while must_wait():  # a thread may wake while the monitoring is turned off
-        with before_operations(_working, stop_if_safe), _repeating_lost_exits():
+        with _repeating_lost_exits(), before_operations(_working, stop_if_safe):
             while must_wait():
                 time.sleep(0.005)
 
