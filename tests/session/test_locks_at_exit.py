@@ -86,3 +86,36 @@ def test_any_kind_of_lock_is_free_for_a_finalizer(setup):
 )
 def test_the_lock_is_free_however_the_work_ends(load):
     assert outcome(load=load) == (3, "closed", "")
+
+
+READS = """
+reading = threading.Event()
+atexit.register(lambda: os.write(1, b"collides, " if reading.is_set() else b"alone, "))
+
+def reads(_):
+    try:
+        reading.set()
+        draws(_)
+    finally:
+        reading.clear()
+"""
+
+
+def test_the_load_of_a_closed_queue_ends_before_the_exit_hook_of_the_library_that_it_uses():
+    assert outcome(READS, "reads") == (3, "alone, closed", "")
+
+
+KEPT_OPEN = """
+def items():
+    box = gm.MemoryMailbox()
+    with shared_queue(dict(a=1, b=2), mailbox=box, learner_id="a", load=int) as queue:
+        yield from queue
+
+sys.items = items()
+next(sys.items)
+"""
+
+
+@pytest.mark.parametrize("system", ["", "gm.runtime.idle_threads.TASKS = '/no/such/folder'"])
+def test_a_generator_may_keep_a_queue_open_until_the_interpreter_finalizes(system):
+    assert outcome(system + KEPT_OPEN) == (3, "closed", "")

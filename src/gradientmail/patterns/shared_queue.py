@@ -26,7 +26,7 @@ from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.blocking import STOP_SECONDS, Store
 from gradientmail.patterns.spelling import if_storable
 from gradientmail.runtime.clock import Clock
-from gradientmail.runtime.exiting import until_exit
+from gradientmail.runtime.exiting import abandon, until_exit
 from gradientmail.runtime.idle_threads import wait_at_exit
 from gradientmail.runtime.loop_thread import WAKE_SECONDS
 
@@ -209,8 +209,12 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
                 self._claiming.cancel()
         self._room.release()
         self._ready.put(_End(None))  # wakes a thread that waits for an item
-        self._store.stop()
-        self._thread.join(CLOSE_SECONDS if kind is None else STOP_SECONDS)
+        try:
+            self._store.stop()
+            self._thread.join(CLOSE_SECONDS if kind is None else STOP_SECONDS)
+        finally:
+            if self._thread.is_alive():
+                abandon(self._thread)
 
     @override
     def __next__(self) -> T:

@@ -6,6 +6,9 @@ finalizes, Python ends its thread inside C++ code, and that aborts the process.
 So after all exit hooks, such work gets a ``SystemExit``. Work that goes on in spite of it is put to
 sleep. Both happen at a safe point, because a finalizer may need the locks that the work uses.
 Freeing a tensor is such an operation too, so the exit also waits until these threads are idle.
+
+A library's exit hook may free what the work is using, as that of h5py does. So work that no hook
+can be waiting for gets its ``SystemExit`` before the hooks.
 """
 
 import atexit
@@ -15,19 +18,24 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from types import FrameType
+from weakref import WeakSet
 
 from gradientmail.runtime.idle_threads import are_idle
 from gradientmail.runtime.safe_points import before_operations, lock_depth
 
 EXIT_SECONDS = 2.0
 """At interpreter exit, the operations that are running get this many seconds to end."""
+LOCK_SECONDS = 1.0
+"""For this many seconds, work is stopped only where it holds no lock at all."""
 PARK_SECONDS = 1.0
 """Work that has not ended by then gets this many seconds to reach a point where it can sleep."""
 
 _working: set[int] = set()
 """The ids of the threads that are inside ``until_exit``."""
-_interrupted: set[int] = set()
+_interrupted: set[threading.Thread] = set()
+_abandoned: WeakSet[threading.Thread] = WeakSet()
 
 
 def until_exit[T](work: Callable[[], T]) -> T:
@@ -45,7 +53,19 @@ def until_exit[T](work: Callable[[], T]) -> T:
 
 def was_interrupted() -> bool:
     """Whether the program's end has interrupted this thread. It should start no more work."""
-    return threading.get_ident() in _interrupted
+    return threading.current_thread() in _interrupted
+
+
+def abandon(thread: threading.Thread) -> None:
+    """Have the program's end interrupt ``thread`` before the exit hooks that exist by now."""
+    _abandoned.add(thread)
+    atexit.unregister(_end_abandoned)
+    atexit.register(_end_abandoned)
+
+
+def _end_abandoned() -> None:
+    threads = {one.ident or 0 for one in threading.enumerate() if one in _abandoned}
+    _end_work(threads.__contains__, partial(threads.isdisjoint, _working), LOCK_SECONDS)
 
 
 def _is_quiet() -> bool:
@@ -60,7 +80,7 @@ def _repeating_lost_exits() -> Iterator[None]:
 
     def on_ignored(ignored: "sys.UnraisableHookArgs") -> None:
         if ignored.exc_type is SystemExit and was_interrupted():
-            _interrupted.discard(threading.get_ident())
+            _interrupted.discard(threading.current_thread())
         else:
             earlier(ignored)
 
@@ -71,33 +91,36 @@ def _repeating_lost_exits() -> Iterator[None]:
         sys.unraisablehook = earlier
 
 
-def _end_work(began: float) -> None:
-    """Stop each working thread at its next safe point, and wait for that a limited time."""
-    least_depth: dict[int, int] = {}
+def _end_work(is_meant: Callable[[int], bool], is_done: Callable[[], bool], most: float) -> None:
+    """Stop the working threads that are meant at their next safe points. Wait ``most`` seconds."""
+    began, least_depth = time.monotonic(), dict[int, int]()
 
     def stop_if_safe(frame: FrameType) -> None:
         thread, seconds = threading.get_ident(), time.monotonic() - began
-        if frame.f_code is until_exit.__code__:
+        if frame.f_code is until_exit.__code__ or seconds > most or not is_meant(thread):
             return
         depth = lock_depth(frame, until_exit.__code__)
         least_depth[thread] = min(depth, least_depth.get(thread, depth))
         # Work that holds some lock all the time is stopped where it holds no further one.
-        if depth > (least_depth[thread] if seconds > EXIT_SECONDS / 2 else 0):
+        if depth > (least_depth[thread] if seconds > LOCK_SECONDS else 0):
             return
-        if thread not in _interrupted:
-            _interrupted.add(thread)
+        if not was_interrupted():
+            _interrupted.add(threading.current_thread())
             raise SystemExit
         if seconds > EXIT_SECONDS:
             _working.discard(thread)
             threading.Event().wait()
 
     def must_wait() -> bool:
-        return time.monotonic() - began < EXIT_SECONDS + PARK_SECONDS and not _is_quiet()
+        return time.monotonic() - began < most and not is_done()
 
-    while must_wait():  # a thread may wake while the monitoring is turned off
-        with _repeating_lost_exits(), before_operations(_working, stop_if_safe):
-            while must_wait():
-                time.sleep(0.005)
+    while True:
+        with suppress(KeyboardInterrupt, SystemExit):  # a second signal; the wait is bounded
+            if not must_wait():  # a thread may wake while the monitoring is turned off
+                return
+            with _repeating_lost_exits(), before_operations(_working, stop_if_safe):
+                while must_wait():
+                    time.sleep(0.005)
 
 
 class _AfterExitHooks:
@@ -109,13 +132,8 @@ class _AfterExitHooks:
         self._is_exiting = True
 
     def __del__(self) -> None:
-        if not self._is_exiting:
-            return
-        began = time.monotonic()
-        while True:
-            with suppress(KeyboardInterrupt, SystemExit):  # a second signal; the wait is bounded
-                _end_work(began)
-                return
+        if self._is_exiting:
+            _end_work(lambda _: True, _is_quiet, EXIT_SECONDS + PARK_SECONDS)
 
 
 atexit.register(_AfterExitHooks())
