@@ -88,6 +88,7 @@ def mount(monkeypatch, folder, entry):
         "fuse.s3fs s3fs",
         "fuse.rclone remote:",
         "fuse.gcsfuse bucket",
+        "fuse.seaweedfs filer:8888:/",
         "fuse mountpoint-s3",
         "fuse blobfuse2",
         "fuse.drive drive",

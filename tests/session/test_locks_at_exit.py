@@ -119,3 +119,32 @@ next(sys.items)
 @pytest.mark.parametrize("system", ["", "gm.runtime.idle_threads.TASKS = '/no/such/folder'"])
 def test_a_generator_may_keep_a_queue_open_until_the_interpreter_finalizes(system):
     assert outcome(system + KEPT_OPEN) == (3, "closed", "")
+
+
+IN_A_HOOK = """
+sys.unraisablehook = lambda ignored: None
+
+class Faulty:
+    __del__ = staticmethod(len)  # fails without running any Python code
+
+def drops(_):
+    faulty = Faulty()
+    loading.set()
+    while not is_watched:  # this loop has no safe point
+        pass
+    del faulty
+    draws(_)
+
+is_watched, set_events = False, sys.monitoring.set_events
+
+def watch(*arguments):
+    global is_watched
+    set_events(*arguments)
+    is_watched = True
+
+sys.monitoring.set_events = watch
+"""
+
+
+def test_the_exit_is_not_raised_in_the_hook_for_ignored_errors():
+    assert outcome(IN_A_HOOK, "drops") == (3, "closed", "")

@@ -15,7 +15,8 @@ from functools import cache
 from types import CodeType, FrameType
 
 _OF_LOCKS = re.compile(r"_?(acquire|release)(Lock)?|(\w*_)?lock")
-_UNINTERRUPTIBLE = ("__enter__", "__exit__", "__del__")
+_UNINTERRUPTIBLE = ("__enter__", "__exit__", "__del__", "on_ignored")
+"""The last is the exit's ``sys.unraisablehook``, in which a ``SystemExit`` would be lost."""
 _OPERATIONS = re.compile(
     r"CALL(_KW|_FUNCTION_EX)?|(BINARY|STORE)_(SUBSCR|SLICE)|(BINARY|COMPARE|CONTAINS)_OP"
     r"|UNARY_(NEGATIVE|INVERT)|FOR_ITER"

@@ -43,7 +43,7 @@ empty, the pattern's first group holds it."""
 
 CLOUD_MOUNTS = re.compile(
     r"s3fs|rclone|gcsfuse|goofys|geesefs|tigrisfs|mountpoint-s3|blobfuse2?|ossfs2?|cosfs|obsfs"
-    r"|drive(fs)?|google-drive-ocamlfuse|onedriver|davfs2?"
+    r"|seaweedfs|drive(fs)?|google-drive-ocamlfuse|onedriver|davfs2?"
 )
 """Matches the FUSE programs that mount object stores and cloud drives. Colab's is ``drive``."""
 
