@@ -10,7 +10,7 @@ import pytest
 from gradientmail import FilesystemMailbox, MemoryMailbox
 from gradientmail.commands import checks, main
 from gradientmail.errors import MailboxUnavailable
-from gradientmail.mailbox.filesystem import staging
+from gradientmail.mailbox.filesystem import permissions, staging
 from gradientmail.mailbox.filesystem.os_errors import translate
 from gradientmail.mailbox.filesystem.permissions import Sharing
 from gradientmail.mailbox.filesystem.synchronized import synchronized_by
@@ -244,3 +244,29 @@ def test_a_forbidden_rename_is_named():
     error = OSError(errno.EPERM, "", "own", None, "rounds")
     assert "must allow renaming" in str(translate(error, "writing", "rounds"))
     assert "renaming" not in str(translate(OSError(errno.EPERM, "", "own"), "writing", "rounds"))
+
+
+@pytest.mark.parametrize("has_mkdir", [True, False])
+@pytest.mark.parametrize(("umask", "mode"), [(0o022, 0o775), (0o077, 0o770)])
+def test_no_folder_is_renamed_on_glusterfs(umask, mode, has_mkdir, tmp_path, monkeypatch):
+    """Its replicas diverge if two machines rename folders onto one name."""
+    changed, chmod = [], os.chmod
+    tmp_path.chmod(0o2770)
+    monkeypatch.setattr(permissions, "mount_of", lambda _: ("fuse.glusterfs", ""), raising=False)
+    monkeypatch.setattr(os, "rename", lambda *names: pytest.fail(f"renamed {names}"))
+    monkeypatch.setattr(os, "chmod", lambda path, bits: (changed.append(path), chmod(path, bits)))
+    if not has_mkdir:
+        monkeypatch.setenv("PATH", str(tmp_path))
+    before = os.umask(umask)
+    try:
+        assert creates_once(tmp_path)
+    finally:
+        assert os.umask(before) == umask
+    assert (tmp_path / "a").stat().st_mode & 0o777 == mode
+    assert (str(tmp_path / "a") not in changed) == has_mkdir, "the group was never locked out"
+
+
+def test_a_failed_checksum_of_the_file_system_points_to_damage():
+    error = translate(OSError(errno.EBADMSG, ""), "reading", "a")
+    assert error.errno == errno.EBADMSG
+    assert "may be damaged" in str(error)

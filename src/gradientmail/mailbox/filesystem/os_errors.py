@@ -71,6 +71,8 @@ ADVICE = {
     "several users, the run's files need their common group, and its folders mode 2770: "
     f"{SHARE_RUN} ({SHARE_ACL})",
     errno.EPERM: "the file system does not allow it: check the folder's owner and attributes",
+    errno.EBADMSG: "sshfs says this of a name that is too long: use a shorter key, unit id or "
+    "barrier name. On other file systems, the file may be damaged",
     errno.EMFILE: "this process has too many files open: raise the limit (ulimit -n)",
     errno.ENFILE: "this machine has too many files open",
     errno.EOPNOTSUPP: "files can neither be linked nor renamed there, so that no object can be "

@@ -12,15 +12,18 @@ import os
 import secrets
 import stat
 import struct
+import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 from gradientmail.events import MailboxCaution, log_events
 from gradientmail.mailbox.base import RESERVED, Caution
 from gradientmail.mailbox.filesystem.os_errors import FORBIDDEN_BY_WINDOWS, SHARE_ACL, SHARE_RUN
+from gradientmail.runtime.mounts import mount_of
 
 WRITTEN = ("rounds", "blobs")
 """Nodes write into these folders of a run. They are checked without being listed, since ``rounds``
@@ -40,6 +43,8 @@ SHARING_PAUSES_SECONDS = (0.01, 0.04, 0.15, 0.8)
 """Seconds between looks at a folder that another user may be about to share."""
 ACL_GROUP = 4
 """The tag of the owning group's entry in a POSIX ACL."""
+UNSAFE_RENAMES = ("fuse.glusterfs",)
+"""The replicas of these file systems diverge if two machines rename folders onto one name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +55,8 @@ class Sharing:
     """The root's permission bits that the umask withholds."""
     group: int | None = None
     """The root's group, if new files may lack it and it has more rights than other users."""
+    mode: int | None = None
+    """The permissions of a new folder, if it must be made in place (``UNSAFE_RENAMES``)."""
 
     def __bool__(self) -> bool:
         """Whether there is anything to change."""
@@ -195,14 +202,17 @@ def sharing_of(root: str, probe: str) -> Sharing | None:
     try:
         wanted, group, made = _permissions(root), os.stat(root).st_gid, os.stat(probe)
         public = wanted & (0o707 | (wanted & 0o007) << 3)
+        in_place = mount_of(Path(root))[0] in UNSAFE_RENAMES
         if wanted != public and (wanted & ~made.st_mode or made.st_gid != group):
-            sharing = Sharing(wanted & ~made.st_mode, group)
+            sharing = Sharing(
+                wanted & ~made.st_mode, group, wanted | made.st_mode if in_place else None
+            )
             sharing.apply(probe)
             now = os.stat(probe)
             if now.st_gid == group and not made.st_mode & ~now.st_mode & stat.S_ISGID:
                 return sharing
             _warn_if_no_member(root)
-        return Sharing(public & ~made.st_mode)
+        return Sharing(public & ~made.st_mode, None, public | made.st_mode if in_place else None)
     finally:
         with suppress(PermissionError):  # a mount that forbids it is refused later, with advice
             os.rmdir(probe)
@@ -226,14 +236,18 @@ def _warn_if_no_member(root: str) -> None:
 def make_folder(folder: str, own: str, sharing: Sharing) -> None:
     """Make ``folder``, and apply ``sharing`` to it; ``FileExistsError`` if it exists.
 
-    If that changes anything, the folder is made under the temporary name ``own`` and then renamed,
-    so that others never see the wrong permissions.
+    Others must never see the wrong permissions. So if ``sharing`` changes anything and renames are
+    safe, the folder is made under the temporary name ``own`` and then renamed.
     """
     if not sharing:
         _make(folder)
         return
     if os.path.isdir(folder):  # the rename would replace it if it is empty, and change its owner
         raise FileExistsError(folder)
+    if sharing.mode is not None:
+        _make_with_mode(folder, sharing.mode)
+        sharing.apply(folder)
+        return
     os.mkdir(own)
     try:
         sharing.apply(own)
@@ -245,6 +259,15 @@ def make_folder(folder: str, own: str, sharing: Sharing) -> None:
     finally:
         with suppress(OSError):
             os.rmdir(own)
+
+
+def _make_with_mode(folder: str, mode: int) -> None:
+    """Make ``folder`` in a child process, since a change of the umask would affect all threads."""
+    command = ["mkdir", folder]
+    with suppress(OSError, subprocess.CalledProcessError):
+        subprocess.run(command, umask=~mode & 0o777, stderr=subprocess.DEVNULL, check=True)  # noqa: S603
+        return
+    _make(folder)  # raises the reason, unless it was only that the program is missing
 
 
 def moved_cautions(root: str) -> Sequence[Caution]:
