@@ -6,7 +6,10 @@ import numpy as np
 
 import gradientmail as gm
 from gradientmail.exchange import layout
+from gradientmail.operations.report import read_report
+from gradientmail.run import read_run
 from gradientmail.verification import verify
+from gradientmail.verification.reading import reading_exchange
 
 
 class Overtaken(gm.MemoryMailbox):
@@ -57,3 +60,7 @@ def test_records_that_a_slow_listing_has_missed_are_not_missing():
     asyncio.run(box.delete([layout.round_key(2)]))
     box.unlisted = (5, 7, 8)
     assert [one.key for one in asyncio.run(verify(box)).violations] == [layout.round_key(2)]
+    exchange, warnings = reading_exchange(box), []
+    run = read_run(asyncio.run(exchange.manifest()))
+    asyncio.run(read_report(exchange, run, "", lambda *_: None, warnings.append))
+    assert warnings == ["1 record missing or damaged: run gradientmail verify"]

@@ -13,7 +13,7 @@ from gradientmail.operations.bill import EGRESS, GB, MONTH_SECONDS, Plan, Prices
 from gradientmail.operations.diagnosis import shown_seconds
 from gradientmail.operations.status import mean_metrics
 from gradientmail.run import Run
-from gradientmail.verification.reading import each, sound_round
+from gradientmail.verification.reading import each, sound_round, with_unlisted
 from gradientmail.watching.pace import LOSS, mean_loss, samples_per_second
 
 MOST_METRICS = 8
@@ -35,6 +35,7 @@ async def read_report(
     called if records are left out.
     """
     numbers = await exchange.rounds_from(0)
+    numbers = await with_unlisted(exchange, numbers, 0, max(numbers, default=-1))
     records: list[RoundRecord] = []
 
     async for _, record in each(numbers, partial(sound_round, exchange)):

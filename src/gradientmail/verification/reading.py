@@ -138,6 +138,18 @@ async def sound_round(exchange: Exchange, number: int) -> RoundRecord | None:
         return None
 
 
+async def with_unlisted(
+    exchange: Exchange, numbers: Sequence[int], first: int, last: int
+) -> list[int]:
+    """Add the rounds that closed during the listing. A folder may list only some of those."""
+    found = set(numbers)
+    for number in range(last, first - 1, -1):
+        if number not in found and not await exchange.readable_round(number):
+            break
+        found.add(number)
+    return sorted(found)
+
+
 async def read_snapshot(exchange: Exchange, number: int, learner: str) -> SnapshotRecord | None:
     """A snapshot record; None if it is missing or invalid."""
     raw = await exchange.snapshot(number, learner)

@@ -22,6 +22,7 @@ from gradientmail.verification.reading import (
     read_round,
     read_snapshot,
     reading_exchange,
+    with_unlisted,
 )
 from gradientmail.verification.report import Report, Violation
 from gradientmail.verification.structure import (
@@ -107,7 +108,8 @@ class Verification:
         last = await self._last_readable(numbers)
         kept = last - 2 * len(run.fragments) if run is not None and self._swept else -1
         first = max(min(since, kept + 1 if self._swept else last), 0)
-        wanted = await self._with_unlisted(numbers[bisect_left(numbers, first) :], first, last)
+        listed = numbers[bisect_left(numbers, first) :]
+        wanted = await with_unlisted(self._exchange, listed, first, last)
         split = len(wanted) if run is None else bisect_left(wanted, kept + 1)
         count = itertools.count(1)
 
@@ -138,15 +140,6 @@ class Verification:
             strays=tuple(self._strays),
             violations=tuple(self._violations),
         )
-
-    async def _with_unlisted(self, numbers: list[int], first: int, last: int) -> list[int]:
-        """Add the rounds that closed during the listing. A folder may list only some of those."""
-        found = set(numbers)
-        for number in range(last, first - 1, -1):
-            if number not in found and not await self._exchange.readable_round(number):
-                break
-            found.add(number)
-        return sorted(found)
 
     def _check_record(self, run: Run | None, number: int, record: RoundRecord | None) -> None:
         """Check a record, and report rounds missing before it. Call it in the order of rounds."""
