@@ -12,7 +12,7 @@ from gradientmail.exchange.layout import BLOBS
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
-from gradientmail.mailbox.filesystem.store import FilesystemMailbox
+from gradientmail.mailbox.filesystem.store import folder_of
 from gradientmail.node.joining import read_newest
 from gradientmail.ranks.membership import connect
 from gradientmail.run import probable_statistics, read_run, untrained_difference
@@ -98,7 +98,7 @@ def _load(
 
 
 def _no_run(mailbox: Mailbox) -> MailboxCaution:
-    near = other_runs(str(mailbox.path)) if isinstance(mailbox, FilesystemMailbox) else ""
+    near = other_runs(folder) if (folder := folder_of(mailbox)) else ""
     return MailboxCaution(
         subject="address",
         detail=f"align found no run in {mailbox!r} and loaded nothing{near and f'; {near}'}",

@@ -29,7 +29,7 @@ from gradientmail.exchange.nearby import other_runs
 from gradientmail.exchange.records import Manifest
 from gradientmail.handoff import Handoff, Version
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.filesystem import FilesystemMailbox
+from gradientmail.mailbox.filesystem.store import folder_of
 from gradientmail.node.node import Node, Settings, planned
 from gradientmail.run import Run, arrays_over
 from gradientmail.runtime.clock import MonotonicClock
@@ -142,9 +142,8 @@ class Host:
         return self.thread.call(self.node.create(schema, algorithm, buffers, averaged, untrained))
 
     def _warn_of_nearby_runs(self) -> None:
-        store = self._mailbox
-        if isinstance(store, FilesystemMailbox) and (near := other_runs(store.path)):
-            detail = f"this session creates a new run in {store.path}, although {near}"
+        if (folder := folder_of(self._mailbox)) and (near := other_runs(folder)):
+            detail = f"this session creates a new run in {folder}, although {near}"
             advice = "pass the address of the run that you mean, or an empty folder for a new one"
             self._announce(MailboxCaution(subject="address", detail=detail, advice=advice))
 

@@ -89,7 +89,7 @@ def read_run(manifest: Manifest) -> Run:
     """The run of a manifest; ``ProtocolError`` when its options or its plan cannot be used."""
     try:
         # In the copy, the warmups count as chosen: they yield to no other run's.
-        return Run(manifest, replace(DiLoCo.from_json(manifest.algorithm)))
+        return Run(manifest, replace(DiLoCo.from_json(manifest.algorithm, strict=True)))
     except ValueError as error:
         raise ProtocolError(
             f"the run's manifest has options this version cannot use: {error}"

@@ -1,9 +1,12 @@
 """Options that a program keeps as JSON still join the run that it made with version 0.1.0."""
 
+import json
+
 import numpy as np
 import pytest
 
 import gradientmail as gm
+from gradientmail.exchange import layout
 
 
 @pytest.mark.parametrize("tensors", [1, 4, 8])
@@ -13,3 +16,20 @@ def test_they_join_with_any_number_of_tensors(tensors):
     model["w0"][:] = 5
     gm.Session(model, box, algorithm=gm.DiLoCo.from_json(gm.DiLoCo(100, 8).to_json())).close()
     assert model["w0"].tolist() == [1, 1]
+
+
+def test_a_programs_own_settings_are_ignored():
+    row = {"sync_every": 9, "fragments": 3, "lr": 1e-3, "merge": {"kind": "rda", "note": ""}}
+    assert gm.DiLoCo.from_json(row) == gm.DiLoCo(9, 3, momentum_warmup=0)
+    warm = gm.DiLoCo.from_json(row | {"momentum_warmup": 60, "sync_warmup": 2})
+    assert warm == gm.DiLoCo(9, 3, momentum_warmup=60, sync_warmup=2)
+    assert warm.differences(gm.DiLoCo(9, 3, momentum_warmup=0, sync_warmup=2))
+
+
+def test_a_manifest_with_few_options_may_have_no_unknown_one(tmp_path):
+    model, path = {"w": np.ones(2, "f")}, tmp_path / layout.MANIFEST
+    gm.Session(model, tmp_path).close()
+    row = {"sync_every": 9, "fragments": 1, "added_later": 1}
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"algorithm": row}))
+    with pytest.raises(gm.ProtocolError, match="added_later, which needs a newer version"):
+        gm.Session(model, tmp_path)

@@ -14,7 +14,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from numbers import Real
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from gradientmail.earlier_pickles import set_fields
 
@@ -34,12 +34,13 @@ With ``None``, deltas use each parameter's own dtype, and commits carry only the
 an update.
 """
 
+_SYNC_EVERY = 100
+_UNSET = cast("int", None)  # ``__post_init__`` replaces it
 
-class _Default(int):
-    """A default value that can be distinguished from the same number passed by the user."""
-
-
-_SYNC_EVERY = _Default(100)
+if TYPE_CHECKING:  # the attribute is always a number
+    _Adapting = int
+else:  # configuration libraries validate the argument's default, which is None
+    _Adapting = int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,13 +94,22 @@ class Strided:
 
 
 class _Yielding:
-    """Holds the names of options that yield to a run's. They are no field, and are not copied."""
+    """Remembers which options the user did not choose. That is no field, and is not copied.
 
-    __slots__ = ("_yielding",)
+    ``_yielding`` names the warmups that yield to a run's. ``_has_period`` tells whether
+    ``sync_every`` was passed: configuration libraries would refuse a sentinel as its default.
+    """
+
+    __slots__ = ("_has_period", "_yielding")
+
+    def __new__(cls, *values: object, **named: object) -> Self:
+        options = super().__new__(cls)
+        object.__setattr__(options, "_has_period", bool(values) or "sync_every" in named)
+        return options
 
     def __dir__(self) -> list[str]:
-        """Leave the slot out: it may be unset, and programs log options by walking ``dir``."""
-        return [name for name in super().__dir__() if name != "_yielding"]
+        """Leave the slots out: they may be unset, and programs log options by walking ``dir``."""
+        return [name for name in super().__dir__() if name not in _Yielding.__slots__]
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,8 +145,8 @@ class DiLoCo(_Yielding):
     """
 
     sync_every: int = _SYNC_EVERY
-    fragments: int = cast("int", None)  # ``__post_init__`` replaces None
-    in_flight: int = cast("int", None)
+    fragments: _Adapting = _UNSET
+    in_flight: _Adapting = _UNSET
     overlap_steps: int | None = None
     mixing: float = 0.0
     quorum_size: int = 1
@@ -155,12 +165,11 @@ class DiLoCo(_Yielding):
 
     def __post_init__(self) -> None:
         """Validate every option, and convert numbers such as NumPy's to Python's types."""
-        has_default_period = self.sync_every is _SYNC_EVERY
         for name, (least, none) in _COUNTS.items():
             if not (none and getattr(self, name) is None):
                 object.__setattr__(self, name, _count(name, getattr(self, name), least, none=none))
         fragments = self.fragments or max(8, self.in_flight or 0)
-        if has_default_period:
+        if self.sync_every == _SYNC_EVERY and not getattr(self, "_has_period", True):
             object.__setattr__(self, "sync_every", max(self.sync_every, fragments))
         if self.fragments is None:
             object.__setattr__(self, "fragments", min(fragments, self.sync_every))
@@ -234,24 +243,30 @@ class DiLoCo(_Yielding):
         return row | {"merge": _choice_json(self.merge), "partition": _choice_json(self.partition)}
 
     @classmethod
-    def from_json(cls, row: Mapping[str, Any]) -> "DiLoCo":
+    def from_json(cls, row: Mapping[str, Any], *, strict: bool | None = None) -> "DiLoCo":
         """Read a manifest's ``algorithm``; absent options have the defaults of version 0.1.0.
 
-        Raises ``ValueError`` if an option is missing, wrong or unknown. A node that ignored an
-        unknown option would train or merge differently from the others.
+        Raises ``ValueError`` if an option is missing or wrong. With ``strict``, an unknown one is
+        refused too: a node that ignored it would train or merge differently from the others. That
+        is the default if ``row`` has all the keys of ``to_json``. Otherwise ``row`` counts as a
+        program's own settings, which may have the warmups and any other keys.
         """
         if not isinstance(row, Mapping):
             raise ValueError(f"algorithm is not an object of options: {row!r}")
-        _check_known(row, {option.name for option in fields(cls)} - set(_WARMUPS.values()))
-        known = dict(row)
+        names = {option.name for option in fields(cls)}
+        written = names - set(_WARMUPS.values())
+        strict = written <= row.keys() if strict is None else strict
+        if strict:
+            _check_known(row, written)
+        known = {key: row[key] for key in names & row.keys()}
         for name in ("sync_every", "fragments"):
             if known.get(name) is None:
                 raise ValueError(f"{name} is missing from the algorithm's options")
         for name in ("merge", "partition"):
             if name in known:
-                known[name] = _choice_from_json(name, known[name])
+                known[name] = _choice_from_json(name, known[name], strict=strict)
         for name, warmup in _WARMUPS.items():
-            value, known[warmup] = known.get(name), 0
+            value, known[warmup] = known.get(name), known.get(warmup, 0)
             if isinstance(value, Mapping):
                 _check_known(value, {"limit", "warmup"}, f"{name}.")
                 known[name] = value.get("limit")
@@ -261,8 +276,9 @@ class DiLoCo(_Yielding):
                 _check_known(value, {"parameters", "buffers"}, f"{name}.")
                 known[name] = value.get("parameters", value)
         options = cls(**known)
+        # A manifest does not tell whether its warmups were chosen.
         usual = {warmup for warmup, default in _USUAL_WARMUPS if known[warmup] == default}
-        object.__setattr__(options, "_yielding", usual)  # JSON does not tell if they were chosen
+        object.__setattr__(options, "_yielding", usual - row.keys())
         return options
 
     def differences(self, other: "DiLoCo") -> list[str]:
@@ -333,14 +349,15 @@ def _choice_json(choice: Rda | WeightedMean | ByBytes | Strided) -> dict[str, st
     return {"kind": _KINDS[type(choice)], **values}
 
 
-def _choice_from_json(name: str, row: object) -> object:
+def _choice_from_json(name: str, row: object, *, strict: bool) -> object:
     kind = row.get("kind") if isinstance(row, Mapping) else None
     choice = _CHOICES[name].get(kind) if isinstance(kind, str) else None
     if choice is None or not isinstance(row, Mapping):
         raise ValueError(f"{name}={row!r} is not a known kind; known: {', '.join(_CHOICES[name])}")
-    values = {key: value for key, value in row.items() if key != "kind"}
-    _check_known(values, {option.name for option in fields(choice)}, f"{name}.")
-    return choice(**values)
+    names = {option.name for option in fields(choice)}
+    if strict:
+        _check_known(row, {"kind", *names}, f"{name}.")
+    return choice(**{key: row[key] for key in names & row.keys()})
 
 
 def _check_known(row: Mapping[str, object], names: set[str], prefix: str = "") -> None:

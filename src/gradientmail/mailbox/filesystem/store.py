@@ -478,6 +478,12 @@ class FilesystemMailbox:
         )
 
 
+def folder_of(mailbox: object) -> str:
+    """The path of a ``FilesystemMailbox``; empty for another store, or for a mock of one."""
+    path = getattr(mailbox, "path", "") if isinstance(mailbox, FilesystemMailbox) else ""
+    return str(path) if isinstance(path, str | Path) else ""
+
+
 def _check_way(root: str) -> str:
     """Return ``root`` or its nearest existing ancestor.
 
