@@ -5,6 +5,7 @@ import json
 import shutil
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -109,6 +110,9 @@ def test_one_that_fell_silent() -> None:
     assert status.tokens_per_second == pytest.approx(8, rel=0.05)
     (text,) = found
     assert text.startswith("b gave no sign of life for 7 min")
+    gone = status.learners[1]
+    both = replace(status, learners=(gone, replace(gone, seen_seconds=1200.0)))
+    assert "gave no sign of life for 7 min to 20 min:" in problems(both, EPOCH)[0]
 
 
 def test_one_that_is_too_slow_for_its_rounds() -> None:

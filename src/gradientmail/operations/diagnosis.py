@@ -51,9 +51,10 @@ def _of_learners(status: Status) -> Iterator[str]:
         return
     silent = [one for one in status.learners if one.state == "silent"]
     if silent:
-        most = max(one.seen_seconds or 0.0 for one in silent)
+        times = [one.seen_seconds or 0.0 for one in silent]
+        span = " to ".join(dict.fromkeys(map(shown_seconds, (min(times), max(times)))))
         yield (
-            f"{_named(silent)} gave no sign of life for {shown_seconds(most)}: the process has "
+            f"{_named(silent)} gave no sign of life for {span}: the process has "
             "died, pauses, or cannot reach the mailbox. Look at its log, and start it again. "
             "The others go on without it"
         )

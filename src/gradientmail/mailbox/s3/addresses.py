@@ -20,6 +20,8 @@ HUGGING_FACE = (
 KNOWN = {
     rf"arn:[\w-]+:s3:::{BUCKET}{PREFIX}": "",
     rf"(?P<bucket>arn:[\w-]+:s3:[\w-]+:\d+:accesspoint/[\w-]+)(?:/object(?=/|$))?{PREFIX}": "",
+    r"(?P<bucket>[\w-]+)-(?P<owner_id>\d{12})\.s3-accesspoint(?:-fips)?(?:\.dualstack)?"
+    rf"\.(?P<region>[\w-]+)\.amazonaws\.com(?:\.cn)?{PREFIX}": "",
     rf"{S3_CONSOLE}/ap/(?P<owner_id>\d+)/{BUCKET}{PREFIX}": "",
     rf"{S3_CONSOLE}/(?!(?:ap|olap|mraps?)/)\w+/{BUCKET}{PREFIX}": "region={region}",
     rf"(?:console\.cloud\.google\.com/storage/browser(?:/_details)?|storage\.cloud\.google\.com)/"
@@ -80,7 +82,7 @@ def mailbox_url(address: str) -> str | None:
             known = said | {name: unquote(text) for name, text in found.groupdict().items() if text}
             console = re.search(r"(?<![\w-])([a-z]{2}(-[a-z]+)+-\d)\.console\.", plain)
             known.setdefault("region", console[1] if console else "REGION")
-            if "owner_id" in known:  # the console's page of an access point
+            if "owner_id" in known:  # an access point's host, or its page in the console
                 region = known["region"]
                 area = "-cn" * region.startswith("cn-") + "-us-gov" * region.startswith("us-gov-")
                 point = f"{known['owner_id']}:accesspoint/{known['bucket']}"

@@ -124,7 +124,8 @@ class Requests:
             if answer is Meaning.DAMAGED:
                 raise Damaged(
                     f"putting {name!r} in {self.where}: the bytes that arrived do not hash to the "
-                    "sha256 that was sent with them"
+                    "sha256 that was sent with them. If this repeats, look for a proxy that alters "
+                    "uploads, or try checksums=when_required in the mailbox's URL"
                 )
             if not isinstance(answer, Meaning):
                 self.keeps_versions = answer.get("VersionId") not in (None, "", "null")
