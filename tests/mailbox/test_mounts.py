@@ -255,8 +255,9 @@ def test_no_folder_is_renamed_on_glusterfs(umask, mode, has_mkdir, tmp_path, mon
     monkeypatch.setattr(permissions, "mount_of", lambda _: ("fuse.glusterfs", ""), raising=False)
     monkeypatch.setattr(os, "rename", lambda *names: pytest.fail(f"renamed {names}"))
     monkeypatch.setattr(os, "chmod", lambda path, bits: (changed.append(path), chmod(path, bits)))
+    monkeypatch.setattr(os, "pipe", lambda: pytest.fail("a forked loader would keep it open"))
     if not has_mkdir:
-        monkeypatch.setenv("PATH", str(tmp_path))
+        monkeypatch.setattr(os, "posix_spawn", lambda *_, **__: Path("/no/shell").stat())
     before = os.umask(umask)
     try:
         assert creates_once(tmp_path)

@@ -12,7 +12,6 @@ import os
 import secrets
 import stat
 import struct
-import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -262,12 +261,18 @@ def make_folder(folder: str, own: str, sharing: Sharing) -> None:
 
 
 def _make_with_mode(folder: str, mode: int) -> None:
-    """Make ``folder`` in a child process, since a change of the umask would affect all threads."""
-    command = ["mkdir", folder]
-    with suppress(OSError, subprocess.CalledProcessError):
-        subprocess.run(command, umask=~mode & 0o777, stderr=subprocess.DEVNULL, check=True)  # noqa: S603
-        return
-    _make(folder)  # raises the reason, unless it was only that the program is missing
+    """Make ``folder`` in a child process, since a change of the umask would affect all threads.
+
+    ``subprocess`` would wait for a pipe, which a worker that is forked meanwhile keeps open.
+    """
+    command = ["/bin/sh", "-c", f'umask {~mode & 0o777:03o}; exec mkdir "$0"', folder]
+    silent = [(os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0)]
+    with suppress(OSError):
+        child = os.posix_spawn(command[0], command, {}, file_actions=silent)
+        if os.waitpid(child, 0)[1] == 0:
+            return
+    with suppress(FileExistsError):  # the child may have made it, and its status been lost
+        _make(folder)  # raises the reason, unless the child merely could not run
 
 
 def moved_cautions(root: str) -> Sequence[Caution]:
