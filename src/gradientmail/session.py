@@ -386,7 +386,7 @@ class Session:
 
     def _abandon(self) -> None:
         """Leave the run at interpreter exit if the session is open, except in a forked child."""
-        if self._is_here():
+        if self._is_here() and self._model is not None:  # 3.14 may run an unregistered hook
             try:
                 if self._has_host:
                     self._host.limit_callbacks()

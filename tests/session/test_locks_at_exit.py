@@ -148,3 +148,24 @@ sys.monitoring.set_events = watch
 
 def test_the_exit_is_not_raised_in_the_hook_for_ignored_errors():
     assert outcome(IN_A_HOOK, "drops") == (3, "closed", "")
+
+
+def test_a_load_that_holds_a_lock_throughout_ends_before_the_hooks_too():
+    locked = "file_lock = threading.Lock()\ndef locked(_):\n    with file_lock: reads(_)\n"
+    assert outcome(READS + locked, "locked") == (3, "alone, closed", "")
+
+
+CLOSED_BY_A_HOOK = """
+import numpy
+atexit.unregister = lambda _: None  # Python 3.14 runs a hook that another one has unregistered
+session = gm.Session({"w": numpy.ones(2, "f")}, gm.MemoryMailbox())
+
+@atexit.register
+def close():
+    session.close()
+    session._host.limit_callbacks = lambda: os.write(1, b"abandoned, ")
+"""
+
+
+def test_a_session_that_an_exit_hook_closes_is_not_abandoned():
+    assert outcome(CLOSED_BY_A_HOOK) == (3, "closed", "")

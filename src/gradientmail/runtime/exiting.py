@@ -65,7 +65,7 @@ def abandon(thread: threading.Thread) -> None:
 
 def _end_abandoned() -> None:
     threads = {one.ident or 0 for one in threading.enumerate() if one in _abandoned}
-    _end_work(threads.__contains__, partial(threads.isdisjoint, _working), LOCK_SECONDS)
+    _end_work(threads.__contains__, partial(threads.isdisjoint, _working), EXIT_SECONDS)
 
 
 def _is_quiet() -> bool:
