@@ -1,6 +1,7 @@
 """Options that a program keeps as JSON still join the run that it made with version 0.1.0."""
 
 import json
+from dataclasses import asdict, dataclass
 
 import numpy as np
 import pytest
@@ -33,3 +34,29 @@ def test_a_manifest_with_few_options_may_have_no_unknown_one(tmp_path):
     path.write_text(json.dumps(json.loads(path.read_text()) | {"algorithm": row}))
     with pytest.raises(gm.ProtocolError, match="added_later, which needs a newer version"):
         gm.Session(model, tmp_path)
+
+
+def test_settings_may_list_every_option():
+    options = gm.DiLoCo(9, 3)
+    kinds = {"merge": {"kind": "rda"}, "partition": {"kind": "by_bytes"}}
+    assert gm.DiLoCo.from_json(asdict(options) | kinds) == options
+
+
+def test_a_warmup_that_is_added_to_stored_options_counts():
+    row = gm.DiLoCo(9, 3).to_json() | {"momentum_warmup": 0}
+    with pytest.raises(ValueError, match="pass strict=False"):
+        gm.DiLoCo.from_json(row)
+    assert gm.DiLoCo.from_json(row, strict=False).momentum_warmup == 0
+
+
+def test_the_fields_of_a_subclass_stay_out_of_the_run():
+    @dataclass(frozen=True)
+    class Settings(gm.DiLoCo):
+        lr: float = 0.1
+
+    box, model = gm.MemoryMailbox(), {"w": np.ones(2, "f")}
+    gm.Session(model, box, algorithm=Settings(9, 1)).close()
+    model["w"][:] = 5
+    gm.Session(model, box, algorithm=Settings(9, 1, lr=0.2)).close()
+    assert model["w"].tolist() == [1, 1]
+    assert Settings.from_json(Settings(9, 1, lr=0.2).to_json()).lr == 0.2

@@ -248,16 +248,18 @@ class DiLoCo(_Yielding):
 
         Raises ``ValueError`` if an option is missing or wrong. With ``strict``, an unknown one is
         refused too: a node that ignored it would train or merge differently from the others. That
-        is the default if ``row`` has all the keys of ``to_json``. Otherwise ``row`` counts as a
-        program's own settings, which may have the warmups and any other keys.
+        is the default if ``row`` has all the keys of ``to_json``, unless it also has both warmups.
+        Otherwise ``row`` counts as a program's own settings, which may have any other keys.
         """
         if not isinstance(row, Mapping):
             raise ValueError(f"algorithm is not an object of options: {row!r}")
         names = {option.name for option in fields(cls)}
         written = names - set(_WARMUPS.values())
-        strict = written <= row.keys() if strict is None else strict
+        advice = ". If you have added it yourself, pass strict=False" if strict is None else ""
+        if strict is None:
+            strict = written <= row.keys() and not names <= row.keys()
         if strict:
-            _check_known(row, written)
+            _check_known(row, written, advice=advice)
         known = {key: row[key] for key in names & row.keys()}
         for name in ("sync_every", "fragments"):
             if known.get(name) is None:
@@ -270,7 +272,8 @@ class DiLoCo(_Yielding):
             if isinstance(value, Mapping):
                 _check_known(value, {"limit", "warmup"}, f"{name}.")
                 known[name] = value.get("limit")
-                known[warmup] = _count(f"{name}.warmup", value.get("warmup"), 1, none=False)
+                stored = _count(f"{name}.warmup", value.get("warmup"), 1, none=False)
+                known[warmup] = row.get(warmup, stored)
         for name in _DTYPES:
             if isinstance(value := known.get(name), Mapping) and value.get("buffers") == "F32":
                 _check_known(value, {"parameters", "buffers"}, f"{name}.")
@@ -288,7 +291,7 @@ class DiLoCo(_Yielding):
         free |= set() if self.outer_momentum else {"momentum_warmup"}
         return [
             f"{name}: {ours!r} here, {theirs!r} in the run"
-            for name in (option.name for option in fields(self) if option.name not in free)
+            for name in (option.name for option in fields(DiLoCo) if option.name not in free)
             if (ours := getattr(self, name)) != (theirs := getattr(other, name))
         ]
 
@@ -298,6 +301,12 @@ def with_fragments(options: DiLoCo, fragments: int) -> DiLoCo:
     yielding: dict[str, Any] = dict.fromkeys(getattr(options, "_yielding", ()))
     in_flight = min(options.in_flight, fragments)
     return replace(options, fragments=fragments, in_flight=in_flight, **yielding)
+
+
+def for_manifest(options: DiLoCo, *, has_buffers: bool) -> dict[str, Any]:
+    """The ``algorithm`` of a new manifest. It lacks the fields that a subclass has added."""
+    plain = DiLoCo(**{option.name: getattr(options, option.name) for option in fields(DiLoCo)})
+    return plain.to_json(has_buffers=has_buffers)
 
 
 def has_exact_buffers(row: Mapping[str, Any]) -> bool:
@@ -360,10 +369,14 @@ def _choice_from_json(name: str, row: object, *, strict: bool) -> object:
     return choice(**{key: row[key] for key in names & row.keys()})
 
 
-def _check_known(row: Mapping[str, object], names: set[str], prefix: str = "") -> None:
+def _check_known(
+    row: Mapping[str, object], names: set[str], prefix: str = "", advice: str = ""
+) -> None:
     if unknown := sorted(map(str, row.keys() - names)):
         listed = ", ".join(f"{prefix}{name[:80]}" for name in unknown[:5])
-        raise ValueError(f"it has {listed}, which needs a newer version of gradientmail; upgrade")
+        raise ValueError(
+            f"it has {listed}, which needs a newer version of gradientmail; upgrade{advice}"
+        )
 
 
 def _count(name: str, value: object, least: int, *, none: bool) -> int:

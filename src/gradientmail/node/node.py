@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, cast
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo, for_manifest
 from gradientmail.algorithm.partition import partition
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.fingerprints import fitting
@@ -260,7 +260,7 @@ class Node:
             return Manifest(
                 schema=schema,
                 plan=tuple(tuple(spec.name for spec in one.specs) for one in fragments),
-                algorithm=algorithm.to_json(has_buffers=bool(averaged)),
+                algorithm=for_manifest(algorithm, has_buffers=bool(averaged)),
                 init=init,
                 created_by=self.settings.learner,
                 averaged=tuple(sorted(averaged)),
