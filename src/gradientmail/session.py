@@ -126,11 +126,11 @@ class Session:
             learner_id = self._rank.link.members.learner_id
 
         def join() -> tuple[str, DiLoCo, float]:
-            store = reopened(store_at(mailbox, announce=self._announce), announce=self._announce)
-            self.opened_at = mailbox, store
             check_arguments(algorithm, compression, backend)
             times = poll_interval, lease_every, lease_timeout
             settings = settings_of(learner_id, *times, compression, carry, scratch)
+            store = reopened(store_at(mailbox, announce=self._announce), announce=self._announce)
+            self.opened_at = mailbox, store
             self._make_host(store, settings, buffers, backend)
             options = self._host.join(algorithm, partial(open_sessions.give_way_to, self))
             if self._leader is not None:

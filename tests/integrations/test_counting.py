@@ -1,10 +1,13 @@
 """Tokens and samples in batches of every usual form."""
 
+from collections.abc import Callable
+from typing import Any, get_args
+
 import numpy as np
 import pytest
 import torch
 
-from gradientmail.integrations.counting import tokens_or_samples_in
+from gradientmail.integrations.counting import Count, tokens_or_samples_in
 
 IDS = torch.ones(3, 4, dtype=torch.long)
 
@@ -33,3 +36,7 @@ def test_counts(batch, count):
 def test_an_unknown_batch_asks_for_a_function():
     with pytest.raises(TypeError, match=r"type object .* count="):
         tokens_or_samples_in(object())
+
+
+def test_count_declares_no_result_that_lightningcli_would_demand():
+    assert Callable[[Any], Any] in get_args(Count.__value__)

@@ -77,3 +77,10 @@ def test_a_report_to_standard_output_is_appended_to_a_log(tmp_path):
 def test_a_port_is_no_prefix():
     with pytest.raises(ValueError, match=r"s3://b/r\?"):
         path_of("https://b.s3.amazonaws.com:443/r")
+
+
+@pytest.mark.parametrize("option", ["algorithm", "poll_interval", "compression", "learner_id"])
+def test_a_refused_option_leaves_no_folder(option, tmp_path):
+    with pytest.raises((TypeError, ValueError)):
+        gm.Session({"w": np.ones(2, "f")}, tmp_path / "run", **{option: -1})
+    assert list(tmp_path.iterdir()) == []

@@ -6,7 +6,8 @@ from typing import Any, Literal
 from torch import Tensor
 
 type Counter = Callable[[Any], int | Tensor]
-type Count = Literal["auto", "samples"] | Counter
+type Count = Literal["auto", "samples"] | Callable[[Any], Any]
+"""The function is a ``Counter``. With that type, LightningCLI would refuse most functions."""
 
 IGNORED_LABEL = -100
 """The label that PyTorch's cross entropy leaves out by default: padding and prompts."""
