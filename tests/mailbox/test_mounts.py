@@ -271,3 +271,17 @@ def test_a_failed_checksum_of_the_file_system_points_to_damage():
     error = translate(OSError(errno.EBADMSG, ""), "reading", "a")
     assert error.errno == errno.EBADMSG
     assert "may be damaged" in str(error)
+
+
+@pytest.mark.parametrize("call", ["link", "open", "scandir"])
+def test_on_glusterfs_another_users_new_folder_may_get_its_group_late(call, tmp_path, monkeypatch):
+    def refused_once(*_):
+        monkeypatch.setattr(os, call, real)
+        raise PermissionError(errno.EACCES, "denied")
+
+    tmp_path.chmod(0o770)
+    box, real = FilesystemMailbox(tmp_path), getattr(os, call)
+    monkeypatch.setattr(permissions, "mount_of", lambda _: ("fuse.glusterfs", ""))
+    monkeypatch.setattr(os, call, refused_once)
+    assert asyncio.run(box.put_if_absent("a/b", b"x"))
+    assert list(asyncio.run(box.list("a/"))) == ["a/b"]

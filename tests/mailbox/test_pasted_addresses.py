@@ -51,6 +51,8 @@ POINT = "arn:aws:s3:us-east-1:123456789012:accesspoint/ap"
         ("console.amazonaws.cn/s3/ap/1/ap?region=cn-north-1", "'s3://arn:aws-cn:s3:cn-north-1:1:"),
         ("console.aws.amazon.com/s3/olap/123456789012/ap", "looks like the address of a store"),
         ("https://ap-123456789012.s3-accesspoint.us-east-1.amazonaws.com/x", f"'s3://{POINT}/x'"),
+        ("https://ap-123456789012.s3-accesspoint.us-east-1.amazonaws.com/x+y", "/x%20y'"),
+        ("https://x.mrap.accesspoint.s3-global.amazonaws.com/r", "Multi-Region Access Point"),
         ("pub-0a1.r2.dev/run", "read-only"),
         (f"s3://pub-{'0a' * 16}.r2.dev/run", "?endpoint="),
         ("gdrive:runs/x", "new folder on this machine"),

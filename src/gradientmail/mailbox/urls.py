@@ -168,7 +168,7 @@ def _refuse_address(text: str) -> None:
                 f"this is a link to {why}. Use a bucket (s3://bucket/prefix) or a folder on a "
                 "network mount; docs/mailboxes.md lists stores"
             )
-    if re.match(r"(s3://)?arn:[\w-]+:s3::\d+:accesspoint/", text):
+    if re.match(r"(\w+://)?(arn:[\w-]+:s3::\d+:accesspoint/|\w+\.mrap\.accesspoint\.s3-)", text):
         raise ValueError(
             "this is a Multi-Region Access Point. Its buckets are copies that lag, so it cannot "
             "create an object only once; use one of them: s3://bucket/prefix"

@@ -14,7 +14,7 @@ import stat
 import struct
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -40,6 +40,8 @@ SHARED = stat.S_ISGID | stat.S_IWGRP
 """A folder with these bits is meant for its whole group."""
 SHARING_PAUSES_SECONDS = (0.01, 0.04, 0.15, 0.8)
 """Seconds between looks at a folder that another user may be about to share."""
+LATE_GROUP_PAUSES_SECONDS = (*SHARING_PAUSES_SECONDS, 1.0, 1.0)
+"""The same for a mount that caches the group of a folder for a second or two."""
 ACL_GROUP = 4
 """The tag of the owning group's entry in a POSIX ACL."""
 UNSAFE_RENAMES = ("fuse.glusterfs",)
@@ -102,6 +104,24 @@ def wait_until_shared(folder: str) -> None:
             for pause in SHARING_PAUSES_SECONDS:
                 if _is_closed(folder, os.W_OK):
                     time.sleep(pause)
+
+
+def once_shared[*A, T](root: str, work: Callable[[*A], T], *arguments: *A) -> T:
+    """Call ``work``. Repeat it briefly if a new folder in ``root`` may still lack its group."""
+    for pause in LATE_GROUP_PAUSES_SECONDS:
+        try:
+            return work(*arguments)
+        except PermissionError:
+            if not _gets_group_late(root):
+                raise
+        time.sleep(pause)
+    return work(*arguments)
+
+
+def _gets_group_late(root: str) -> bool:
+    """Whether folders are made in place, and do not inherit the group that shares ``root``."""
+    in_place = mount_of(Path(root))[0] in UNSAFE_RENAMES
+    return in_place and os.stat(root).st_mode & SHARED == stat.S_IWGRP
 
 
 def _keeps_setgid(root: str, sharing: Sharing) -> bool:
@@ -301,7 +321,11 @@ def permission_cautions(root: str) -> Sequence[Caution]:
         (_read_paths(root), os.R_OK, "read", True),
         (patterns, os.R_OK | os.W_OK | os.X_OK, "write into", False),
     ):
-        if closed := sorted((one for one in paths if _is_closed(one, mode)), key=len):
+        closed = sorted((one for one in paths if _is_closed(one, mode)), key=len)
+        if closed and _gets_group_late(root):
+            time.sleep(sum(LATE_GROUP_PAUSES_SECONDS))
+            closed = [one for one in closed if _is_closed(one, mode)]
+        if closed:
             kind = "files" if verb == "read" else "folders"
             more = f" and {len(closed) - 1} more of the run's {kind}" if closed[1:] else ""
             who = "nodes" if blocks_run else "queues or barriers"

@@ -55,6 +55,7 @@ from gradientmail.mailbox.filesystem.permissions import (
     make_folder,
     make_root,
     moved_cautions,
+    once_shared,
     permission_cautions,
     refuse_closed_ancestor,
     wait_until_shared,
@@ -173,24 +174,24 @@ class FilesystemMailbox:
         """Create ``key`` with ``data`` and flush it to disk. Return False if the key exists."""
         abandoned = threading.Event()
         try:
-            return await asyncio.to_thread(self._put, key, data, abandoned)
+            return await asyncio.to_thread(once_shared, self.path, self._put, key, data, abandoned)
         finally:
             abandoned.set()
 
     async def get(self, key: str, /) -> Buffer | None:
         """The object, read-only. A large object's buffer is reused after its last view is gone."""
-        return await asyncio.to_thread(self._get, key)
+        return await asyncio.to_thread(once_shared, self.path, self._get, key)
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         """The keys of all regular files that start with ``prefix`` and are greater than ``after``.
 
         Only folders that can hold such keys are read. Names that are not UTF-8 are left out.
         """
-        return await asyncio.to_thread(self._list, prefix, after)
+        return await asyncio.to_thread(once_shared, self.path, self._list, prefix, after)
 
     async def delete(self, keys: Iterable[str], /) -> None:
         """Validate all ``keys``, then remove their objects and any folders left empty."""
-        await asyncio.to_thread(self._delete, tuple(keys))
+        await asyncio.to_thread(once_shared, self.path, self._delete, tuple(keys))
 
     async def cautions(self) -> Sequence[Caution]:
         """Cautions about unwritable or moved folders, synchronization programs and cloud mounts."""

@@ -76,7 +76,8 @@ def mailbox_url(address: str) -> str | None:
     plain, _, query = re.sub(r"^https?://", "", address).partition("?")
     plain = re.sub(r"^([\w.-]+):443(?=/|$)", r"\1", plain)
     for form, options in KNOWN.items():
-        spaced = plain.replace("+", "%20") if AWS in form else plain  # as AWS writes object URLs
+        is_object_url = r"\.amazonaws\.com" in form  # AWS writes a space as + there
+        spaced = plain.replace("+", "%20") if is_object_url else plain
         if found := re.fullmatch(form, spaced):
             said = {name: values[0] for name, values in parse_qs(query).items()}
             known = said | {name: unquote(text) for name, text in found.groupdict().items() if text}
