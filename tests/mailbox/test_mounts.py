@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import fcntl
 import os
 from pathlib import Path
 
@@ -246,25 +247,18 @@ def test_a_forbidden_rename_is_named():
     assert "renaming" not in str(translate(OSError(errno.EPERM, "", "own"), "writing", "rounds"))
 
 
-@pytest.mark.parametrize("has_mkdir", [True, False])
 @pytest.mark.parametrize(("umask", "mode"), [(0o022, 0o775), (0o077, 0o770)])
-def test_no_folder_is_renamed_on_glusterfs(umask, mode, has_mkdir, tmp_path, monkeypatch):
+def test_no_folder_is_renamed_on_glusterfs(umask, mode, tmp_path, monkeypatch):
     """Its replicas diverge if two machines rename folders onto one name."""
-    changed, chmod = [], os.chmod
     tmp_path.chmod(0o2770)
-    monkeypatch.setattr(permissions, "mount_of", lambda _: ("fuse.glusterfs", ""), raising=False)
+    monkeypatch.setattr(permissions, "mount_of", lambda _: ("fuse.glusterfs", ""))
     monkeypatch.setattr(os, "rename", lambda *names: pytest.fail(f"renamed {names}"))
-    monkeypatch.setattr(os, "chmod", lambda path, bits: (changed.append(path), chmod(path, bits)))
-    monkeypatch.setattr(os, "pipe", lambda: pytest.fail("a forked loader would keep it open"))
-    if not has_mkdir:
-        monkeypatch.setattr(os, "posix_spawn", lambda *_, **__: Path("/no/shell").stat())
     before = os.umask(umask)
     try:
         assert creates_once(tmp_path)
     finally:
         assert os.umask(before) == umask
     assert (tmp_path / "a").stat().st_mode & 0o777 == mode
-    assert (str(tmp_path / "a") not in changed) == has_mkdir, "the group was never locked out"
 
 
 def test_a_failed_checksum_of_the_file_system_points_to_damage():
@@ -274,14 +268,50 @@ def test_a_failed_checksum_of_the_file_system_points_to_damage():
 
 
 @pytest.mark.parametrize("call", ["link", "open", "scandir"])
-def test_on_glusterfs_another_users_new_folder_may_get_its_group_late(call, tmp_path, monkeypatch):
+def test_on_glusterfs_another_users_new_folder_may_be_shared_late(call, tmp_path, monkeypatch):
     def refused_once(*_):
         monkeypatch.setattr(os, call, real)
         raise PermissionError(errno.EACCES, "denied")
 
-    tmp_path.chmod(0o770)
+    tmp_path.chmod(0o2770)
     box, real = FilesystemMailbox(tmp_path), getattr(os, call)
     monkeypatch.setattr(permissions, "mount_of", lambda _: ("fuse.glusterfs", ""))
     monkeypatch.setattr(os, call, refused_once)
     assert asyncio.run(box.put_if_absent("a/b", b"x"))
     assert list(asyncio.run(box.list("a/"))) == ["a/b"]
+
+
+def test_on_glusterfs_a_folder_whose_maker_died_before_sharing_it_is_replaced(
+    tmp_path, monkeypatch
+):
+    def is_closed(path, _=0):
+        return Path(path).is_dir() and not Path(path).stat().st_mode & 0o020
+
+    def link(source, target, real=os.link):
+        if is_closed(Path(target).parent):
+            raise PermissionError(errno.EACCES, "denied")
+        real(source, target)
+
+    tmp_path.chmod(0o2770)
+    (tmp_path / "a").mkdir(0o755)
+    monkeypatch.setattr(permissions, "mount_of", lambda _: ("fuse.glusterfs", ""))
+    monkeypatch.setattr(permissions, "_is_closed", is_closed)
+    monkeypatch.setattr(permissions.time, "sleep", lambda _: None)
+    monkeypatch.setattr(os, "link", link)
+    assert creates_once(tmp_path)
+
+
+def test_on_glusterfs_a_write_reports_its_own_error(tmp_path, monkeypatch):
+    """Otherwise the next ``close`` gets the error, and that may be one in a forked child."""
+
+    def write(descriptor, data):
+        if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_SYNC:
+            raise OSError(errno.ENOSPC, "full")
+        return len(data)
+
+    monkeypatch.setattr(permissions, "mount_of", lambda _: ("fuse.glusterfs", ""))
+    box = FilesystemMailbox(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", write)
+        with pytest.raises(OSError, match="is full"):
+            asyncio.run(box.put_if_absent("a", b"x"))

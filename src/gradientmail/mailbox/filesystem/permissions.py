@@ -40,12 +40,10 @@ SHARED = stat.S_ISGID | stat.S_IWGRP
 """A folder with these bits is meant for its whole group."""
 SHARING_PAUSES_SECONDS = (0.01, 0.04, 0.15, 0.8)
 """Seconds between looks at a folder that another user may be about to share."""
-LATE_GROUP_PAUSES_SECONDS = (*SHARING_PAUSES_SECONDS, 1.0, 1.0)
-"""The same for a mount that caches the group of a folder for a second or two."""
+IN_PLACE_PAUSES_SECONDS = (*SHARING_PAUSES_SECONDS, 1.0, 1.0)
+"""The same for GlusterFS, whose mounts cache the permissions of a folder for a second or two."""
 ACL_GROUP = 4
 """The tag of the owning group's entry in a POSIX ACL."""
-UNSAFE_RENAMES = ("fuse.glusterfs",)
-"""The replicas of these file systems diverge if two machines rename folders onto one name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +54,9 @@ class Sharing:
     """The root's permission bits that the umask withholds."""
     group: int | None = None
     """The root's group, if new files may lack it and it has more rights than other users."""
-    mode: int | None = None
-    """The permissions of a new folder, if it must be made in place (``UNSAFE_RENAMES``)."""
+    in_place: bool = False
+    """Whether folders must not be renamed into place. The replicas of GlusterFS diverge if two
+    machines rename folders onto one name."""
 
     def __bool__(self) -> bool:
         """Whether there is anything to change."""
@@ -106,22 +105,39 @@ def wait_until_shared(folder: str) -> None:
                     time.sleep(pause)
 
 
+def is_glusterfs(folder: str) -> bool:
+    """Whether ``folder`` lies on a mount of GlusterFS's own client."""
+    return mount_of(Path(folder))[0] == "fuse.glusterfs"
+
+
 def once_shared[*A, T](root: str, work: Callable[[*A], T], *arguments: *A) -> T:
-    """Call ``work``. Repeat it briefly if a new folder in ``root`` may still lack its group."""
-    for pause in LATE_GROUP_PAUSES_SECONDS:
+    """Call ``work``. Repeat it briefly if another user may be about to share a folder in ``root``.
+
+    An empty folder that stays closed is removed: its maker has died in between.
+    """
+    refused = ""
+    for pause in IN_PLACE_PAUSES_SECONDS:
         try:
             return work(*arguments)
-        except PermissionError:
-            if not _gets_group_late(root):
+        except PermissionError as error:
+            if not _is_shared_in_place(root):
                 raise
+            refused = str(error.filename)
         time.sleep(pause)
+    while refused.startswith(root + os.sep):
+        _remove_if_closed(refused)
+        refused = os.path.dirname(refused)
     return work(*arguments)
 
 
-def _gets_group_late(root: str) -> bool:
-    """Whether folders are made in place, and do not inherit the group that shares ``root``."""
-    in_place = mount_of(Path(root))[0] in UNSAFE_RENAMES
-    return in_place and os.stat(root).st_mode & SHARED == stat.S_IWGRP
+def _is_shared_in_place(root: str) -> bool:
+    return is_glusterfs(root) and bool(os.stat(root).st_mode & stat.S_IWGRP)
+
+
+def _remove_if_closed(folder: str) -> None:
+    if _is_closed(folder, os.W_OK):
+        with suppress(OSError):  # it is not empty
+            os.rmdir(folder)
 
 
 def _keeps_setgid(root: str, sharing: Sharing) -> bool:
@@ -221,17 +237,15 @@ def sharing_of(root: str, probe: str) -> Sharing | None:
     try:
         wanted, group, made = _permissions(root), os.stat(root).st_gid, os.stat(probe)
         public = wanted & (0o707 | (wanted & 0o007) << 3)
-        in_place = mount_of(Path(root))[0] in UNSAFE_RENAMES
+        in_place = is_glusterfs(root)
         if wanted != public and (wanted & ~made.st_mode or made.st_gid != group):
-            sharing = Sharing(
-                wanted & ~made.st_mode, group, wanted | made.st_mode if in_place else None
-            )
+            sharing = Sharing(wanted & ~made.st_mode, group, in_place)
             sharing.apply(probe)
             now = os.stat(probe)
             if now.st_gid == group and not made.st_mode & ~now.st_mode & stat.S_ISGID:
                 return sharing
             _warn_if_no_member(root)
-        return Sharing(public & ~made.st_mode, None, public | made.st_mode if in_place else None)
+        return Sharing(public & ~made.st_mode, None, in_place)
     finally:
         with suppress(PermissionError):  # a mount that forbids it is refused later, with advice
             os.rmdir(probe)
@@ -255,18 +269,15 @@ def _warn_if_no_member(root: str) -> None:
 def make_folder(folder: str, own: str, sharing: Sharing) -> None:
     """Make ``folder``, and apply ``sharing`` to it; ``FileExistsError`` if it exists.
 
-    Others must never see the wrong permissions. So if ``sharing`` changes anything and renames are
+    Others should not see the wrong permissions. So if ``sharing`` changes anything and renames are
     safe, the folder is made under the temporary name ``own`` and then renamed.
     """
-    if not sharing:
+    if not sharing or sharing.in_place:
         _make(folder)
+        sharing.apply(folder)
         return
     if os.path.isdir(folder):  # the rename would replace it if it is empty, and change its owner
         raise FileExistsError(folder)
-    if sharing.mode is not None:
-        _make_with_mode(folder, sharing.mode)
-        sharing.apply(folder)
-        return
     os.mkdir(own)
     try:
         sharing.apply(own)
@@ -278,21 +289,6 @@ def make_folder(folder: str, own: str, sharing: Sharing) -> None:
     finally:
         with suppress(OSError):
             os.rmdir(own)
-
-
-def _make_with_mode(folder: str, mode: int) -> None:
-    """Make ``folder`` in a child process, since a change of the umask would affect all threads.
-
-    ``subprocess`` would wait for a pipe, which a worker that is forked meanwhile keeps open.
-    """
-    command = ["/bin/sh", "-c", f'umask {~mode & 0o777:03o}; exec mkdir "$0"', folder]
-    silent = [(os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0)]
-    with suppress(OSError):
-        child = os.posix_spawn(command[0], command, {}, file_actions=silent)
-        if os.waitpid(child, 0)[1] == 0:
-            return
-    with suppress(FileExistsError):  # the child may have made it, and its status been lost
-        _make(folder)  # raises the reason, unless the child merely could not run
 
 
 def moved_cautions(root: str) -> Sequence[Caution]:
@@ -322,8 +318,8 @@ def permission_cautions(root: str) -> Sequence[Caution]:
         (patterns, os.R_OK | os.W_OK | os.X_OK, "write into", False),
     ):
         closed = sorted((one for one in paths if _is_closed(one, mode)), key=len)
-        if closed and _gets_group_late(root):
-            time.sleep(sum(LATE_GROUP_PAUSES_SECONDS))
+        if closed and _is_shared_in_place(root):
+            time.sleep(sum(IN_PLACE_PAUSES_SECONDS))
             closed = [one for one in closed if _is_closed(one, mode)]
         if closed:
             kind = "files" if verb == "read" else "folders"

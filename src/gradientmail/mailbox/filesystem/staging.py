@@ -20,7 +20,7 @@ from pathlib import Path
 
 from gradientmail.mailbox.base import RESERVED, Abandoned
 from gradientmail.mailbox.filesystem.os_errors import NO_FOLDER_FLUSH
-from gradientmail.mailbox.filesystem.permissions import Sharing, access_of, sharing_of
+from gradientmail.mailbox.filesystem.permissions import Sharing, access_of, is_glusterfs, sharing_of
 from gradientmail.mailbox.filesystem.placing import discard
 
 OLD_SECONDS = 86_400.0
@@ -52,10 +52,14 @@ class Staging:
         self._host = _host()
         self.sharing = Sharing()
         self._root, self._access = root, (0, 0)
+        self._flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
     def measure_sharing(self, probe: str) -> None:
         """Set ``sharing`` by a trial at the unused path ``probe``, unless that is refused."""
         access = access_of(self._root)
+        if is_glusterfs(self._root):
+            # It reports a delayed write's error only once, maybe to the close in a forked child.
+            self._flags |= os.O_SYNC
         if (sharing := sharing_of(self._root, probe)) is not None:
             self.sharing, self._access = sharing, access
 
@@ -76,7 +80,7 @@ class Staging:
         if access_of(self._root) != self._access:  # the run may be shared while it is open
             self.measure_sharing(self.new_path())
         path = self.new_path()
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
+        descriptor = os.open(path, self._flags, 0o666)
         try:
             try:
                 self.sharing.apply(descriptor)
