@@ -561,3 +561,24 @@ def test_the_statistics_in_a_late_dict_of_parameters_are_named():
     model, mean = torch.nn.Linear(2, 2), torch.nn.Parameter(torch.ones(2), requires_grad=False)
     late = torch.nn.ParameterDict({"running_mean": mean, "log_var": model.bias})
     assert statistics(model, lambda: model.add_module("x", late)) == [("x.running_mean",)]
+
+
+class Projects(torch.nn.Module):
+    def __init__(self, seed):
+        super().__init__()
+        self.basis, self.hidden = torch.full((2,), seed + 0.5), torch.full((2,), seed + 1.5)
+
+    def forward(self, x):
+        self.hidden = x * self.basis
+        return self.hidden
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_attributes_of_scripted_parts_and_complex_arrays_are_compared():
+    def make(seed):
+        model = torch.nn.Linear(2, 2)
+        model.part = torch.jit.script(torch.nn.Sequential(Projects(seed)))
+        model.phases = np.array([1j * seed, 2])
+        return model
+
+    assert between_seeds(make) == ["part.0.basis", "phases"]

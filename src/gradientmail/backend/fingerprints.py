@@ -88,14 +88,15 @@ def coordinates(shape: Sequence[int], flat: Sequence[int]) -> list[list[int]]:
 
 
 def numpy_sample(value: Any) -> Any:
-    """If ``value`` is a NumPy array of real numbers, its ``sampled`` elements in float32.
+    """If ``value`` is a NumPy array of numbers, its ``sampled`` elements in float32.
 
-    Returns None for any other value, and for a 0-d array.
+    A complex element gives the sum of its parts. Returns None for a 0-d array or any other value.
     """
     is_array = (type(value).__module__, type(value).__name__) == ("numpy", "ndarray")
-    if is_array and value.ndim and value.dtype.kind in "iubf":
+    if is_array and value.ndim and value.dtype.kind in "iubfc":
         with sys.modules["numpy"].errstate(all="ignore"):
-            return value.flat[sampled(value.size)].astype("float32")
+            some = value.flat[sampled(value.size)]
+            return (some.real + some.imag if some.dtype.kind == "c" else some).astype("float32")
     return None
 
 

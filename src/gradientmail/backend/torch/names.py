@@ -168,6 +168,7 @@ def _scripted_tables(where: str, module: Any) -> Any:
         _buffers=buffers,
         _non_persistent_buffers_set=set(buffers),
         _modules={},
+        _scripted_module=module,
     )
 
 

@@ -367,8 +367,23 @@ def _is_result(module: Any, key: str) -> bool:
     return key == "_flat_weights" or key in overwritten_by("forward", type(module))
 
 
-def _attributes(module: object) -> dict[str, Tensor]:
+def _scripted_attributes(module: Any) -> dict[str, Tensor]:
+    """The plain tensor attributes in a scripted module, except those that ``forward`` assigns."""
+    found: dict[str, Tensor] = {}
+    for prefix, part in module.named_modules():
+        with ignoring(Exception):  # PyTorch has no public way to list them
+            held = torch._C._jit_debug_module_iterators(part._c)["named_attributes"]  # type: ignore[attr-defined]  # noqa: SLF001
+            for key, one in held:
+                is_registered = key in part._parameters or key in part._buffers  # noqa: SLF001
+                if isinstance(one, Tensor) and not (is_registered or f"self.{key} =" in part.code):
+                    found[f"{prefix}.{key}".lstrip(".")] = one
+    return found
+
+
+def _attributes(module: Any) -> dict[str, Tensor]:
     """The module's plain tensor attributes."""
+    if is_scripted(module):
+        return _scripted_attributes(module._scripted_module)  # noqa: SLF001
     return {key: one for key, one in vars(module).items() if isinstance(one, Tensor)}
 
 
