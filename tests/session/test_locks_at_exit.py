@@ -169,3 +169,37 @@ def close():
 
 def test_a_session_that_an_exit_hook_closes_is_not_abandoned():
     assert outcome(CLOSED_BY_A_HOOK) == (3, "closed", "")
+
+
+BY_HAND = """
+guard = threading.Lock()
+atexit.register(lambda: os.write(1, b"free, " if guard.acquire(timeout=5) else b"lost, "))
+
+def by_hand(_):
+    guard.acquire()
+    loading.set()
+    while threading.main_thread().is_alive():
+        time.sleep(0.01)
+    time.sleep(1.5)
+    guard.release()
+"""
+
+
+def test_a_lock_that_is_released_by_hand_is_free_for_an_exit_hook():
+    assert outcome(BY_HAND, "by_hand") == (3, "free, closed", "")
+
+
+IN_FINALLY = """
+def in_finally(_):
+    loading.set()
+    while True:
+        lock.acquire()
+        try:
+            time.sleep(0.05)
+        finally:
+            lock.release()
+"""
+
+
+def test_a_release_in_finally_is_not_skipped():
+    assert outcome(IN_FINALLY, "in_finally") == (3, "closed", "")

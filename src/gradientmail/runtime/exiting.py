@@ -23,7 +23,7 @@ from types import FrameType
 from weakref import WeakSet
 
 from gradientmail.runtime.idle_threads import are_idle
-from gradientmail.runtime.safe_points import before_operations, lock_depth
+from gradientmail.runtime.safe_points import before_operations, lock_depth, locks_by_hand
 
 EXIT_SECONDS = 2.0
 """At interpreter exit, the operations that are running get this many seconds to end."""
@@ -65,7 +65,11 @@ def abandon(thread: threading.Thread) -> None:
 
 def _end_abandoned() -> None:
     threads = {one.ident or 0 for one in threading.enumerate() if one in _abandoned}
-    _end_work(threads.__contains__, partial(threads.isdisjoint, _working), EXIT_SECONDS)
+
+    def is_meant(frame: FrameType) -> bool:  # a hook may wait for the lock
+        return threading.get_ident() in threads and not locks_by_hand(frame, until_exit.__code__)
+
+    _end_work(is_meant, partial(threads.isdisjoint, _working), EXIT_SECONDS)
 
 
 def _is_quiet() -> bool:
@@ -91,13 +95,15 @@ def _repeating_lost_exits() -> Iterator[None]:
         sys.unraisablehook = earlier
 
 
-def _end_work(is_meant: Callable[[int], bool], is_done: Callable[[], bool], most: float) -> None:
+def _end_work(
+    is_meant: Callable[[FrameType], bool], is_done: Callable[[], bool], most: float
+) -> None:
     """Stop the working threads that are meant at their next safe points. Wait ``most`` seconds."""
     began, least_depth = time.monotonic(), dict[int, int]()
 
     def stop_if_safe(frame: FrameType) -> None:
         thread, seconds = threading.get_ident(), time.monotonic() - began
-        if frame.f_code is until_exit.__code__ or seconds > most or not is_meant(thread):
+        if frame.f_code is until_exit.__code__ or seconds > most or not is_meant(frame):
             return
         depth = lock_depth(frame, until_exit.__code__)
         least_depth[thread] = min(depth, least_depth.get(thread, depth))

@@ -14,7 +14,8 @@ from contextlib import contextmanager
 from functools import cache
 from types import CodeType, FrameType
 
-_OF_LOCKS = re.compile(r"_?(acquire|release)(Lock)?|(\w*_)?lock")
+_BY_HAND = re.compile(r"_?(acquire|release)(Lock)?")
+_OF_LOCKS = re.compile(rf"{_BY_HAND.pattern}|(\w*_)?lock")
 _UNINTERRUPTIBLE = ("__enter__", "__exit__", "__del__", "on_ignored")
 """The last is the exit's ``sys.unraisablehook``, in which a ``SystemExit`` would be lost."""
 _OPERATIONS = re.compile(
@@ -54,6 +55,15 @@ def lock_depth(frame: FrameType | None, base: CodeType) -> int:
     return depth
 
 
+def locks_by_hand(frame: FrameType | None, base: CodeType) -> bool:
+    """Whether a function back to ``base`` acquires a lock itself. An error could leave it held."""
+    while frame is not None and frame.f_code is not base:
+        if any(map(_BY_HAND.fullmatch, frame.f_code.co_names)):
+            return True
+        frame = frame.f_back
+    return False
+
+
 @cache
 def _handles_lock(code: CodeType) -> bool:
     return code.co_name in _UNINTERRUPTIBLE or any(map(_OF_LOCKS.fullmatch, code.co_names))
@@ -61,11 +71,12 @@ def _handles_lock(code: CodeType) -> bool:
 
 @cache
 def _operations(code: CodeType) -> frozenset[int]:
-    """The offsets of calls and operators, without a block's ``__exit__(None, None, None)``."""
+    """The offsets of calls and operators, except ``release()`` and a block's ``__exit__``."""
     steps = [one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG"]
     return frozenset(
         step.offset
         for at, step in enumerate(steps)
         if _OPERATIONS.fullmatch(step.opname)
         and [one.argrepr for one in steps[at - 3 : at]] != ["None"] * 3
+        and not any(one.argval == "release" for one in steps[at - 2 : at])
     )
