@@ -315,3 +315,12 @@ def test_on_glusterfs_a_write_reports_its_own_error(tmp_path, monkeypatch):
         patch.setattr(os, "write", write)
         with pytest.raises(OSError, match="is full"):
             asyncio.run(box.put_if_absent("a", b"x"))
+
+
+def test_on_sshfs_a_write_whose_error_went_to_a_child_is_not_published(tmp_path, monkeypatch):
+    monkeypatch.setattr(staging, "mount_of", lambda _: ("fuse.sshfs", ""))
+    assert creates_once(tmp_path)
+    monkeypatch.setattr(staging, "flush", lambda descriptor: os.ftruncate(descriptor, 1))
+    with pytest.raises(MailboxUnavailable):
+        asyncio.run(FilesystemMailbox(tmp_path).put_if_absent("c", b"xyz"))
+    assert not (tmp_path / "c").exists()

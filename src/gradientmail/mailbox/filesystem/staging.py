@@ -8,6 +8,7 @@ user names may have a ``.tmp`` of its own.
 # This file avoids pathlib, which hides the individual system calls and their errno.
 # ruff: noqa: PTH116, PTH118
 
+import errno
 import hashlib
 import os
 import re
@@ -22,6 +23,7 @@ from gradientmail.mailbox.base import RESERVED, Abandoned
 from gradientmail.mailbox.filesystem.os_errors import NO_FOLDER_FLUSH
 from gradientmail.mailbox.filesystem.permissions import Sharing, access_of, is_glusterfs, sharing_of
 from gradientmail.mailbox.filesystem.placing import discard
+from gradientmail.runtime.mounts import mount_of
 
 OLD_SECONDS = 86_400.0
 """The age in seconds at which a file counts as abandoned, whichever host wrote it."""
@@ -53,13 +55,21 @@ class Staging:
         self.sharing = Sharing()
         self._root, self._access = root, (0, 0)
         self._flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        self._checks_size = False
+
+    def guard_writes(self) -> None:
+        """Adapt to mounts that report a delayed write's error only once.
+
+        A child that is forked meanwhile may get that error when it closes the file. ``O_SYNC``
+        prevents the delay on GlusterFS, but not on sshfs.
+        """
+        if is_glusterfs(self._root):
+            self._flags |= os.O_SYNC
+        self._checks_size = mount_of(Path(self._root))[0] == "fuse.sshfs"
 
     def measure_sharing(self, probe: str) -> None:
         """Set ``sharing`` by a trial at the unused path ``probe``, unless that is refused."""
         access = access_of(self._root)
-        if is_glusterfs(self._root):
-            # It reports a delayed write's error only once, maybe to the close in a forked child.
-            self._flags |= os.O_SYNC
         if (sharing := sharing_of(self._root, probe)) is not None:
             self.sharing, self._access = sharing, access
 
@@ -86,6 +96,8 @@ class Staging:
                 self.sharing.apply(descriptor)
                 _write(descriptor, data, abandoned)
                 flush(descriptor)
+                if self._checks_size and os.fstat(descriptor).st_size < data.nbytes:
+                    raise OSError(errno.EIO, os.strerror(errno.EIO), path)
             finally:
                 os.close(descriptor)  # NFS reports a full disk here
         except BaseException:

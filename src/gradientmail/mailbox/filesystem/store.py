@@ -430,6 +430,7 @@ class FilesystemMailbox:
     def _open_staging(self) -> None:
         """Make ``.tmp``, test whether hard links work there, and remove dead writers' files."""
         probe = f"{self._staging.folder}-{secrets.token_hex(8)}"  # .tmp may not exist yet
+        self._staging.guard_writes()
         self._staging.measure_sharing(probe)
         with suppress(FileExistsError):
             make_folder(self._staging.folder, probe, self._staging.sharing)
