@@ -582,3 +582,11 @@ def test_attributes_of_scripted_parts_and_complex_arrays_are_compared():
         return model
 
     assert between_seeds(make) == ["part.0.basis", "phases"]
+
+
+def test_mlx_modules_that_are_tied_in_a_session_are_refused():
+    nn = pytest.importorskip("mlx.nn")
+    model = nn.Module()
+    model.a, model.b = nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False)
+    with pytest.raises(ValueError, match=r"'.\.weight' and '.\.weight' were tied"):
+        differing(model, None, 2, lambda: setattr(model, "b", model.a))

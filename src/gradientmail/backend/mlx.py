@@ -11,6 +11,7 @@ receives are plain copies from the host.
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -251,10 +252,22 @@ class MlxParameters(GrowingParameters):
         return float(total)
 
     def _put(self, new: Mapping[str, Any]) -> None:
+        self._refuse_new_ties()
         mx.async_eval(list(new.values()))  # another thread may read the model afterwards
         for name, array in new.items():
             *above, key = self._paths[name]
             self._at(above)[key] = array
+
+    def _refuse_new_ties(self) -> None:
+        """Raise ``ValueError`` if the commit of one parameter would overwrite another."""
+        names: dict[tuple[int, Any], str] = {}
+        for name, (*above, key) in self._paths.items():
+            with suppress(KeyError, IndexError, TypeError):  # ``_leaf`` reports what is gone
+                if (first := names.setdefault((id(self._at(above)), key), name)) != name:
+                    raise ValueError(
+                        f"the parameters {first!r} and {name!r} were tied during the session; tie "
+                        "modules before it begins, or after it ends"
+                    )
 
     def not_finite(self) -> list[str]:
         """Names of the parameters with a NaN or an infinity; evaluates all of them."""
