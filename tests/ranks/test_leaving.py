@@ -354,3 +354,22 @@ def closes_while_handling(folder):
 
 def test_calls_of_all_ranks_work_while_an_error_is_handled(tmp_path):
     assert not on_ranks(2, closes_while_handling, tmp_path)[0]
+
+
+def leaves_with_a_collective_pending(folder, culprit):
+    ours = link.Link(rendezvous.rendezvous([0, 1], dist.group.WORLD))
+    dist.barrier()
+    if dist.get_rank() == culprit:
+        ours.training.expect() if culprit else ours.training.send("never read")
+        with patch.object(link.Channel, "disconnect"):
+            ours.close(None)
+        (folder / "left").touch()
+    until((folder / "left").exists)
+    ours.close(None)
+    return "left"
+
+
+@pytest.mark.parametrize("culprit", [0, 1])
+def test_a_collective_that_gloo_never_ends_holds_up_no_rank(culprit, tmp_path):
+    """If a connection closes at the wrong moment, gloo loses track of a message."""
+    assert on_ranks(2, leaves_with_a_collective_pending, tmp_path, culprit) == ["left"] * 2

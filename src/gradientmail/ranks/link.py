@@ -5,7 +5,7 @@ touches a GPU or the user's process groups. Only the leader gives orders. Messag
 in PyTorch's own object collectives.
 
 Ctrl-C ends every wait. When a rank leaves or dies, every wait on every rank ends with
-``SessionClosed``. Three properties of gloo shape the code:
+``SessionClosed``. Four properties of gloo shape the code:
 
 * A wait for a collective may time out and be repeated. Messages are therefore collectives.
 * If a wait for ``send`` or ``recv`` times out, all connections of the group close. That is the only
@@ -13,8 +13,11 @@ Ctrl-C ends every wait. When a rank leaves or dies, every wait on every rank end
 * If the peer dies during a transfer, the wait lasts the whole timeout. Transfers therefore run on a
   thread that can be abandoned. The *tripwire* detects the death: it is a collective that stays
   pending until a connection closes.
+* If a connection closes while a message is written, its collective may stay pending forever. The
+  group's destructor would wait for it, so such a group is never freed.
 """
 
+import ctypes
 import os
 import pickle
 import threading
@@ -180,6 +183,8 @@ class Channel:
         self._gather_options = _from_leader(dist.GatherOptions())
         self._broadcast: Any = None
         """The broadcast of ``_order`` that may still be running, if any."""
+        self._collectives: list[Any] = []
+        """The collectives that may still be pending."""
         self._moving: list[Any] = []
         """Keeps running transfers alive: gloo writes into their tensors even after an error."""
 
@@ -280,14 +285,24 @@ class Channel:
         """End the threads of a channel that is disconnected."""
         self._mover.shutdown()
         self._mover.join(time.monotonic() + TURN_SECONDS)
+        for work in self._collectives:
+            with ignoring(RuntimeError):
+                work.wait(_TURN)
+            if not work.is_completed():  # a reference that outlasts the interpreter's finalization
+                ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._group))
         self._group = None
+        self._collectives = []
         self._moving.clear()
 
     def _begin(self, operation: str, *arguments: object) -> Any:
         group = self._group
         if self._link.broken.is_set():
             raise self._link.lost()
-        return getattr(group, operation)(*arguments)
+        work = getattr(group, operation)(*arguments)
+        if operation not in ("send", "recv"):
+            pending = [one for one in self._collectives if not one.is_completed()]
+            self._collectives = [*pending, work]
+        return work
 
     def _finish(self, work: Any, awaited: str | None) -> None:
         if not self._is_done(work):
