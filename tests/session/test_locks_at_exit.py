@@ -203,3 +203,24 @@ def in_finally(_):
 
 def test_a_release_in_finally_is_not_skipped():
     assert outcome(IN_FINALLY, "in_finally") == (3, "closed", "")
+
+
+POOLED = """
+pool = ["reader"]
+
+def pooled(_):
+    while True:
+        reader = pool.pop()
+        try:
+            loading.set()
+            time.sleep(0.2)
+        finally:
+            pool.append(reader)
+        time.sleep(0)
+
+atexit.register(lambda: os.write(1, f"{pool}, ".encode()))
+"""
+
+
+def test_the_cleanup_in_a_finally_block_is_not_skipped():
+    assert outcome(POOLED, "pooled") == (3, "['reader'], closed", "")

@@ -23,12 +23,12 @@ from types import FrameType
 from weakref import WeakSet
 
 from gradientmail.runtime.idle_threads import are_idle
-from gradientmail.runtime.safe_points import before_operations, lock_depth, locks_by_hand
+from gradientmail.runtime.safe_points import before_operations, cleans_up, lock_depth, locks_by_hand
 
 EXIT_SECONDS = 2.0
 """At interpreter exit, the operations that are running get this many seconds to end."""
 LOCK_SECONDS = 1.0
-"""For this many seconds, work is stopped only where it holds no lock at all."""
+"""For this many seconds, work is stopped only outside all locks and ``finally`` blocks."""
 PARK_SECONDS = 1.0
 """Work that has not ended by then gets this many seconds to reach a point where it can sleep."""
 
@@ -66,8 +66,11 @@ def abandon(thread: threading.Thread) -> None:
 def _end_abandoned() -> None:
     threads = {one.ident or 0 for one in threading.enumerate() if one in _abandoned}
 
-    def is_meant(frame: FrameType) -> bool:  # a hook may wait for the lock
-        return threading.get_ident() in threads and not locks_by_hand(frame, until_exit.__code__)
+    def is_meant(frame: FrameType) -> bool:  # a hook may wait for what the work has yet to release
+        base = until_exit.__code__
+        return threading.get_ident() in threads and not (
+            locks_by_hand(frame, base) or cleans_up(frame, base)
+        )
 
     _end_work(is_meant, partial(threads.isdisjoint, _working), EXIT_SECONDS)
 
@@ -104,6 +107,8 @@ def _end_work(
     def stop_if_safe(frame: FrameType) -> None:
         thread, seconds = threading.get_ident(), time.monotonic() - began
         if frame.f_code is until_exit.__code__ or seconds > most or not is_meant(frame):
+            return
+        if seconds <= LOCK_SECONDS and cleans_up(frame, until_exit.__code__):
             return
         depth = lock_depth(frame, until_exit.__code__)
         least_depth[thread] = min(depth, least_depth.get(thread, depth))

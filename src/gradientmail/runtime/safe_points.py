@@ -48,20 +48,36 @@ def before_operations(threads: set[int], visit: Callable[[FrameType], None]) -> 
 
 def lock_depth(frame: FrameType | None, base: CodeType) -> int:
     """Count the functions that handle a lock, from ``frame`` back to the call of ``base``."""
-    depth = 0
-    while frame is not None and frame.f_code is not base:
-        depth += _handles_lock(frame.f_code)
-        frame = frame.f_back
-    return depth
+    return sum(_handles_lock(one.f_code) for one in _frames(frame, base))
 
 
 def locks_by_hand(frame: FrameType | None, base: CodeType) -> bool:
     """Whether a function back to ``base`` acquires a lock itself. An error could leave it held."""
+    return any(any(map(_BY_HAND.fullmatch, one.f_code.co_names)) for one in _frames(frame, base))
+
+
+def cleans_up(frame: FrameType | None, base: CodeType) -> bool:
+    """Whether a function back to ``base`` is in a ``finally`` block. An error would cut it off."""
+    return any(one.f_lineno in _finally_lines(one.f_code) for one in _frames(frame, base))
+
+
+def _frames(frame: FrameType | None, base: CodeType) -> Iterator[FrameType]:
     while frame is not None and frame.f_code is not base:
-        if any(map(_BY_HAND.fullmatch, frame.f_code.co_names)):
-            return True
+        yield frame
         frame = frame.f_back
-    return False
+
+
+@cache
+def _finally_lines(code: CodeType) -> frozenset[int | None]:
+    """Python compiles a ``finally`` block twice: in place, and among the handlers at the end."""
+    in_place, in_handlers = set[dis.Positions](), set[dis.Positions]()
+    found = in_place
+    for step in dis.get_instructions(code):
+        if step.opname == "PUSH_EXC_INFO":
+            found = in_handlers
+        elif step.positions and step.offset in _operations(code):
+            found.add(step.positions)
+    return frozenset(one.lineno for one in in_place & in_handlers)
 
 
 @cache
