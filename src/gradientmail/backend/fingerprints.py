@@ -92,10 +92,11 @@ def numpy_sample(value: Any) -> Any:
 
     A complex element gives the sum of its parts. Returns None for a 0-d array or any other value.
     """
-    is_array = (type(value).__module__, type(value).__name__) == ("numpy", "ndarray")
+    numpy: Any = sys.modules.get("numpy")
+    is_array = issubclass(type(value), getattr(numpy, "ndarray", ()))
     if is_array and value.ndim and value.dtype.kind in "iubfc":
-        with sys.modules["numpy"].errstate(all="ignore"):
-            some = value.flat[sampled(value.size)]
+        with numpy.errstate(all="ignore"):
+            some = numpy.asarray(value).flat[sampled(value.size)]
             return (some.real + some.imag if some.dtype.kind == "c" else some).astype("float32")
     return None
 

@@ -4,8 +4,10 @@ import math
 import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from enum import Enum
 from functools import partial
 from itertools import chain, islice
+from numbers import Integral, Real
 from typing import Any
 
 from gradientmail.backend.attributes import named_by, overwritten_by
@@ -318,8 +320,21 @@ def _held(
     elif depth and isinstance(value, (dict, list, tuple)):
         items = value.items() if isinstance(value, dict) else enumerate(value)
         for key, item in islice(items, MOST_HELD):
-            if isinstance(key, str | int):
-                yield from _held(f"{name}[{key!r}]", item, seen, depth - 1)
+            if shown := _shown(key):
+                yield from _held(f"{name}[{shown}]", item, seen, depth - 1)
+
+
+def _shown(key: object) -> str:
+    """A dict's key as it reads on every node; empty if it has no such form."""
+    if key is None or isinstance(key, str | int):
+        return repr(key)
+    if isinstance(key, Real):
+        return repr(int(key) if isinstance(key, Integral) else float(key))
+    if isinstance(key, Enum):
+        return repr(key.name)
+    if isinstance(key, tuple) and all(parts := [_shown(one) for one in key]):
+        return f"({', '.join(parts)})"
+    return ""
 
 
 def _owner(array: Any) -> Any:
@@ -368,14 +383,15 @@ def _is_result(module: Any, key: str) -> bool:
 
 
 def _scripted_attributes(module: Any) -> dict[str, Tensor]:
-    """The plain tensor attributes in a scripted module, except those that ``forward`` assigns."""
+    """The plain tensor attributes in a scripted module, except those that its methods assign."""
     found: dict[str, Tensor] = {}
     for prefix, part in module.named_modules():
         with ignoring(Exception):  # PyTorch has no public way to list them
             held = torch._C._jit_debug_module_iterators(part._c)["named_attributes"]  # type: ignore[attr-defined]  # noqa: SLF001
+            code = "".join(part._c._get_method(name).code for name in part._c._method_names())  # noqa: SLF001
             for key, one in held:
                 is_registered = key in part._parameters or key in part._buffers  # noqa: SLF001
-                if isinstance(one, Tensor) and not (is_registered or f"self.{key} =" in part.code):
+                if isinstance(one, Tensor) and not (is_registered or f"self.{key} =" in code):
                     found[f"{prefix}.{key}".lstrip(".")] = one
     return found
 

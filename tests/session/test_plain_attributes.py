@@ -1,0 +1,55 @@
+"""Constants in a module's plain attributes are compared, however they are kept."""
+
+import enum
+
+import numpy as np
+import pytest
+import torch
+from tests.session.test_local_parts import between_seeds
+
+
+class Basis(torch.nn.Module):
+    def __init__(self, seed):
+        super().__init__()
+        self.table, self.hidden = torch.full((2,), seed + 0.5), torch.full((2,), seed + 1.5)
+
+    @torch.jit.export
+    def encode(self, x):
+        self.hidden = x * self.table
+        return self.hidden
+
+
+class Holds(torch.nn.Linear):
+    def __init__(self, held):
+        super().__init__(2, 2)
+        self.held = held
+
+    def forward(self, _):
+        return self.held
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_a_scripted_part_needs_no_forward():
+    assert between_seeds(lambda seed: Holds(torch.jit.script(Basis(seed)))) == ["held.table"]
+
+
+@pytest.mark.parametrize(
+    ("key", "shown"),
+    [
+        (("user", 1), "('user', 1)"),
+        (0.5, "0.5"),
+        (None, "None"),
+        (np.int64(3), "3"),
+        (enum.Enum("Side", "LEFT").LEFT, "'LEFT'"),
+    ],
+)
+def test_any_key_that_reads_the_same_on_all_nodes_will_do(key, shown):
+    def make(seed):
+        return Holds({one: torch.full((2,), seed + 0.5) for one in (key, (1, object()))})
+
+    assert between_seeds(make) == [f"held[{shown}]"]
+
+
+@pytest.mark.parametrize("kind", [np.memmap, np.matrix])
+def test_subclasses_of_numpy_arrays_are_compared(kind):
+    assert between_seeds(lambda seed: Holds(np.full((2, 2), seed).view(kind))) == ["held"]
