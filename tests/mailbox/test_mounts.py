@@ -324,3 +324,19 @@ def test_on_sshfs_a_write_whose_error_went_to_a_child_is_not_published(tmp_path,
     with pytest.raises(MailboxUnavailable):
         asyncio.run(FilesystemMailbox(tmp_path).put_if_absent("c", b"xyz"))
     assert not (tmp_path / "c").exists()
+
+
+@pytest.mark.parametrize(
+    ("mode", "umask", "wanted"),
+    [(0o2770, 0o022, "007"), (0o2775, 0o022, "002"), (0o2770, 0o002, ""), (0o755, 0o077, "")],
+)
+def test_the_settings_that_glusterfs_needs_are_named(mode, umask, wanted, tmp_path, monkeypatch):
+    tmp_path.chmod(mode)
+    monkeypatch.setattr(permissions, "mount_of", lambda _: ("fuse.glusterfs", ""))
+    before = os.umask(umask)
+    try:
+        first, *others = asyncio.run(FilesystemMailbox(tmp_path).cautions())
+    finally:
+        os.umask(before)
+    assert "cluster.lookup-optimize off" in first.advice
+    assert [one.advice for one in others] == [f"start all nodes with umask {wanted}"] * bool(wanted)

@@ -40,6 +40,7 @@ from gradientmail.mailbox.base import (
     is_key,
 )
 from gradientmail.mailbox.download import current_download
+from gradientmail.mailbox.filesystem.glusterfs import glusterfs_cautions
 from gradientmail.mailbox.filesystem.listing import list_keys, located, path_of_key
 from gradientmail.mailbox.filesystem.os_errors import (
     NEVER_THERE,
@@ -194,10 +195,16 @@ class FilesystemMailbox:
         await asyncio.to_thread(once_shared, self.path, self._delete, tuple(keys))
 
     async def cautions(self) -> Sequence[Caution]:
-        """Cautions about unwritable or moved folders, synchronization programs and cloud mounts."""
+        """Cautions about unwritable or moved folders, synchronization programs and risky mounts."""
         moved = await asyncio.to_thread(moved_cautions, self.path)
         closed = await asyncio.to_thread(permission_cautions, self.path)
-        return (*moved, *closed, *await asyncio.to_thread(synchronized_cautions, self.path))
+        volume = await asyncio.to_thread(list, glusterfs_cautions(self.path, self._staging.sharing))
+        return (
+            *moved,
+            *closed,
+            *volume,
+            *await asyncio.to_thread(synchronized_cautions, self.path),
+        )
 
     def was_deleted(self) -> bool:
         """Whether the folder has been deleted or emptied. False if its mount is merely away."""
