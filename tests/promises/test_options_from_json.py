@@ -60,3 +60,15 @@ def test_the_fields_of_a_subclass_stay_out_of_the_run():
     gm.Session(model, box, algorithm=Settings(9, 1, lr=0.2)).close()
     assert model["w"].tolist() == [1, 1]
     assert Settings.from_json(Settings(9, 1, lr=0.2).to_json()).lr == 0.2
+
+
+@pytest.mark.parametrize("slots", [False, True])
+def test_a_subclass_with_only_its_own_checks_has_the_defaults(slots):
+    @dataclass(frozen=True, slots=slots)
+    class Settings(gm.DiLoCo):
+        def __post_init__(self):
+            seen.append((self.fragments, self.in_flight))
+
+    seen, model = [], {f"w{n}": np.ones(2, "f") for n in range(8)}
+    gm.Session(model, gm.MemoryMailbox(), algorithm=Settings(16)).close()
+    assert seen[0] == (8, 2)

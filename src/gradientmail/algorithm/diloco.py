@@ -12,6 +12,7 @@ import math
 import operator
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from numbers import Real
 from typing import TYPE_CHECKING, Any, Self, cast
@@ -107,6 +108,22 @@ class _Yielding:
         object.__setattr__(options, "_has_period", bool(values) or "sync_every" in named)
         return options
 
+    def __init_subclass__(cls, **named: object) -> None:
+        """Fill in the defaults for a subclass whose ``__post_init__`` replaces that of DiLoCo."""
+        super().__init_subclass__(**named)
+        own: Any = vars(cls).get("__post_init__")
+
+        def post_init(self: "DiLoCo", *values: object) -> None:
+            with suppress(TypeError):  # ``own`` may have yet to convert an option
+                self._fill_defaults()
+            own(self, *values)
+            self._fill_defaults()
+
+        if hasattr(own, "__code__") and {"__post_init__", "_fill_defaults"}.isdisjoint(
+            own.__code__.co_names
+        ):
+            cls.__post_init__ = post_init  # type: ignore[attr-defined]
+
     def __dir__(self) -> list[str]:
         """Leave the slots out: they may be unset, and programs log options by walking ``dir``."""
         return [name for name in super().__dir__() if name not in _Yielding.__slots__]
@@ -168,13 +185,7 @@ class DiLoCo(_Yielding):
         for name, (least, none) in _COUNTS.items():
             if not (none and getattr(self, name) is None):
                 object.__setattr__(self, name, _count(name, getattr(self, name), least, none=none))
-        fragments = self.fragments or max(8, self.in_flight or 0)
-        if self.sync_every == _SYNC_EVERY and not getattr(self, "_has_period", True):
-            object.__setattr__(self, "sync_every", max(self.sync_every, fragments))
-        if self.fragments is None:
-            object.__setattr__(self, "fragments", min(fragments, self.sync_every))
-        if self.in_flight is None:
-            object.__setattr__(self, "in_flight", min(2, self.fragments))
+        self._fill_defaults()
         self._check_together()
         for name, bounds in _FRACTIONS.items():
             object.__setattr__(self, name, _fraction(name, getattr(self, name), *bounds))
@@ -194,6 +205,15 @@ class DiLoCo(_Yielding):
 
     def __hash__(self) -> int:
         return hash(repr(self.to_json()))
+
+    def _fill_defaults(self) -> None:
+        fragments = self.fragments or max(8, self.in_flight or 0)
+        if self.sync_every == _SYNC_EVERY and not getattr(self, "_has_period", True):
+            object.__setattr__(self, "sync_every", max(self.sync_every, fragments))
+        if self.fragments is None:
+            object.__setattr__(self, "fragments", min(fragments, self.sync_every))
+        if self.in_flight is None:
+            object.__setattr__(self, "in_flight", min(2, self.fragments))
 
     def _check_together(self) -> None:
         if self.fragments > self.sync_every:
