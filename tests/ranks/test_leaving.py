@@ -1,7 +1,9 @@
 """However one rank ends, the others do not hang, and the node leaves the run."""
 
 import os
+import re
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -373,3 +375,47 @@ def leaves_with_a_collective_pending(folder, culprit):
 def test_a_collective_that_gloo_never_ends_holds_up_no_rank(culprit, tmp_path):
     """If a connection closes at the wrong moment, gloo loses track of a message."""
     assert on_ranks(2, leaves_with_a_collective_pending, tmp_path, culprit) == ["left"] * 2
+
+
+def one_leaves_before_the_last_arrives(folder):
+    def turns(seconds, timeout, awaited, real=rendezvous.turns):
+        if awaited() == "the other ranks to join":
+            (folder / "left").touch()
+            os._exit(9)
+        return real(seconds, timeout, awaited)
+
+    rendezvous.ROLL_CALL_SECONDS = 3.0
+    if dist.get_rank() == 1:
+        rendezvous.turns = turns
+    elif dist.get_rank() == 2:
+        until((folder / "left").exists)
+    joined(folder / "run")
+
+
+def test_a_rank_that_dies_while_it_waits_for_a_slower_one_is_named(tmp_path):
+    with launched(3, one_leaves_before_the_last_arrives, tmp_path) as launch:
+        first, killed, last = launch.outcomes()
+    assert (type(first), killed, type(last)) == (gm.SessionClosed, 9, gm.SessionClosed)
+    assert str(first) == str(last)
+    assert re.search(r"ranks? 1.* ended or stalled", str(first))
+
+
+NEVER_CLOSED = """
+import sys, time, torch
+from gradientmail.ranks import link, rendezvous
+
+def work():
+    while True:
+        torch.ones(300, 300).matrix_power(9)
+
+link.Link(rendezvous.Members([0], 0, torch.distributed.HashStore(), 60, "a")).start(work)
+time.sleep(0.5)
+sys.exit(3)
+"""
+
+
+def test_a_rank_whose_leaving_was_interrupted_exits_with_its_own_status(monkeypatch):
+    """After a second signal, its thread may still be in PyTorch."""
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
+    ended = subprocess.run([sys.executable, "-c", NEVER_CLOSED], timeout=100, check=False)
+    assert ended.returncode == 3

@@ -37,6 +37,7 @@ import torch.distributed as dist
 from gradientmail.errors import SessionClosed
 from gradientmail.events.reporting import in_words
 from gradientmail.ranks.rendezvous import Members, turns
+from gradientmail.runtime.exiting import until_exit
 from gradientmail.runtime.lanes import Lanes
 from gradientmail.runtime.signals import ignoring, is_from_signal
 
@@ -82,7 +83,8 @@ class Link:
 
     def start(self, work: Callable[[], None]) -> None:
         """Run ``work`` on a daemon thread. ``work`` must return when the link breaks."""
-        self._threads.append(threading.Thread(target=work, name="gradientmail-rank", daemon=True))
+        run = partial(until_exit, work)  # a second signal may keep ``close`` from ending it
+        self._threads.append(threading.Thread(target=run, name="gradientmail-rank", daemon=True))
         self._threads[-1].start()
 
     def is_here(self) -> bool:

@@ -18,6 +18,7 @@ from uuid import uuid4
 
 import torch.distributed as dist
 
+from gradientmail.errors import SessionClosed
 from gradientmail.events.reporting import in_words
 from gradientmail.exchange.layout import default_learner_id
 
@@ -27,6 +28,8 @@ HINT_SECONDS = 30.0
 """A rank that has waited this many seconds for another logs what it waits for."""
 POLL_SECONDS = 0.01
 """Seconds between polls of the store while ranks are missing."""
+ROLL_CALL_SECONDS = 60.0
+"""Once the last rank has arrived, the others have this many seconds to show that they live."""
 
 TOGETHER = (
     "All ranks of a node must make the same calls of Session, step, state_dict, load_state_dict, "
@@ -60,6 +63,7 @@ def rendezvous(ranks: list[int], group: Any) -> Members:
         prefix = _welcome(store, ranks[1:], timeout)
     else:
         prefix = _greet(store, ranks[0], timeout)
+    _roll_call(dist.PrefixStore(f"{prefix}/alive", store), ranks, min(timeout, ROLL_CALL_SECONDS))
     return Members(ranks, ranks.index(rank), dist.PrefixStore(prefix, store), timeout, name)
 
 
@@ -100,6 +104,22 @@ def _greet(store: dist.Store, leader: int, timeout: float) -> str:
     # Wait for all ranks here, because Ctrl-C cannot end gloo's own wait for them.
     wait_for(f"{prefix}/complete", "the other ranks")
     return prefix
+
+
+def _roll_call(store: dist.Store, ranks: list[int], timeout: float) -> None:
+    """Raise ``SessionClosed`` if a rank has ended while it waited. All ranks get one verdict."""
+    store.set(str(dist.get_rank()), "yes")
+    missing = ranks
+    for _ in range(max(round(timeout / POLL_SECONDS), 1)):
+        if not (missing := [rank for rank in missing if not store.check([str(rank)])]):
+            break
+        time.sleep(POLL_SECONDS)
+    absent = store.compare_set("absent", "", named(missing) if missing else "none").decode()
+    if absent != "none":
+        raise SessionClosed(
+            f"this session is closed: {absent} of this node ended or stalled while waiting for "
+            "the others to join; see the output there"
+        )
 
 
 def turns(seconds: float, timeout: float, awaited: Callable[[], str]) -> Iterator[None]:
