@@ -9,6 +9,7 @@ import dis
 import re
 import sys
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -69,15 +70,22 @@ def _frames(frame: FrameType | None, base: CodeType) -> Iterator[FrameType]:
 
 @cache
 def _finally_lines(code: CodeType) -> frozenset[int | None]:
-    """Python compiles a ``finally`` block twice: in place, and among the handlers at the end."""
-    in_place, in_handlers = set[dis.Positions](), set[dis.Positions]()
-    found = in_place
-    for step in dis.get_instructions(code):
-        if step.opname == "PUSH_EXC_INFO":
-            found = in_handlers
-        elif step.positions and step.offset in _operations(code):
-            found.add(step.positions)
-    return frozenset(one.lineno for one in in_place & in_handlers)
+    """Python compiles a ``finally`` block twice, and one of the copies runs inside a handler."""
+    steps = {one.offset: one for one in dis.get_instructions(code)}
+    handlers = {
+        offset: entry.target
+        for entry in getattr(dis.Bytecode(code), "exception_entries", ())
+        for offset in range(entry.start, entry.end)
+    }
+    depths = defaultdict[dis.Positions | None, set[int]](set)
+    for offset in _operations(code):
+        way_out = [offset]
+        while (target := handlers.get(way_out[-1], offset)) not in way_out:
+            way_out.append(target)
+        # An error enters each handler at PUSH_EXC_INFO, and leaves it at COPY.
+        names = [steps[one].opname for one in way_out]
+        depths[steps[offset].positions].add(names.count("COPY") - names.count("PUSH_EXC_INFO"))
+    return frozenset(place.lineno for place, found in depths.items() if place and len(found) > 1)
 
 
 @cache
