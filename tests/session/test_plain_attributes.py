@@ -50,6 +50,16 @@ def test_any_key_that_reads_the_same_on_all_nodes_will_do(key, shown):
     assert between_seeds(make) == [f"held[{shown}]"]
 
 
-@pytest.mark.parametrize("kind", [np.memmap, np.matrix])
-def test_subclasses_of_numpy_arrays_are_compared(kind):
-    assert between_seeds(lambda seed: Holds(np.full((2, 2), seed).view(kind))) == ["held"]
+def test_subclasses_of_numpy_arrays_are_compared():
+    assert between_seeds(lambda seed: Holds(np.full((2, 2), seed).view(np.matrix))) == ["held"]
+
+
+@pytest.mark.parametrize("view", [np.asanyarray, np.asarray, np.frombuffer])
+def test_a_mapped_file_is_not_read(view, tmp_path):
+    """If the file has shrunk or was closed, reading it kills the process."""
+
+    def make(seed):
+        np.save(tmp_path / f"{seed}.npy", np.full(4, seed + 0.5))
+        return Holds(view(np.load(tmp_path / f"{seed}.npy", mmap_mode="r")))
+
+    assert between_seeds(make) == []

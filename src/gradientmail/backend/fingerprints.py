@@ -13,6 +13,7 @@ under the tensor's name, and each other entry under that name plus a suffix.
 
 import hashlib
 import math
+import mmap
 import re
 import struct
 import sys
@@ -90,15 +91,23 @@ def coordinates(shape: Sequence[int], flat: Sequence[int]) -> list[list[int]]:
 def numpy_sample(value: Any) -> Any:
     """If ``value`` is a NumPy array of numbers, its ``sampled`` elements in float32.
 
-    A complex element gives the sum of its parts. Returns None for a 0-d array or any other value.
+    A complex element gives the sum of its parts. Returns None for a 0-d array, a mapped file or any
+    other value.
     """
     numpy: Any = sys.modules.get("numpy")
     is_array = issubclass(type(value), getattr(numpy, "ndarray", ()))
-    if is_array and value.ndim and value.dtype.kind in "iubfc":
+    if is_array and value.ndim and value.dtype.kind in "iubfc" and not _is_mapped(value):
         with numpy.errstate(all="ignore"):
             some = numpy.asarray(value).flat[sampled(value.size)]
             return (some.real + some.imag if some.dtype.kind == "c" else some).astype("float32")
     return None
+
+
+def _is_mapped(array: Any) -> bool:
+    """Whether ``array`` maps a file. Reading it would kill the process if the file has shrunk."""
+    while array is not None and not isinstance(array, mmap.mmap):
+        array = array.obj if isinstance(array, memoryview) else getattr(array, "base", None)
+    return array is not None
 
 
 def fingerprints(
