@@ -152,9 +152,14 @@ def test_a_closed_folder_above_a_relative_path_is_named(tmp_path, monkeypatch, c
         assert f"cannot enter {home}," in capsys.readouterr().err
 
 
-def test_a_mount_that_forbids_deleting_fails_at_deletes_and_not_at_puts(tmp_path, monkeypatch):
+@pytest.mark.parametrize("mode", [0o700, 0o2777])
+def test_a_mount_that_forbids_deleting_fails_at_deletes_and_not_at_puts(
+    mode, tmp_path, monkeypatch
+):
+    tmp_path.chmod(mode)
     with monkeypatch.context() as patch:
         refuse(patch, errno.EPERM, "unlink", "rmdir")
+        patch.setattr(staging, "sharing_of", permissions.sharing_of)
         assert creates_once(tmp_path)
         with pytest.raises(PermissionError, match=r"while deleting.*must allow deleting"):
             asyncio.run(FilesystemMailbox(tmp_path).delete(["a/b"]))
@@ -338,5 +343,20 @@ def test_the_settings_that_glusterfs_needs_are_named(mode, umask, wanted, tmp_pa
         first, *others = asyncio.run(FilesystemMailbox(tmp_path).cautions())
     finally:
         os.umask(before)
-    assert "cluster.lookup-optimize off" in first.advice
+    assert first.advice.startswith("use only a volume of the type Replicate")
     assert [one.advice for one in others] == [f"start all nodes with umask {wanted}"] * bool(wanted)
+
+
+def test_closing_an_object_that_was_swept_meanwhile_is_no_error(tmp_path, monkeypatch):
+    def close(descriptor, real=os.close):
+        is_object = os.path.samestat(os.fstat(descriptor), (tmp_path / "a").stat())
+        real(descriptor)
+        if is_object:
+            raise FileNotFoundError(errno.ENOENT, "as on GlusterFS")
+
+    box = FilesystemMailbox(tmp_path)
+    assert asyncio.run(box.put_if_absent("a", b"x"))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "close", close)
+        assert bytes(asyncio.run(box.get("a"))) == b"x"
+        assert not asyncio.run(box.put_if_absent("a", b"y"))

@@ -1,4 +1,4 @@
-"""Names the settings that a run needs on a distributed GlusterFS volume."""
+"""Names what a run needs on GlusterFS: a replicated volume, and a umask that shares."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,15 +9,14 @@ from gradientmail.mailbox.filesystem.permissions import Sharing, is_glusterfs
 
 
 def glusterfs_cautions(root: str, sharing: Sharing) -> Iterator[Caution]:
-    """Cautions for a ``root`` on GlusterFS. The volume's type and options are unknown here."""
+    """Cautions for a ``root`` on GlusterFS. The volume's type is unknown here."""
     if not is_glusterfs(root):
         return
     yield Caution(
         "glusterfs",
-        "if this GlusterFS volume is distributed and has its default options, it can hide new "
-        "objects: rounds are then committed twice, and work is lost",
-        "make sure that `gluster volume set VOLUME cluster.lookup-optimize off` has been run, or "
-        "use a purely replicated volume or a bucket",
+        "if this GlusterFS volume is distributed, it can hide new objects and create them twice: "
+        "rounds are then committed twice, and work is lost",
+        "use only a volume of the type Replicate (see gluster volume info), or else a bucket",
     )
     if sharing.more & S_IWGRP:
         yield Caution(

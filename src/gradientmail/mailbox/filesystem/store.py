@@ -278,7 +278,7 @@ class FilesystemMailbox:
             except FileNotFoundError:  # sshfs loses an open file if another machine deletes it
                 return False
             finally:
-                os.close(descriptor)
+                _close_reader(descriptor)
             with suppress(OSError):
                 os.rmdir(path)
         _refuse_folder(path)
@@ -302,7 +302,7 @@ class FilesystemMailbox:
                 self._check_root()
                 return None
             finally:
-                os.close(descriptor)
+                _close_reader(descriptor)
 
     def _read(self, descriptor: int, key: str) -> Buffer | None:
         status = os.fstat(descriptor)
@@ -438,7 +438,7 @@ class FilesystemMailbox:
         """Make ``.tmp``, test whether hard links work there, and remove dead writers' files."""
         probe = f"{self._staging.folder}-{secrets.token_hex(8)}"  # .tmp may not exist yet
         self._staging.guard_writes()
-        self._staging.measure_sharing(probe)
+        self._staging.measure_sharing(f"{self._staging.folder}-{secrets.token_hex(8)}")
         with suppress(FileExistsError):
             make_folder(self._staging.folder, probe, self._staging.sharing)
         folder = self._staging.folder
@@ -514,6 +514,11 @@ def _refuse_folder(path: str) -> None:
     with suppress(FileNotFoundError):
         if not stat.S_ISREG(os.lstat(path).st_mode):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
+
+
+def _close_reader(descriptor: int) -> None:
+    with suppress(OSError):  # GlusterFS fails if the file has been deleted
+        os.close(descriptor)
 
 
 def _open_to_read(path: str) -> int | None:
