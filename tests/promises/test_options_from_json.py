@@ -72,3 +72,12 @@ def test_a_subclass_with_only_its_own_checks_has_the_defaults(slots):
     seen, model = [], {f"w{n}": np.ones(2, "f") for n in range(8)}
     gm.Session(model, gm.MemoryMailbox(), algorithm=Settings(16)).close()
     assert seen[0] == (8, 2)
+
+
+def test_a_subclass_may_read_and_change_options_before_they_are_checked():
+    class Settings(gm.DiLoCo):
+        def __post_init__(self):
+            object.__setattr__(self, "sync_every", self.fragments // self.in_flight)
+            super().__post_init__()
+
+    assert Settings() == gm.DiLoCo(4, 4, 2)

@@ -99,9 +99,10 @@ class _Yielding:
 
     ``_yielding`` names the warmups that yield to a run's. ``_has_period`` tells whether
     ``sync_every`` was passed: configuration libraries would refuse a sentinel as its default.
+    ``_filled`` holds the defaults that were filled in, by name.
     """
 
-    __slots__ = ("_has_period", "_yielding")
+    __slots__ = ("_filled", "_has_period", "_yielding")
 
     def __new__(cls, *values: object, **named: object) -> Self:
         options = super().__new__(cls)
@@ -109,7 +110,7 @@ class _Yielding:
         return options
 
     def __init_subclass__(cls, **named: object) -> None:
-        """Fill in the defaults for a subclass whose ``__post_init__`` replaces that of DiLoCo."""
+        """Let the ``__post_init__`` of a subclass of DiLoCo read the defaults as numbers."""
         super().__init_subclass__(**named)
         own: Any = vars(cls).get("__post_init__")
 
@@ -119,9 +120,7 @@ class _Yielding:
             own(self, *values)
             self._fill_defaults()
 
-        if hasattr(own, "__code__") and {"__post_init__", "_fill_defaults"}.isdisjoint(
-            own.__code__.co_names
-        ):
+        if own and _Yielding not in cls.__bases__:
             cls.__post_init__ = post_init  # type: ignore[attr-defined]
 
     def __dir__(self) -> list[str]:
@@ -207,6 +206,10 @@ class DiLoCo(_Yielding):
         return hash(repr(self.to_json()))
 
     def _fill_defaults(self) -> None:
+        for name, value in getattr(self, "_filled", {}).items():
+            if getattr(self, name) == value:  # adapt again: a subclass may have changed others
+                object.__setattr__(self, name, None)
+        unset = [name for name in ("fragments", "in_flight") if getattr(self, name) is None]
         fragments = self.fragments or max(8, self.in_flight or 0)
         if self.sync_every == _SYNC_EVERY and not getattr(self, "_has_period", True):
             object.__setattr__(self, "sync_every", max(self.sync_every, fragments))
@@ -214,6 +217,7 @@ class DiLoCo(_Yielding):
             object.__setattr__(self, "fragments", min(fragments, self.sync_every))
         if self.in_flight is None:
             object.__setattr__(self, "in_flight", min(2, self.fragments))
+        object.__setattr__(self, "_filled", {name: getattr(self, name) for name in unset})
 
     def _check_together(self) -> None:
         if self.fragments > self.sync_every:
