@@ -1,5 +1,6 @@
 """However one rank ends, the others do not hang, and the node leaves the run."""
 
+import gc
 import os
 import re
 import signal
@@ -419,3 +420,25 @@ def test_a_rank_whose_leaving_was_interrupted_exits_with_its_own_status(monkeypa
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
     ended = subprocess.run([sys.executable, "-c", NEVER_CLOSED], timeout=100, check=False)
     assert ended.returncode == 3
+
+
+def drops_an_open_link(folder):
+    ours = link.Link(rendezvous.rendezvous([0, 1], dist.group.WORLD))
+    dist.barrier()
+    if dist.get_rank():
+        del ours  # as the interpreter does at exit
+        gc.collect()
+        (folder / "left").touch()
+    until((folder / "left").exists)
+    return "left"
+
+
+def test_a_link_that_a_second_signal_has_left_open_holds_up_no_rank(tmp_path):
+    assert on_ranks(2, drops_an_open_link, tmp_path) == ["left"] * 2
+
+
+@pytest.mark.parametrize("is_exiting", [False, True])
+def test_a_close_at_exit_that_waits_names_the_programs_error(is_exiting, monkeypatch):
+    monkeypatch.setattr(sys, "last_exc", KeyError("no such batch"), raising=False)
+    with patch.object(threading.main_thread(), "is_alive", return_value=not is_exiting):
+        assert ("KeyError: 'no such batch'" in rendezvous.advice()) == is_exiting

@@ -14,7 +14,7 @@ Ctrl-C ends every wait. When a rank leaves or dies, every wait on every rank end
   thread that can be abandoned. The *tripwire* detects the death: it is a collective that stays
   pending until a connection closes.
 * If a connection closes while a message is written, its collective may stay pending forever. The
-  group's destructor would wait for it, so such a group is never freed.
+  group's destructor would wait for it, so a group is freed only if all collectives have ended.
 """
 
 import ctypes
@@ -177,6 +177,9 @@ class Channel:
         store, size = dist.PrefixStore(name, members.store), len(members.ranks)
         timeout = timedelta(seconds=members.timeout)
         self._group: Any = dist.ProcessGroupGloo(store, members.index, size, timeout)
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._group))
+        self._pinned = [self._group]
+        """Holds the group while it has an extra reference, which outlasts even the exit."""
         self._link = link
         self._mover = Lanes(1, f"gradientmail-rank-{name}", lasting=True)
         self._order = _Frame()
@@ -290,10 +293,11 @@ class Channel:
         for work in self._collectives:
             with ignoring(RuntimeError):
                 work.wait(_TURN)
-            if not work.is_completed():  # a reference that outlasts the interpreter's finalization
-                ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._group))
+        if all(work.is_completed() for work in self._collectives):
+            with ignoring(IndexError):  # an earlier call has unpinned it
+                ctypes.pythonapi.Py_DecRef(ctypes.py_object(self._pinned.pop()))
+            self._collectives = []
         self._group = None
-        self._collectives = []
         self._moving.clear()
 
     def _begin(self, operation: str, *arguments: object) -> Any:

@@ -9,6 +9,7 @@ node take no part.
 import logging
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -140,12 +141,13 @@ def turns(seconds: float, timeout: float, awaited: Callable[[], str]) -> Iterato
 
 def advice() -> str:
     """What to do if the ranks' calls differ. An error that is passing may be the cause."""
-    if not isinstance(error := sys.exception(), Exception):
+    fatal = None if threading.main_thread().is_alive() else getattr(sys, "last_exc", None)
+    if not isinstance(error := sys.exception() or fatal, Exception):
         return TOGETHER
     return (
         f"The call was made while handling {in_words(error):.2000}. If only "
-        "one rank has failed, use `with` instead of close in `finally`: it leaves at once. "
-        + TOGETHER
+        "one rank has failed, use `with` instead of close in `finally` or at exit: it leaves at "
+        f"once. {TOGETHER}"
     )
 
 
