@@ -1,7 +1,7 @@
 """Options that a program keeps as JSON still join the run that it made with version 0.1.0."""
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 
 import numpy as np
 import pytest
@@ -81,3 +81,29 @@ def test_a_subclass_may_read_and_change_options_before_they_are_checked():
             super().__post_init__()
 
     assert Settings() == gm.DiLoCo(4, 4, 2)
+
+
+@pytest.mark.parametrize("declared", [{"default": None}, {"init": False}])
+def test_a_subclass_may_derive_an_option_that_it_declares(declared):
+    @dataclass(frozen=True)
+    class Settings(gm.DiLoCo):
+        fragments: int | None = field(**declared)
+
+        def __post_init__(self):
+            if getattr(self, "fragments", None) is None:
+                object.__setattr__(self, "fragments", self.sync_every // 25)
+            super().__post_init__()
+
+    assert (Settings(100).fragments, Settings(25).in_flight) == (4, 1)
+
+
+def test_a_mixin_reads_the_defaults_too():
+    class Checks:
+        def __post_init__(self):
+            seen.append(self.in_flight)
+
+    class Settings(Checks, gm.DiLoCo):
+        pass
+
+    seen = []
+    assert (Settings().fragments, seen) == (8, [2])

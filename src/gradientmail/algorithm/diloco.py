@@ -12,7 +12,6 @@ import math
 import operator
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from numbers import Real
 from typing import TYPE_CHECKING, Any, Self, cast
@@ -112,15 +111,21 @@ class _Yielding:
     def __init_subclass__(cls, **named: object) -> None:
         """Let the ``__post_init__`` of a subclass of DiLoCo read the defaults as numbers."""
         super().__init_subclass__(**named)
-        own: Any = vars(cls).get("__post_init__")
+        owner = next(one for one in cls.__mro__ if "__post_init__" in vars(one))
+        own = vars(owner)["__post_init__"]
 
         def post_init(self: "DiLoCo", *values: object) -> None:
-            with suppress(TypeError):  # ``own`` may have yet to convert an option
-                self._fill_defaults()
+            inherited = {option.name for option in {*fields(self)} & {*fields(DiLoCo)}}
+            filled = dict[str, int](getattr(self, "_filled", ()))
+            for name, usual in ("fragments", 8), ("in_flight", 2):
+                if name in inherited and getattr(self, name, usual) is None:
+                    object.__setattr__(self, name, usual)
+                    filled[name] = usual
+            object.__setattr__(self, "_filled", filled)
             own(self, *values)
             self._fill_defaults()
 
-        if own and _Yielding not in cls.__bases__:
+        if _Yielding not in cls.__bases__ and (owner is cls or not issubclass(owner, _Yielding)):
             cls.__post_init__ = post_init  # type: ignore[attr-defined]
 
     def __dir__(self) -> list[str]:
