@@ -340,6 +340,8 @@ class Session:
                 self._together("close", self._close)
         finally:
             self._end(clean=False)  # needed on the other ranks, or if the ranks could not meet
+            if self._rank is not None:
+                self._rank.let_go()
 
     def _close(self) -> None:
         try:
@@ -369,6 +371,7 @@ class Session:
         finally:
             if self._rank is not None:
                 self._rank.leave(error)
+                self._rank.let_go()
 
     def _withdraw(self, error: SessionClosed) -> None:
         """Delete the lease when a rank is lost, even during a step. Safe on any thread."""

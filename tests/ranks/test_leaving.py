@@ -4,10 +4,12 @@ import gc
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import threading
 import time
+import weakref
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
@@ -442,3 +444,50 @@ def test_a_close_at_exit_that_waits_names_the_programs_error(is_exiting, monkeyp
     monkeypatch.setattr(sys, "last_exc", KeyError("no such batch"), raising=False)
     with patch.object(threading.main_thread(), "is_alive", return_value=not is_exiting):
         assert ("KeyError: 'no such batch'" in rendezvous.advice()) == is_exiting
+
+
+def destroys_its_group_after_a_session(folder, fails):
+    listener, rank = socket.create_server(("127.0.0.1", 0)), dist.get_rank()
+    dist.broadcast_object_list(address := list(listener.getsockname()))
+    dist.destroy_process_group()
+    serving = {} if rank else {"is_master": True, "master_listen_fd": listener.detach()}
+    dist.init_process_group(
+        "gloo", store=dist.TCPStore(*address, 2, **serving), rank=rank, world_size=2
+    )
+    with suppress(KeyError, gm.SessionClosed), joined(folder) as session:
+        session.step(samples=1)
+        dist.barrier()
+        if fails:
+            raise KeyError
+    gc.disable()
+    gm.align(nn.parallel.DistributedDataParallel(net()), folder, group=dist.group.WORLD)
+    dist.barrier()
+    dist.destroy_process_group()
+    with socket.socket() as probe:
+        return "served" if probe.connect_ex(tuple(address)) == 0 else "free"
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_closed_session_leaves_the_stores_port_to_the_next_group(fails, tmp_path):
+    assert on_ranks(2, destroys_its_group_after_a_session, tmp_path, fails)[0] == "free"
+
+
+def keeps_only_its_session(folder, how):
+    model = net()
+    held = [weakref.ref(one) for one in (model, *model.parameters())]
+    with (
+        suppress(KeyError, gm.SessionClosed),
+        gm.Session(model, folder, algorithm=lockstep(), group=dist.group.WORLD, **QUICK) as session,
+    ):
+        for _ in range(5):
+            session.step(samples=1)
+        if how == "fails":
+            raise KeyError
+    del model
+    gc.collect()
+    return sum(one() is not None for one in held)
+
+
+@pytest.mark.parametrize("how", ["closes", "fails"])
+def test_a_closed_session_keeps_the_model_of_no_rank_alive(how, tmp_path):
+    assert on_ranks(2, keeps_only_its_session, tmp_path, how) == [0, 0]

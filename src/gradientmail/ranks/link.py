@@ -24,6 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import wait
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from itertools import repeat
@@ -140,6 +141,8 @@ class Link:
         self._tripwire = None
         self.training.release()
         self.background.release()
+        # The default group's store keeps its port as long as anything refers to it.
+        self.members = replace(self.members, store=dist.HashStore())
 
     def _note(self) -> str:
         with ignoring(RuntimeError):  # the process that served the store has ended
@@ -205,8 +208,8 @@ class Channel:
 
     def flush(self) -> None:
         """Wait until the last message has been sent."""
-        if self._broadcast is not None:
-            self._finish(self._broadcast, "the other ranks to catch up")
+        if (broadcast := self._broadcast) is not None:
+            self._finish(broadcast, "the other ranks to catch up")
 
     def answers(self, awaited: str) -> list[Any]:
         """Wait for one answer from each follower, and return the answers in rank order.
@@ -233,7 +236,9 @@ class Channel:
         ``awaited`` is as in ``answers``. If it is None, the wait lasts as long as the leader lives.
         """
         self.expect()
-        self._finish(self._broadcast, awaited)
+        if (broadcast := self._broadcast) is None:  # another thread has released the channel
+            raise self._link.lost()
+        self._finish(broadcast, awaited)
         self._broadcast = None
         return self._read(self._order, 0)
 
@@ -297,6 +302,7 @@ class Channel:
             with ignoring(IndexError):  # an earlier call has unpinned it
                 ctypes.pythonapi.Py_DecRef(ctypes.py_object(self._pinned.pop()))
             self._collectives = []
+            self._broadcast = None
         self._group = None
         self._moving.clear()
 

@@ -83,6 +83,12 @@ class Part:
         self._staged.clear()
         self.backend.pool().trim()
 
+    def let_go(self) -> None:
+        """Drop the model. It fills a device, and its wrapper may keep a process group alive."""
+        self._model, self.reshard = None, lambda: None
+        if hasattr(self, "own"):
+            self.own.let_go()
+
     # Orders on the training thread
 
     def bind(self) -> None:
