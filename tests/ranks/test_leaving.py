@@ -460,7 +460,9 @@ def destroys_its_group_after_a_session(folder, fails):
         if fails:
             raise KeyError
     gc.disable()
-    gm.align(nn.parallel.DistributedDataParallel(net()), folder, group=dist.group.WORLD)
+    with suppress(FileNotFoundError):
+        where = folder / "missing" if fails else folder
+        gm.align(nn.parallel.DistributedDataParallel(net()), where, group=dist.group.WORLD)
     dist.barrier()
     dist.destroy_process_group()
     with socket.socket() as probe:

@@ -100,7 +100,10 @@ class Leader(Rank):
                 channel.answers("the other ranks to answer")
                 channel.send(None)
                 channel.flush()
-        return ending._replace(error=error)
+        try:
+            return ending._replace(error=error)
+        finally:
+            del error  # it refers to this frame: see ``meet``
 
     def _open(self, call: Call) -> None:
         self.link.training.send(Opening(call, advice() if call == "close" else TOGETHER))

@@ -91,7 +91,10 @@ class Rank(ABC):
         if ending.is_last:
             self.leave()
         if ending.error is not None:
-            raise ending.error
+            try:
+                raise ending.error
+            finally:
+                del ending  # a cycle would keep the callers' frames alive, and the process group
         return ending.result
 
     @abstractmethod
