@@ -2,6 +2,7 @@
 
 import atexit
 import gc
+import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -95,6 +96,7 @@ class Session:
     _closed = False
     _closing_thread: int | None = None
     _closed_because = "this session is closed; make a new Session to keep training"
+    _is_finalizing = staticmethod(sys.is_finalizing)  # by then, a module's globals may be None
 
     @refusing_run_options
     def __init__(
@@ -461,6 +463,8 @@ class Session:
         """Close; if the body raised, leave at once without publishing or waiting."""
         if kind is None:
             self.close()
+        elif self._is_finalizing():  # Python closes a suspended generator after the exit hooks
+            return
         elif self._is_here():  # a child made by fork has nothing to leave
             code = error.code if isinstance(error, SystemExit) else 1  # it may be any object
             is_success = code is None or (isinstance(code, int) and code == 0)

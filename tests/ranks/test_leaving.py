@@ -493,3 +493,56 @@ def keeps_only_its_session(folder, how):
 @pytest.mark.parametrize("how", ["closes", "fails"])
 def test_a_closed_session_keeps_the_model_of_no_rank_alive(how, tmp_path):
     assert on_ranks(2, keeps_only_its_session, tmp_path, how) == [0, 0]
+
+
+def one_dies_while_connecting(folder, culprit):
+    link.CONNECT_SECONDS = 3.0
+    if dist.get_rank() == culprit:
+        link.Channel = lambda *_: os._exit(9)
+    try:
+        joined(folder)
+    except RuntimeError as error:
+        return error.__notes__[-1]
+
+
+@pytest.mark.parametrize("culprit", [0, 1])
+def test_a_rank_that_dies_while_connecting_does_not_cost_the_groups_timeout(culprit, tmp_path):
+    with launched(2, one_dies_while_connecting, tmp_path, culprit) as launch:
+        assert "could not connect to each other" in launch.outcomes()[1 - culprit]
+
+
+def transfers_late(late):
+    link.CONNECT_SECONDS, rank = 5.0, dist.get_rank()
+    ours = link.Link(rendezvous.rendezvous([0, 1], dist.group.WORLD))
+    time.sleep(6 * (rank == late))
+    tensor = torch.tensor([7 + rank])
+    ours.background.move([link.Transfer(1, tensor, *((0, None) if rank else (None, 1)))])
+    dist.barrier()
+    ours.close(None)
+    return tensor.item()
+
+
+@pytest.mark.parametrize("late", [0, 1])
+def test_a_transfer_may_take_longer_than_connecting(late):
+    assert on_ranks(2, transfers_late, late) == [7, 7]
+
+
+SUSPENDED = """
+import sys, torch, torch.distributed as dist, gradientmail as gm
+
+def training():
+    with gm.Session(torch.nn.Linear(2, 2), sys.argv[1], group=dist.group.WORLD, callbacks=()):
+        yield
+
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+steps = training()
+next(steps)
+"""
+
+
+def test_a_session_in_a_suspended_generator_exits_without_a_traceback(tmp_path, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
+    command = [sys.executable, "-c", SUSPENDED, tmp_path]
+    ended = subprocess.run(command, timeout=100, check=True, capture_output=True, text=True)
+    assert "Traceback" not in ended.stderr
+    assert not leases(tmp_path)

@@ -50,6 +50,8 @@ TURN_SECONDS = 0.25
 """Seconds after which a waiting thread checks for signals and for ranks that have left."""
 UNUSED_TAG = 2**30
 """No rank sends with this tag, so a ``recv`` with it always times out."""
+CONNECT_SECONDS = 60.0
+"""gloo's timeout for connecting. All ranks have arrived by then, and Ctrl-C cannot end the wait."""
 HEAD_START_SECONDS = 3.0
 """After a rank has left, the other ranks of ``multiprocessing`` live for at least this long."""
 
@@ -172,21 +174,33 @@ def _exit_second() -> None:
         Finalize(None, lambda: time.sleep(max(ends - time.monotonic(), 0)), exitpriority=-1)
 
 
+def _connected(members: Members, name: str) -> Any:
+    """A new gloo group. Its default timeout is short, so every operation must pass its own."""
+    store = dist.PrefixStore(name, members.store)
+    timeout = timedelta(seconds=min(members.timeout, CONNECT_SECONDS))
+    try:
+        return dist.ProcessGroupGloo(store, members.index, len(members.ranks), timeout)
+    except RuntimeError as error:
+        error.add_note(
+            "The ranks of this node could not connect to each other. If none of them has ended, "
+            "set GLOO_SOCKET_IFNAME to a network interface over which they reach each other"
+        )
+        raise
+
+
 class Channel:
     """One gloo group, used by one thread at a time on each rank."""
 
     def __init__(self, link: Link, name: str) -> None:
         members = link.members
-        store, size = dist.PrefixStore(name, members.store), len(members.ranks)
-        timeout = timedelta(seconds=members.timeout)
-        self._group: Any = dist.ProcessGroupGloo(store, members.index, size, timeout)
+        self._group: Any = _connected(members, name)
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._group))
         self._pinned = [self._group]
         """Holds the group while it has an extra reference, which outlasts even the exit."""
         self._link = link
         self._mover = Lanes(1, f"gradientmail-rank-{name}", lasting=True)
         self._order = _Frame()
-        self._answers = [_Frame() for _ in range(size)]
+        self._answers = [_Frame() for _ in members.ranks]
         self._broadcast_options = _from_leader(dist.BroadcastOptions())
         self._gather_options = _from_leader(dist.GatherOptions())
         self._broadcast: Any = None
@@ -268,13 +282,14 @@ class Channel:
 
         receipts = [None if t.source is None else begin("recv", t, t.source) for t in transfers]
         sends = []
+        timeout = timedelta(seconds=self._link.members.timeout)
         for transfer, receipt in zip(transfers, receipts, strict=True):
             if receipt is not None:
-                receipt.wait()
+                receipt.wait(timeout)
             if transfer.target is not None:
                 sends.append(begin("send", transfer, transfer.target))
         for send in sends:
-            send.wait()
+            send.wait(timeout)
         self._moving.clear()
 
     def tripwire(self) -> Any:
