@@ -159,6 +159,15 @@ SENTENCES: list[tuple[Event, str]] = [
         "lease renewed (beat 4); live learners: a, b",
     ),
     (
+        events.RanksDiffer(parts=("waves",)),
+        (
+            "the ranks of this node have different values in 1 tensor (waves), which the run "
+            "does not exchange. If these are constants that the model computes with, the ranks "
+            "train different models: build the model with one seed on all ranks. A difference is "
+            "harmless in statistics, caches and tensors that are meant for one rank"
+        ),
+    ),
+    (
         events.ParametersStayLocal(tensors=("w",)),
         (
             "not exchanged: 1 tensor (w), added or unfrozen since the session began. Change the "

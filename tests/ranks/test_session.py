@@ -217,6 +217,21 @@ def test_frozen_shards_are_compared_with_the_whole_tensors_of_the_run(tmp_path):
     assert on_ranks(2, frozen, tmp_path) == [[("2.weight",)], []]
 
 
+def seeded_by_rank(folder, kind):
+    heard, model, rank = [], adapted(0), dist.get_rank()
+    model.register_buffer("equal", torch.randn(4))
+    model.register_buffer("features", torch.randn(4) + (rank == 2))
+    model.register_buffer("usage", torch.zeros(4) + rank)  # a statistic
+    Training(kind, model).session(folder, callbacks=[heard.append]).close()
+    return [event.parts for event in heard if isinstance(event, events.RanksDiffer)]
+
+
+@pytest.mark.parametrize(("kind", "named"), [("fsdp", [("features",)]), ("ddp", [])])
+def test_constants_that_differ_between_ranks_are_named_once(kind, named, tmp_path):
+    """DDP copies the first rank's buffers to the others. FSDP2 does not."""
+    assert on_ranks(3, seeded_by_rank, tmp_path, kind) == [named, [], []]
+
+
 def unfrozen(folder):
     heard, training = [], Training("tp", adapted(0))
     with training.session(folder, callbacks=[heard.append]) as session:

@@ -69,6 +69,10 @@ class Parameters(ABC):
         """
         return {}
 
+    def unequal_replicas(self) -> set[str]:
+        """The names whose ``fingerprints`` differ between the node's ranks. Training thread."""
+        return set()
+
     def saved_locally(self) -> Mapping[str, bool]:
         """For each tensor that a checkpoint holds and the run does not: whether it is trainable.
 

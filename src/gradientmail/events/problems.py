@@ -122,6 +122,22 @@ class UntrainedPartsDiffer(Event):
 
 
 @event_class(WARNING)
+class RanksDiffer(Event):
+    """Frozen parameters or buffers differ between the ranks of this node."""
+
+    parts: tuple[str, ...]
+    """Names of frozen parameters, buffers and other attributes."""
+
+    def __str__(self) -> str:
+        return (
+            f"the ranks of this node have different values in {_shown(self.parts)}, which the run "
+            "does not exchange. If these are constants that the model computes with, the ranks "
+            "train different models: build the model with one seed on all ranks. A difference is "
+            "harmless in statistics, caches and tensors that are meant for one rank"
+        )
+
+
+@event_class(WARNING)
 class ParametersStayLocal(Event):
     """The model has gained trainable parameters since the session began."""
 

@@ -113,6 +113,10 @@ class Part:
         """Store the layout of all ranks' pieces."""
         self._layout = layout
 
+    def fingerprints(self) -> Mapping[str, str]:
+        """As ``Parameters.fingerprints``, without sharded tensors."""
+        return self.own.fingerprints()
+
     def samples(self) -> dict[str, Sample]:
         """This rank's sampled elements of frozen sharded parameters, for their fingerprints."""
         return sharded_samples(self._model, self.own.saved_locally())

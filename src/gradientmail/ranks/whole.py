@@ -17,6 +17,7 @@ from itertools import count
 from typing import Any, cast
 
 from gradientmail.backend.base import Array, Parameters, Sums
+from gradientmail.backend.fingerprints import differing
 from gradientmail.backend.torch.untrained import joined_fingerprints
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Event
@@ -80,6 +81,11 @@ class WholeParameters(Parameters):
     def fingerprints(self) -> Mapping[str, str]:
         """The fingerprints that one process with the whole model would have."""
         return {**self._part.own.fingerprints(), **joined_fingerprints(self._order(Part.samples))}
+
+    def unequal_replicas(self) -> set[str]:
+        """The unsharded local tensors that differ between the first rank and any other."""
+        first, *others = self._order(Part.fingerprints)
+        return {name for other in others for name in differing(first, other)}
 
     def saved_locally(self) -> Mapping[str, bool]:
         """The saved tensors of the first rank's model that are not exchanged."""

@@ -11,7 +11,13 @@ from collections.abc import Collection, Iterator
 
 from gradientmail.backend.base import Parameters
 from gradientmail.backend.fingerprints import differing, is_beyond_rounding
-from gradientmail.events import Callback, Event, ParametersStayLocal, StatisticsStayLocal
+from gradientmail.events import (
+    Callback,
+    Event,
+    ParametersStayLocal,
+    RanksDiffer,
+    StatisticsStayLocal,
+)
 from gradientmail.exchange.records import Manifest
 from gradientmail.run import probable_statistics, untrained_difference
 
@@ -24,11 +30,13 @@ class UntrainedCheck:
     """Compares a model's fingerprints, and warns once. Used on the training thread."""
 
     def __init__(self, manifest: Manifest, parameters: Parameters, announce: Callback) -> None:
-        """Take the fingerprints of the model as it joins the run."""
+        """Take the fingerprints of the model as it joins the run, and compare the node's ranks."""
         self._manifest, self._announce = manifest, announce
         self._joined, self._saved = parameters.fingerprints(), set(parameters.saved_locally())
         self._steps = 0
         self.is_pending = untrained_difference(manifest, self._joined) is not None
+        if unequal := parameters.unequal_replicas() - probable_statistics(manifest):
+            announce(RanksDiffer(parts=tuple(sorted(unequal))))
 
     def step(self, parameters: Parameters, *, resumed: bool = False) -> None:
         """Count a step, and report once ``WATCHED_STEPS`` steps have passed."""
