@@ -121,6 +121,12 @@ def test_a_generator_may_keep_a_queue_open_until_the_interpreter_finalizes(syste
     assert outcome(system + KEPT_OPEN) == (3, "closed", "")
 
 
+def test_such_a_generator_may_outlive_the_globals_of_our_modules():
+    """Python clears the modules that something still refers to, as PyTorch does."""
+    setup = "sys.kept = list(sys.modules.values())" + KEPT_OPEN.replace("sys.items", "batches")
+    assert outcome(setup) == (3, "closed", "")
+
+
 IN_A_HOOK = """
 sys.unraisablehook = lambda ignored: None
 

@@ -152,6 +152,8 @@ class _End:
 class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]):
     """The result of ``shared_queue``; any number of threads may take items from it."""
 
+    _is_finalizing = staticmethod(sys.is_finalizing)  # by then, a module's globals may be None
+
     def __init__(
         self,
         units: dict[str, V],
@@ -199,9 +201,9 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
         trace: TracebackType | None,
     ) -> None:
         """Stop claiming and end the threads. Waits a limited time for a running ``load``."""
-        if self._store is None or self._thread is None or self._process != os.getpid():
+        if self._is_finalizing():  # a generator has kept the queue open, and its threads are frozen
             return
-        if sys.is_finalizing():  # a generator has kept the queue open, and its threads are frozen
+        if self._store is None or self._thread is None or self._process != os.getpid():
             return
         with self._lock:
             self._closed = True
