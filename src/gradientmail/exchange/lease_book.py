@@ -40,6 +40,10 @@ class LeaseBook:
         self._first_end = math.inf
         """No lease in ``_live`` expires before this time. Renewals only postpone the expiry."""
         self._live_when_listed = self._live
+        self._asked: dict[str, int] = {}
+        """By learner, the last beat that was passed to ``allow``."""
+        self.longest_timeout = timeout
+        """The longest timeout that any lease has had. Any thread may read it."""
 
     def observe(self, keys: Iterable[str], now: float) -> None:
         """Record a listing of ``leases/``, made at ``now``."""
@@ -76,6 +80,7 @@ class LeaseBook:
                 left[learner] = max(number, left.get(learner, number))
         for learner in fallen - left.keys():
             del self._newest[learner]
+            self._asked.pop(learner, None)
         self._newest |= {learner: (number, now) for learner, number in left.items()}
         return fallen - left.keys()
 
@@ -95,6 +100,23 @@ class LeaseBook:
     def has_lost(self, now: float) -> bool:
         """Whether a lease that was live at the last listing has expired by ``now``."""
         return self.live(now) is not self._live_when_listed
+
+    def lapsed(self, among: frozenset[str], now: float) -> dict[str, int]:
+        """By learner, the newest beat of each expired lease that ``allow`` may still extend."""
+        live = self.live(now)
+        expired = () if among is live else (who for who in among - live if who in self._newest)
+        beats = {who: self._newest[who][0] for who in expired}
+        return {who: beat for who, beat in beats.items() if self._asked.get(who) != beat}
+
+    def allow(self, learner: str, beat: int, every: float) -> None:
+        """Extend a beat to twice ``every``, the seconds between its learner's renewals."""
+        number, changed = self._newest.get(learner, (None, 0.0))
+        if number == beat != self._asked.get(learner):
+            timeout = max(self._timeout, min(2 * every, KEPT_SECONDS))
+            self._newest[learner] = beat, changed + (timeout - self._timeout)
+            self._asked[learner] = beat
+            self.longest_timeout = max(self.longest_timeout, timeout)
+        self._first_end = -math.inf
 
     def newest_beat(self, learner: str) -> int:
         """The number of a learner's newest beat, 0 without one."""

@@ -401,7 +401,9 @@ class Node:
     def patience(self) -> float:
         """Seconds that a leaving learner waits for the next commit. Safe on any thread."""
         transfers = 0.0 if self.courier is None else self.courier.transfers.at_most
-        return self.settings.lease_timeout + max(self._handoff.takeover_seconds, transfers)
+        watch = self.watch
+        lease = self.settings.lease_timeout if watch is None else watch.roster.book.longest_timeout
+        return lease + max(self._handoff.takeover_seconds, transfers)
 
     async def leave(self, *, patience: float, finish: bool) -> None:
         """Stop all tasks and delete the lease, within ``patience`` seconds.

@@ -37,14 +37,11 @@ class Roster:
         """By learner, its newest beat when this node joined. A learner is removed from here once it
         appears in a round."""
 
-    def observe_leases(
-        self, keys: Sequence[str], now: float, records: Collection[RoundRecord]
-    ) -> bool:
-        """Take in a listing of all leases, made at ``now``. Return whether ``live`` has changed.
+    def update(self, keys: Sequence[str], now: float, records: Collection[RoundRecord]) -> bool:
+        """Follow the listing that ``book`` observed at ``now``. Return whether ``live`` changed.
 
         ``records`` are those of the last rounds.
         """
-        self.book.observe(keys, now)
         live = self.book.live(now)
         if self._learner not in live:
             live |= {self._learner}
