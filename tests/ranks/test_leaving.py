@@ -546,3 +546,14 @@ def test_a_session_in_a_suspended_generator_exits_without_a_traceback(tmp_path, 
     ended = subprocess.run(command, timeout=100, check=True, capture_output=True, text=True)
     assert "Traceback" not in ended.stderr
     assert not leases(tmp_path)
+
+
+def joins_while_exiting(folder):
+    error = RuntimeError("can't create new thread at interpreter shutdown")
+    with patch.object(threading.Thread, "start", side_effect=error):
+        joined(folder)
+
+
+def test_a_session_that_begins_during_the_exit_says_what_to_do(tmp_path):
+    with launched(1, joins_while_exiting, tmp_path) as launch:
+        assert str(*launch.outcomes()).startswith("the program is ending")

@@ -40,6 +40,7 @@ from gradientmail.events.reporting import in_words
 from gradientmail.ranks.rendezvous import Members, turns
 from gradientmail.runtime.exiting import until_exit
 from gradientmail.runtime.lanes import Lanes
+from gradientmail.runtime.loop_thread import ENDING
 from gradientmail.runtime.signals import ignoring, is_from_signal
 
 FRAME_BYTES = 4096
@@ -88,7 +89,12 @@ class Link:
         """Run ``work`` on a daemon thread. ``work`` must return when the link breaks."""
         run = partial(until_exit, work)  # a second signal may keep ``close`` from ending it
         self._threads.append(threading.Thread(target=run, name="gradientmail-rank", daemon=True))
-        self._threads[-1].start()
+        try:
+            self._threads[-1].start()
+        except RuntimeError as error:
+            if "interpreter shutdown" in str(error):
+                raise RuntimeError(ENDING) from None
+            raise
 
     def is_here(self) -> bool:
         """Whether this process made the link. A forked child must leave the connections alone."""
