@@ -182,3 +182,18 @@ def test_a_new_frozen_entry_of_a_dict_in_mlx():
     model.stats = {}
     model.freeze(keys="stats")
     assert named(model, lambda: model.stats.update(mean=mx.ones(2))) == ["stats.mean"]
+
+
+@pytest.mark.parametrize(
+    ("buffers", "low", "warns"), [("average", -3.0, 1), ("average", -1.0, 0), ("local", -3.0, 0)]
+)
+def test_the_zero_point_of_an_averaged_scale(buffers, low, warns):
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.ao.quantization.FakeQuantize())
+
+    def change():
+        for _ in range(20):
+            model[1](torch.tensor([low, 1.0]))
+        model[1].disable_observer()
+
+    model[1](torch.tensor([-1.0, 1.0]))
+    assert named(model, change, buffers=buffers) == ["1.zero_point"] * warns

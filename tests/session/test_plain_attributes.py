@@ -63,3 +63,14 @@ def test_a_mapped_file_is_not_read(view, tmp_path):
         return Holds(view(np.load(tmp_path / f"{seed}.npy", mmap_mode="r")))
 
     assert between_seeds(make) == []
+
+
+def test_the_constant_buffers_of_a_module_in_a_plain_list():
+    def make(seed):
+        hidden = torch.nn.BatchNorm1d(2)
+        hidden.register_buffer("waves", torch.full((2,), seed + 0.5))
+        for _ in range(seed):
+            hidden(torch.randn(3, 2))
+        return Holds([torch.nn.Sequential(hidden, torch.nn.LazyBatchNorm1d())])
+
+    assert between_seeds(make) == ["held[0]['0.waves']"]

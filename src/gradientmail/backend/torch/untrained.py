@@ -125,6 +125,7 @@ def _watch_integers(model: object, exchanged: Sequence[Place]) -> Iterator[tuple
 
     A scalar beside an exchanged buffer may be the count that belongs to a sum. Any other scalar
     matters only once it is a float, as after ``x = 0.9 * x + 0.1 * y`` from ``torch.tensor(0)``.
+    A quantizer's ``zero_point`` belongs to the exchanged scale beside it.
     """
     tables = {id(one.table) for one in exchanged}
 
@@ -136,7 +137,8 @@ def _watch_integers(model: object, exchanged: Sequence[Place]) -> Iterator[tuple
         if x.is_floating_point() or one.key == "num_batches_tracked":
             continue
         with ignoring(Exception):
-            if not x.dim() or (_STATISTIC.search(one.key) and x.numel() <= SAMPLED):
+            is_offset = one.key == "zero_point" and id(one.table) in tables and x.dim() == 1
+            if not x.dim() or is_offset or (_STATISTIC.search(one.key) and x.numel() <= SAMPLED):
                 may_count = not x.dim() and id(one.table) not in tables
                 yield one.name, partial(is_unchanged, local(x).tolist(), may_count)
 
@@ -306,12 +308,18 @@ def _unregistered(model: object, registered: Container[int]) -> Iterator[tuple[s
 def _held(
     name: str, value: object, seen: Container[int], depth: int = 3
 ) -> Iterator[tuple[str, Tensor]]:
-    """The tensors in nested lists, tuples and dicts, and the parameters of modules in them.
+    """The tensors in nested lists, tuples and dicts, and the constants of modules in them.
 
     A NumPy array becomes a tensor, unless it is a view of a storage in ``seen``.
     """
     if isinstance(value, torch.nn.Module):
-        value = dict(value.named_parameters())
+        value = dict[str, Tensor](value.named_parameters()) | {
+            f"{prefix}.{key}".lstrip("."): one
+            for prefix, module in value.named_modules()
+            for key, one in module.named_buffers(recurse=False)
+            if not torch.nn.parameter.is_lazy(one)
+            if not (_changes(module, key, one) or _is_result(module, key))
+        }
     if isinstance(value, Tensor) and not torch.nn.parameter.is_lazy(value):
         yield name, value
     elif (sample := numpy_sample(value)) is not None:
