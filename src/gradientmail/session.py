@@ -320,7 +320,7 @@ class Session:
 
         Steps since a fragment's last snapshot are dropped, unless ``flush_on_close`` is set. The
         wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout, or later on
-        a slow link. Closing twice is not an error.
+        a slow link or beside a node with a longer lease. Closing twice is not an error.
 
         Raises:
             PayloadCorrupt: a commit is unreadable. The model holds the newest readable commits.

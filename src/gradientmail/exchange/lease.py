@@ -70,8 +70,8 @@ class Lease:
         """``token`` distinguishes this process from an earlier or later one of the same id.
 
         ``observe`` receives the keys of all leases whenever a renewal lists them. ``now`` is a
-        monotonic clock in seconds. Beats carry the time from ``wall``, for people to read, and the
-        seconds ``every`` between renewals.
+        monotonic clock in seconds. Beats carry the time from ``wall``, and the seconds ``every``
+        between renewals.
         """
         self._mailbox = mailbox
         self._learner = learner

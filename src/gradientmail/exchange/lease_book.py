@@ -42,8 +42,11 @@ class LeaseBook:
         self._live_when_listed = self._live
         self._asked: dict[str, int] = {}
         """By learner, the last beat that was passed to ``allow``."""
+        self._extended: dict[str, float] = {}
+        """By learner, its longer timeout. A dead learner's stays for that long after its expiry,
+        since a round that has waited for it has yet to close."""
         self.longest_timeout = timeout
-        """The longest timeout that any lease has had. Any thread may read it."""
+        """The longest of those timeouts, or the observer's. Any thread may read it."""
 
     def observe(self, keys: Iterable[str], now: float) -> None:
         """Record a listing of ``leases/``, made at ``now``."""
@@ -52,6 +55,13 @@ class LeaseBook:
         if listed != self._listed:  # most listings equal the previous one
             self._take_in(listed, now)
         self._live_when_listed = self.live(now)
+        self._extended = {
+            who: seconds
+            for who, seconds in self._extended.items()
+            if who in self._newest and now < self._newest[who][1] + self._timeout + seconds
+            if self._newest[who][0] <= self._asked.get(who, -1) + 1  # else it renews in time
+        }
+        self.longest_timeout = max(self._extended.values(), default=self._timeout)
 
     def _take_in(self, listed: tuple[str, ...], now: float) -> None:
         before, keys = self._keys, frozenset(listed)
@@ -108,14 +118,16 @@ class LeaseBook:
         beats = {who: self._newest[who][0] for who in expired}
         return {who: beat for who, beat in beats.items() if self._asked.get(who) != beat}
 
-    def allow(self, learner: str, beat: int, every: float) -> None:
-        """Extend a beat to twice ``every``, the seconds between its learner's renewals."""
+    def allow(self, learner: str, beat: int, seconds: float) -> None:
+        """Give a beat a timeout of ``seconds``, if that is longer; an hour at most."""
         number, changed = self._newest.get(learner, (None, 0.0))
         if number == beat != self._asked.get(learner):
-            timeout = max(self._timeout, min(2 * every, KEPT_SECONDS))
+            timeout = max(self._timeout, min(seconds, KEPT_SECONDS))
             self._newest[learner] = beat, changed + (timeout - self._timeout)
             self._asked[learner] = beat
-            self.longest_timeout = max(self.longest_timeout, timeout)
+            if timeout > self._timeout:
+                self._extended[learner] = timeout
+                self.longest_timeout = max(self.longest_timeout, timeout)
         self._first_end = -math.inf
 
     def newest_beat(self, learner: str) -> int:

@@ -220,7 +220,7 @@ class Beat(_Record):
     None if an earlier version of the library wrote the beat.
     """
     at: _WallTime = None
-    """Seconds since 1970 by the learner's clock. The protocol does not depend on it."""
+    """Seconds since 1970 by the learner's clock. It limits the extension of an old lease."""
     every: _WallTime = None
     """Seconds until the next beat; None if unknown."""
     since: _WallTime = None

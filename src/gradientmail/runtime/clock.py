@@ -20,7 +20,7 @@ class Clock(Protocol):
         ...
 
     def wall(self) -> float | None:
-        """Seconds since 1970, for human readers of records; None if this clock has no date."""
+        """Seconds since 1970, which nodes may disagree on; None if this clock has no date."""
         ...
 
     async def sleep(self, seconds: float) -> None:

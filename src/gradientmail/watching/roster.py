@@ -58,6 +58,16 @@ class Roster:
         self.live, self.present = live, present
         return has_changed
 
+    def lapsed(self, now: float) -> dict[str, int]:
+        """The others' beats that have expired since the last ``update``, and may be extended."""
+        beats = self.book.lapsed(self.live, now)
+        beats.pop(self._learner, None)
+        return beats
+
+    def is_silent_since_joining(self, learner: str) -> bool:
+        """Whether a learner has neither renewed nor been in a round since this node joined."""
+        return self._first_beats.get(learner) == self.book.newest_beat(learner)
+
     def observe_round(self, record: RoundRecord) -> None:
         """Mark the learners in a committed round as active, whatever their leases show."""
         for part in record.participants:
@@ -73,8 +83,8 @@ class Roster:
         been in no round. Nothing is marked unless more than ``SEVERAL`` leases qualify. Returns
         whether any was marked.
         """
-        first, book = self._first_beats, self.book
-        silent = {who: first[who] for who in missing if first.get(who) == book.newest_beat(who)}
+        first = self._first_beats
+        silent = {who: first[who] for who in missing if self.is_silent_since_joining(who)}
         if len(silent) <= SEVERAL:
             return False
         self._left_over = (self._left_over or {}) | silent

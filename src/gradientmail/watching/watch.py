@@ -8,8 +8,7 @@ lists leases every other round, or more often if that is needed to notice dead l
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Sequence
 
 from gradientmail.errors import ProtocolError
 from gradientmail.events import (
@@ -20,10 +19,9 @@ from gradientmail.events import (
 from gradientmail.events.reporting import Failures
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import LISTED_ROUNDS, Exchange
-from gradientmail.exchange.records import SMALL_LIMIT, Beat, Estimates, RoundRecord
-from gradientmail.mailbox.base import get_at_most
-from gradientmail.mailbox.retrying import optional_reads
+from gradientmail.exchange.records import Estimates, RoundRecord
 from gradientmail.runtime.clock import Clock, Flag, Signal, wait_or_sleep
+from gradientmail.watching.extensions import extend_leases
 from gradientmail.watching.identity import RunIdentity
 from gradientmail.watching.pace import mean_loss
 from gradientmail.watching.participation import ALONE, Attendance
@@ -221,7 +219,8 @@ class Watch:
         self.observe_leases(keys)
         self._listed(keys)
         while self._undecided is not None:
-            await self._extend_leases(self._lapsed(self._undecided[1]))
+            beats, mailbox = self.roster.lapsed(self._undecided[1]), self._exchange.mailbox
+            await extend_leases(beats, self.roster, mailbox, self._clock, self._lease_timeout)
             if self._undecided is not None:
                 self._update_roster(*self._undecided)
 
@@ -234,36 +233,11 @@ class Watch:
         self._update_roster(keys, now)
 
     def _update_roster(self, keys: Sequence[str], now: float) -> None:
-        self._undecided = (keys, now) if self._lapsed(now) else None
+        self._undecided = (keys, now) if self.roster.lapsed(now) else None
         if self._undecided is not None:
             self._poke.set()
         elif self.roster.update(keys, now, self.progress.history.values()):
             self.changed.set()
-
-    def _lapsed(self, now: float) -> dict[str, int]:
-        beats = self.roster.book.lapsed(self.roster.present, now)
-        beats.pop(self._learner, None)
-        return beats
-
-    async def _extend_leases(self, beats: Mapping[str, int]) -> None:
-        """Read expired beats: their learners may renew less often than this node expects.
-
-        Of many beats only a sample is read. The others get the longest interval in the sample.
-        """
-
-        async def interval(learner: str) -> float:
-            key = layout.beat_key(learner, beats[learner])
-            with suppress(Exception), optional_reads():
-                data = await get_at_most(self._exchange.mailbox, key, SMALL_LIMIT)
-                if data is None:  # renewed or released just now: the next listing shows which
-                    return self._lease_timeout
-                return Beat.from_bytes(data).every or 0.0
-            return 0.0
-
-        sample = sorted(beats)[:ASKED_BY_KEY]
-        found = dict(zip(sample, await asyncio.gather(*map(interval, sample)), strict=True))
-        for learner, number in beats.items():
-            self.roster.book.allow(learner, number, found.get(learner, max(found.values())))
 
     async def list_snapshots(self, number: int) -> None:
         """List and read the round's snapshots, including those of unknown learners."""
