@@ -232,6 +232,17 @@ def test_constants_that_differ_between_ranks_are_named_once(kind, named, tmp_pat
     assert on_ranks(3, seeded_by_rank, tmp_path, kind) == [named, [], []]
 
 
+def replicas_of_shards(folder):
+    heard, training = [], Training("hsdp", adapted(0))
+    piece(training.model[2].weight).add_(dist.get_rank() == 3)
+    training.session(folder, callbacks=[heard.append]).close()
+    return [event.parts for event in heard if isinstance(event, events.RanksDiffer)]
+
+
+def test_the_replicas_of_a_frozen_shard_are_compared(tmp_path):
+    assert on_ranks(4, replicas_of_shards, tmp_path)[0] == [("2.weight",)]
+
+
 def unfrozen(folder):
     heard, training = [], Training("tp", adapted(0))
     with training.session(folder, callbacks=[heard.append]) as session:

@@ -18,7 +18,7 @@ from typing import Any, cast
 
 from gradientmail.backend.base import Array, Parameters, Sums
 from gradientmail.backend.fingerprints import differing
-from gradientmail.backend.torch.untrained import joined_fingerprints
+from gradientmail.backend.torch.untrained import joined_fingerprints, unequal_samples
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Event
 from gradientmail.ranks.layout import layout_of
@@ -83,9 +83,10 @@ class WholeParameters(Parameters):
         return {**self._part.own.fingerprints(), **joined_fingerprints(self._order(Part.samples))}
 
     def unequal_replicas(self) -> set[str]:
-        """The unsharded local tensors that differ between the first rank and any other."""
+        """The local tensors whose copies differ between ranks, including the copies of a shard."""
         first, *others = self._order(Part.fingerprints)
-        return {name for other in others for name in differing(first, other)}
+        whole = {name for other in others for name in differing(first, other)}
+        return whole | unequal_samples(self._order(Part.samples))
 
     def saved_locally(self) -> Mapping[str, bool]:
         """The saved tensors of the first rank's model that are not exchanged."""

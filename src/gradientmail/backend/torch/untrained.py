@@ -224,6 +224,17 @@ def joined_fingerprints(samples: Sequence[Mapping[str, Sample]]) -> dict[str, st
     return found
 
 
+def unequal_samples(samples: Sequence[Mapping[str, Sample]]) -> set[str]:
+    """The tensors of which two processes hold the same element with different values."""
+    unequal: set[str] = set()
+    for name in samples[0]:
+        first: dict[int, int] = {}
+        held = (item for one in samples if name in one for item in one[name][1].items())
+        if any(first.setdefault(at, bits) != bits for at, bits in held):
+            unequal.add(name)
+    return unequal
+
+
 def _sample(name: str, tensor: Tensor) -> Sample:
     flat = torch.tensor(sampled(tensor.numel()), dtype=torch.int64, device="cpu")
     inside, within = torch.ones_like(flat, dtype=torch.bool), torch.zeros_like(flat)
