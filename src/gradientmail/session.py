@@ -96,6 +96,7 @@ class Session:
     _closed = False
     _closing_thread: int | None = None
     _closed_because = "this session is closed; make a new Session to keep training"
+    _trainer_resumes = False  # from a checkpoint, which may lack the session's state
     _is_finalizing = staticmethod(sys.is_finalizing)  # by then, a module's globals may be None
 
     @refusing_run_options
@@ -220,7 +221,8 @@ class Session:
             self._note(numbers_of(loss, metrics))
         self._step(samples)
         if self._checks_untrained:
-            self._host.untrained.step(self._own, resumed=self._host.learner.resumed_at > 0)
+            resumed = self._trainer_resumes or self._host.learner.resumed_at > 0
+            self._host.untrained.step(self._own, resumed=resumed)
             self._checks_untrained = self._host.untrained.is_pending
 
     @property

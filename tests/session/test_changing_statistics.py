@@ -197,3 +197,21 @@ def test_the_zero_point_of_an_averaged_scale(buffers, low, warns):
 
     model[1](torch.tensor([-1.0, 1.0]))
     assert named(model, change, buffers=buffers) == ["1.zero_point"] * warns
+
+
+def test_a_resumed_node_is_not_warned_of_an_average_that_moves_slowly():
+    box, model, heard = gm.MemoryMailbox(), torch.nn.Linear(2, 2), []
+    model.ema = torch.nn.Linear(2, 2).requires_grad_(requires_grad=False)
+    model.register_buffer("waves", torch.randn(4))
+    with gm.Session(model, box, algorithm=gm.DiLoCo(1, overlap_steps=0), **QUICK) as session:
+        session.step(samples=1)
+        state = session.state_dict()
+    model.ema.weight.fill_(2)
+    model.waves.neg_()
+    with gm.Session(model, box, callbacks=[heard.append], **QUICK) as session:
+        session.load_state_dict(state)
+        for _ in range(2):
+            model.ema.weight.add_(1e-6)
+            session.step(samples=1)
+    warnings = [one for one in heard if isinstance(one, gm.events.UntrainedPartsDiffer)]
+    assert [one.parts for one in warnings] == [("waves",)]

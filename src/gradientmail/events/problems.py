@@ -116,7 +116,8 @@ class UntrainedPartsDiffer(Event):
             "model computes with, the nodes train different models: load them from one file on "
             "every node, or draw them with one seed. A difference is harmless in caches and stored "
             "results. It is also harmless in a teacher network, if you copy the model into it "
-            "after joining. For buffers that training changes, a new run can have "
+            "after joining or load it from a checkpoint of this run. For buffers that training "
+            "changes, a new run can have "
             'buffers="average" (PyTorch only)'
         )
 

@@ -2,9 +2,10 @@
 
 If a node resumes from a checkpoint, training has already changed its buffers, and that is no reason
 to warn. So if the run has commits, the warning waits until the first steps show which tensors
-change. After a resume, the warning omits all changing tensors. Otherwise it omits only those that
-also look like statistics. The others may be real differences, such as the weights of a teacher
-network that each node initialized at random.
+change. After a resume, the warning omits all changing tensors, and all that look like statistics:
+two steps of a slow average show in no fingerprint. Otherwise it omits only the tensors that do
+both. The others may be real differences, such as the weights of a teacher network that each node
+initialized at random.
 """
 
 from collections.abc import Collection, Iterator
@@ -43,8 +44,8 @@ class UntrainedCheck:
         self._steps += 1
         if self._steps == WATCHED_STEPS:
             changed = set(differing(parameters.fingerprints(), self._joined))
-            statistics = probable_statistics(self._manifest, averages=False)
-            self.report(changed if resumed else changed & statistics)
+            statistics = probable_statistics(self._manifest, averages=resumed)
+            self.report(changed | statistics if resumed else changed & statistics)
 
     def changes(self, parameters: Parameters) -> Iterator[Event]:
         """Warnings about saved tensors that the session's training has changed only locally.
