@@ -243,6 +243,29 @@ def test_the_replicas_of_a_frozen_shard_are_compared(tmp_path):
     assert on_ranks(4, replicas_of_shards, tmp_path)[0] == [("2.weight",)]
 
 
+def with_constants(change, spread=lambda tensor: tensor):
+    model, values = net(), torch.arange(6.0) + change
+    model.register_buffer("keep", spread(values > 2))
+    model.register_buffer("waves", spread(values.clone()), persistent=False)
+    model.register_buffer("averaged", spread(values.clone()))
+    model.table = spread(values.clone())
+    return model
+
+
+def sharded_constants(folder):
+    heard, mesh = [], init_device_mesh("cpu", (2,))
+    options = QUICK | {"callbacks": [heard.append], "group": dist.group.WORLD}
+    for change in (0, 1):
+        model = with_constants(change, lambda tensor: distribute_tensor(tensor, mesh, [Shard(0)]))
+        gm.Session(model, folder, buffers="average", **options).close()
+    return [event.parts for event in heard if hasattr(event, "parts")]
+
+
+def test_sharded_buffers_and_attributes_are_compared(tmp_path):
+    gm.Session(with_constants(0), tmp_path, buffers="average", **QUICK).close()
+    assert on_ranks(2, sharded_constants, tmp_path)[0] == [("keep", "table", "waves")]
+
+
 def unfrozen(folder):
     heard, training = [], Training("tp", adapted(0))
     with training.session(folder, callbacks=[heard.append]) as session:

@@ -10,7 +10,7 @@ from gradientmail.backend.base import Array, Sums
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.backend.torch.model import TorchParameters
 from gradientmail.backend.torch.shards import Piece, resharding
-from gradientmail.backend.torch.untrained import Sample, sharded_samples
+from gradientmail.backend.torch.untrained import Sample, sharded_constants, sharded_samples
 from gradientmail.events import Callback, Event, log_events
 from gradientmail.events.reporting import Announcer
 from gradientmail.ranks.layout import Holding, Hop, Layout
@@ -118,8 +118,9 @@ class Part:
         return self.own.fingerprints()
 
     def samples(self) -> dict[str, Sample]:
-        """This rank's sampled elements of frozen sharded parameters, for their fingerprints."""
-        return sharded_samples(self._model, self.own.saved_locally())
+        """This rank's sampled elements of the sharded tensors that are not exchanged."""
+        frozen = sharded_samples(self._model, self.own.saved_locally())
+        return frozen | sharded_constants(self._model, self.own.averaged)
 
     def check(self) -> None:
         """As ``Parameters.check``."""

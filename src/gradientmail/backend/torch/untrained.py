@@ -212,6 +212,18 @@ def sharded_samples(model: object, frozen: Container[str]) -> dict[str, Sample]:
     return found
 
 
+def sharded_constants(model: object, averaged: Container[str]) -> dict[str, Sample]:
+    """Like ``sharded_samples``, for tensor attributes and buffers that are not ``averaged``."""
+    found: dict[str, Sample] = {}
+    registered = {id(place.tensor) for place in places(model, "parameter")}
+    exchanged = {id(one.tensor) for one in places(model, "buffer") if one.name in averaged}
+    for name, tensor in _others(model, registered | exchanged, registered):
+        if is_sharded(tensor):
+            with ignoring(Exception):
+                found[name] = _sample(name, tensor)
+    return found
+
+
 def joined_fingerprints(samples: Sequence[Mapping[str, Sample]]) -> dict[str, str]:
     """Join all processes' ``samples`` into fingerprints. Skip a tensor with incomplete samples."""
     found: dict[str, str] = {}
