@@ -70,7 +70,7 @@ class Parameters(ABC):
         return {}
 
     def unequal_replicas(self) -> set[str]:
-        """The names whose ``fingerprints`` differ between the node's ranks. Training thread."""
+        """The local tensors that differ between the node's ranks. Call ``fingerprints`` first."""
         return set()
 
     def saved_locally(self) -> Mapping[str, bool]:

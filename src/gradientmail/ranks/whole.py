@@ -42,6 +42,8 @@ class WholeParameters(Parameters):
         self._numbers = count()
         self._unused: deque[int] = deque()
         self._background = threading.Lock()
+        self._unequal_shards: set[str] = set()
+        """As of the last call of ``fingerprints``, because sampling the shards is slow."""
 
     def bind(self) -> None:
         """Bind every rank's model; ``ValueError`` unless together they form one whole model."""
@@ -80,13 +82,15 @@ class WholeParameters(Parameters):
 
     def fingerprints(self) -> Mapping[str, str]:
         """The fingerprints that one process with the whole model would have."""
-        return {**self._part.own.fingerprints(), **joined_fingerprints(self._order(Part.samples))}
+        samples = self._order(Part.samples)
+        self._unequal_shards = unequal_samples(samples)
+        return {**self._part.own.fingerprints(), **joined_fingerprints(samples)}
 
     def unequal_replicas(self) -> set[str]:
         """The local tensors whose copies differ between ranks, including the copies of a shard."""
         first, *others = self._order(Part.fingerprints)
         whole = {name for other in others for name in differing(first, other)}
-        return whole | unequal_samples(self._order(Part.samples))
+        return whole | self._unequal_shards
 
     def saved_locally(self) -> Mapping[str, bool]:
         """The saved tensors of the first rank's model that are not exchanged."""
