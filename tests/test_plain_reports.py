@@ -184,3 +184,12 @@ print(ascii(asyncio.run(box.list(chr(228)))))
     assert done.stdout == "a\n['\\xe4']\n", done.stderr
     assert (folder / "a").exists()
     assert (folder / "ä").exists()
+
+
+def test_a_thousand_stale_leases_do_not_fill_a_line():
+    dead = tuple(f"n{number}" for number in range(1000))
+    waits = events.RoundWaits(
+        round=1, seconds=30, accepted=("a",), rejected=(), missing=dead, quorum_size=2
+    )
+    for event in waits, events.LeaseRenewed(beat=2, live=dead):
+        assert "n8, n9 and 990 more" in str(event)

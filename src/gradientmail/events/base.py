@@ -76,6 +76,12 @@ def shown_names(names: Sequence[str], most: int = 3) -> str:
     return ", ".join(names[:most]) + (", ..." if len(names) > most else "")
 
 
+def shown_learners(learners: Sequence[str], most: int = 10) -> str:
+    """Join the first ``most`` ids and count the rest, as in ``a, b and 7 more``."""
+    rest = len(learners) - most
+    return ", ".join(learners[:most]) + (f" and {rest} more" if rest > 0 else "")
+
+
 def shown_bytes(count: int) -> str:
     """``512 bytes``, ``3.4 KiB``, ``2.0 MiB`` or ``1.5 GiB``."""
     if count < 2**10:

@@ -9,6 +9,7 @@ from gradientmail.events.base import (
     counted,
     event_class,
     shown_bytes,
+    shown_learners,
     shown_names,
     shown_rate,
 )
@@ -285,7 +286,7 @@ class LeaseRenewed(Event):
     """The learners that this node considers live."""
 
     def __str__(self) -> str:
-        return f"lease renewed (beat {self.beat}); live learners: {', '.join(self.live)}"
+        return f"lease renewed (beat {self.beat}); live learners: {shown_learners(self.live)}"
 
 
 @event_class(INFO)

@@ -7,6 +7,7 @@ from gradientmail.events.base import (
     OfLearner,
     counted,
     event_class,
+    shown_learners,
     shown_names,
 )
 
@@ -275,7 +276,7 @@ class RoundWaits(Event):
 
     def __str__(self) -> str:
         def listed(learners: tuple[str, ...]) -> str:
-            return ", ".join(learners) or "nobody"
+            return shown_learners(learners) or "nobody"
 
         missing = (
             f"; nothing yet from {listed(self.missing)}. A dead learner is left out when its lease "
@@ -395,7 +396,8 @@ _WHY_DROPPED = {
     "quick": "it made them while commits were under way, or after its last round. Its steps may be "
     "quick compared with a round, or the nodes' speeds may differ widely: raise sync_every or "
     "carry, lower poll_interval, or give DiLoCo overlap_steps=0 to wait for rounds. Commits also "
-    "pause for a while if the node that closes rounds dies",
+    "pause for a while if the node that closes rounds dies, unless it restarts with the same "
+    "learner_id",
     "late": "rounds closed without it. To lose none, quorum_size must be the number of nodes, "
     "they must wait at a Barrier before their first step, and none may restart",
     "restart": "commits were made after its state was saved, and replace the steps in that state. "
