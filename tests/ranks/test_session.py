@@ -249,6 +249,7 @@ def with_constants(change, spread=lambda tensor: tensor):
     model.register_buffer("waves", spread(values.clone()), persistent=False)
     model.register_buffer("averaged", spread(values.clone()))
     model.table = spread(values.clone())
+    model.phases = spread(values * (1 + 2j))
     return model
 
 
@@ -261,9 +262,22 @@ def sharded_constants(folder):
     return [event.parts for event in heard if hasattr(event, "parts")]
 
 
+def views_of_shards(folder):
+    heard = []
+    for seed in (0, 1):
+        training = Training("fsdp", net(seed))
+        training.model.codebook = training.model[2].weight.detach()
+        training.session(folder, callbacks=[heard.append]).close()
+    return [event.parts for event in heard if hasattr(event, "parts")]
+
+
+def test_a_view_of_a_trained_shard_is_not_compared(tmp_path):
+    assert on_ranks(2, views_of_shards, tmp_path) == [[], []]
+
+
 def test_sharded_buffers_and_attributes_are_compared(tmp_path):
     gm.Session(with_constants(0), tmp_path, buffers="average", **QUICK).close()
-    assert on_ranks(2, sharded_constants, tmp_path)[0] == [("keep", "table", "waves")]
+    assert on_ranks(2, sharded_constants, tmp_path)[0] == [("keep", "phases", "table", "waves")]
 
 
 def unfrozen(folder):

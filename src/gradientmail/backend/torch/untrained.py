@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from contextlib import suppress
 from enum import Enum
 from functools import partial
-from itertools import chain, islice
+from itertools import batched, chain, islice
 from numbers import Integral, Real
 from typing import Any
 
@@ -29,10 +29,10 @@ from gradientmail.backend.torch.names import Place, is_adapted, is_scripted, mod
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of
 from gradientmail.runtime.signals import ignoring
 
-type Sample = tuple[tuple[int, ...], dict[int, int], str]
+type Sample = tuple[tuple[int, ...], dict[int, tuple[int, ...]], str]
 """A tensor's shape, its sampled elements, and its dtype.
 
-The sampled elements are a dict from flat index to bit pattern.
+The sampled elements are a dict from flat index to bit patterns. A complex element has two.
 """
 
 type Test = Callable[[Tensor], bool]
@@ -215,10 +215,12 @@ def sharded_samples(model: object, frozen: Container[str]) -> dict[str, Sample]:
 def sharded_constants(model: object, averaged: Container[str]) -> dict[str, Sample]:
     """Like ``sharded_samples``, for tensor attributes and buffers that are not ``averaged``."""
     found: dict[str, Sample] = {}
-    registered = {id(place.tensor) for place in places(model, "parameter")}
-    exchanged = {id(one.tensor) for one in places(model, "buffer") if one.name in averaged}
-    for name, tensor in _others(model, registered | exchanged, registered):
-        if is_sharded(tensor):
+    known = [place.tensor for place in places(model, "parameter")]
+    registered = set(map(id, known))
+    known += [place.tensor for place in places(model, "buffer") if place.name in averaged]
+    viewed = {_memory(local(one)) for one in known} - {0}  # 0 is the address of any empty shard
+    for name, tensor in _others(model, set(map(id, known)), registered):
+        if is_sharded(tensor) and _memory(local(tensor)) not in viewed:
             with ignoring(Exception):
                 found[name] = _sample(name, tensor)
     return found
@@ -230,9 +232,8 @@ def joined_fingerprints(samples: Sequence[Mapping[str, Sample]]) -> dict[str, st
     for name, (shape, _, dtype) in samples[0].items():
         with suppress(KeyError):
             held = {at: bits for one in samples for at, bits in one[name][1].items()}
-            found |= fingerprints(
-                name, shape, [held[at] for at in sampled(math.prod(shape))], dtype
-            )
+            values = [bits for at in sampled(math.prod(shape)) for bits in held[at]]
+            found |= fingerprints(name, shape, values, dtype)
     return found
 
 
@@ -240,7 +241,7 @@ def unequal_samples(samples: Sequence[Mapping[str, Sample]]) -> set[str]:
     """The tensors of which two processes hold the same element with different values."""
     unequal: set[str] = set()
     for name in samples[0]:
-        first: dict[int, int] = {}
+        first: dict[int, tuple[int, ...]] = {}
         held = (item for one in samples if name in one for item in one[name][1].items())
         if any(first.setdefault(at, bits) != bits for at, bits in held):
             unequal.add(name)
@@ -254,7 +255,7 @@ def _sample(name: str, tensor: Tensor) -> Sample:
     for index, start, size in zip(indices, *piece_of(name, tensor), strict=True):
         inside &= (start <= index) & (index < start + size)
         within = within * size + index - start
-    patterns = _patterns(local(tensor), within[inside].tolist())
+    patterns = batched(_patterns(local(tensor), within[inside].tolist()), 1 + tensor.is_complex())
     held = dict(zip(flat[inside].tolist(), patterns, strict=True))
     return tuple(tensor.shape), held, str(tensor.dtype)
 
