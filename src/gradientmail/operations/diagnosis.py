@@ -55,8 +55,8 @@ def _of_learners(status: Status) -> Iterator[str]:
         span = " to ".join(dict.fromkeys(map(shown_seconds, (min(times), max(times)))))
         yield (
             f"{_named(silent)} gave no sign of life for {span}: the process has "
-            "died, pauses, or cannot reach the mailbox. Look at its log, and start it again. "
-            "The others go on without it"
+            "died, pauses, or cannot reach the mailbox. Look at its log, and start it again with "
+            "the same learner_id. Any live learners go on without it"
         )
     rejected = [one for one in status.learners if one.rejected and one.state != "left"]
     for one in rejected:
