@@ -122,7 +122,7 @@ class Session:
         callbacks = checked(callbacks)
         self._announce = Announcer(callbacks)
         self._model = model  # held, so that no other object gets its id
-        self.opened_at: tuple[object, object] | None = None
+        self._opened_at: tuple[object, object] | None = None
         self._leader, self._follower = connect(model, group, buffers, callbacks)
         self._rank = self._leader or self._follower
         if learner_id is None and self._rank is not None:
@@ -133,7 +133,7 @@ class Session:
             times = poll_interval, lease_every, lease_timeout
             settings = settings_of(learner_id, *times, compression, carry, scratch)
             store = reopened(store_at(mailbox, announce=self._announce), announce=self._announce)
-            self.opened_at = mailbox, store
+            self._opened_at = mailbox, store
             self._make_host(store, settings, buffers, backend)
             options = self._host.join(algorithm, partial(open_sessions.give_way_to, self))
             if self._leader is not None:
@@ -141,7 +141,7 @@ class Session:
             return settings.learner, options, settings.poll_interval
 
         try:
-            self._learner_id, self._algorithm, self.polls_every = self._together("Session", join)
+            self._learner_id, self._algorithm, self._polls_every = self._together("Session", join)
         except BaseException:
             self._end(clean=False, joined=False)
             raise
@@ -422,7 +422,7 @@ class Session:
             self._host.handoff.fail(error)  # in case a step waits
         self._drop(error)
 
-    def held_up(self) -> frozenset[str]:
+    def _held_up(self) -> frozenset[str]:
         """The live learners, this one included, if they may wait for this one's steps."""
         waits = self._algorithm.overlap_steps is not None and self._algorithm.quorum_size > 1
         watch = self._host.node.watch if self._has_host else None

@@ -56,3 +56,11 @@ def test_a_name_works_that_only_fits_the_store_when_normalized(error):
     box, name = Short(), "e\u0301" * 100
     assert (taken(box, name, "a"), taken(box, name, "b")) == ([1], [])
     assert Barrier(mailbox=box, learner_id="a").wait(name, parties=1, timeout=30) == {"a"}
+
+
+def test_a_session_takes_no_other_public_name_from_its_subclasses():
+    released = {"step", "learner_id", "rounds_seen", "batch_size", "state_dict", "load_state_dict"}
+    released |= {"close", "identity", "give_way", "check_lease", "disown"}
+    with gm.Session({"w": np.zeros(2, "f")}, gm.MemoryMailbox()) as session:
+        public = {name for name in dir(session) if not name.startswith("_")}
+    assert public - released == {"algorithm", "stopping"}  # a program may assign to these

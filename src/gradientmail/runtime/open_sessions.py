@@ -5,6 +5,9 @@ would undo each other's writes, so the new one closes the old one first. If a ne
 learner id of an older one, the older one checks its lease at once, not at its next renewal.
 """
 
+# Some members of a session are private because users' subclasses may use any new public name.
+# ruff: noqa: SLF001
+
 import os
 from typing import Protocol
 
@@ -20,10 +23,10 @@ class OpenSession(Protocol):
     If the sets of two sessions overlap, they train the same model.
     """
 
-    opened_at: tuple[object, object] | None
+    _opened_at: tuple[object, object] | None
     """The session's argument ``mailbox``, and the store that it has opened for it, if any."""
 
-    polls_every: float
+    _polls_every: float
     """The session's ``poll_interval``."""
 
     @property
@@ -31,7 +34,7 @@ class OpenSession(Protocol):
         """The session's id in its run."""
         ...
 
-    def held_up(self) -> frozenset[str]:
+    def _held_up(self) -> frozenset[str]:
         """The live learners, this one included, if they may wait for this one's steps."""
         ...
 
@@ -61,7 +64,7 @@ def sessions_with(identity: frozenset[int]) -> list[OpenSession]:
 def mailbox_at(address: object) -> object | None:
     """The store that an open session has opened for ``address``; None if there is none."""
     with _lock:
-        pairs = [one.opened_at for one in _sessions.values() if one.opened_at is not None]
+        pairs = [one._opened_at for one in _sessions.values() if one._opened_at is not None]
     return next((store for given, store in pairs if _text(given) == _text(address)), None)
 
 
@@ -78,7 +81,7 @@ def is_any_open() -> bool:
 def poll_intervals() -> list[float]:
     """The ``poll_interval`` of each open session."""
     with _lock:
-        return [one.polls_every for one in _sessions.values()]
+        return [one._polls_every for one in _sessions.values()]
 
 
 def holds_up_steps(learner: str, arrived: frozenset[str]) -> bool:
@@ -89,14 +92,14 @@ def holds_up_steps(learner: str, arrived: frozenset[str]) -> bool:
     with _lock:
         sessions = list(_sessions.values())
     if own := [one for one in sessions if one.learner_id == learner]:
-        return any(one.held_up() - arrived - {learner} for one in own)
-    return any(len(one.held_up()) > len(arrived | {learner}) for one in sessions)
+        return any(one._held_up() - arrived - {learner} for one in own)
+    return any(len(one._held_up()) > len(arrived | {learner}) for one in sessions)
 
 
 def is_in_use(store: object) -> bool:
     """Whether an open session has this store. Such a store has answered before."""
     with _lock:
-        return any(one.opened_at and one.opened_at[1] is store for one in _sessions.values())
+        return any(one._opened_at and one._opened_at[1] is store for one in _sessions.values())
 
 
 def give_way_to(session: OpenSession) -> None:
