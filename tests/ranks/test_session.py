@@ -280,6 +280,21 @@ def test_sharded_buffers_and_attributes_are_compared(tmp_path):
     assert on_ranks(2, sharded_constants, tmp_path)[0] == [("keep", "phases", "table", "waves")]
 
 
+def offloaded(folder, flush):
+    training = Training("fsdp")
+    session = training.session(folder, lockstep(flush_on_close=flush))
+    training.train(session, 3)
+    training.model.to("meta")
+    with pytest.raises(ValueError) as raised:
+        session.close()
+    return str(raised.value)
+
+
+@pytest.mark.parametrize("flush", [False, True])
+def test_shards_that_move_to_meta_before_close_are_named(flush, tmp_path):
+    assert all("on the meta device now" in one for one in on_ranks(2, offloaded, tmp_path, flush))
+
+
 def unfrozen(folder):
     heard, training = [], Training("tp", adapted(0))
     with training.session(folder, callbacks=[heard.append]) as session:

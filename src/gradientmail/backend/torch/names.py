@@ -340,6 +340,8 @@ class TrainedSet:
             if now is not parameter:
                 is_renamed = any(one is parameter for one in table.values())
                 raise ValueError(_replaced("parameter", place.name, now, is_renamed=is_renamed))
+            if trained and now.is_meta:  # a shard keeps its identity when it moves
+                raise ValueError(_replaced("parameter", place.name, now))
             if now.requires_grad is not trained and self._is_training:
                 raise ValueError(_switched(place.name, now.requires_grad))
         self._check_remade()
