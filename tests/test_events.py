@@ -410,7 +410,9 @@ SENTENCES: list[tuple[Event, str]] = [
             "no round includes the 1 step of a: that training is dropped, and the model is reset "
             "to the run's parameters. A round exchanges one fragment, is due within 13 steps and "
             "takes some tenths of a second; train longer, or pass flush_on_close=True to DiLoCo. "
-            "If its snapshots came too late for the rounds, raise quorum_size"
+            "If its snapshots came too late for the rounds, raise quorum_size. "
+            "Rounds also pause for a while if the node that closes them dies, "
+            "unless it restarts with the same learner_id"
         ),
     ),
     (
@@ -420,7 +422,9 @@ SENTENCES: list[tuple[Event, str]] = [
             "and the model is reset to the run's parameters. A round exchanges one fragment, is "
             "due within 13 steps and takes some tenths of a second; train longer, or pass "
             "flush_on_close=True to DiLoCo. "
-            "If its snapshots came too late for the rounds, raise quorum_size"
+            "If its snapshots came too late for the rounds, raise quorum_size. "
+            "Rounds also pause for a while if the node that closes them dies, "
+            "unless it restarts with the same learner_id"
         ),
     ),
     (

@@ -377,7 +377,8 @@ class NothingShared(Event):
         return (
             f"A round exchanges one fragment, is due within {counted(self.every, 'step')} and "
             "takes some tenths of a second; train longer, or pass flush_on_close=True to DiLoCo. "
-            f"{late}"
+            f"{late}. Rounds also pause for a while if the node that closes them dies, "
+            "unless it restarts with the same learner_id"
         )
 
 
