@@ -162,3 +162,16 @@ def test_a_follower_does_not_ask_for_the_snapshot_of_every_dead_lease(monkeypatc
     monkeypatch.setattr(Exchange, "snapshot", counted)
     run_virtual(main, limit_seconds=5000)
     assert 0 < max(asked.values()) < 50
+
+
+def test_a_short_poll_interval_does_not_make_a_short_wait_a_warning():
+    async def main():
+        world = World(DiLoCo(5, 1, quorum_size=2))
+        a, b = (world.node(name, step_seconds=0.1, poll=0.05) for name in "ab")
+        await a.join()
+        await b.join()
+        await a.train(400)
+        await asyncio.gather(a.kill(), b.kill())
+        return [round(one.seconds) for one in a.events if isinstance(one, RoundWaits)]
+
+    assert run_virtual(main, limit_seconds=5000) == [30]
