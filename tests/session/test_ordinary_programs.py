@@ -85,3 +85,27 @@ def test_a_refused_option_leaves_no_folder(option, tmp_path):
     with pytest.raises((TypeError, ValueError)):
         gm.Session({"w": np.ones(2, "f")}, tmp_path / "run", **{option: -1})
     assert list(tmp_path.iterdir()) == []
+
+
+def test_constants_are_found_behind_a_decorator_without_wraps():
+    def counted(function):
+        def wrapper(*args):
+            wrapper.calls += 1
+            return function(*args)
+
+        return wrapper
+
+    class Model(torch.nn.Linear):
+        @counted
+        @counted
+        def forward(self, x):
+            self.attn = x @ self.bases[0]
+            return self.attn
+
+    box, heard = gm.MemoryMailbox(), []
+    for _ in range(2):
+        model = Model(2, 2)
+        model.bases, model.attn = [torch.randn(2, 2)], torch.randn(2, 2)
+        gm.Session(model, box, callbacks=[heard.append], **QUICK).close()
+    named = [e.parts for e in heard if isinstance(e, gm.events.UntrainedPartsDiffer)]
+    assert named == [("bases[0]",)]

@@ -8,6 +8,7 @@ overwrites it before any use. For a list, it is enough that this code never ment
 import dis
 import inspect
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from types import CodeType
 from weakref import WeakKeyDictionary
 
@@ -63,11 +64,15 @@ def _reached(method: str, kinds: Collection[type]) -> Iterator[CodeType]:
         pending = {name for code in codes for name in code.co_names} - found
 
 
-def _codes(member: object) -> Iterator[CodeType]:
+def _codes(member: object, depth: int = 4) -> Iterator[CodeType]:
     if isinstance(member, property):
-        yield from _codes(member.fget)
+        yield from _codes(member.fget, depth)
     elif inspect.isfunction(member):
-        yield from _codes(getattr(member, "__wrapped__", member.__code__))
+        yield from _codes(getattr(member, "__wrapped__", member.__code__), depth)
+        if depth and not hasattr(member, "__wrapped__"):  # a decorator without ``functools.wraps``
+            for cell in member.__closure__ or ():
+                with suppress(ValueError):  # the cell is empty
+                    yield from _codes(cell.cell_contents, depth - 1)
     elif isinstance(member, CodeType):
         yield member
         for constant in member.co_consts:
