@@ -5,7 +5,8 @@ import gc
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from functools import cached_property, partial
+from operator import attrgetter
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
@@ -428,8 +429,18 @@ class Session:
         watch = self._host.node.watch if self._has_host else None
         if not waits or watch is None:
             return frozenset()
-        has_begun = self._host.learner.local_step > 0 or self._host.learner.rounds_seen >= 0
-        return watch.roster.present if has_begun else frozenset()
+        learner, roster = self._host.learner, watch.roster
+        if learner.local_step > learner.resumed_at:
+            return roster.present
+        if learner.rounds_seen < 0:
+            return frozenset()
+        # After a joint restart, the leases of the killed processes are still there.
+        return frozenset(who for who in roster.present if not roster.is_silent_since_joining(who))
+
+    # For programs that read these names. The library does not, since a subclass may replace them.
+    held_up = _held_up
+    opened_at = cached_property(attrgetter("_opened_at"))
+    polls_every = cached_property(attrgetter("_polls_every"))
 
     def check_lease(self) -> None:
         """Check soon whether the learner id is still this session's."""

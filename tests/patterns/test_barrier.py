@@ -338,7 +338,8 @@ def test_a_barrier_that_may_hold_up_the_steps_of_others_says_so(
 
     def session(name):
         model = {"w": np.zeros(2, np.float32)}
-        return gm.Session(model, box, algorithm=algorithm, learner_id=name, poll_interval=0.01)
+        times = {"poll_interval": 0.01, "lease_every": 0.05}
+        return gm.Session(model, box, algorithm=algorithm, learner_id=name, **times)
 
     if name == "a":
         barrier(box, "without-a-session").wait("epoch", parties=1)
@@ -407,3 +408,20 @@ def test_a_barrier_polls_as_often_as_its_session(monkeypatch, of_session, given,
         waiting.wait("inside", parties=1)
     waiting.wait("outside", parties=1)
     assert intervals == [used, 1.0]
+
+
+@pytest.mark.parametrize("name", ["a", "not-the-sessions-id"])
+def test_no_deadlock_is_feared_with_a_node_that_has_yet_to_restart(monkeypatch, caplog, name):
+    monkeypatch.setattr("gradientmail.patterns.barrier.WARN_SECONDS", 0.2)
+    caplog.set_level("INFO", "gradientmail")
+    box, algorithm = gm.MemoryMailbox(), gm.DiLoCo(1, 1, overlap_steps=0, quorum_size=2)
+    model, options = {"w": np.zeros(2, "f")}, {"algorithm": algorithm, "poll_interval": 0.01}
+    with gm.Session(model, box, learner_id="b", **options) as b:
+        b.step(samples=1)
+        (key,) = asyncio.run(box.list("leases/b/"))
+        beat = asyncio.run(box.get(key))
+    asyncio.run(box.put_if_absent(key, beat))  # as if b had been killed
+    with gm.Session(model, box, learner_id="a", **options), pytest.raises(TimeoutError):
+        barrier(box, name).wait("start-1", parties=2, timeout=1)
+    assert "1 of 2 learners have arrived" in caplog.text
+    assert "may wait for ever" not in caplog.text

@@ -61,6 +61,11 @@ def test_a_name_works_that_only_fits_the_store_when_normalized(error):
 def test_a_session_takes_no_other_public_name_from_its_subclasses():
     released = {"step", "learner_id", "rounds_seen", "batch_size", "state_dict", "load_state_dict"}
     released |= {"close", "identity", "give_way", "check_lease", "disown"}
-    with gm.Session({"w": np.zeros(2, "f")}, gm.MemoryMailbox()) as session:
+    with gm.Session({"w": np.zeros(2, "f")}, box := gm.MemoryMailbox()) as session:
         public = {name for name in dir(session) if not name.startswith("_")}
-    assert public - released == {"algorithm", "stopping"}  # a program may assign to these
+        assert public - released == {"algorithm", "stopping", "opened_at", "polls_every", "held_up"}
+        assert (session.opened_at, session.polls_every, session.held_up()) == ((box, box), 1, set())
+        for name in public - released:
+            setattr(session, name, "mine")
+            assert getattr(session, name) == "mine"
+        assert Barrier(mailbox=box, learner_id="a").wait("x", parties=1) == {"a"}

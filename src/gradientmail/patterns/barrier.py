@@ -39,7 +39,7 @@ DEADLOCK = (
     "barrier %r has waited %g s, and may wait for ever: this run has overlap_steps and a "
     "quorum_size above 1, so another node may be waiting in session.step or close for this node's "
     "steps. With these options, use a barrier only outside sessions, or at a start that all nodes "
-    "make together"
+    "make together. At such a start, this wait is normal"
 )
 
 
