@@ -84,7 +84,7 @@ def test_a_request_can_be_taken_back(tmp_path, capsys):
     for flag in ("--at-round=1", "--cancel", "--cancel"):
         assert main(["stop", str(tmp_path), flag]) == 0
     out = capsys.readouterr().out.splitlines()
-    assert out[1:] == ["the run goes on", "nobody has asked the run to stop"]
+    assert out[1:] == ["the request is withdrawn", "nobody has asked the run to stop"]
     with session_in(tmp_path) as session:
         for _ in range(8):
             session.step(samples=5)

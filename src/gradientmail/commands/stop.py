@@ -34,7 +34,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.cancel:
         caution = complete(caution_of_cancelling(exchange, opened))
         found = complete(cancel(exchange))
-        print(f"the run goes on{caution}" if found else "nobody has asked the run to stop")
+        print(f"the request is withdrawn{caution}" if found else "nobody has asked the run to stop")
         return FINE
     request = stop(exchange, opened, at_round=arguments.at_round, at_samples=arguments.at_tokens)
     print(complete(request))
