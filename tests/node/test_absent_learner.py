@@ -164,14 +164,17 @@ def test_a_follower_does_not_ask_for_the_snapshot_of_every_dead_lease(monkeypatc
     assert 0 < max(asked.values()) < 50
 
 
-def test_a_short_poll_interval_does_not_make_a_short_wait_a_warning():
+@pytest.mark.parametrize(("overlap", "seconds"), [(0, [30]), (None, [2, 3, 6, 12, 25])])
+def test_a_short_wait_is_a_warning_only_if_it_costs_steps(overlap, seconds):
     async def main():
-        world = World(DiLoCo(5, 1, quorum_size=2))
+        world = World(DiLoCo(5, 1, quorum_size=2, overlap_steps=overlap))
         a, b = (world.node(name, step_seconds=0.1, poll=0.05) for name in "ab")
         await a.join()
         await b.join()
-        await a.train(400)
+        training = asyncio.create_task(a.train(500))
+        await asyncio.sleep(40)
+        training.cancel()
         await asyncio.gather(a.kill(), b.kill())
         return [round(one.seconds) for one in a.events if isinstance(one, RoundWaits)]
 
-    assert run_virtual(main, limit_seconds=5000) == [30]
+    assert run_virtual(main, limit_seconds=5000) == seconds

@@ -49,8 +49,8 @@ run has not been replaced. It waits this many seconds at most."""
 TRUSTED_SECONDS = 10.0
 """If a round takes longer than this from its quorum to its record, the check is repeated."""
 QUIET_SECONDS = 30.0
-"""A round with a usable snapshot waits at least this long without a warning, however quick the
-polls and rounds are. Another learner may be evaluating, or saving a checkpoint."""
+"""With ``overlap_steps``, a wait costs no steps. So a round with a usable snapshot waits at least
+this long without a warning: another learner may be evaluating, or saving a checkpoint."""
 
 
 def may_close(accepted: int, quorum_size: int, *, everyone: bool) -> bool:
@@ -192,7 +192,8 @@ class Syncer:
 
     def _tell_if_it_waits(self, collector: Collector, waiting: Waiting, now: float) -> None:
         """Report a round that has snapshots and has long been held up by other learners."""
-        patience = max(self._watch.overdue_seconds(), QUIET_SECONDS if collector.accepted else 0.0)
+        is_harmless = collector.accepted and self._node.run.algorithm.overlap_steps is not None
+        patience = max(self._watch.overdue_seconds(), QUIET_SECONDS if is_harmless else 0.0)
         waited = waiting.overdue(now, patience) if collector.reported else None
         if waited is not None:
             event = RoundWaits(
