@@ -1,5 +1,6 @@
 """Things that ordinary programs do around a session, and near misses in its arguments."""
 
+import functools
 import subprocess
 import sys
 
@@ -109,3 +110,51 @@ def test_constants_are_found_behind_a_decorator_without_wraps():
         gm.Session(model, box, callbacks=[heard.append], **QUICK).close()
     named = [e.parts for e in heard if isinstance(e, gm.events.UntrainedPartsDiffer)]
     assert named == [("bases[0]",)]
+
+
+class Decorator:
+    def __init__(self, function):
+        self.function, self.itself = function, self
+
+    def __get__(self, instance, owner):
+        return functools.partial(self.function, instance)
+
+
+@pytest.mark.parametrize(
+    "decorator",
+    [
+        functools.cache,
+        functools.cached_property,
+        functools.partialmethod,
+        functools.singledispatchmethod,
+        staticmethod,
+        Decorator,
+    ],
+)
+def test_constants_are_found_in_a_decorated_method(decorator):
+    class Model(torch.nn.Linear):
+        @decorator
+        def stacked(self):
+            return torch.stack(self.bases)
+
+        def forward(self):
+            return self.stacked
+
+    box, heard = gm.MemoryMailbox(), []
+    for _ in range(2):
+        model = Model(2, 2)
+        model.bases, model.predictions = [torch.randn(2, 2)], [torch.randn(2, 2)]
+        gm.Session(model, box, callbacks=[heard.append], **QUICK).close()
+    named = [e.parts for e in heard if isinstance(e, gm.events.UntrainedPartsDiffer)]
+    assert named == [("bases[0]",)]
+
+
+@pytest.mark.parametrize("now", [0, 0.0, 1000])
+def test_a_users_test_may_pin_the_time(monkeypatch, now):
+    monkeypatch.setattr("time.time", lambda: now)
+    model, algorithm = {"w": np.zeros(2, "f")}, gm.DiLoCo(2, 1, overlap_steps=0)
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=algorithm, **QUICK) as session:
+        for _ in range(10):
+            model["w"] += 1
+            session.step(samples=1)
+    assert session.rounds_seen == 4

@@ -9,6 +9,7 @@ import dis
 import inspect
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from functools import singledispatchmethod
 from types import CodeType
 from weakref import WeakKeyDictionary
 
@@ -59,21 +60,41 @@ def _reached(method: str, kinds: Collection[type]) -> Iterator[CodeType]:
     while pending:
         found |= pending
         members = (vars(kind).get(name) for kind in kinds for name in pending)
-        codes = [code for member in members for code in _codes(member)]
+        codes = [code for member in members if member is not None for code in _codes(member)]
         yield from codes
         pending = {name for code in codes for name in code.co_names} - found
 
 
-def _codes(member: object, depth: int = 4) -> Iterator[CodeType]:
+def _codes(member: object) -> Iterator[CodeType]:
+    """The code of a class's member, with nested code and the code behind decorators."""
+    seen, pending = dict[int, object](), [member]
+    while pending:
+        one = pending.pop()
+        if id(one) in seen:
+            continue
+        seen[id(one)] = one
+        if type(one) is CodeType:
+            yield one
+            pending += one.co_consts
+        elif hasattr(type(one), "__get__"):
+            pending += _inside(one)
+
+
+def _inside(member: object) -> list[object]:
+    """What a function or a descriptor may run: its own code, or the functions that it wraps."""
+    found: list[object] = []
     if isinstance(member, property):
-        yield from _codes(member.fget, depth)
+        found = [member.fget]
+    elif isinstance(member, (staticmethod, classmethod)):
+        found = [member.__func__]
+    elif isinstance(member, singledispatchmethod):
+        found = [*member.dispatcher.registry.values()]
     elif inspect.isfunction(member):
-        yield from _codes(getattr(member, "__wrapped__", member.__code__), depth)
-        if depth and not hasattr(member, "__wrapped__"):  # a decorator without ``functools.wraps``
-            for cell in member.__closure__ or ():
-                with suppress(ValueError):  # the cell is empty
-                    yield from _codes(cell.cell_contents, depth - 1)
-    elif isinstance(member, CodeType):
-        yield member
-        for constant in member.co_consts:
-            yield from _codes(constant)
+        found = [getattr(member, "__wrapped__", member.__code__)]
+        for cell in () if hasattr(member, "__wrapped__") else member.__closure__ or ():
+            with suppress(ValueError):  # the cell is empty
+                found.append(cell.cell_contents)
+    else:  # such as ``lru_cache`` and ``cached_property``
+        with suppress(AttributeError):
+            found = [*object.__getattribute__(member, "__dict__").values()]
+    return found

@@ -40,8 +40,8 @@ class MonotonicClock:
         return time.monotonic()
 
     def wall(self) -> float | None:
-        """Seconds of ``time.time``."""
-        return time.time()
+        """Seconds of ``time.time``, as a record keeps them: a float, and None for zero."""
+        return float(time.time()) or None
 
     async def sleep(self, seconds: float) -> None:
         """Sleep on the running event loop."""
