@@ -178,3 +178,19 @@ def test_a_short_wait_is_a_warning_only_if_it_costs_steps(overlap, seconds):
         return [round(one.seconds) for one in a.events if isinstance(one, RoundWaits)]
 
     assert run_virtual(main, limit_seconds=5000) == seconds
+
+
+@pytest.mark.parametrize(("steps", "poll"), [((3, 3.6), 0.1), ((4, 7), 0.1), ((40, 75), 1.0)])
+def test_waiting_for_a_slower_learners_step_is_no_warning(steps, poll):
+    async def main():
+        warnings = []
+        for gap in 2, 4, 5:
+            world = World(DiLoCo(gap, 1, quorum_size=2))
+            a, b = (world.node("ab"[i], step_seconds=steps[i], poll=poll) for i in range(2))
+            await asyncio.gather(a.join(), b.join())
+            await asyncio.gather(a.train(gap + 3), b.train(gap))
+            await asyncio.gather(a.kill(), b.kill())
+            warnings += [one.round for one in a.events + b.events if isinstance(one, RoundWaits)]
+        return warnings
+
+    assert run_virtual(main, limit_seconds=5000) == []

@@ -49,8 +49,10 @@ run has not been replaced. It waits this many seconds at most."""
 TRUSTED_SECONDS = 10.0
 """If a round takes longer than this from its quorum to its record, the check is repeated."""
 QUIET_SECONDS = 30.0
-"""With ``overlap_steps``, a wait costs no steps. So a round with a usable snapshot waits at least
-this long without a warning: another learner may be evaluating, or saving a checkpoint."""
+"""A round with a usable snapshot waits at least this long without a warning, if ``overlap_steps``
+limits the steps that a wait costs, or if no step has been timed yet."""
+QUIET_STEPS = 10
+"""No wait shorter than this many steps is a warning: the missing learners may be slower."""
 
 
 def may_close(accepted: int, quorum_size: int, *, everyone: bool) -> bool:
@@ -192,8 +194,10 @@ class Syncer:
 
     def _tell_if_it_waits(self, collector: Collector, waiting: Waiting, now: float) -> None:
         """Report a round that has snapshots and has long been held up by other learners."""
-        is_harmless = collector.accepted and self._node.run.algorithm.overlap_steps is not None
-        patience = max(self._watch.overdue_seconds(), QUIET_SECONDS if is_harmless else 0.0)
+        step = max([self._watch.own_step_seconds, *collector.step_times()])
+        patience = max(self._watch.overdue_seconds(), QUIET_STEPS * step)
+        if collector.accepted and (not step or self._node.run.algorithm.overlap_steps is not None):
+            patience = max(patience, QUIET_SECONDS)
         waited = waiting.overdue(now, patience) if collector.reported else None
         if waited is not None:
             event = RoundWaits(
