@@ -125,9 +125,12 @@ def _notice(run: Run, record: RoundRecord | None) -> int:
     seconds = 0.0
     if record is not None:
         known = record.estimates
+        gap_seconds = (known.step or 0) * run.schedule.gap(record.round)
         # While a learner is missing, a round is nearly all grace. Longer graces soon pass.
-        grace = min(record.grace_seconds, (known.step or 0) * run.schedule.gap(record.round))
-        seconds = max((known.quorum or 0) + (known.sync or 0), grace)
+        grace = min(record.grace_seconds, gap_seconds)
+        # The average includes the run's startup and past pauses.
+        quorum = min(known.quorum or 0, max(record.quorum_seconds, gap_seconds))
+        seconds = max(quorum + (known.sync or 0), grace)
     quick = math.ceil(NOTICE_SECONDS / max(seconds, 0.05)) if seconds else 0
     return run.algorithm.in_flight + max(NOTICE, quick)
 

@@ -28,7 +28,7 @@ from gradientmail.watching.participation import ALONE, Attendance
 from gradientmail.watching.progress import Progress
 from gradientmail.watching.roster import Roster
 from gradientmail.watching.stopping import StopRequests
-from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, Rhythm, first_grace_seconds
+from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, RECENT, Rhythm, first_grace_seconds
 
 UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 
@@ -158,7 +158,20 @@ class Watch:
 
     def _usual_seconds(self) -> float:
         known = self.estimates
-        return sum(value or 0.0 for value in (known.step, known.quorum, known.sync))
+        return (known.step or 0.0) + self._usual_quorum_seconds() + (known.sync or 0.0)
+
+    def _usual_quorum_seconds(self) -> float:
+        """The average time to a quorum, without the run's startup and without past pauses."""
+        average, longest = self.estimates.quorum or 0.0, 0.0
+        for number in range(max(self.next_round - RECENT, 0), self.next_round):
+            record = self.progress.history.get(number)
+            if record is None:
+                return average
+            seconds, step = record.quorum_seconds, self.estimates.step
+            if number == 0 and step:
+                seconds = min(seconds, self.gap * step + self.transfer_seconds)
+            longest = max(longest, seconds)
+        return min(average, longest)
 
     def others_in(self, number: int) -> int:
         """How many other learners' snapshots were found in the round."""
