@@ -282,6 +282,8 @@ def test_upload_is_complete_and_on_its_own_stream() -> None:
 class Torch:
     """What ``TorchParameters`` needs of torch, for the device above."""
 
+    Tensor = torch.Tensor
+
     def __init__(self, cuda: Cuda) -> None:
         self.cuda = cuda
 

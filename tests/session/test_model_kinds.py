@@ -806,3 +806,13 @@ def test_an_average_of_an_averaged_model_aligns():
     )
     gm.align(twice, box)
     assert torch.equal(twice.module.module.weight, model.weight)
+
+
+@pytest.mark.parametrize("flush", [False, True])
+def test_a_parameter_whose_storage_was_freed_is_an_error_and_no_crash(flush) -> None:
+    model = nn.Linear(64, 64)
+    joined = session(gm.MemoryMailbox(), model, algorithm=gm.DiLoCo(50, 1, flush_on_close=flush))
+    joined.step(samples=1)
+    model.weight.untyped_storage().resize_(0)
+    with pytest.raises(ValueError, match="the storage of 'weight' was freed"):
+        joined.close()

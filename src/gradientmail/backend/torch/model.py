@@ -291,8 +291,18 @@ class TorchParameters(Parameters):
                     f"{array.dtype} {tuple(array.shape)} when the session began; change dtypes "
                     f"and shapes before that{_GROWING_BUFFER if grows else ''}"
                 )
+            if self._is_freed(data):
+                raise ValueError(
+                    f"the storage of {name!r} was freed since the session began; free or offload "
+                    "weights only after the session"
+                )
             pairs[data.device].append((data, array))
         return pairs
+
+    def _is_freed(self, data: Array) -> bool:
+        """Whether the storage was resized to 0. Copying such a tensor would crash the process."""
+        has_memory = type(data) is self._torch.Tensor and (data.is_cpu or data.is_cuda)
+        return bool(has_memory and data.numel() and not data.untyped_storage().nbytes())
 
     def _tensor(self, name: str) -> Any:
         return local(self._whole(name))
