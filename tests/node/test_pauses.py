@@ -1,4 +1,4 @@
-"""A wait at the start, a compilation or an evaluation does not stretch later waits."""
+"""A wait, a compilation or an evaluation at the start does not stretch later waits."""
 
 import asyncio
 
@@ -30,8 +30,8 @@ async def train(node, before, pause, after):
 
 
 @pytest.mark.parametrize("resumes", [False, True])
-@pytest.mark.parametrize("before", [0, 1, 2, 3, 20])
-def test_a_pause_is_not_in_the_step_time(before, resumes):
+@pytest.mark.parametrize("before", [0, 1])
+def test_a_pause_at_the_first_step_is_not_in_the_step_time(before, resumes):
     async def main():
         _, a, b = await pair(DiLoCo(48, 4))
         if resumes:
@@ -44,33 +44,32 @@ def test_a_pause_is_not_in_the_step_time(before, resumes):
     assert run_virtual(main, limit_seconds=5000) == pytest.approx(0.25)
 
 
-@pytest.mark.parametrize("period", [2, 4, 16, 64])
+@pytest.mark.parametrize("period", [2, 4, 16, 64, 128])
 def test_pauses_that_set_the_pace_are_in_the_step_time(period):
     async def main():
         _, a, b = await pair(DiLoCo(48, 4))
         times = []
-        for step in range(192):
-            await train(a, 0, 0 if step % period else 20, 1)
+        for step in range(384):
+            await train(a, 0, {0: 20, period // 2: 1.2}.get(step % period, 0), 1)
             times.append(a.learner.step_seconds)
         await asyncio.gather(a.kill(), b.kill())
         return sum(times[-period:]) / period
 
-    assert run_virtual(main, limit_seconds=5000) == pytest.approx(0.25 + 20 / period, rel=0.01)
+    assert run_virtual(main, limit_seconds=5000) == pytest.approx(0.25 + 21.2 / period, rel=0.01)
 
 
 @pytest.mark.parametrize("warmup", [0, 10])
-@pytest.mark.parametrize("before", [1, 2, 10])
-def test_a_pause_does_not_lengthen_the_wait_for_an_idle_learner(before, warmup):
+def test_a_pause_does_not_lengthen_the_wait_for_an_idle_learner(warmup):
     async def main():
         world, a, b = await pair(DiLoCo(48, 4, sync_warmup=warmup))
-        await train(a, before, 25, 1500)
+        await train(a, 1, 25, 1500)
         await asyncio.gather(a.kill(), b.kill())
         return max(one["grace_seconds"] for one in check_history(world.archive))
 
     assert run_virtual(main, limit_seconds=5000) == pytest.approx(12 * 0.25 + 3, abs=0.5)
 
 
-@pytest.mark.parametrize(("before", "after"), [(0, 20), (0, 50), (1, 50), (100, 80)])
+@pytest.mark.parametrize(("before", "after"), [(0, 20), (0, 50), (1, 50), (0, 200)])
 def test_a_pause_does_not_delay_a_takeover(before, after):
     async def main():
         _, a, b = await pair(DiLoCo(48, 4))

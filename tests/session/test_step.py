@@ -60,8 +60,8 @@ def just_counts(bench: Bench, steps: int) -> bool:
 def test_a_step_with_nothing_due_does_no_more_than_count() -> None:
     """Before a round is due, while commits are awaited, and after one has come."""
     bench = Bench(gm.DiLoCo(sync_every=200, fragments=2, in_flight=2))
-    bench.steps(2)  # when the time of a step is known, the loop is told what is next
-    assert just_counts(bench, 97)
+    bench.steps(3)  # when the time of a step is known, the loop is told what is next
+    assert just_counts(bench, 96)
     bench.steps(1)
     assert [row[:2] for row in bench.sent()] == [(0, 100)]
     assert just_counts(bench, 99)
@@ -96,7 +96,8 @@ def test_a_sessions_step_with_nothing_due_does_no_more_than_count() -> None:
             time.sleep(0.01)
         assert session._host.handoff.others == (0, 0)
         session._host.thread.call(_nothing())  # it has raised the flag by now
-        session.step(samples=1)
+        for _ in range(2):
+            session.step(samples=1)
         calls = calls_of(lambda: session.step(samples=1), 1000)
     assert calls == {"Session.step": 1000, "Learner.step": 1000, "perf_counter": 1000}
 

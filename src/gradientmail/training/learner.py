@@ -19,7 +19,7 @@ from gradientmail.events import Aligned, ClosingWaits, ParametersNotFinite
 from gradientmail.handoff import Arrival, Blank, Handoff, Outgoing, Version
 from gradientmail.training.due import NEVER, Standing, due_at, enough_others, next_round
 from gradientmail.training.metrics import add_metrics
-from gradientmail.training.step_time import StepTime
+from gradientmail.training.step_time import DECAY, EARLY_STEPS, early_average
 
 LATE_SHARE = 2
 """The warmup never shortens the interval between a fragment's snapshots below this multiple of the
@@ -111,8 +111,7 @@ class Learner:
         """At the last repair: the newest round seen, and the tensors that were not finite."""
         self._sending: Outgoing | None = None
         """Holds a snapshot between copying and posting, so that Ctrl-C cannot lose it."""
-        self._step_time = StepTime()
-        self._entered = self._waited = self._busy = 0.0
+        self._step_seconds = self._entered = self._waited = self._busy = 0.0
         self._began = self._now()
         self._metrics: dict[str, tuple[object, int]] = {}
         self._late = 0.0
@@ -127,8 +126,13 @@ class Learner:
         A node of several ranks passes ``acts=False``, and calls ``act`` when the ranks meet.
         """
         entered = self._now()
-        if self.local_step > self.resumed_at:  # the time before the first step is startup
-            self._step_time.add(entered - self._entered)
+        since, steps = entered - self._entered, self.local_step - self.resumed_at
+        if steps >= EARLY_STEPS:
+            self._step_seconds += DECAY * (since - self._step_seconds)
+        else:
+            self._step_seconds = early_average(
+                self._step_seconds, since, steps=steps, resumed_at=self.resumed_at
+            )
         self._entered = entered
         self._tokens += samples
         self.local_step += 1
@@ -185,7 +189,7 @@ class Learner:
     @property
     def step_seconds(self) -> float:
         """The moving average of the time between steps; 0 before the second step."""
-        return self._step_time.seconds
+        return self._step_seconds
 
     @property
     def was_repaired(self) -> bool:
@@ -220,7 +224,7 @@ class Learner:
         overlap_steps = self._algorithm.overlap_steps
         due = self._due_at()
         self._post_pace(due)
-        if not self._step_time.is_confirmed:  # the next step may change the pace
+        if self.local_step < EARLY_STEPS:  # the next step may change the pace
             due = min(due, self.local_step + 1)
         self._act_at = due if overlap_steps is None else min(due, self._waits_at(overlap_steps))
 
@@ -288,14 +292,14 @@ class Learner:
         With a shorter gap, too many steps would be lost, or rounds would come faster than polls.
         """
         late = LATE_SHARE * self._late / self._schedule.fragments
-        step_seconds = self.step_seconds if self._step_time.is_confirmed else None
+        step_seconds = self._step_seconds if self.local_step >= EARLY_STEPS else None
         return max(late, least_gap(self._poll_interval, step_seconds))
 
     def _publish(self, *, final: bool) -> None:
         number = next_round(self._standing())
         fragment = self._schedule.fragment(number)
         started = perf_counter()
-        self._handoff.step_seconds = self.step_seconds  # the round's grace is computed from it
+        self._handoff.step_seconds = self._step_seconds  # the round's grace is computed from it
         self._handoff.publishing = number  # set first, or the loop would replace the blank
         blank = self._handoff.blanks.pop(fragment, None) or self._make_blank(fragment)
         ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
@@ -306,7 +310,7 @@ class Learner:
             steps=self.local_step - self._base_steps[fragment],
             tokens=self._tokens - self._base_tokens[fragment],
             rounds_seen=self.rounds_seen,
-            step_seconds=self.step_seconds,
+            step_seconds=self._step_seconds,
             final=final,
             anchor=self.versions[fragment],
             blank=blank,
@@ -335,7 +339,7 @@ class Learner:
 
         Other learners' snapshots can make that round due sooner.
         """
-        self._handoff.step_seconds = self.step_seconds
+        self._handoff.step_seconds = self._step_seconds
         self._handoff.exchange_share = self._busy / max(self._entered - self._began, 1e-9)
         standing = self._standing()
         number = next_round(standing)
@@ -343,7 +347,7 @@ class Learner:
             self.local_step, standing.overwritten_at[self._schedule.fragment(number)] + 1
         )
         wanted = number if math.isfinite(steps) else None
-        self._handoff.due_seconds = steps * self.step_seconds if wanted is not None else 0.0
+        self._handoff.due_seconds = steps * self._step_seconds if wanted is not None else 0.0
         if self._handoff.waits_for != wanted:
             self._handoff.waits_for = wanted
             self._handoff.wake()
@@ -445,7 +449,7 @@ class Learner:
         return Counts(
             local_step=self.local_step,
             since_published=self.local_step - self._published_at,
-            step_seconds=self.step_seconds,
+            step_seconds=self._step_seconds,
             steps=tuple(self.local_step - base for base in self._base_steps),
             tokens=tuple(self._tokens - base for base in self._base_tokens),
             trained=tuple(self.local_step - at for at in self._overwritten_at),
@@ -490,7 +494,7 @@ class Learner:
         self._base_steps = [counts.local_step - steps for steps in counts.steps]
         self._base_tokens = [self._tokens - tokens for tokens in counts.tokens]
         self._overwritten_at = [counts.local_step - trained for trained in counts.trained]
-        self._step_time = StepTime(counts.step_seconds)
+        self._step_seconds = counts.step_seconds
         self._act_at = 0
         self.local_step = self.resumed_at = counts.local_step  # last: a handler may flush before
 

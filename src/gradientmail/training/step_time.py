@@ -1,49 +1,29 @@
-"""Measures the time between steps, without isolated pauses such as an evaluation or a compilation.
+"""Starts the moving average of the time between steps.
 
-Graces and timeouts are multiples of this time, so a pause in it would hold up rounds for far longer
-than the pause itself. Pauses that recur often do count: in a loop that alternates between rollouts
-and updates, they set the pace.
+Graces and timeouts are multiples of that average, and its first value has all the weight. But many
+loops evaluate or compile right after their first step, so such a pause is left out. Later pauses
+count: in a loop that alternates between rollouts and updates, they set the pace.
 """
-
-import math
 
 DECAY = 0.1
 """Weight of the newest step in the moving average."""
+EARLY_STEPS = 3
+"""After this many steps of a session, a pause after the first one has been recognized."""
 PAUSE_STEPS, PAUSE_SECONDS = 10, 1.0
-"""An interval is a pause if it is longer than this many average steps, and this many seconds."""
-RECURS_WITHIN = 100
-"""A pause counts if the previous one was fewer than this many steps ago."""
+"""An interval is a pause if it is longer than this many steps, and than this many seconds."""
 
 
-class StepTime:
-    """A moving average of the intervals between steps."""
-
-    def __init__(self, seconds: float = 0.0) -> None:
-        """``seconds`` is the average in a checkpoint, or 0 if there is none."""
-        self.seconds = seconds
-        self._intervals = 2 if seconds else 0
-        self._paused_at, self._pause = -math.inf, 0.0
-
-    @property
-    def is_confirmed(self) -> bool:
-        """Whether the average rests on more than one interval. A single one may be a pause."""
-        return self._intervals > 1
-
-    def add(self, interval: float) -> None:
-        """Count the seconds from one step to the next."""
-        self._intervals += 1
-        if not self.seconds:
-            self.seconds = interval
-        elif self._intervals == 2 and _is_pause(self.seconds, interval):
-            self._paused_at, self._pause, self.seconds = 1, self.seconds, interval
-        elif _is_pause(interval, self.seconds):
-            if self._intervals - self._paused_at < RECURS_WITHIN:
-                # Only the shorter of the two lengths has recurred.
-                self.seconds += DECAY * (min(interval, self._pause) - self.seconds)
-            self._paused_at, self._pause = self._intervals, interval
-        else:
-            self.seconds += DECAY * (interval - self.seconds)
+def early_average(average: float, interval: float, *, steps: int, resumed_at: int) -> float:
+    """Update ``average`` with the ``interval`` after the first ``steps`` steps of a session."""
+    if steps == 0:  # the interval is the startup
+        return average
+    is_single = steps == 2 and resumed_at < EARLY_STEPS
+    if not average or (is_single and _is_pause(average, interval)):
+        return interval
+    if steps == 1 and _is_pause(interval, average):  # the average is from a checkpoint
+        return average
+    return average + DECAY * (interval - average)
 
 
 def _is_pause(interval: float, step_seconds: float) -> bool:
-    return interval > PAUSE_SECONDS and interval > PAUSE_STEPS * step_seconds
+    return interval > max(PAUSE_SECONDS, PAUSE_STEPS * step_seconds)

@@ -161,17 +161,14 @@ class Watch:
         return (known.step or 0.0) + self._usual_quorum_seconds() + (known.sync or 0.0)
 
     def _usual_quorum_seconds(self) -> float:
-        """The average time to a quorum, without the run's startup and without past pauses."""
-        average, longest = self.estimates.quorum or 0.0, 0.0
-        for number in range(max(self.next_round - RECENT, 0), self.next_round):
-            record = self.progress.history.get(number)
-            if record is None:
-                return average
-            seconds, step = record.quorum_seconds, self.estimates.step
-            if number == 0 and step:
-                seconds = min(seconds, self.gap * step + self.transfer_seconds)
-            longest = max(longest, seconds)
-        return min(average, longest)
+        """The average time to a quorum, without the run's startup and without pauses long past."""
+        average, step = self.estimates.quorum or 0.0, self.estimates.step
+        recent = {number: one.quorum_seconds for number, one in self.progress.history.items()}
+        if 0 in recent and step:
+            recent[0] = min(recent[0], self.gap * step + self.transfer_seconds)
+        elif len(recent) < RECENT:
+            return average
+        return min(average, max(recent.values()))
 
     def others_in(self, number: int) -> int:
         """How many other learners' snapshots were found in the round."""
