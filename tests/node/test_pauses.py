@@ -1,6 +1,7 @@
 """A wait, a compilation or an evaluation at the start does not stretch later waits."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 from tests.node.history import check_history
@@ -110,3 +111,16 @@ def test_a_wait_at_the_start_does_not_shorten_the_notice_of_a_stop(pause):
         return int(said.split()[-1]) - node.learner.rounds_seen
 
     assert 15 <= run_virtual(main, limit_seconds=5000) <= 18  # three seconds are 15 rounds
+
+
+@pytest.mark.parametrize(("saved_at", "seconds"), [(2, 0.25), (10, 0.25), (60, 21.1075)])
+def test_only_an_early_checkpoints_step_time_is_taken_for_a_pause(saved_at, seconds):
+    async def main():
+        _, a, b = await pair(DiLoCo(48, 4))
+        await b.train(saved_at)
+        a.learner.resume(replace(b.learner.counts(), step_seconds=26.0))
+        await a.train(3)
+        await asyncio.gather(a.kill(), b.kill())
+        return a.learner.step_seconds
+
+    assert run_virtual(main, limit_seconds=5000) == pytest.approx(seconds)

@@ -9,6 +9,8 @@ DECAY = 0.1
 """Weight of the newest step in the moving average."""
 EARLY_STEPS = 3
 """After this many steps of a session, a pause after the first one has been recognized."""
+SETTLED_STEPS = 50
+"""Before this step, the average in a checkpoint of 0.1.0 may consist mostly of that pause."""
 PAUSE_STEPS, PAUSE_SECONDS = 10, 1.0
 """An interval is a pause if it is longer than this many steps, and than this many seconds."""
 
@@ -17,8 +19,7 @@ def early_average(average: float, interval: float, *, steps: int, resumed_at: in
     """Update ``average`` with the ``interval`` after the first ``steps`` steps of a session."""
     if steps == 0:  # the interval is the startup
         return average
-    is_single = steps == 2 and resumed_at < EARLY_STEPS
-    if not average or (is_single and _is_pause(average, interval)):
+    if not average or (resumed_at < SETTLED_STEPS and _is_pause(average, interval)):
         return interval
     if steps == 1 and _is_pause(interval, average):  # the average is from a checkpoint
         return average
