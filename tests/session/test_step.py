@@ -60,7 +60,7 @@ def just_counts(bench: Bench, steps: int) -> bool:
 def test_a_step_with_nothing_due_does_no_more_than_count() -> None:
     """Before a round is due, while commits are awaited, and after one has come."""
     bench = Bench(gm.DiLoCo(sync_every=200, fragments=2, in_flight=2))
-    bench.steps(3)  # when the time of a step is known, the loop is told what is next
+    bench.steps(3)  # the learner needs three steps to measure its step time
     assert just_counts(bench, 96)
     bench.steps(1)
     assert [row[:2] for row in bench.sent()] == [(0, 100)]
