@@ -124,3 +124,28 @@ def test_only_an_early_checkpoints_step_time_is_taken_for_a_pause(saved_at, seco
         return a.learner.step_seconds
 
     assert run_virtual(main, limit_seconds=5000) == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize("later", [3, 5, 10, 14, 17])
+def test_the_longer_of_two_first_pauses_is_not_in_the_runs_estimate(later):
+    async def main():
+        world, a, b = await pair(DiLoCo(48, 4))
+        await asyncio.gather(train(a, 1, 120, 150), train(b, 1, 120 + later, 80))
+        await asyncio.gather(a.kill(), b.kill())
+        return max(one["estimates"]["step"] for one in check_history(world.archive))
+
+    assert run_virtual(main, limit_seconds=5000) == pytest.approx(0.25)
+
+
+@pytest.mark.parametrize("startup", [0, 5])
+@pytest.mark.parametrize(("saved", "grace"), [(15.0, 3), (0.25, 12 * 0.25 + 3)])
+def test_a_snapshot_right_after_a_resume_reports_a_saved_step_but_no_pause(saved, grace, startup):
+    async def main():
+        world, a, b = await pair(DiLoCo(48, 4))
+        counts = replace(a.learner.counts(), local_step=11, since_published=11, step_seconds=saved)
+        a.learner.resume(counts)
+        await train(a, 0, startup, 800)
+        await asyncio.gather(a.kill(), b.kill())
+        return check_history(world.archive)[0]["grace_seconds"]
+
+    assert run_virtual(main, limit_seconds=5000) == pytest.approx(grace, abs=0.5)

@@ -111,8 +111,8 @@ class Learner:
         """At the last repair: the newest round seen, and the tensors that were not finite."""
         self._sending: Outgoing | None = None
         """Holds a snapshot between copying and posting, so that Ctrl-C cannot lose it."""
-        self._step_seconds = self._entered = self._waited = self._busy = 0.0
-        self._began = self._now()
+        self._step_seconds = self._waited = self._busy = 0.0
+        self._began = self._entered = self._now()
         self._metrics: dict[str, tuple[object, int]] = {}
         self._late = 0.0
         """The moving average of the steps from a snapshot to its commit."""
@@ -303,6 +303,7 @@ class Learner:
         self._handoff.publishing = number  # set first, or the loop would replace the blank
         blank = self._handoff.blanks.pop(fragment, None) or self._make_blank(fragment)
         ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
+        may_be_pause = not final and self.local_step < min(EARLY_STEPS, self.gap())
         self._sending = Outgoing(
             round=number,
             fragment=fragment,
@@ -310,7 +311,7 @@ class Learner:
             steps=self.local_step - self._base_steps[fragment],
             tokens=self._tokens - self._base_tokens[fragment],
             rounds_seen=self.rounds_seen,
-            step_seconds=self._step_seconds,
+            step_seconds=0.0 if may_be_pause else self._step_seconds,
             final=final,
             anchor=self.versions[fragment],
             blank=blank,

@@ -17,9 +17,10 @@ PAUSE_STEPS, PAUSE_SECONDS = 10, 1.0
 
 def early_average(average: float, interval: float, *, steps: int, resumed_at: int) -> float:
     """Update ``average`` with the ``interval`` after the first ``steps`` steps of a session."""
-    if steps == 0:  # the interval is the startup
-        return average
-    if not average or (resumed_at < SETTLED_STEPS and _is_pause(average, interval)):
+    is_unsettled = resumed_at < SETTLED_STEPS
+    if steps == 0:  # the interval is the startup plus a step: a far longer average is no step
+        return 0.0 if is_unsettled and average > max(PAUSE_SECONDS, 2 * interval) else average
+    if not average or (is_unsettled and _is_pause(average, interval)):
         return interval
     if steps == 1 and _is_pause(interval, average):  # the average is from a checkpoint
         return average
