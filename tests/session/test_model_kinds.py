@@ -816,3 +816,13 @@ def test_a_parameter_whose_storage_was_freed_is_an_error_and_no_crash(flush) -> 
     model.weight.untyped_storage().resize_(0)
     with pytest.raises(ValueError, match="the storage of 'weight' was freed"):
         joined.close()
+
+
+@pytest.mark.parametrize("flush", [False, True])
+def test_a_parameter_that_was_made_sparse_is_named(flush) -> None:
+    model = nn.Linear(4, 4)
+    joined = session(gm.MemoryMailbox(), model, algorithm=gm.DiLoCo(50, 1, flush_on_close=flush))
+    joined.step(samples=1)
+    torch.utils.swap_tensors(model.weight, nn.Parameter(model.weight.detach().to_sparse()))
+    with pytest.raises(ValueError, match=r"'weight' has the layout torch\.sparse_coo"):
+        joined.close()

@@ -291,6 +291,11 @@ class TorchParameters(Parameters):
                     f"{array.dtype} {tuple(array.shape)} when the session began; change dtypes "
                     f"and shapes before that{_GROWING_BUFFER if grows else ''}"
                 )
+            if data.layout != self._torch.strided:
+                raise ValueError(
+                    f"{name!r} has the layout {data.layout}, but the exchange needs dense tensors; "
+                    "convert weights only after the session"
+                )
             if self._is_freed(data):
                 raise ValueError(
                     f"the storage of {name!r} was freed since the session began; free or offload "
