@@ -442,7 +442,8 @@ SENTENCES: list[tuple[Event, str]] = [
         BuffersStayLocal(buffers=("mean", "var", "scale", "shift")),
         (
             "4 floating-point buffers are not exchanged (mean, var, scale, ...); if training "
-            'changes them, as with batch norm, give every node buffers="average" (PyTorch only)'
+            "changes them, as with batch norm, only a node's own checkpoint holds them. In a new "
+            'run, give every node buffers="average" (PyTorch only)'
         ),
     ),
     (

@@ -85,8 +85,8 @@ class BuffersStayLocal(Event):
             f"there. If training changes {them}, begin with finite values, and in every model give "
             "each layer its own buffer"
             if self.infinite
-            else f"if training changes {them}, as with batch norm, give every node "
-            'buffers="average" (PyTorch only)'
+            else f"if training changes {them}, as with batch norm, only a node's own checkpoint "
+            f'holds {them}. In a new run, give every node buffers="average" (PyTorch only)'
         )
         names = shown_names(self.buffers)
         return f"{len(self.buffers)} floating-point {are} not exchanged ({names}); {advice}"
