@@ -283,6 +283,7 @@ class Torch:
     """What ``TorchParameters`` needs of torch, for the device above."""
 
     Tensor = torch.Tensor
+    strided = torch.strided
 
     def __init__(self, cuda: Cuda) -> None:
         self.cuda = cuda
