@@ -281,3 +281,29 @@ def test_a_missing_dependency_of_transformers_is_not_named_as_a_package(tmp_path
         monkeypatch.delitem(sys.modules, name, raising=False)
     with pytest.raises(gm.MissingExtra, match=r"another_name.*pip install -U transformers$"):
         __import__("gradientmail.integrations.transformers")
+
+
+@pytest.mark.parametrize(
+    "arrange",
+    [
+        lambda p: p.repeat(2, 1, 1),
+        lambda p: p.expand(3, 2, 4),
+        lambda p: p.squeeze(0).T.reshape(-1),
+        lambda p: p[0].t(),
+        lambda p: p.transpose(1, 2)[:, :2],
+        lambda p: p[..., [0, 2]].flip(1).roll(1),
+        lambda p: p.chunk(2, 1)[0].unbind()[0][...],
+        lambda p: p.split([1, 3], 2)[1].repeat_interleave(2, 1),
+        lambda p: torch.cat([p, -p]),
+        lambda p: torch.stack([p, torch.nn.Parameter(torch.zeros_like(p))]),
+    ],
+)
+def test_a_rearranged_parameter_is_compared_unless_it_is_the_models(arrange):
+    def make(seed):
+        torch.manual_seed(seed)
+        model = torch.nn.Linear(4, 2)
+        model.lost = arrange(torch.nn.Parameter(torch.randn(1, 2, 4)))
+        model.derived = arrange(model.weight[None])
+        return model
+
+    assert differing(make(0), make(0), make(1)) == [("lost",)]

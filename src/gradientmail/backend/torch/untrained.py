@@ -44,8 +44,12 @@ _RANDOM_FACTOR = re.compile(r"(^|\.)(lora_embedding_B|hada_(?!w2_b)\w+|lokr_(w1_
 _SOURCE = re.compile(r"(\w+)_(orig|raw|bar|g|mu|loc)")
 """Matches the name of a parameter from which a module computes an attribute. Group 1 is that
 attribute's name. Pruning, weight and spectral norm, weight drop and Bayesian layers use them."""
-_COPYING = re.compile(r"(ToCopy|Clone|Mul|Div|Add|Sub|View|Unsqueeze)Backward")
-"""Matches the names of autograd's operations that move, scale or reshape a tensor."""
+_COPYING = re.compile(
+    r"(ToCopy|Clone|Mul|Div|Add|Sub|Neg|(Unsafe)?View|(Reshape)?Alias|Unsqueeze|Squeeze|Expand|"
+    r"Repeat|T|Transpose|Permute|Flip|Roll|Index|(Index)?Select|Slice|Split\w*|Unbind|Cat|Stack)"
+    r"Backward"
+)
+"""Matches the names of autograd's operations that move, scale or rearrange tensors."""
 
 
 def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
@@ -447,20 +451,25 @@ def _is_constant(module: Any, key: str, tensor: Tensor, registered: Container[in
 
 
 def _is_copy(tensor: Tensor, registered: Container[int]) -> bool:
-    """Whether the tensor is a moved, scaled or reshaped copy of a parameter that the model lacks.
+    """Whether the tensor is a moved, scaled or rearranged copy of parameters that the model lacks.
 
     For example, ``nn.Parameter(x).to("cuda")`` returns such a tensor, which is never registered.
     ``registered`` holds the ``id`` of each parameter of the model.
     """
     try:
-        operation = tensor.grad_fn
+        pending = [tensor.grad_fn]
     except RuntimeError:  # a view whose base has been written since
         return False
-    while operation is not None and _COPYING.match(operation.name()):
-        inputs = [one for one, _ in operation.next_functions if one is not None]
-        operation = inputs[0] if len(inputs) == 1 else None
-    leaf = getattr(operation, "variable", None)
-    return leaf is not None and id(leaf) not in registered
+    seen = set[object]()
+    while pending:
+        operation = pending.pop()
+        if operation is not None and _COPYING.match(operation.name()):
+            inputs = {one for one, _ in operation.next_functions if one is not None} - seen
+            seen |= inputs
+            pending += inputs
+        elif (leaf := getattr(operation, "variable", None)) is None or id(leaf) in registered:
+            return False
+    return True
 
 
 def _patterns(tensor: Tensor, indices: list[int]) -> list[int]:
