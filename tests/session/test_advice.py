@@ -295,6 +295,13 @@ def test_a_missing_dependency_of_transformers_is_not_named_as_a_package(tmp_path
         lambda p: p.chunk(2, 1)[0].unbind()[0][...],
         lambda p: p.split([1, 3], 2)[1].repeat_interleave(2, 1),
         lambda p: torch.cat([p, -p]),
+        lambda p: torch.nn.init.normal_(p.unsqueeze(0)),
+        lambda p: p.double().normal_(),
+        lambda p: p.double().uniform_(),
+        lambda p: p.double().zero_().fill_(1).copy_(torch.randn(4)),
+        lambda p: p.double()[0].mul_(2),
+        lambda p: p.gather(2, torch.tensor([[[0, 1]]])).unfold(2, 2, 1),
+        lambda p: torch.nn.functional.pad(p[0].tril().triu().diag().diag(), (1, 1)),
         lambda p: torch.stack([p, torch.nn.Parameter(torch.zeros_like(p))]),
     ],
 )

@@ -46,10 +46,11 @@ _SOURCE = re.compile(r"(\w+)_(orig|raw|bar|g|mu|loc)")
 attribute's name. Pruning, weight and spectral norm, weight drop and Bayesian layers use them."""
 _COPYING = re.compile(
     r"(ToCopy|Clone|Mul|Div|Add|Sub|Neg|(Unsafe)?View|(Reshape)?Alias|Unsqueeze|Squeeze|Expand|"
-    r"Repeat|T|Transpose|Permute|Flip|Roll|Index|(Index)?Select|Slice|Split\w*|Unbind|Cat|Stack)"
-    r"Backward"
+    r"Repeat|T|Transpose|Permute|Flip|Roll|Index|(Index)?Select|Slice|Split\w*|Unbind|Cat|Stack|"
+    r"AsStrided|Gather|Unfold|Diag\w*|Tri[lu]|ConstantPadNd|Normal|Uniform|Zero|Fill)Backward"
+    r"|torch::autograd::Copy"
 )
-"""Matches the names of autograd's operations that move, scale or rearrange tensors."""
+"""Matches the names of autograd's operations that move, scale, rearrange or fill tensors."""
 
 
 def fingerprints_of(model: object, known: Iterable[Tensor]) -> dict[str, str]:
