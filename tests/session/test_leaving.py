@@ -1146,7 +1146,7 @@ def test_a_fragment_whose_rounds_all_closed_without_the_node_is_reported() -> No
     with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
         for _ in range(10):
             session.step(samples=1)
-        session._host.learner.missed[1] = 8
+        session._host.learner.newly_missed[1] = 8
     assert [(one.steps, one.cause) for one in heard.of(events.StepsDropped)] == [(8, "missed")]
 
 
@@ -1240,3 +1240,30 @@ def test_a_restart_that_has_lost_nothing_is_not_blamed():
         session.step(samples=1)
         session._host.learner.missed[0] = 1  # as if a round had closed without it
     assert [x.cause for x in heard if isinstance(x, events.StepsDropped)] == ["late"]
+
+
+@pytest.mark.parametrize(("own", "dropped"), [(0, []), (20, [(21, 22)])])
+def test_restored_steps_of_a_missed_round_do_not_make_a_node_look_slow(own, dropped):
+    box, heard = gm.MemoryMailbox(), []
+
+    def join(name, *callbacks):
+        model, algorithm = {"w": np.zeros(2, np.float32)}, gm.DiLoCo(40, 1, overlap_steps=0)
+        options = {"learner_id": name, "poll_interval": 0.01, "callbacks": callbacks}
+        return gm.Session(model, box, algorithm=algorithm, **options)
+
+    def train(joined, steps):
+        for _ in range(steps):
+            joined.step(samples=1)
+
+    with join("b") as b:
+        train(b, 19 if own else 39)
+        state = b.state_dict()
+    with join("b", heard.append) as b:
+        b.load_state_dict(state)
+        train(b, own)
+        with join("a") as a:
+            train(a, 40)
+        until(lambda: b._host.handoff.arrivals and b._host.handoff.news)
+        while b.rounds_seen < 1:
+            train(b, 1)
+    assert [(e.steps, e.of) for e in heard if isinstance(e, events.StepsDropped)] == dropped

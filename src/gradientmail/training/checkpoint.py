@@ -15,7 +15,8 @@ from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.events import NothingShared, StateRestored, StepsDropped
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Fragment, Run, arrays_over
-from gradientmail.training.learner import Counts, Learner
+from gradientmail.training.counts import Counts
+from gradientmail.training.learner import Learner
 
 COUNTS_BELOW = 2**62
 
@@ -122,7 +123,7 @@ class Checkpoint:
         if not (steps and left) and not unseen:
             if self.run.algorithm.flush_on_close:
                 return self.unflushed()
-            if (missed := min(max(self.learner.missed), steps)) > steps / 2:
+            if (missed := min(max(self.learner.newly_missed), steps)) > steps / 2:
                 return StepsDropped(learner=self.name, steps=missed, of=steps, cause="missed")
             last = counts.since_published
             if steps / 2 < last <= steps:
@@ -167,7 +168,11 @@ class Checkpoint:
     def _outrun(self, of: int, *, saved: bool) -> StepsDropped | None:
         """Return a warning if a fragment has lost most of ``of`` steps, with the main cause."""
         learner = self.learner
-        kinds = {"missed": learner.missed, "quick": learner.overrun, "repair": learner.spoiled}
+        kinds = {
+            "missed": learner.newly_missed,
+            "quick": learner.overrun,
+            "repair": learner.spoiled,
+        }
         if not (saved or learner.resumed_at):
             kinds["unflushed"] = list(learner.counts().steps)
         totals = [sum(kind[p] for kind in kinds.values()) for p in range(len(learner.missed))]

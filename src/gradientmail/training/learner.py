@@ -7,7 +7,7 @@ decides when to publish. If nothing is due, ``step`` only reads a clock and upda
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from time import monotonic, perf_counter
 from typing import NamedTuple
 
@@ -17,6 +17,7 @@ from gradientmail.backend.base import Parameters
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Aligned, ClosingWaits, ParametersNotFinite
 from gradientmail.handoff import Arrival, Blank, Handoff, Outgoing, Version
+from gradientmail.training.counts import Counts
 from gradientmail.training.due import NEVER, Standing, due_at, enough_others, next_round
 from gradientmail.training.metrics import add_metrics
 from gradientmail.training.step_time import DECAY, EARLY_STEPS, early_average
@@ -33,21 +34,6 @@ was suspended, and has had no chance to see a commit."""
 WARN_SHARE = 0.2
 """``close`` warns once it has waited this share of its timeout for a commit. It does not warn
 sooner because healthy rounds may take many seconds."""
-
-
-@dataclass(frozen=True, slots=True)
-class Counts:
-    """A learner's counters, as a checkpoint keeps them. Tuples have a number for each fragment."""
-
-    local_step: int
-    since_published: int
-    """Local steps since the last publish."""
-    step_seconds: float
-    steps: tuple[int, ...]
-    tokens: tuple[int, ...]
-    trained: tuple[int, ...]
-    """Local steps since the fragment was last overwritten. ``steps`` can be higher, because it
-    includes earlier steps that ``mixing`` or ``carry`` kept."""
 
 
 class Outlook(NamedTuple):
@@ -90,8 +76,7 @@ class Learner:
         """The anchors: for each fragment, the commit last written into the model."""
         self._learner, self._algorithm, self._schedule = learner, algorithm, schedule
         self._make_blank, self._carry = make_blank, carry
-        self._poll_interval = poll_interval
-        self._now = now
+        self._poll_interval, self._now = poll_interval, now
         self.rounds_seen = rounds_seen
         self.local_step = self.resumed_at = 0
         """The total steps so far, and the step at which this session resumed."""
@@ -102,6 +87,8 @@ class Learner:
         self._overwritten_at = [0] * fragments
         self.missed, self.overrun, self.spoiled = ([0] * fragments for _ in range(3))
         """By fragment, steps dropped by commits without this learner, with it, and by repairs."""
+        self.newly_missed = [0] * fragments
+        """Like ``missed``, without the steps that a checkpoint restored."""
         self._last_published = self._furthest = -1
         """The last published round, and the highest one ever. A repair lowers only the former."""
         self._published_at = 0
@@ -384,7 +371,9 @@ class Learner:
         if kept and not mixing:  # round so that the tokens per step stay the same
             tokens = left_tokens * steps // max(left_steps, 1)
         if mine is None:
-            self.missed[fragment] += max(left_steps - steps - (arrival.merged - taken[0]), 0)
+            missed = max(left_steps - steps - (arrival.merged - taken[0]), 0)
+            self.missed[fragment] += missed
+            self.newly_missed[fragment] += min(missed, self.local_step - self.resumed_at)
         else:
             self.overrun[fragment] += left_steps - steps
         self._base_steps[fragment] = self.local_step - steps
