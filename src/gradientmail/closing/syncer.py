@@ -218,10 +218,12 @@ class Syncer:
 
     async def _look_around(self, collector: Collector) -> None:
         """Before closing, find other snapshots of the round, and learners that have just joined."""
-        await self._watch.list_snapshots(collector.number)
-        few = len(collector.accepted) < self._quorum_size
-        if few or self._is_beginning(collector.number):
-            await self._watch.refresh_leases()
+        watch, number = self._watch, collector.number
+        if len(collector.accepted) < self._quorum_size or self._is_beginning(number):
+            await watch.list_snapshots(number)
+            await watch.refresh_leases()
+        else:
+            await all_ended((watch.list_snapshots(number), watch.look_for_newcomers()))
 
     async def _confirm_run(self, number: int) -> bool:
         """Return False if the commit would go into a new run that has replaced this one."""

@@ -35,6 +35,10 @@ UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 ASKED_BY_KEY = 12
 """At most this many snapshots are requested by key at once. For more, a listing is cheaper."""
 
+LISTING_SHARE = 0.1
+"""The closer spends at most this share of its time on looking for new learners. Many stale leases
+make a listing slow."""
+
 STILL_SECONDS = 5.0
 """If a pause between polls ends this many seconds late, the process counts as suspended."""
 BRIEF_SECONDS = 1.0
@@ -102,6 +106,7 @@ class Watch:
         self._where = where
         self.roster = Roster(learner, lease_timeout, announce)
         self._leases_listed = self._snapshots_listed = self._record_asked = -float("inf")
+        self._listing_seconds = 0.0
         self._hurry_until = -float("inf")
         self._hurried = -1
         self._rhythm = Rhythm(poll_interval, clock.now())
@@ -225,7 +230,9 @@ class Watch:
 
     async def refresh_leases(self) -> None:
         """List the leases now and report the learners that came and went."""
+        began = self._clock.now()
         keys = await self._exchange.keys(layout.LEASES)
+        self._listing_seconds = self._clock.now() - began
         self.observe_leases(keys)
         self._listed(keys)
         while self._undecided is not None:
@@ -233,6 +240,13 @@ class Watch:
             await extend_leases(beats, self.roster, mailbox, self._clock, self._lease_timeout)
             if self._undecided is not None:
                 self._update_roster(*self._undecided)
+
+    async def look_for_newcomers(self) -> None:
+        """List the leases if their last listing was over a poll before the open round began."""
+        now = self._clock.now()
+        fresh = self._rhythm.waited(now) + self.poll_interval
+        if now - self._leases_listed > max(fresh, self._listing_seconds / LISTING_SHARE):
+            await self.refresh_leases()
 
     def observe_leases(self, keys: Iterable[str]) -> None:
         """Update the live learners from a fresh listing of all leases."""
