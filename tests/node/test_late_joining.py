@@ -1,12 +1,13 @@
-"""A round waits for every node that joined before it opened."""
+"""A late node is waited for in later rounds, and is not blamed for earlier ones."""
 
 import asyncio
 
 import pytest
 from tests.node.history import check_history
-from tests.node.worlds import World, train_until
+from tests.node.worlds import World, happened, train_until
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.events import LearnerMissing
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.testing.virtual_time import run_virtual
 
@@ -53,3 +54,35 @@ def test_a_slow_listing_of_leases_does_not_hold_up_rounds():
 
     run_virtual(main, limit_seconds=1000)
     assert [record["grace_seconds"] for record in check_history(world.archive)[6:14]] == [0] * 8
+
+
+@pytest.mark.parametrize("trains", [True, False])
+def test_rounds_during_the_first_download_are_neither_missed_nor_timed(trains):
+    delay = [20]
+
+    class SlowDownload(WrappedMailbox):
+        async def around(self, call, act):
+            result = await act()
+            await asyncio.sleep(delay[0] if call.key.startswith("blobs/") else 0.01)
+            return result
+
+    world = World(DiLoCo(48, 4))
+
+    async def main():
+        a = world.node("a", step_seconds=0.5, **USUAL)
+        await a.join()
+        training = asyncio.ensure_future(a.train(500))
+        await asyncio.sleep(60)
+        b = world.node("b", step_seconds=0.5, wrap=SlowDownload, **USUAL)
+        await b.join()
+        delay[0], opened = 0, world.archive.rounds()
+        await (b.train(50) if trains else asyncio.sleep(25))
+        warnings, seconds = happened(b, LearnerMissing), b.node.watch.round_seconds
+        await b.kill()
+        await training
+        await a.kill()
+        return opened, warnings, seconds
+
+    opened, warnings, seconds = run_virtual(main, limit_seconds=1000)
+    assert [w.rounds for w in warnings] == ([] if trains else [(opened, opened + 1, opened + 2)])
+    assert seconds == pytest.approx(6, rel=0.15)

@@ -64,6 +64,9 @@ class Watch:
     """Seconds that a round's transfers may take on this node's link; set by the courier."""
     identity: RunIdentity | None = None
     """Set by the node."""
+    _is_joining = True
+    """True until the first poll has read the records of the rounds before this node's start.
+    Those arrive together, and the node could not take part in them."""
     _was_away = False
     """Whether this process was suspended or cut off since it last confirmed its run."""
     _wakes_at = float("inf")
@@ -353,6 +356,8 @@ class Watch:
                     return
                 await self._poll_others()  # leases are read even if a record cannot be
                 raise
+            finally:
+                self._is_joining = False
         await self._poll_others()
 
     async def _poll_others(self) -> None:
@@ -486,7 +491,6 @@ class Watch:
 
     def _on_record(self, record: RoundRecord) -> None:
         self._was_away |= self._has_overslept()
-        self._rhythm.advance(self._clock.now())
         for number in [n for n in self.snapshots if n <= record.round]:
             del self.snapshots[number]
         self._closer_turns = {n: at for n, at in self._closer_turns.items() if n > record.round}
@@ -495,7 +499,9 @@ class Watch:
         fastest = max(steps, key=steps.__getitem__)
         self._faster = None if fastest == self._learner else fastest
         self.roster.observe_round(record)
-        self._attendance.observe(record, self.roster.present)
+        if not self._is_joining:
+            self._rhythm.advance(self._clock.now())
+            self._attendance.observe(record, self.roster.present)
         parallel = self._attendance.parallel(record)
         if parallel is not None:
             self._announce(parallel)
