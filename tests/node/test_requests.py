@@ -254,12 +254,13 @@ def test_rhythm() -> None:
     assert (rhythm.due_in(150.0), rhythm.pause(150.0), rhythm.waited(150.0)) == (0.0, 0.5, 50.0)
     rhythm.advance(160.0)
     assert (rhythm.due_in(161.0), rhythm.pause(161.0), rhythm.waited(161.0)) == (0.0, 0.5, 1.0)
-    rhythm.advance(220.0)  # one length is known: due after 60 s, give or take 4 × 7.5
-    assert (rhythm.round_seconds, rhythm.due_in(220.0), rhythm.pause(220.0)) == (60.0, 30.0, 7.5)
-    assert (rhythm.due_in(245.0), rhythm.pause(245.0)) == (5.0, 5.0)
-    assert (rhythm.due_in(249.9), rhythm.pause(249.9)) == (pytest.approx(0.1), 0.5)
-    assert (rhythm.due_in(251.0), rhythm.pause(251.0)) == (0.0, 0.5)
-    for number in range(1, 40):
+    rhythm.advance(220.0)
+    rhythm.advance(280.0)  # two lengths agree: due after 60 s, give or take 4 × 5.25
+    assert (rhythm.round_seconds, rhythm.due_in(280.0), rhythm.pause(280.0)) == (60.0, 39.0, 7.5)
+    assert (rhythm.due_in(314.0), rhythm.pause(314.0)) == (5.0, 5.0)
+    assert (rhythm.due_in(318.9), rhythm.pause(318.9)) == (pytest.approx(0.1), 0.5)
+    assert (rhythm.due_in(320.0), rhythm.pause(320.0)) == (0.0, 0.5)
+    for number in range(2, 40):
         rhythm.advance(220.0 + 60.0 * number)
     assert rhythm.due_in(2560.0) == pytest.approx(59.0, abs=0.01)  # two polls before the minute
     rhythm.advance(3000.0)  # one that took long is not forgotten at once
@@ -283,4 +284,14 @@ def test_long_rounds_are_looked_at_all_the_same() -> None:
     rhythm = Rhythm(1.0, now=0.0)
     rhythm.advance(0.0)
     rhythm.advance(36_000.0)
-    assert rhythm.pause(36_001.0) == LONGEST_PAUSE_SECONDS
+    rhythm.advance(72_000.0)
+    assert rhythm.pause(72_001.0) == LONGEST_PAUSE_SECONDS
+
+
+@pytest.mark.parametrize("paused", range(5))
+def test_one_evaluation_does_not_delay_the_polls_of_later_rounds(paused):
+    rhythm, now = Rhythm(1.0, now=0.0), 0.0
+    for number in range(30):
+        now += 306 if number == paused else 6
+        assert rhythm.pause(now) == 1.0
+        rhythm.advance(now)

@@ -43,11 +43,13 @@ class Rhythm:
             took = now - self._advanced_at
             if self.round_seconds is None:
                 self.round_seconds, self._deviation = took, took / 8
+                margin = took  # one round is no basis for polling less: it may include a pause
             else:
                 error = took - self.round_seconds
                 self.round_seconds += GAIN * error
                 self._deviation += GAIN * (abs(error) - self._deviation)
-            self._margin = max(SOONER_POLLS * self._poll_interval, 4 * self._deviation)
+                margin = 4 * self._deviation
+            self._margin = max(SOONER_POLLS * self._poll_interval, margin)
         self._advanced_at = now
 
     def waited(self, now: float) -> float:
