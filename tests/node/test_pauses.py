@@ -149,3 +149,24 @@ def test_a_snapshot_right_after_a_resume_reports_a_saved_step_but_no_pause(saved
         return check_history(world.archive)[0]["grace_seconds"]
 
     assert run_virtual(main, limit_seconds=5000) == pytest.approx(grace, abs=0.5)
+
+
+@pytest.mark.parametrize("options", [{}, {"overlap_steps": 0, "flush_on_close": True}])
+@pytest.mark.parametrize("leaver", [0, 1])
+@pytest.mark.parametrize("before", [3, 9, 15, 33])
+@pytest.mark.parametrize("pause", [117, 297])
+def test_an_evaluation_does_not_hide_that_a_node_has_left(pause, before, leaver, options):
+    async def main():
+        world, *nodes = await pair(DiLoCo(12, 2, quorum_size=2, **options))
+        leaves, stays = nodes[leaver], nodes[1 - leaver]
+        training = asyncio.ensure_future(train(stays, before, pause, 300))
+        await train(leaves, before, pause, 4)
+        await leaves.close()
+        rounds = world.archive.rounds()
+        await asyncio.sleep(10)
+        rounds = world.archive.rounds() - rounds
+        await training
+        await stays.kill()
+        return rounds
+
+    assert run_virtual(main, limit_seconds=5000) >= 2

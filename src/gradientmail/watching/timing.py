@@ -6,6 +6,7 @@ commits and the mean deviation from it, as TCP does for round trips (RFC 6298). 
 begins four deviations before the next commit is expected.
 """
 
+from collections import deque
 from collections.abc import Sequence
 
 from gradientmail.exchange.records import Estimates
@@ -83,6 +84,41 @@ class Rhythm:
             return self._poll_interval
         longest = min(self.round_seconds / 8, LONGEST_PAUSE_SECONDS)
         return max(min(due, longest), self._poll_interval)
+
+
+HELD_POLLS = 4
+"""A snapshot is held up if it waits twice as long as usual, plus this many poll intervals."""
+
+
+class CommitWait:
+    """Times how long this node's snapshots wait for their commits.
+
+    After a pause in training, ``Rhythm`` expects long rounds and is slow to call one late. A pause
+    before a snapshot is not part of this wait.
+    """
+
+    def __init__(self, poll_interval: float) -> None:
+        self._poll_interval = poll_interval
+        self._since: float | None = None
+        self._recent = deque([0.0], maxlen=RECENT)
+
+    def begin(self, now: float) -> None:
+        """Note that the open round has this node's snapshot. A repeated call changes nothing."""
+        if self._since is None:
+            self._since = now
+
+    def end(self, now: float) -> None:
+        """Note a commit."""
+        if self._since is not None:
+            self._recent.append(now - self._since)
+        self._since = None
+
+    def needs_check(self, now: float, checked_at: float) -> bool:
+        """Whether the snapshot is held up, and its wait has doubled since the last check."""
+        if self._since is None:
+            return False
+        patience = 2 * min(self._recent) + HELD_POLLS * self._poll_interval
+        return now - self._since >= max(patience, 2 * (checked_at - self._since))
 
 
 class Turn:

@@ -28,7 +28,13 @@ from gradientmail.watching.participation import ALONE, Attendance
 from gradientmail.watching.progress import Progress
 from gradientmail.watching.roster import Roster
 from gradientmail.watching.stopping import StopRequests
-from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, RECENT, Rhythm, first_grace_seconds
+from gradientmail.watching.timing import (
+    LONGEST_PAUSE_SECONDS,
+    RECENT,
+    CommitWait,
+    Rhythm,
+    first_grace_seconds,
+)
 
 UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 
@@ -112,7 +118,7 @@ class Watch:
         self._listing_seconds = 0.0
         self._hurry_until = -float("inf")
         self._hurried = -1
-        self._rhythm = Rhythm(poll_interval, clock.now())
+        self._rhythm, self._wait = Rhythm(poll_interval, clock.now()), CommitWait(poll_interval)
         self._turn = 0
         """The learner polls for one snapshot at a time. This is its place in that rotation."""
         self._closer_turns: dict[int, int] = {}
@@ -362,7 +368,9 @@ class Watch:
 
     async def _poll_others(self) -> None:
         now = self._clock.now()
-        if self._leases_due(now):
+        if self._learner in self.snapshots.get(self.next_round, {}):
+            self._wait.begin(now)
+        if self._leases_due(now) or self._wait.needs_check(now, self._leases_listed):
             await self.refresh_leases()
         await self._tell_who_is_missing()
         sought = {number for number in self._sought.values() if number is not None}
@@ -499,6 +507,7 @@ class Watch:
         fastest = max(steps, key=steps.__getitem__)
         self._faster = None if fastest == self._learner else fastest
         self.roster.observe_round(record)
+        self._wait.end(self._clock.now())
         if not self._is_joining:
             self._rhythm.advance(self._clock.now())
             self._attendance.observe(record, self.roster.present)
