@@ -455,3 +455,18 @@ def test_snapshots_that_the_dead_have_left_behind_are_no_sign_of_life():
     status, now = run_virtual(main, limit_seconds=20_000)
     assert status.committed_at > now - 5
     assert (status.learners[0].state, status.learners[0].seen_seconds > 1000) == ("silent", True)
+
+
+@pytest.mark.parametrize("steps", [6, 10, 14, 30])
+def test_a_learner_that_left_did_not_miss_the_rounds_before_it_came(steps):
+    async def main():
+        world = World(DiLoCo(sync_every=8, fragments=2))
+        for name, count in (("a", 60), ("b", steps)):
+            node = world.node(name)
+            await node.join()
+            await node.train(count)
+            await node.close()
+        return await read_status(reading_exchange(world.archive), node.clock.wall())
+
+    last = run_virtual(main, limit_seconds=2000).learners[-1]
+    assert (last.learner, last.state, last.share) == ("b", "left", 1.0)

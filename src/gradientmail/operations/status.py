@@ -297,7 +297,7 @@ def _learner(
     # Rounds from before a learner joined do not count as missed.
     came = found[0][0].round if found else float("inf")
     joined = lease.at - (lease.beats - 1) * lease.every if lease and lease.at else 0.0
-    if len(found) >= FEW_ROUNDS:
+    if lease is None or len(found) >= FEW_ROUNDS:
         joined = now
     possible = [one for one in records if one.round >= came or (one.closed_at or now) > joined]
     since, rounds = lease.since if lease else 0.0, [record.round for record, _ in found]
