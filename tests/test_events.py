@@ -305,6 +305,16 @@ SENTENCES: list[tuple[Event, str]] = [
         ),
     ),
     (
+        events.DeltasUnequal(round=5, tensors=("head",), learners=("b", "c")),
+        (
+            "round 5: some learners (b, c) hardly move 1 tensor (head) that others train, and "
+            "other fragments may have more. The merge, Rda, gives such tiny deltas a full vote on "
+            "the direction. If they are only weight decay, they can shrink a tensor to zero: turn "
+            "off weight decay for all tensors that only some nodes train, or create a new run with "
+            "DiLoCo(merge=WeightedMean())"
+        ),
+    ),
+    (
         events.ParametersStandStill(learner="b", rounds=4),
         (
             "the last 4 deltas of b were the same as those before them: its parameters do not "

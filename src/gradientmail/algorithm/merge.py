@@ -178,6 +178,11 @@ class Fold:
             dots = {name: backend.dot(first[name], arrays[name]) for name in names}
         return Measured(squares, dots)
 
+    def directed_norms(self, measured: Measured) -> dict[str, float]:
+        """A contribution's norms, for those tensors that are merged by RDA."""
+        squares = measured.squares
+        return {name: math.sqrt(squares[name]) for name, mean in self._direct.items() if not mean}
+
     @property
     def keeps_next(self) -> bool:
         """Whether the next ``add`` will keep its contribution instead of summing it.

@@ -66,6 +66,8 @@ class Collector:
     def _begin_merge(self) -> None:
         run, node = self._node.run, self._node
         self.buffers = RoundBuffers(node, self.fragment, self.number)
+        self.norms: dict[str, dict[str, float]] = {}
+        """By learner, the norms of its deltas for the tensors that are merged by RDA."""
         self.fold = Fold(
             run.algorithm.merge,
             self.fragment.specs,
@@ -197,6 +199,7 @@ class Collector:
         )
         if not (add() if self.fold.keeps_next else await self._node.offload(add)):
             return "corrupt", f"{record.payload.key} holds values that are not finite"
+        self.norms[record.learner] = self.fold.directed_norms(measured)
         self.buffers.hold(payload, is_first=self.fold.count == 1)
         if not self.fold.holds_contributions:
             self.buffers.release_own()

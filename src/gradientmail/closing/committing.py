@@ -9,6 +9,7 @@ from functools import partial
 from gradientmail.algorithm.outer import FragmentState, Transition
 from gradientmail.algorithm.outer_parts import OuterParts, Part
 from gradientmail.closing.collecting import Collector
+from gradientmail.closing.imbalance import Imbalance
 from gradientmail.closing.outer_state import Held
 from gradientmail.context import Context
 from gradientmail.events import ParametersOutOfRange
@@ -50,6 +51,7 @@ class Committer:
     def __init__(self, node: Context) -> None:
         """The backend of ``node`` does the merging."""
         self._node = node
+        self._imbalance = Imbalance(len(node.run.fragments))
 
     async def make(
         self, closing: Closing, state: Held, estimates: Estimates, *, merged: Flag
@@ -90,6 +92,8 @@ class Committer:
         )
         if clamped := tuple(sorted(step.parts.beyond)):
             self._node.announce(ParametersOutOfRange(round=number, tensors=clamped))
+        if (unequal := self._imbalance.observe(number, collector.norms)) is not None:
+            self._node.announce(unequal)
         return record, Held(record.version, payloads["theta"], payloads["outer"])
 
     async def _finish(self, number: int, step: _Step, merged: Flag) -> dict[str, Payload]:

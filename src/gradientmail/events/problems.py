@@ -204,6 +204,26 @@ class DeltasParallel(Event):
 
 
 @event_class(WARNING)
+class DeltasUnequal(Event):
+    """Some learners hardly move a tensor that others train, but RDA gives them a full vote."""
+
+    round: int
+    tensors: tuple[str, ...]
+    """Those of this round's fragment. Other fragments may have more."""
+    learners: tuple[str, ...]
+    """The learners that hardly move one of them."""
+
+    def __str__(self) -> str:
+        return (
+            f"round {self.round}: some learners ({shown_learners(self.learners)}) hardly move "
+            f"{_shown(self.tensors)} that others train, and other fragments may have more. The "
+            "merge, Rda, gives such tiny deltas a full vote on the direction. If they are only "
+            "weight decay, they can shrink a tensor to zero: turn off weight decay for all tensors "
+            "that only some nodes train, or create a new run with DiLoCo(merge=WeightedMean())"
+        )
+
+
+@event_class(WARNING)
 class ParametersStandStill(Event):
     """This learner counts steps, but its deltas repeat those of earlier rounds byte for byte."""
 

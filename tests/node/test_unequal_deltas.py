@@ -1,0 +1,80 @@
+"""The warning that RDA lets learners steer a tensor that they do not train."""
+
+import asyncio
+
+import numpy as np
+import pytest
+from tests.node.history import records
+from tests.node.worlds import World
+
+import gradientmail as gm
+from gradientmail.events import DeltasUnequal
+from gradientmail.testing.virtual_time import run_virtual
+
+
+def warned(rates, *, head="head", decay=1e-4, **options):
+    """Run a node for each function in ``rates``, which maps a step to the rates of body and head.
+
+    Returns the tensors and learners of each ``DeltasUnequal``.
+    """
+
+    def changing(seed, rate):
+        draw = np.random.default_rng(seed)
+
+        def change(model, step):
+            for array, size in zip(model.values(), rate(step), strict=True):
+                array[:] += 0.05 * size * draw.standard_normal(array.shape) - decay * array
+
+        return change
+
+    async def main():
+        world = World(gm.DiLoCo(4, quorum_size=len(rates), **{"fragments": 2, **options}))
+        for index, rate in enumerate(rates):
+            model = {name: np.ones(50, np.float32) for name in ("body", head)}
+            world.node("abc"[index], model=model, change=changing(index, rate))
+        await asyncio.gather(*(node.join() for node in world.nodes))
+        await asyncio.gather(*(node.train(60) for node in world.nodes))
+        for node in world.nodes:
+            await node.kill()
+        assert len(records(world.archive)) > 10
+        return [event for node in world.nodes for event in node.events]
+
+    heard = run_virtual(main, limit_seconds=500)
+    return [(one.tensors, one.learners) for one in heard if isinstance(one, DeltasUnequal)]
+
+
+def both(step):
+    return 1, 1
+
+
+def body_only(step):
+    return 1, 0
+
+
+@pytest.mark.parametrize("idle", ["b", "bc"])
+@pytest.mark.parametrize("options", [{}, {"fragments": 1}, {"delta_dtype": "F4"}])
+def test_a_head_that_some_learners_only_decay_is_named_once(idle, options):
+    assert warned([both, *[body_only] * len(idle)], **options) == [(("head",), tuple(idle))]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"merge": gm.WeightedMean()}, {"merge": gm.Rda("head")}, {"decay": 0}, {"head": "key.bias"}],
+)
+def test_the_ways_out_and_biases_get_no_warning(options):
+    assert warned([both, body_only, body_only], **options) == []
+
+
+@pytest.mark.parametrize(
+    "rates",
+    [
+        pytest.param([both, both], id="alike"),
+        pytest.param([body_only, body_only], id="nobody trains the head"),
+        pytest.param([both, lambda step: (0.01, 0.01)], id="a low learning rate"),
+        pytest.param([both, lambda step: (1 if step < 20 else 0.01,) * 2], id="a rate that drops"),
+        pytest.param([both, lambda step: (1 if step > 20 else 0.01,) * 2], id="a rate that jumps"),
+        pytest.param([both, lambda step: (1, step % 16 < 8)], id="now and then"),
+    ],
+)
+def test_ordinary_training_gets_no_warning(rates):
+    assert warned(rates) == []
