@@ -310,8 +310,8 @@ SENTENCES: list[tuple[Event, str]] = [
             "round 5: some learners (b, c) hardly move 1 tensor (head) that others train, and "
             "other fragments may have more. The merge, Rda, gives such tiny deltas a full vote on "
             "the direction. If they are only weight decay, they can shrink a tensor to zero: turn "
-            "off weight decay for all tensors that only some nodes train, or create a new run with "
-            "DiLoCo(merge=WeightedMean())"
+            "off weight decay for all tensors that only some nodes train. In a new run, "
+            "DiLoCo(merge=WeightedMean()) helps whatever their cause"
         ),
     ),
     (

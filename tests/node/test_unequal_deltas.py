@@ -8,6 +8,7 @@ from tests.node.history import records
 from tests.node.worlds import World
 
 import gradientmail as gm
+from gradientmail.closing.imbalance import Imbalance
 from gradientmail.events import DeltasUnequal
 from gradientmail.testing.virtual_time import run_virtual
 
@@ -78,3 +79,25 @@ def test_the_ways_out_and_biases_get_no_warning(options):
 )
 def test_ordinary_training_gets_no_warning(rates):
     assert warned(rates) == []
+
+
+@pytest.mark.parametrize("rates", [[1] * 2, [1] * 8, [1] * 32, [1, 0.03]])
+def test_a_tensor_with_one_degree_of_freedom_is_not_named_by_chance(rates):
+    draw, imbalance = np.random.default_rng(0), Imbalance(1)
+    for number in range(5000):
+        norms = {
+            str(who): {"body": rate, "blend": rate * abs(draw.normal())}
+            for who, rate in enumerate(rates)
+        }
+        assert imbalance.observe(number, norms) is None
+
+
+@pytest.mark.parametrize(("stops", "named"), [(0, 4), (100, 114)])
+def test_a_learner_that_once_trained_the_tensor_is_named_later(stops, named):
+    imbalance = Imbalance(1)
+
+    def observe(number):
+        own = {"body": 1, "head": 1 if number < stops else 0.001}
+        return imbalance.observe(number, {"a": {"body": 1, "head": 1}, "b": own})
+
+    assert list(filter(observe, range(200))) == [named]

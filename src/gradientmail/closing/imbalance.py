@@ -5,13 +5,31 @@ can outvote the learners that train the tensor, and shrink it to zero.
 """
 
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from gradientmail.events import DeltasUnequal
 
 SHORT, USUAL = 1 / 20, 1 / 3
 """As a share of a tensor's longest delta, a delta is short below one and usual above the other."""
-IN_A_ROW = 3
-"""A tensor is reported when it has had a short delta in this many of its rounds in a row."""
+IN_A_ROW, ONCE_TRAINED = 5, 15
+"""A learner is reported after so many short deltas of a tensor in a row. The larger number applies
+once it has trained the tensor: with one degree of freedom, about one delta in ten is short by
+chance, so a long run has short streaks."""
+FORGOTTEN = 20
+"""A learner is forgotten after this many periods without a contribution."""
+
+
+@dataclass(slots=True)
+class _History:
+    """What one learner's deltas have been like."""
+
+    last_round: int = 0
+    usual_until: int = 0
+    """The round one period after its last usual delta of any tensor. Without such a delta, it is
+    just slow, or has a low learning rate."""
+    streaks: dict[str, int] = field(default_factory=dict)
+    """By tensor, the number of short deltas in a row."""
+    trained: set[str] = field(default_factory=set)
 
 
 class Imbalance:
@@ -20,10 +38,7 @@ class Imbalance:
     def __init__(self, fragments: int) -> None:
         """``fragments`` is the run's number of fragments."""
         self._fragments = fragments
-        self._usual: dict[str, int] = {}
-        """By learner, the last round with a usual delta, if that is at most a period ago. A learner
-        whose deltas are all short is just slow, or has a low learning rate."""
-        self._in_a_row: dict[str, int] = {}
+        self._learners: dict[str, _History] = {}
         self._is_reported = False
 
     def observe(
@@ -32,23 +47,37 @@ class Imbalance:
         """Take a round's norms, by learner and tensor. Returns at most one event in its life."""
         if self._is_reported or len(norms) < 2:
             return None
+        since = number - FORGOTTEN * self._fragments
+        self._learners = {who: one for who, one in self._learners.items() if one.last_round > since}
         names = next(iter(norms.values()))
         longest = {name: max(own[name] for own in norms.values()) for name in names}
-        self._usual = {who: at for who, at in self._usual.items() if at > number - self._fragments}
-        for who, own in norms.items():
-            if any(own[name] > USUAL * most for name, most in longest.items()):
-                self._usual[who] = number
-        training = norms.keys() & self._usual
-        found: dict[str, set[str]] = {}
-        for name, most in longest.items():
-            short = {who for who in training if 0 < norms[who][name] < SHORT * most}
-            self._in_a_row[name] = self._in_a_row.get(name, 0) + 1 if short else 0
-            # The gradient of a bias before a softmax or a normalization is rounding noise, whose
-            # size depends on the machine.
-            if self._in_a_row[name] >= IN_A_ROW and not name.endswith("bias"):
-                found[name] = short
-        if not found:
+        found = {who: self._neglected(number, who, own, longest) for who, own in norms.items()}
+        if not any(found.values()):
             return None
         self._is_reported = True
-        learners = tuple(sorted({who for short in found.values() for who in short}))
-        return DeltasUnequal(round=number, tensors=tuple(found), learners=learners)
+        return DeltasUnequal(
+            round=number,
+            tensors=tuple(sorted({name for own in found.values() for name in own})),
+            learners=tuple(sorted(who for who, own in found.items() if own)),
+        )
+
+    def _neglected(
+        self, number: int, who: str, own: Mapping[str, float], longest: Mapping[str, float]
+    ) -> list[str]:
+        """Update a learner's history; return the tensors whose streak is long enough to report."""
+        history = self._learners.setdefault(who, _History())
+        history.last_round = number
+        if any(own[name] > USUAL * most for name, most in longest.items()):
+            history.usual_until = number + self._fragments
+        found: list[str] = []
+        for name, most in longest.items():
+            streak = history.streaks.pop(name, 0) + 1
+            if own[name] > SHORT * most:
+                history.trained.add(name)
+            # The gradient of a bias before a softmax or a normalization is rounding noise, whose
+            # size depends on the machine.
+            elif own[name] and number < history.usual_until and not name.endswith("bias"):
+                history.streaks[name] = streak
+                if streak >= (ONCE_TRAINED if name in history.trained else IN_A_ROW):
+                    found.append(name)
+        return found

@@ -219,7 +219,8 @@ class DeltasUnequal(Event):
             f"{_shown(self.tensors)} that others train, and other fragments may have more. The "
             "merge, Rda, gives such tiny deltas a full vote on the direction. If they are only "
             "weight decay, they can shrink a tensor to zero: turn off weight decay for all tensors "
-            "that only some nodes train, or create a new run with DiLoCo(merge=WeightedMean())"
+            "that only some nodes train. In a new run, DiLoCo(merge=WeightedMean()) helps "
+            "whatever their cause"
         )
 
 
