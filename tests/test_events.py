@@ -307,11 +307,12 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.DeltasUnequal(round=5, tensors=("head",), learners=("b", "c")),
         (
-            "round 5: some learners (b, c) hardly move 1 tensor (head) that others train, and "
-            "other fragments may have more. The merge, Rda, gives such tiny deltas a full vote on "
-            "the direction. If they are only weight decay, they can shrink a tensor to zero: turn "
-            "off weight decay for all tensors that only some nodes train. In a new run, "
-            "DiLoCo(merge=WeightedMean()) helps whatever their cause"
+            "round 5: some learners (b, c) hardly move 1 tensor (head) that others train. The "
+            "merge, Rda, gives such tiny "
+            "deltas a full vote on the direction, so mere weight decay can shrink a tensor to "
+            "zero. On each node, skip all tensors that it does not train (in PyTorch, set .grad to "
+            "None before the optimizer's step), or turn off their weight decay. Or create a new "
+            "run with merge=WeightedMean(): see docs/options.md"
         ),
     ),
     (

@@ -101,3 +101,16 @@ def test_a_learner_that_once_trained_the_tensor_is_named_later(stops, named):
         return imbalance.observe(number, {"a": {"body": 1, "head": 1}, "b": own})
 
     assert list(filter(observe, range(200))) == [named]
+
+
+@pytest.mark.parametrize("missed", [(), range(4, 99, 5)])
+def test_the_heads_of_all_fragments_are_named_though_their_trainer_misses_rounds(missed):
+    imbalance = Imbalance(3)
+
+    def observe(number):
+        name = ("head0", "head1", "body")[number % 3]
+        idle = {who: {name: 1 if name == "body" else 0.001} for who in "bc"}
+        return imbalance.observe(number, idle if number in missed else {"a": {name: 1}, **idle})
+
+    told = [(one.tensors, one.learners) for one in map(observe, range(30)) if one]
+    assert told == [(("head0", "head1"), ("b", "c"))]

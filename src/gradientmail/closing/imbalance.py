@@ -15,6 +15,8 @@ IN_A_ROW, ONCE_TRAINED = 5, 15
 """A learner is reported after so many short deltas of a tensor in a row. The larger number applies
 once it has trained the tensor: with one degree of freedom, about one delta in ten is short by
 chance, so a long run has short streaks."""
+NAMED = 3
+"""The report also names the streaks of this length, as those of other fragments lag behind."""
 FORGOTTEN = 20
 """A learner is forgotten after this many periods without a contribution."""
 
@@ -39,6 +41,8 @@ class Imbalance:
         """``fragments`` is the run's number of fragments."""
         self._fragments = fragments
         self._learners: dict[str, _History] = {}
+        self._leaders: dict[str, str] = {}
+        """By tensor, the learner that last had the longest delta."""
         self._is_reported = False
 
     def observe(
@@ -49,27 +53,41 @@ class Imbalance:
             return None
         since = number - FORGOTTEN * self._fragments
         self._learners = {who: one for who, one in self._learners.items() if one.last_round > since}
-        names = next(iter(norms.values()))
-        longest = {name: max(own[name] for own in norms.values()) for name in names}
-        found = {who: self._neglected(number, who, own, longest) for who, own in norms.items()}
-        if not any(found.values()):
+        longest = self._longest(norms)
+        found = [self._neglects(number, who, own, longest) for who, own in norms.items()]
+        if not any(found):
             return None
         self._is_reported = True
+        named = [
+            (who, name)
+            for who, history in self._learners.items()
+            for name, streak in history.streaks.items()
+            if streak >= NAMED
+        ]
         return DeltasUnequal(
             round=number,
-            tensors=tuple(sorted({name for own in found.values() for name in own})),
-            learners=tuple(sorted(who for who, own in found.items() if own)),
+            tensors=tuple(sorted({name for _, name in named})),
+            learners=tuple(sorted({who for who, _ in named})),
         )
 
-    def _neglected(
+    def _longest(self, norms: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
+        """Each tensor's longest delta, unless the learner that trains it has missed the round."""
+        absent = self._learners.keys() - norms.keys()
+        longest: dict[str, float] = {}
+        for name in next(iter(norms.values())):
+            if self._leaders.get(name) not in absent:
+                longest[name], self._leaders[name] = max((norms[who][name], who) for who in norms)
+        return longest
+
+    def _neglects(
         self, number: int, who: str, own: Mapping[str, float], longest: Mapping[str, float]
-    ) -> list[str]:
-        """Update a learner's history; return the tensors whose streak is long enough to report."""
+    ) -> bool:
+        """Update a learner's history; return whether a streak is long enough to report."""
         history = self._learners.setdefault(who, _History())
         history.last_round = number
         if any(own[name] > USUAL * most for name, most in longest.items()):
             history.usual_until = number + self._fragments
-        found: list[str] = []
+        found = False
         for name, most in longest.items():
             streak = history.streaks.pop(name, 0) + 1
             if own[name] > SHORT * most:
@@ -78,6 +96,5 @@ class Imbalance:
             # size depends on the machine.
             elif own[name] and number < history.usual_until and not name.endswith("bias"):
                 history.streaks[name] = streak
-                if streak >= (ONCE_TRAINED if name in history.trained else IN_A_ROW):
-                    found.append(name)
+                found |= streak >= (ONCE_TRAINED if name in history.trained else IN_A_ROW)
         return found

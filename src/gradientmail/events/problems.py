@@ -209,18 +209,17 @@ class DeltasUnequal(Event):
 
     round: int
     tensors: tuple[str, ...]
-    """Those of this round's fragment. Other fragments may have more."""
     learners: tuple[str, ...]
     """The learners that hardly move one of them."""
 
     def __str__(self) -> str:
         return (
             f"round {self.round}: some learners ({shown_learners(self.learners)}) hardly move "
-            f"{_shown(self.tensors)} that others train, and other fragments may have more. The "
-            "merge, Rda, gives such tiny deltas a full vote on the direction. If they are only "
-            "weight decay, they can shrink a tensor to zero: turn off weight decay for all tensors "
-            "that only some nodes train. In a new run, DiLoCo(merge=WeightedMean()) helps "
-            "whatever their cause"
+            f"{_shown(self.tensors)} that others train. The merge, Rda, gives such tiny "
+            "deltas a full vote on the direction, so mere weight decay can shrink a tensor to "
+            "zero. On each node, skip all tensors that it does not train (in PyTorch, set .grad to "
+            "None before the optimizer's step), or turn off their weight decay. Or create a new "
+            "run with merge=WeightedMean(): see docs/options.md"
         )
 
 
