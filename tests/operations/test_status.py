@@ -365,6 +365,22 @@ def test_rates_leave_out_the_time_between_two_jobs_but_not_the_pauses_of_a_loop(
     assert status.rounds_per_hour == pytest.approx(4 / 108 * 3600, rel=0.5)
 
 
+def test_a_standstill_without_live_learners_does_not_say_that_they_wait():
+    async def main():
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        first, second = world.node("a"), world.node("b")
+        await asyncio.gather(first.join(), second.join())
+        await asyncio.gather(first.train(20), second.train(20))
+        await second.kill()
+        await first.close()
+        await asyncio.sleep(1000)
+        now = first.clock.wall()
+        return problems(await read_status(reading_exchange(world.archive), now), now)
+
+    [said] = [one for one in run_virtual(main, limit_seconds=20_000) if "No round" in one]
+    assert "every learner has left or is silent. That is normal if the run is finished" in said
+
+
 def test_a_standstill_says_if_the_job_has_just_started_again():
     async def main():
         world, said = World(DiLoCo(sync_every=4, fragments=2)), []

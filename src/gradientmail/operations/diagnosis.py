@@ -97,7 +97,9 @@ def _standstill(status: Status, now: float) -> Iterator[str]:
     lives = any(one.state != "left" for one in status.learners)
     if lives and waited > (longest := max(LATE_ROUNDS * usual, 60.0)):
         advice = "the logs of the learners say what they wait for"
-        if (age := max(now - status.joined_at, 0.0)) < longest:
+        if all(one.state in ("left", "silent") for one in status.learners):
+            advice = "every learner has left or is silent. That is normal if the run is finished"
+        elif (age := max(now - status.joined_at, 0.0)) < longest:
             advice = (
                 f"the learners started only {shown_seconds(age)} ago. That is normal after a "
                 "restart, unless they keep restarting"
