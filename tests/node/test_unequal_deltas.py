@@ -13,9 +13,10 @@ from gradientmail.events import DeltasUnequal
 from gradientmail.testing.virtual_time import run_virtual
 
 
-def warned(rates, *, head="head", decay=1e-4, **options):
+def warned(rates, *, head="head", decay=1e-4, start=1, pull=0, **options):
     """Run a node for each function in ``rates``, which maps a step to the rates of body and head.
 
+    Tensors begin at ``start``, and ``pull`` is the mean of a step, in standard deviations.
     Returns the tensors and learners of each ``DeltasUnequal``.
     """
 
@@ -24,14 +25,14 @@ def warned(rates, *, head="head", decay=1e-4, **options):
 
         def change(model, step):
             for array, size in zip(model.values(), rate(step), strict=True):
-                array[:] += 0.05 * size * draw.standard_normal(array.shape) - decay * array
+                array[:] += 0.05 * size * draw.normal(pull, size=array.shape) - decay * array
 
         return change
 
     async def main():
         world = World(gm.DiLoCo(4, quorum_size=len(rates), **{"fragments": 2, **options}))
         for index, rate in enumerate(rates):
-            model = {name: np.ones(50, np.float32) for name in ("body", head)}
+            model = {name: np.full(50, start, np.float32) for name in ("body", head)}
             world.node("abc"[index], model=model, change=changing(index, rate))
         await asyncio.gather(*(node.join() for node in world.nodes))
         await asyncio.gather(*(node.train(60) for node in world.nodes))
@@ -42,6 +43,11 @@ def warned(rates, *, head="head", decay=1e-4, **options):
 
     heard = run_virtual(main, limit_seconds=500)
     return [(one.tensors, one.learners) for one in heard if isinstance(one, DeltasUnequal)]
+
+
+def shrinking(imbalance, number, norms):
+    sizes = dict.fromkeys(imbalance.suspects, 0.9**number)
+    return imbalance.observe(number, norms, sizes)
 
 
 def both(step):
@@ -81,6 +87,17 @@ def test_ordinary_training_gets_no_warning(rates):
     assert warned(rates) == []
 
 
+@pytest.mark.parametrize("decay", [0, 1e-4])
+@pytest.mark.parametrize("pull", [0, 1])
+def test_small_steps_on_a_tensor_that_does_not_shrink_get_no_warning(pull, decay):
+    """An old Adam on a saturated router takes such steps, and so does a group that warms up."""
+    assert warned([both, lambda step: (1, 0.02)], pull=pull, decay=decay) == []
+
+
+def test_a_head_that_decay_holds_near_zero_is_named():
+    assert warned([both, body_only, body_only], start=0, pull=1) == [(("head",), ("b", "c"))]
+
+
 @pytest.mark.parametrize("rates", [[1] * 2, [1] * 8, [1] * 32, [1, 0.03]])
 def test_a_tensor_with_one_degree_of_freedom_is_not_named_by_chance(rates):
     draw, imbalance = np.random.default_rng(0), Imbalance(1)
@@ -89,7 +106,7 @@ def test_a_tensor_with_one_degree_of_freedom_is_not_named_by_chance(rates):
             str(who): {"body": rate, "blend": rate * abs(draw.normal())}
             for who, rate in enumerate(rates)
         }
-        assert imbalance.observe(number, norms) is None
+        assert shrinking(imbalance, number, norms) is None
 
 
 @pytest.mark.parametrize(("stops", "named"), [(0, 4), (100, 114)])
@@ -98,7 +115,7 @@ def test_a_learner_that_once_trained_the_tensor_is_named_later(stops, named):
 
     def observe(number):
         own = {"body": 1, "head": 1 if number < stops else 0.001}
-        return imbalance.observe(number, {"a": {"body": 1, "head": 1}, "b": own})
+        return shrinking(imbalance, number, {"a": {"body": 1, "head": 1}, "b": own})
 
     assert list(filter(observe, range(200))) == [named]
 
@@ -110,7 +127,20 @@ def test_the_heads_of_all_fragments_are_named_though_their_trainer_misses_rounds
     def observe(number):
         name = ("head0", "head1", "body")[number % 3]
         idle = {who: {name: 1 if name == "body" else 0.001} for who in "bc"}
-        return imbalance.observe(number, idle if number in missed else {"a": {name: 1}, **idle})
+        return shrinking(imbalance, number, idle if number in missed else {"a": {name: 1}, **idle})
 
     told = [(one.tensors, one.learners) for one in map(observe, range(30)) if one]
     assert told == [(("head0", "head1"), ("b", "c"))]
+
+
+@pytest.mark.parametrize(("trains", "named"), [((), [23]), ([20], [44]), (range(18, 99, 20), [])])
+def test_only_shrinking_during_the_streak_counts(trains, named):
+    imbalance = Imbalance(1)
+
+    def observe(number):
+        own = {"body": 1, "head": 1 if number in trains else 0.001}
+        sizes = dict.fromkeys(imbalance.suspects, 0.9951**number)
+        return imbalance.observe(number, {"a": {"body": 1, "head": 1}, "b": own}, sizes)
+
+    assert list(filter(observe, range(99))) == named
+    assert not imbalance.suspects

@@ -1,6 +1,7 @@
 """Makes one commit: takes the outer step, uploads its payloads, and builds its record."""
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Iterable, Mapping
 from dataclasses import dataclass
@@ -43,6 +44,8 @@ class _Step:
     """By payload name, the buffer that is being written and how much of it has been hashed."""
     parts: OuterParts
     cosine: float | None
+    sizes: Mapping[str, float]
+    """The norms before the step, of the tensors that ``Imbalance`` suspects."""
 
 
 class Committer:
@@ -63,7 +66,7 @@ class Committer:
         contributions are released and all payloads are computed. Uploads may still be running then.
         """
         collector, number = closing.collector, closing.collector.number
-        step = await self._node.offload(self._prepare, collector, state)
+        step = await self._node.offload(self._prepare, collector, state, self._imbalance.suspects)
         del state
         await self._take(step, step.parts.moves)
         collector.release()
@@ -92,7 +95,7 @@ class Committer:
         )
         if clamped := tuple(sorted(step.parts.beyond)):
             self._node.announce(ParametersOutOfRange(round=number, tensors=clamped))
-        if (unequal := self._imbalance.observe(number, collector.norms)) is not None:
+        if (unequal := self._imbalance.observe(number, collector.norms, step.sizes)) is not None:
             self._node.announce(unequal)
         return record, Held(record.version, payloads["theta"], payloads["outer"])
 
@@ -129,19 +132,21 @@ class Committer:
             for name, counts in part.written.items():
                 sealings[name].written.update(counts)
 
-    def _prepare(self, collector: Collector, state: Held) -> _Step:
+    def _prepare(self, collector: Collector, state: Held, suspects: frozenset[str]) -> _Step:
         """Set up the outer step to write straight into the new payloads. Runs on a worker."""
         backend, specs, final = self._node.backend, collector.fragment.specs, collector.all_final
         merged = collector.fold.finish()
         sealings = collector.buffers.commit_into(state.outer, state.spare, final=final)
         out = {name: arrays_over(backend, one.buffer, one.layout) for name, one in sealings.items()}
-        new = FragmentState(out["theta"], out["outer"])
-        change = Transition(state.arrays(backend), merged.deltas, new, out.get("update", {}), final)
+        old, new = state.arrays(backend), FragmentState(out["theta"], out["outer"])
+        change = Transition(old, merged.deltas, new, out.get("update", {}), final)
         run, take = self._node.run, self._node.take_for_round
         parts = OuterParts(
             run.algorithm, run.averaged, backend, specs, change, take, commits=state.version
         )
-        return _Step(sealings, parts, merged.cosine)
+        names = suspects.intersection(old.theta)
+        sizes = {name: math.sqrt(backend.sum_of_squares(old.theta[name])) for name in names}
+        return _Step(sealings, parts, merged.cosine, sizes)
 
     def _samples(self, closing: Closing) -> int | None:
         """The run's total of samples, including this round; None if the last record has no total.

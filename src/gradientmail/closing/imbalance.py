@@ -1,4 +1,4 @@
-"""Notices tensors that some learners hardly train.
+"""Notices tensors that shrink while some learners hardly train them.
 
 RDA gives every nonzero delta a full vote on a tensor's direction. So a delta of mere weight decay
 can outvote the learners that train the tensor, and shrink it to zero.
@@ -6,6 +6,7 @@ can outvote the learners that train the tensor, and shrink it to zero.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import chain
 
 from gradientmail.events import DeltasUnequal
 
@@ -15,6 +16,10 @@ IN_A_ROW, ONCE_TRAINED = 5, 15
 """A learner is reported after so many short deltas of a tensor in a row. The larger number applies
 once it has trained the tensor: with one degree of freedom, about one delta in ten is short by
 chance, so a long run has short streaks."""
+SHRUNK = 0.9
+"""A streak is reported only if the tensor's norm has fallen below this share of its peak during the
+streak. Short deltas alone can be healthy: on a saturated router, an old Adam takes far smaller
+steps than a new one."""
 NAMED = 3
 """The report also names the streaks of this length, as those of other fragments lag behind."""
 FORGOTTEN = 20
@@ -43,19 +48,30 @@ class Imbalance:
         self._learners: dict[str, _History] = {}
         self._leaders: dict[str, str] = {}
         """By tensor, the learner that last had the longest delta."""
+        self._peaks: dict[str, float] = {}
+        """For each tensor with a streak, its largest norm since then."""
         self._is_reported = False
 
+    @property
+    def suspects(self) -> frozenset[str]:
+        """The tensors whose committed norms ``observe`` needs. Usually there are none."""
+        return frozenset(() if self._is_reported else self._peaks)
+
     def observe(
-        self, number: int, norms: Mapping[str, Mapping[str, float]]
+        self, number: int, norms: Mapping[str, Mapping[str, float]], sizes: Mapping[str, float]
     ) -> DeltasUnequal | None:
-        """Take a round's norms, by learner and tensor. Returns at most one event in its life."""
+        """Take the norms of a round's deltas, by learner and tensor.
+
+        ``sizes`` holds the committed norms of the round's ``suspects``. Returns at most one event
+        in its life.
+        """
         if self._is_reported or len(norms) < 2:
             return None
         since = number - FORGOTTEN * self._fragments
         self._learners = {who: one for who, one in self._learners.items() if one.last_round > since}
         longest = self._longest(norms)
-        found = [self._neglects(number, who, own, longest) for who, own in norms.items()]
-        if not any(found):
+        found = [self._neglected(number, who, own, longest) for who, own in norms.items()]
+        if self._shrunk(sizes).isdisjoint(chain(*found)):
             return None
         self._is_reported = True
         named = [
@@ -79,15 +95,21 @@ class Imbalance:
                 longest[name], self._leaders[name] = max((norms[who][name], who) for who in norms)
         return longest
 
-    def _neglects(
+    def _shrunk(self, sizes: Mapping[str, float]) -> set[str]:
+        """Update the peaks; return the tensors that have fallen well below theirs."""
+        names = {name for history in self._learners.values() for name in history.streaks}
+        self._peaks = {name: max(self._peaks.get(name, 0), sizes.get(name, 0)) for name in names}
+        return {name for name, size in sizes.items() if size < SHRUNK * self._peaks.get(name, 0)}
+
+    def _neglected(
         self, number: int, who: str, own: Mapping[str, float], longest: Mapping[str, float]
-    ) -> bool:
-        """Update a learner's history; return whether a streak is long enough to report."""
+    ) -> list[str]:
+        """Update a learner's history; return the tensors whose streaks are long enough."""
         history = self._learners.setdefault(who, _History())
         history.last_round = number
         if any(own[name] > USUAL * most for name, most in longest.items()):
             history.usual_until = number + self._fragments
-        found = False
+        found: list[str] = []
         for name, most in longest.items():
             streak = history.streaks.pop(name, 0) + 1
             if own[name] > SHORT * most:
@@ -96,5 +118,6 @@ class Imbalance:
             # size depends on the machine.
             elif own[name] and number < history.usual_until and not name.endswith("bias"):
                 history.streaks[name] = streak
-                found |= streak >= (ONCE_TRAINED if name in history.trained else IN_A_ROW)
+                if streak >= (ONCE_TRAINED if name in history.trained else IN_A_ROW):
+                    found.append(name)
         return found
