@@ -126,7 +126,9 @@ def _of_training(status: Status) -> Iterator[str]:
             "read the same data in the same order, and learn no more than one would. Give each its "
             "own part of the data, or its own seed. On a very simple task this can be harmless"
         )
-    if (risen := rise([loss for _, loss in status.losses])) is not None:
+    trend = dict(status.loss_trend)
+    risen = rise([loss for number, loss in status.losses if number in trend])
+    if risen is not None and rise(list(trend.values())) is not None:
         yield (
             f"The loss rises: {risen[1]:.3g} in the newest rounds, and it was {risen[0]:.3g}. "
             "Lower the learning rate, or start a new run from an earlier checkpoint or export"

@@ -15,6 +15,7 @@ from gradientmail.exchange.records import BEAT_SECONDS, Participant, RoundRecord
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import optional_reads
 from gradientmail.node.joining import find_manifest
+from gradientmail.operations.loss_trend import loss_trend
 from gradientmail.run import Run, read_run
 from gradientmail.verification.reading import sound_round
 from gradientmail.watching.pace import LOSS, mean_loss
@@ -94,6 +95,8 @@ class Status:
     """The recent rounds whose records are missing or unreadable."""
     joined_at: float = 0.0
     """When the first of the present learners joined; 0 if unknown."""
+    loss_trend: tuple[tuple[int, float], ...] = ()
+    """Like ``losses``, but without the shifts from learners that join, pause or leave."""
 
     @property
     def stop_reached(self) -> bool:
@@ -149,6 +152,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         stop=await _stop(exchange, leases, newest - _rounds_after_stop(run, len(learners))),
         damaged=await _damaged(exchange, recent, records),
         joined_at=joined_at,
+        loss_trend=loss_trend((*older, *records)),
     )
 
 
