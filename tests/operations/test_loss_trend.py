@@ -1,13 +1,14 @@
 """``status`` reports a rising loss, but not the shift that comes with other learners' data."""
 
 import asyncio
+from random import Random
 
 import pytest
 from tests.node.worlds import World
 from tests.operations.test_status import tell_loss
 
 from gradientmail import DiLoCo
-from gradientmail.operations.diagnosis import problems
+from gradientmail.operations.diagnosis import problems, rise
 from gradientmail.operations.status import read_status
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.verification.reading import reading_exchange
@@ -62,3 +63,17 @@ def test_other_learners_are_no_rise(phases, steps):
 )
 def test_a_rise_of_their_own_losses_is_reported(phases):
     assert alarms(phases, 40) == ["The loss rises: 4 in the newest rounds, and it was 2"]
+
+
+def test_a_loss_that_has_doubled_is_not_forgotten_when_a_learner_joins():
+    phases = [{"a": 2}, {"a": 7}, {"a": 7, "b": 7}]
+    assert alarms(phases, 80) == ["The loss rises: 7 in the newest rounds, and it was 2"]
+
+
+@pytest.mark.parametrize("first", [0, 20, 33])
+def test_the_noisy_losses_of_short_rounds_are_no_rise(first):
+    """The rounds of a flush or of the warmup cover only a few steps."""
+    random, steps = Random(0), [12] * 40
+    steps[first : first + 7] = [1, 2, 1, 3, 1, 2, 1]
+    runs = ([random.gammavariate(4 * n, 1 / n) for n in steps] for _ in range(1000))
+    assert sum(rise(losses) is not None for losses in runs) <= 10

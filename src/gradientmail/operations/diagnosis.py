@@ -14,7 +14,7 @@ RISING, SURE = 0.05, 5.0
 NEARLY_PARALLEL = 0.92
 """Above this mean cosine, learners probably read the same data, only a few steps apart."""
 FEW = 8
-"""The mean loss of this many newest rounds is compared with the best earlier loss."""
+"""The losses of this many newest rounds are compared with the best earlier ones."""
 SLOWER = 4
 """A learner is a straggler if the fastest learner steps more than this many times as fast."""
 LATE_ROUNDS = 5
@@ -140,13 +140,17 @@ def rise(losses: list[float]) -> tuple[float, float] | None:
     if len(losses) < 2 * FEW:
         return None
     width = FEW // 2
-    best = min(sum(losses[i : i + width]) / width for i in range(len(losses) - FEW - width + 1))
-    newest = sum(losses[-FEW:]) / FEW
+    windows = (losses[i : i + width] for i in range(len(losses) - FEW - width + 1))
+    best, newest = min(windows, key=max), losses[-FEW:]
     # The median difference between consecutive losses is about one standard deviation of the
     # noise. A single jump in the loss hardly changes it.
     noise = statistics.median(abs(b - a) for a, b in pairwise(losses))
-    least = max(RISING * abs(best), SURE * noise * math.sqrt(1 / FEW + 1 / width))
-    return (best, newest) if newest - best > least else None
+    least = max(RISING * abs(max(best)), SURE * noise * math.sqrt(1 / FEW + 1 / width))
+    # The short rounds of a flush or the warmup are far noisier, and a few would sway a mean. So
+    # most of the newest losses must exceed all of the best.
+    if statistics.median_low(newest) - max(best) <= least:
+        return None
+    return sum(best) / width, sum(newest) / FEW
 
 
 def _each(learners: list[LearnerStatus]) -> str:

@@ -3,6 +3,7 @@
 import math
 from collections import deque
 from collections.abc import Sequence
+from itertools import pairwise
 
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.watching.pace import LOSS
@@ -27,13 +28,19 @@ def loss_trend(records: Sequence[RoundRecord]) -> tuple[tuple[int, float], ...]:
             continue
         offsets = {who: offset for one in recent for who, offset in one.items()}
         known = [loss - offsets[who] for who, loss in losses.items() if who in offsets]
-        if len(losses) - len(known) >= NEWCOMERS * len(losses):
+        if len(losses) - len(known) >= NEWCOMERS * len(losses) and not _has_doubled(trend):
             trend.clear()
         level = _mean(known or list(losses.values()))
         trend.append((record.round, level))
         recent.append({who: loss - level for who, loss in losses.items()})
     shift = _mean(list(recent[-1].values())) if recent else 0.0
     return tuple((number, level + shift) for number, level in trend if math.isfinite(level + shift))
+
+
+def _has_doubled(trend: Sequence[tuple[int, float]]) -> bool:
+    """Whether the last two losses are over twice the best two. Newcomers must not hide that."""
+    pairs = list(pairwise(level for _, level in trend))
+    return bool(pairs) and min(pairs[-1]) > 2 * min(map(max, pairs)) > 0
 
 
 def _mean(values: Sequence[float]) -> float:
