@@ -77,3 +77,8 @@ def test_the_noisy_losses_of_short_rounds_are_no_rise(first):
     steps[first : first + 7] = [1, 2, 1, 3, 1, 2, 1]
     runs = ([random.gammavariate(4 * n, 1 / n) for n in steps] for _ in range(1000))
     assert sum(rise(losses) is not None for losses in runs) <= 10
+
+
+@pytest.mark.parametrize("then", [{"b": 1}, {"a": 0.5, "b": 1}])
+def test_a_spike_of_a_converged_loss_does_not_make_newcomers_a_rise(then):
+    assert alarms([*[{"a": 0.002}] * 3, {"a": 0.009}, *[then] * 4], 5) == []

@@ -1,6 +1,7 @@
 """The course of a run's loss, without the shifts that come from learners with different data."""
 
 import math
+import statistics
 from collections import deque
 from collections.abc import Sequence
 from itertools import pairwise
@@ -13,6 +14,8 @@ ABSENT = 4
 NEWCOMERS = 0.2
 """The trend begins anew if this share of a round's learners are newcomers. The model must now fit
 their data too, which may raise the others' losses."""
+LASTING, CLEAR = 4, 5.0
+"""A doubling counts if it lasts for so many records, and is so many times their usual change."""
 
 
 def loss_trend(records: Sequence[RoundRecord]) -> tuple[tuple[int, float], ...]:
@@ -38,9 +41,13 @@ def loss_trend(records: Sequence[RoundRecord]) -> tuple[tuple[int, float], ...]:
 
 
 def _has_doubled(trend: Sequence[tuple[int, float]]) -> bool:
-    """Whether the last two losses are over twice the best two. Newcomers must not hide that."""
-    pairs = list(pairwise(level for _, level in trend))
-    return bool(pairs) and min(pairs[-1]) > 2 * min(map(max, pairs)) > 0
+    """Whether the loss has doubled, beyond its noise. Newcomers must not hide that."""
+    levels = [level for _, level in trend]
+    if len(levels) < 2 * LASTING:
+        return False
+    best = min(max(levels[i : i + LASTING]) for i in range(len(levels) - LASTING))
+    noise = statistics.median(abs(b - a) for a, b in pairwise(levels))
+    return min(levels[-LASTING:]) - best > max(abs(best), CLEAR * noise)
 
 
 def _mean(values: Sequence[float]) -> float:
