@@ -12,7 +12,7 @@ from gradientmail.watching.pace import LOSS
 ABSENT = 4
 """A learner is a newcomer if it is in none of this many records before."""
 NEWCOMERS = 0.2
-"""The trend begins anew if this share of a round's learners are newcomers. The model must now fit
+"""The trend is reset if this share of a round's learners are newcomers. The model must now fit
 their data too, which may raise the others' losses."""
 LASTING, CLEAR = 4, 5.0
 """A doubling counts if it lasts for so many records, and is so many times their usual change."""
