@@ -443,6 +443,17 @@ SENTENCES: list[tuple[Event, str]] = [
         "this node goes on at local step 9, with the local parameters of 2 fragments",
     ),
     (
+        events.StateRestored(local_step=9, kept=(), moved=(0, 1), steps_replaced=0),
+        "this node goes on at local step 9, with newer commits of 2 fragments",
+    ),
+    (
+        events.StateRestored(local_step=9, kept=(0,), moved=(1,), steps_replaced=0),
+        (
+            "this node goes on at local step 9, with the local parameters of 1 fragment and newer "
+            "commits of 1 fragment"
+        ),
+    ),
+    (
         events.StateRestored(local_step=9, kept=(0,), moved=(1,), steps_replaced=4),
         (
             "this node goes on at local step 9, with the local parameters of 1 fragment; newer "

@@ -244,6 +244,21 @@ def test_a_clean_exit_and_a_return_lose_no_step_of_fragments_that_were_not_in_fl
     assert (snapshot["round"], snapshot["local_step"], snapshot["steps"]) == (1, 20, 20)
 
 
+@pytest.mark.parametrize("absent", [60, 1500])
+@pytest.mark.parametrize(("flush", "lost"), [(True, 0), (False, 3)])
+def test_merged_steps_do_not_count_as_replaced_after_further_rounds(flush, lost, absent) -> None:
+    box = Late()
+    options = {"sync_every": 10, "fragments": 1, "sync_warmup": 0, "flush_on_close": flush}
+    algorithm = gm.DiLoCo(**options, overlap_steps=5)
+    steps = range(7 if flush else 13)
+    state, _ = life(box, steps, algorithm=algorithm, clean=True, leaving=box.commits.set)
+    life(box, range(absent), algorithm=algorithm, name="b", clean=True)
+    assert len(records(box, "rounds/")) > absent // 20
+    _, seen = life(box, range(0), state, algorithm=algorithm, clean=True)
+    (restored,) = seen.of(events.StateRestored)
+    assert (restored.moved, restored.steps_replaced) == ((0,), lost)
+
+
 class Mute(gm.MemoryMailbox):
     """A store that takes no snapshot: the process dies before one has left."""
 

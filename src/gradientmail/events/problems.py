@@ -487,16 +487,14 @@ class StateRestored(Event):
     """The largest number of uncommitted local steps that any fragment in ``moved`` lost."""
 
     def __str__(self) -> str:
-        moved = (
-            f"; newer commits of {counted(len(self.moved), 'fragment')} replace "
-            f"{counted(self.steps_replaced, 'local step')}"
-            if self.moved
-            else ""
-        )
-        return (
-            f"this node goes on at local step {self.local_step}, with the local parameters of "
-            f"{counted(len(self.kept), 'fragment')}{moved}"
-        )
+        start = f"this node goes on at local step {self.local_step}, with"
+        kept = f"the local parameters of {counted(len(self.kept), 'fragment')}"
+        moved = f"newer commits of {counted(len(self.moved), 'fragment')}"
+        if not self.moved:
+            return f"{start} {kept}"
+        if self.steps_replaced:
+            return f"{start} {kept}; {moved} replace {counted(self.steps_replaced, 'local step')}"
+        return f"{start} {kept} and {moved}" if self.kept else f"{start} {moved}"
 
 
 @event_class(WARNING)

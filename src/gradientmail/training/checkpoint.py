@@ -220,8 +220,8 @@ class Checkpoint:
     # Restoring
 
     def replacing(self, state: Mapping[str, Any]) -> list[int]:
-        """For a run with a flush, the first round of each fragment that ``state`` lacks."""
-        if self.learner.local_step or not self.run.algorithm.flush_on_close:
+        """The first round of each fragment that ``state`` lacks."""
+        if self.learner.local_step:
             return []
         rows = self._checked(state)
         numbers = (row["version"] * len(rows) + p for p, row in enumerate(rows) if row["steps"])
@@ -254,7 +254,7 @@ class Checkpoint:
                 record = history.get((version.number - 1) * len(rows) + p)
                 steps, tokens = _unmerged(rows[p], record, state["learner"])
                 rows[p] = {"steps": int(share * steps), "tokens": int(share * tokens), "trained": 0}
-                replaced[p] = steps
+                replaced[p] = lost if is_known else steps
             # Write the commit again first: the user may have loaded a checkpoint into the model.
             self.parameters.apply(self.parameters.stage(version.arrays))
             if saved[p] and share:
