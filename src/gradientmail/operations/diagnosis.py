@@ -96,7 +96,7 @@ def _standstill(status: Status, now: float) -> Iterator[str]:
     usual, waited = 3600 / status.rounds_per_hour, now - status.committed_at
     lives = any(one.state != "left" for one in status.learners)
     if lives and waited > (longest := max(LATE_ROUNDS * usual, 60.0)):
-        advice = "the logs of the learners say what they wait for"
+        advice = "that is normal while the learners evaluate or save. Otherwise, look at their logs"
         if all(one.state in ("left", "silent") for one in status.learners):
             advice = "every learner has left or is silent. That is normal if the run is finished"
         elif (age := max(now - status.joined_at, 0.0)) < longest:

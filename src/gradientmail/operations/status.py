@@ -15,6 +15,7 @@ from gradientmail.exchange.records import BEAT_SECONDS, Participant, RoundRecord
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import optional_reads
 from gradientmail.node.joining import find_manifest
+from gradientmail.operations.full_rounds import full_rounds
 from gradientmail.operations.loss_trend import loss_trend
 from gradientmail.run import Run, read_run
 from gradientmail.verification.reading import sound_round
@@ -96,7 +97,7 @@ class Status:
     joined_at: float = 0.0
     """When the first of the present learners joined; 0 if unknown."""
     loss_trend: tuple[tuple[int, float], ...] = ()
-    """Like ``losses``, but without the shifts from learners that join, pause or leave."""
+    """Like ``losses``, but without the shifts from learners that join, pause, flush or leave."""
 
     @property
     def stop_reached(self) -> bool:
@@ -120,7 +121,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
     leases = await exchange.keys(layout.LEASES)
     beats = await _beats(exchange, leases, records, now)
     learners = _learners(records, beats, now)
-    older = await _read(exchange, range(0, recent.start, max(-(-recent.start // OLDER), 1)))
+    older = await _older(exchange, recent.start, _flushed(run, records))
     present = (one.learner for one in learners if one.state not in ("left", "silent"))
     joined_at = min((beats[who].since for who in present), default=0.0)
     span = _span(records, joined_at)
@@ -139,7 +140,7 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         created_at=manifest.created_at,
         round=newest,
         committed_at=records[-1].closed_at if records else None,
-        rounds_per_hour=3600 * (len(records) - 1) / span if span else None,
+        rounds_per_hour=3600 / _usual_seconds(run, records, span) if span else None,
         tokens_per_second=sum(rates) if rates else None,
         samples=records[-1].samples if records else None,
         loss=mean_loss(rated[-len(run.fragments) :]),
@@ -152,8 +153,30 @@ async def read_status(exchange: Exchange, now: float) -> Status | None:
         stop=await _stop(exchange, leases, newest - _rounds_after_stop(run, len(learners))),
         damaged=await _damaged(exchange, recent, records),
         joined_at=joined_at,
-        loss_trend=loss_trend((*older, *records)),
+        loss_trend=loss_trend(full_rounds((*older, *records), run.schedule)),
     )
+
+
+def _usual_seconds(run: Run, records: Sequence[RoundRecord], span: float) -> float:
+    """The mean time between ``records``, but after a flush at least that of a round's steps."""
+    mean, newest = span / (len(records) - 1), records[-1]
+    if not _flushed(run, records):
+        return mean
+    return max(mean, run.schedule.gap(newest.round + 1) * (newest.estimates.step or 0.0))
+
+
+def _flushed(run: Run, records: Sequence[RoundRecord]) -> int:
+    """How many of ``records`` are quick rounds of a flush."""
+    if not run.algorithm.flush_on_close:
+        return 0
+    return len(records) - len(full_rounds(records, run.schedule))
+
+
+async def _older(exchange: Exchange, before: int, extra: int) -> list[RoundRecord]:
+    """A sample of the rounds below ``before``, and the ``extra`` newest of them."""
+    start = max(before - extra, 0)
+    sample = range(0, start, max(-(-start // OLDER), 1))
+    return await _read(exchange, [*sample, *range(start, before)])
 
 
 def _rounds_after_stop(run: Run, learners: int) -> int:

@@ -173,9 +173,10 @@ class Attendance:
 
 
 _SILENT = (
-    "it had published nothing when they closed. It may have died (then its lease will expire), "
-    "still be joining, be cut off from the mailbox, be slower than the rounds, poll too rarely "
-    "(poll_interval), or not call session.step; its own log says more"
+    "it had published nothing when they closed. That is normal while it evaluates, saves or is "
+    "still joining. Otherwise it may have died (then its lease will expire), be cut off from the "
+    "mailbox, be slower than the rounds, poll too rarely (poll_interval), or not call "
+    "session.step; its own log says more"
 )
 
 
