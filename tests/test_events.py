@@ -454,6 +454,10 @@ SENTENCES: list[tuple[Event, str]] = [
         ),
     ),
     (
+        events.StateRestored(local_step=9, kept=(), moved=(0, 1), steps_replaced=2),
+        "this node goes on at local step 9; newer commits of 2 fragments replace 2 local steps",
+    ),
+    (
         events.StateRestored(local_step=9, kept=(0,), moved=(1,), steps_replaced=4),
         (
             "this node goes on at local step 9, with the local parameters of 1 fragment; newer "

@@ -23,7 +23,7 @@ from gradientmail.commands.base import (
 from gradientmail.errors import MailboxRefused, MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted, shown_rate
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.operations.diagnosis import ALL_LEFT, problems, shown_seconds
+from gradientmail.operations.diagnosis import is_notice, problems, shown_seconds
 from gradientmail.operations.status import MOST_BEATS, LearnerStatus, Status, read_status
 from gradientmail.verification.reading import reading_exchange
 
@@ -171,7 +171,7 @@ def as_text(url: str, status: Status | None, found: list[str], now: float) -> st
         if status.created_at is not None and len(status.learners) > MOST_BEATS:
             why = "not all leases were read"
         verdict = f"{why}: use --watch to see whether rounds still come"
-    shown = [f"{text}." if text == ALL_LEFT else f"PROBLEM  {text}." for text in found]
+    shown = [f"{text}." if is_notice(text) else f"PROBLEM  {text}." for text in found]
     return "\n".join(lines + (shown or [verdict]))
 
 

@@ -487,14 +487,16 @@ class StateRestored(Event):
     """The largest number of uncommitted local steps that any fragment in ``moved`` lost."""
 
     def __str__(self) -> str:
-        start = f"this node goes on at local step {self.local_step}, with"
+        start = f"this node goes on at local step {self.local_step}"
         kept = f"the local parameters of {counted(len(self.kept), 'fragment')}"
         moved = f"newer commits of {counted(len(self.moved), 'fragment')}"
+        if self.kept:
+            start = f"{start}, with {kept}"
         if not self.moved:
-            return f"{start} {kept}"
+            return start
         if self.steps_replaced:
-            return f"{start} {kept}; {moved} replace {counted(self.steps_replaced, 'local step')}"
-        return f"{start} {kept} and {moved}" if self.kept else f"{start} {moved}"
+            return f"{start}; {moved} replace {counted(self.steps_replaced, 'local step')}"
+        return f"{start} and {moved}" if self.kept else f"{start}, with {moved}"
 
 
 @event_class(WARNING)

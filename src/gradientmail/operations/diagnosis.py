@@ -24,6 +24,9 @@ ALL_LEFT = (
     "gradientmail export writes its model. If not, start its script again with the same address"
 )
 """The message for a run without learners. The mailbox does not show whether their loops raised."""
+RESTARTED = "That is normal after a restart, unless they keep restarting"
+"""The end of the message for a run whose learners have had no time for a round yet."""
+PAUSED = "That is normal during and after a long evaluation or save"
 
 
 def problems(status: Status, now: float) -> list[str]:
@@ -35,6 +38,11 @@ def problems(status: Status, now: float) -> list[str]:
         *_standstill(status, now),
         *_of_training(status),
     ]
+
+
+def is_notice(message: str) -> bool:
+    """Whether a message of ``problems`` describes a stage that healthy runs pass through too."""
+    return message == ALL_LEFT or message.endswith(RESTARTED)
 
 
 def _damage(status: Status) -> Iterator[str]:
@@ -54,9 +62,9 @@ def _of_learners(status: Status) -> Iterator[str]:
         times = [one.seen_seconds or 0.0 for one in silent]
         span = " to ".join(dict.fromkeys(map(shown_seconds, (min(times), max(times)))))
         yield (
-            f"{_named(silent)} gave no sign of life for {span}: the process has "
-            "died, pauses, or cannot reach the mailbox. Look at its log, and start it again with "
-            "the same learner_id. Any live learners go on without it"
+            f"{_named(silent)} gave no sign of life for {span}: the process pauses (to evaluate, "
+            "for example), has died, or cannot reach the mailbox. Look at its log. If it has died, "
+            "start it again with the same learner_id. Any live learners go on without it"
         )
     rejected = [one for one in status.learners if one.rejected and one.state != "left"]
     for one in rejected:
@@ -66,15 +74,16 @@ def _of_learners(status: Status) -> Iterator[str]:
     late = [one for one in status.learners if one.state == "late" and one not in rejected]
     if absent := [one for one in late if not one.share]:
         yield (
-            f"{_each(absent)} is in none of the newest rounds. Unless it has just died or makes "
-            "no steps, it is too slow for them: give it a faster link or machine, or raise "
+            f"{_each(absent)} is in none of the newest rounds. {PAUSED}. Otherwise it has just "
+            "died, or is too slow for them: give it a faster link or machine, or raise "
             "quorum_size or sync_every in the next run. Its own log names the cause"
         )
     if late := [one for one in late if one.share]:
         yield (
-            f"{_each(late)} is in {min(one.share for one in late):.0%} of the newest rounds: they "
-            "close before it has published. Raise quorum_size or sync_every in the next run, let "
-            "it upload less (delta_dtype), or give it a faster link or machine"
+            f"{_each(late)} is in {min(one.share for one in late):.0%} of the newest rounds. "
+            f"{PAUSED}. Otherwise they close before it has published. Raise quorum_size or "
+            "sync_every in the next run, let it upload less (delta_dtype), or give it a faster "
+            "link or machine"
         )
 
 
@@ -100,10 +109,7 @@ def _standstill(status: Status, now: float) -> Iterator[str]:
         if all(one.state in ("left", "silent") for one in status.learners):
             advice = "every learner has left or is silent. That is normal if the run is finished"
         elif (age := max(now - status.joined_at, 0.0)) < longest:
-            advice = (
-                f"the learners started only {shown_seconds(age)} ago. That is normal after a "
-                "restart, unless they keep restarting"
-            )
+            advice = f"the learners started only {shown_seconds(age)} ago. {RESTARTED}"
         yield (
             f"No round was committed for {shown_seconds(waited)}, although one used to come every "
             f"{shown_seconds(usual)}: {advice}"

@@ -366,6 +366,9 @@ def _steps_per_second(
 ) -> float | None:
     """A learner's step rate between its contributions. It includes pauses, but no restart."""
     timed = [(record.closed_at, part.local_step) for record, part in found if record.closed_at]
+    # The rounds of a flush share one step, and the first has waited for the other learners.
+    flushed = {s1 for (_, s0), (_, s1) in pairwise(timed[-2:]) if s0 == s1}
+    timed = [(time, step) for time, step in timed if step not in flushed]
     times = _without_absence([time for time, _ in timed], since)
     timed = list(zip(times, (step for _, step in timed), strict=True))
     spans = [(t1 - t0, s1 - s0) for (t0, s0), (t1, s1) in pairwise(timed) if s1 > s0 and t1 > t0]

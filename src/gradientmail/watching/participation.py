@@ -215,8 +215,9 @@ def explain_silence(
     if idle:
         return (
             f"session.step was not called during the last round ({pace}, a step here "
-            f"{step_seconds:.2g} s); if this node trains, make rounds rarer (sync_every) or raise "
-            "quorum_size; if not, close its session"
+            f"{step_seconds:.2g} s). That is normal while it evaluates or saves; to miss fewer "
+            "rounds, make them rarer (sync_every) or raise quorum_size. If it has finished "
+            "training, close its session"
         )
     if poll_interval * 2 > round_seconds:
         return (
