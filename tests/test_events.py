@@ -120,7 +120,10 @@ SENTENCES: list[tuple[Event, str]] = [
     ),
     (
         TookOver(round=2, previous=None, reason="silence", after_seconds=3.0),
-        "round 2: this node closes rounds from now on, as no commit has come for 3 s",
+        (
+            "round 2: this node closes rounds from now on, as no commit has come for 3 s (this "
+            "can be normal during a long evaluation or save)"
+        ),
     ),
     (
         TookOver(round=0, previous=None, reason="silence", after_seconds=3.0),
@@ -272,7 +275,8 @@ SENTENCES: list[tuple[Event, str]] = [
     (
         events.ClosingWaits(rounds=(3, 4), at_most_seconds=150.2),
         (
-            "before it leaves, this node waits for rounds 3, 4 to be committed. It gives up if no "
+            "before it leaves, this node waits for rounds 3, 4 to be committed. That is normal "
+            "while a node evaluates, saves or has yet to catch up. This one gives up if no "
             "commit comes for 150 s; Ctrl-C leaves now"
         ),
     ),
@@ -365,7 +369,8 @@ SENTENCES: list[tuple[Event, str]] = [
         ),
         (
             "round 3 has waited 30 s: accepted a, of 2 needed; rejected nobody; nothing yet "
-            "from b. A dead learner is left out when its lease runs out; a live one must call "
+            "from b. That is normal while a node evaluates, saves or starts. "
+            "A dead learner is left out when its lease runs out; a live one must call "
             "session.step, or leave the run"
         ),
     ),

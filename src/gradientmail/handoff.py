@@ -109,6 +109,8 @@ class Handoff:
     events: deque[Event] = field(default_factory=deque)
     step_seconds: float = 0.0
     """The learner's average seconds per step, updated whenever it plans its next round."""
+    pause: tuple[float, float] = (0.0, 0.0)
+    """The end time and the seconds of the last unusually long interval between two steps."""
     exchange_share: float = 0.0
     """The share of the learner's time that ``step`` spends on the exchange. It is updated together
     with ``step_seconds``."""

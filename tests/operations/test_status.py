@@ -247,7 +247,8 @@ def test_one_that_rounds_wait_for():
         ]
     )
     (text,) = found
-    assert "of their time for slow, whose steps are too slow" in text
+    assert "of their time for slow. That is normal during and after a long evaluation" in text
+    assert "Otherwise its steps are too slow" in text
 
 
 def test_the_same_data_shows_in_the_first_rounds_alone():

@@ -61,3 +61,24 @@ def test_the_wait_of_a_flush_does_not_lower_a_learners_speed():
 
     status, _, _ = after(scenario, sync_every=40, flush_on_close=True)
     assert status.learners[0].steps_per_second == pytest.approx(1.0, rel=0.05)
+
+
+def test_a_node_names_the_pause_that_has_just_ended():
+    causes = []
+    for pause in range(30, 46):
+
+        async def scenario(world, a, b, seconds=pause):
+            async def evaluate():
+                await b.train(100)
+                await asyncio.sleep(seconds)
+                await b.train(40)
+
+            await asyncio.gather(a.train(140 + seconds), evaluate())
+            return a, b
+
+        b = after(scenario, sync_every=20)[2]
+        causes += [(pause + 1, event.why) for event in happened(b, events.LearnerMissing)]
+    ended = [(seconds, why) for seconds, why in causes if "was not called during" not in why]
+    assert ended
+    for seconds, why in ended:
+        assert why.startswith(f"{seconds} s passed between two of its steps")

@@ -142,8 +142,9 @@ class TookOver(Event):
         who = f" instead of {self.previous}" if self.previous else ""
         why = "which is no longer in the run" if self.previous else "as no other node does"
         if self.reason != "lease":
+            when = "during a long evaluation or save" if self.round else "for the first round"
             why = f"as no commit has come for {self.after_seconds:.0f} s"
-            why += "" if self.round else " (this can be normal for the first round)"
+            why += f" (this can be normal {when})"
         return f"round {self.round}: this node closes rounds from now on{who}, {why}"
 
 
@@ -376,8 +377,9 @@ class ClosingWaits(Event):
                 f"{self.at_most_seconds:.0f} s; Ctrl-C leaves now"
             )
         return (
-            f"before it leaves, this node waits for {_rounds(self.rounds)} to be committed. It "
-            f"gives up if no commit comes for {self.at_most_seconds:.0f} s; Ctrl-C leaves now"
+            f"before it leaves, this node waits for {_rounds(self.rounds)} to be committed. That "
+            "is normal while a node evaluates, saves or has yet to catch up. This one gives up if "
+            f"no commit comes for {self.at_most_seconds:.0f} s; Ctrl-C leaves now"
         )
 
 

@@ -299,8 +299,9 @@ class RoundWaits(Event):
             return shown_learners(learners) or "nobody"
 
         missing = (
-            f"; nothing yet from {listed(self.missing)}. A dead learner is left out when its lease "
-            "runs out; a live one must call session.step, or leave the run"
+            f"; nothing yet from {listed(self.missing)}. That is normal while a node "
+            "evaluates, saves or starts. A dead learner is left out when its lease runs out; a "
+            "live one must call session.step, or leave the run"
         )
         return (
             f"round {self.round} has waited {self.seconds:.0f} s: accepted "
@@ -424,9 +425,9 @@ _WHY_DROPPED = {
     "restart": "commits were made after its state was saved, and replace the steps in that state. "
     "Rounds do not wait for a node that has left: to keep its steps, close its session before it "
     "ends. If a process with another id has already gone on from that state, they are not lost",
-    "missed": "most rounds of a fragment closed without it. Its steps or its link may be too slow, "
-    "or it has paused, or its calls to the mailbox have failed. If it is too slow, raise "
-    "quorum_size or sync_every in the next run",
+    "missed": "most rounds of a fragment closed without it. That is normal if it paused for long "
+    "to evaluate or save. Otherwise its steps or its link are too slow, or its calls to the "
+    "mailbox have failed. To lose fewer, raise quorum_size or sync_every in the next run",
     "repair": "parameters were not finite. That drops a fragment's steps since its last commit, "
     "and ends a flush for all later fragments. docs/errors.md shows how to reset the optimizer",
     "timeout": "close has given up waiting for a round. The mailbox may have failed or been slow, "

@@ -33,7 +33,7 @@ from gradientmail.run import payload_arrays
 from gradientmail.runtime.clock import Signal, wait_any, wait_or_sleep
 from gradientmail.runtime.loop_thread import ENDING
 from gradientmail.watching.pace import mean_loss, mean_speed
-from gradientmail.watching.participation import Movement, explain_silence
+from gradientmail.watching.participation import Movement, explain_pause, explain_silence
 from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, Turn
 
 TRIES = 3
@@ -194,6 +194,9 @@ class Courier:
         if self._node.watch.was_cut_off() or self._failures.is_failing("publish"):
             return "its calls to the mailbox have failed or hung"
         now = self._node.clock.now()
+        ended, paused = self._handoff.pause
+        if why := explain_pause(paused, now - ended, self._node.watch.round_seconds):
+            return why
         return explain_silence(
             round_seconds=self._node.watch.round_seconds,
             step_seconds=self._handoff.step_seconds,

@@ -93,9 +93,9 @@ def _stragglers(status: Status) -> Iterator[str]:
     slow = [one for one in timed if SLOWER * (one.steps_per_second or 0.0) < fastest]
     if slow and status.grace_share > 0.5:
         yield (
-            f"Rounds wait {min(status.grace_share, 1):.0%} of their time for {_named(slow)}, whose "
-            "steps are too slow. The others lose a part of the steps that they make meanwhile. "
-            "Give it smaller batches, or take it out of the run"
+            f"Rounds wait {min(status.grace_share, 1):.0%} of their time for {_named(slow)}. "
+            f"{PAUSED}. Otherwise its steps are too slow, and the others lose a part of the steps "
+            "that they make meanwhile: give it smaller batches, or take it out of the run"
         )
 
 

@@ -20,7 +20,7 @@ from gradientmail.handoff import Arrival, Blank, Handoff, Outgoing, Version
 from gradientmail.training.counts import Counts
 from gradientmail.training.due import NEVER, Standing, due_at, enough_others, next_round
 from gradientmail.training.metrics import add_metrics
-from gradientmail.training.step_time import DECAY, EARLY_STEPS, early_average
+from gradientmail.training.step_time import DECAY, EARLY_STEPS, UNUSUAL_STEPS, early_average
 
 LATE_SHARE = 2
 """The warmup never shortens the interval between a fragment's snapshots below this multiple of the
@@ -115,6 +115,8 @@ class Learner:
         entered = self._now()
         since, steps = entered - self._entered, self.local_step - self.resumed_at
         if steps >= EARLY_STEPS:
+            if since > UNUSUAL_STEPS * self._step_seconds:
+                self._handoff.pause = entered, since
             self._step_seconds += DECAY * (since - self._step_seconds)
         else:
             self._step_seconds = early_average(

@@ -13,6 +13,8 @@ SETTLED_STEPS = 50
 """Before this step, the average in a checkpoint of 0.1.0 may consist mostly of that pause."""
 PAUSE_STEPS, PAUSE_SECONDS = 10, 1.0
 """An interval is a pause if it is longer than this many steps, and than this many seconds."""
+UNUSUAL_STEPS = 3
+"""An interval of more than this many average steps may be the reason for missed rounds."""
 
 
 def early_average(average: float, interval: float, *, steps: int, resumed_at: int) -> float:

@@ -178,6 +178,18 @@ _SILENT = (
     "mailbox, be slower than the rounds, poll too rarely (poll_interval), or not call "
     "session.step; its own log says more"
 )
+_PAUSED = (
+    "That is normal while it evaluates or saves; to miss fewer rounds, make them rarer "
+    "(sync_every) or raise quorum_size"
+)
+
+
+def explain_pause(seconds: float, seconds_ago: float, round_seconds: float) -> str | None:
+    """Describe a pause that has ended, if it is long and recent enough to explain missed rounds."""
+    if seconds < round_seconds or seconds_ago > MISSED * round_seconds:
+        return None
+    shown = f"{seconds:.0f}" if seconds >= 10 else f"{seconds:.2g}"
+    return f"{shown} s passed between two of its steps. {_PAUSED}"
 
 
 def explain_silence(
@@ -215,9 +227,7 @@ def explain_silence(
     if idle:
         return (
             f"session.step was not called during the last round ({pace}, a step here "
-            f"{step_seconds:.2g} s). That is normal while it evaluates or saves; to miss fewer "
-            "rounds, make them rarer (sync_every) or raise quorum_size. If it has finished "
-            "training, close its session"
+            f"{step_seconds:.2g} s). {_PAUSED}. If it has finished training, close its session"
         )
     if poll_interval * 2 > round_seconds:
         return (
