@@ -304,8 +304,8 @@ SENTENCES: list[tuple[Event, str]] = [
             "rounds 3 to 6: the learners' deltas are parallel (cosine 0.995 or more), so together "
             "they learn no more than one learner would; probably all of them train on the same "
             "data in the same order: give each its own shard, or a seed of its own. A trainable "
-            "mask of huge values has the same effect: freeze it. So do weights that rest on the "
-            "bounds of a clamp, which is harmless"
+            "mask of huge values has the same effect: freeze it. Harmless causes are early "
+            "training with large batches, and weights that rest on the bounds of a clamp"
         ),
     ),
     (

@@ -200,7 +200,7 @@ def no_run(url: str, exchange: Exchange) -> str:
     if creator:
         return (
             f"there is no run in {url} yet: {creator} has begun to create it, and is uploading the "
-            "model or has died. Try again later"
+            "model. Try again later. If nothing changes, check that its process still runs"
         )
     near = interruptibly(partial(other_runs, url))
     return "; ".join(filter(None, (f"there is no run in {url}", near)))

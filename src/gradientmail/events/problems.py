@@ -199,7 +199,8 @@ class DeltasParallel(Event):
             f"(cosine {self.cosine:.3f} or more), so together they learn no more than one learner "
             "would; probably all of them train on the same data in the same order: give each its "
             "own shard, or a seed of its own. A trainable mask of huge values has the same effect: "
-            "freeze it. So do weights that rest on the bounds of a clamp, which is harmless"
+            "freeze it. Harmless causes are early training with large batches, and weights that "
+            "rest on the bounds of a clamp"
         )
 
 

@@ -12,7 +12,7 @@ from gradientmail.watching.participation import PARALLEL, REJECTED
 RISING, SURE = 0.05, 5.0
 """The loss has risen if it exceeds its best value by this share and this many standard errors."""
 NEARLY_PARALLEL = 0.92
-"""Above this mean cosine, learners probably read the same data, only a few steps apart."""
+"""Above this mean cosine, learners may read the same data a few steps apart, or have just begun."""
 FEW = 8
 """The losses of this many newest rounds are compared with the best earlier ones."""
 SLOWER = 4
@@ -26,7 +26,12 @@ ALL_LEFT = (
 """The message for a run without learners. The mailbox does not show whether their loops raised."""
 RESTARTED = "That is normal after a restart, unless they keep restarting"
 """The end of the message for a run whose learners have had no time for a round yet."""
-PAUSED = "That is normal during and after a long evaluation or save"
+PAUSED = "That is normal during and after a long evaluation, save or startup"
+AGREED = (
+    "That is normal early in training, with large batches, or on a simple task. If it lasts, check "
+    "that they do not read the same data in the same order"
+)
+"""The end of the message for a cosine that learners also reach on their own data."""
 
 
 def problems(status: Status, now: float) -> list[str]:
@@ -42,7 +47,7 @@ def problems(status: Status, now: float) -> list[str]:
 
 def is_notice(message: str) -> bool:
     """Whether a message of ``problems`` describes a stage that healthy runs pass through too."""
-    return message == ALL_LEFT or message.endswith(RESTARTED)
+    return message == ALL_LEFT or message.endswith((RESTARTED, AGREED))
 
 
 def _damage(status: Status) -> Iterator[str]:
@@ -124,21 +129,31 @@ def _of_training(status: Status) -> Iterator[str]:
             f"The loss of {_named(sick)} is not a finite number: lower its learning rate, and "
             "reset its optimizer"
         )
-    recent, first = status.cosine or 0.0, status.first_cosine or 0.0
-    if (recent > NEARLY_PARALLEL and status.round >= FEW) or first > PARALLEL:
-        cosine = f"{recent:.3f}" if recent > NEARLY_PARALLEL else f"{first:.3f} in the first rounds"
-        yield (
-            f"All learners move in the same direction (cosine {cosine}): they probably "
-            "read the same data in the same order, and learn no more than one would. Give each its "
-            "own part of the data, or its own seed. On a very simple task this can be harmless"
-        )
+    yield from _agreement(status)
     trend = dict(status.loss_trend)
     risen = rise([loss for number, loss in status.losses if number in trend])
     if risen is not None and rise(list(trend.values())) is not None:
         yield (
             f"The loss rises: {risen[1]:.3g} in the newest rounds, and it was {risen[0]:.3g}. "
-            "Lower the learning rate, or start a new run from an earlier checkpoint or export"
+            "That is normal if the learners have moved on to harder data, such as another shard. "
+            "If a held-out loss rises too, lower the learning rate, or start a new run from an "
+            "earlier checkpoint or export"
         )
+
+
+def _agreement(status: Status) -> Iterator[str]:
+    recent = (status.cosine or 0.0) if status.round >= FEW else 0.0
+    first = status.first_cosine or 0.0
+    if max(recent, first) > PARALLEL:
+        cosine = f"{recent:.3f}" if recent > PARALLEL else f"{first:.3f} in the first rounds"
+        yield (
+            f"All learners move in the same direction (cosine {cosine}): they probably "
+            "read the same data in the same order, and learn no more than one would. Give each its "
+            "own part of the data, or its own seed. If they have that, this is harmless: it also "
+            "happens on a very simple task, and early in training with large batches"
+        )
+    elif recent > NEARLY_PARALLEL:
+        yield f"All learners move in the same direction (cosine {recent:.3f}). {AGREED}"
 
 
 def rise(losses: list[float]) -> tuple[float, float] | None:
