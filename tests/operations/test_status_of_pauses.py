@@ -82,3 +82,9 @@ def test_a_node_names_the_pause_that_has_just_ended():
     assert ended
     for seconds, why in ended:
         assert why.startswith(f"{seconds} s passed between two of its steps")
+
+
+@pytest.mark.parametrize("cause", ["rounds", "missed"])
+def test_an_evaluation_is_named_as_a_reason_for_dropped_steps(cause):
+    event = events.StepsDropped(learner="a", steps=31, of=120, cause=cause)
+    assert "normal if it paused for long to evaluate" in str(event)

@@ -46,4 +46,4 @@ def test_a_harder_shard_is_named_as_a_reason_for_a_rising_loss():
     losses = tuple(enumerate([1.85] * 12 + [2.86] * 12))
     text = verdict(losses=losses, loss_trend=losses)
     assert "it was 1.85. That is normal if the learners have moved on to harder data" in text
-    assert "If a held-out loss rises too, lower the learning rate" in text
+    assert "If a held-out loss keeps rising, lower the learning rate" in text

@@ -414,8 +414,9 @@ def _only_saved(learner: str, steps: int, of: int) -> str:
 
 
 _WHY_DROPPED = {
-    "rounds": "rounds closed without it, or it trained on while commits were under way. To lose "
-    "none, create the run with DiLoCo(flush_on_close=True, overlap_steps=0, quorum_size=NODES)",
+    "rounds": "rounds closed without it, or it trained on while commits were under way. That is "
+    "normal if it paused for long to evaluate or save. To lose none, create the run with "
+    "DiLoCo(flush_on_close=True, overlap_steps=0, quorum_size=NODES)",
     "quick": "it made them while commits were under way, or after its last round. Its steps may be "
     "quick compared with a round, or the nodes' speeds may differ widely: raise sync_every or "
     "carry, lower poll_interval, or give DiLoCo overlap_steps=0 to wait for rounds. Commits also "
@@ -426,7 +427,7 @@ _WHY_DROPPED = {
     "restart": "commits were made after its state was saved, and replace the steps in that state. "
     "Rounds do not wait for a node that has left: to keep its steps, close its session before it "
     "ends. If a process with another id has already gone on from that state, they are not lost",
-    "missed": "most rounds of a fragment closed without it. That is normal if it paused for long "
+    "missed": "many rounds of a fragment closed without it. That is normal if it paused for long "
     "to evaluate or save. Otherwise its steps or its link are too slow, or its calls to the "
     "mailbox have failed. To lose fewer, raise quorum_size or sync_every in the next run",
     "repair": "parameters were not finite. That drops a fragment's steps since its last commit, "

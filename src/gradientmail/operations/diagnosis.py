@@ -136,7 +136,7 @@ def _of_training(status: Status) -> Iterator[str]:
         yield (
             f"The loss rises: {risen[1]:.3g} in the newest rounds, and it was {risen[0]:.3g}. "
             "That is normal if the learners have moved on to harder data, such as another shard. "
-            "If a held-out loss rises too, lower the learning rate, or start a new run from an "
+            "If a held-out loss keeps rising, lower the learning rate, or start a new run from an "
             "earlier checkpoint or export"
         )
 

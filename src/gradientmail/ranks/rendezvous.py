@@ -36,6 +36,10 @@ TOGETHER = (
     "All ranks of a node must make the same calls of Session, step, state_dict, load_state_dict, "
     "close and align, in the same order: give each the same number of batches"
 )
+BUSY = (
+    "That is normal while a rank loads, evaluates or saves, and this one then goes on by itself. "
+    f"If the wait does not end, check the script. {TOGETHER}"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,18 +136,18 @@ def turns(seconds: float, timeout: float, awaited: Callable[[], str]) -> Iterato
     """
     for turn in range(max(round(timeout / seconds), 1)):
         if turn == round(HINT_SECONDS / seconds):
-            logger.warning(
-                "this rank has waited %g s for %s. %s", HINT_SECONDS, awaited(), advice()
-            )
+            hint = advice(BUSY)
+            logger.warning("this rank has waited %g s for %s. %s", HINT_SECONDS, awaited(), hint)
         yield
-    raise TimeoutError(f"waited {timeout:g} s, the group's timeout, for {awaited()}. {advice()}")
+    hint = advice(f"If a rank needs that long for its own work, raise the timeout. {TOGETHER}")
+    raise TimeoutError(f"waited {timeout:g} s, the group's timeout, for {awaited()}. {hint}")
 
 
-def advice() -> str:
-    """What to do if the ranks' calls differ. An error that is passing may be the cause."""
+def advice(usual: str = TOGETHER) -> str:
+    """What to do if the ranks' calls differ: ``usual``, unless a passing error may be why."""
     fatal = None if threading.main_thread().is_alive() else getattr(sys, "last_exc", None)
     if not isinstance(error := sys.exception() or fatal, Exception):
-        return TOGETHER
+        return usual
     return (
         f"The call was made while handling {in_words(error):.2000}. If only "
         "one rank has failed, use `with` instead of close in `finally` or at exit: it leaves at "
