@@ -37,7 +37,7 @@ TOGETHER = (
     "close and align, in the same order: give each the same number of batches"
 )
 BUSY = (
-    "That is normal while a rank loads, evaluates or saves, and this one then goes on by itself. "
+    "That is normal while a rank loads, evaluates or saves, and the wait ends when it is done. "
     f"If the wait does not end, check the script. {TOGETHER}"
 )
 
