@@ -14,9 +14,10 @@ PACKAGE = Path(__file__).parents[1] / "src" / "gradientmail"
 
 # Imports point to a smaller number; folders of one number never import each other.
 LAYERS = {
-    **dict.fromkeys(("earlier_paths", "earlier_pickles", "errors", "schema", "runtime"), 0),
+    "clock": -1,
+    **dict.fromkeys(("errors", "schema", "runtime"), 0),
     "events": 1,
-    **dict.fromkeys(("mailbox", "backend"), 2),
+    **dict.fromkeys(("mailbox", "backend", "health"), 2),
     **dict.fromkeys(("exchange", "algorithm"), 3),
     "run": 4,
     **dict.fromkeys(("handoff", "watching", "memory"), 5),

@@ -8,7 +8,6 @@ training loop and call ``session.step(samples=...)`` after every optimizer step.
 from gradientmail import events
 from gradientmail.algorithm.diloco import ByBytes, DiLoCo, Rda, Strided, WeightedMean
 from gradientmail.alignment import align
-from gradientmail.earlier_paths import keep_earlier_paths
 from gradientmail.errors import (
     GradientMailError,
     LearnerReplaced,
@@ -53,8 +52,6 @@ __all__ = [
     "events",
     "open_mailbox",
 ]
-
-keep_earlier_paths()
 
 
 def __getattr__(name: str) -> str:

@@ -4,12 +4,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from gradientmail.backend.base import Backend
+from gradientmail.clock import Clock, Offload
 from gradientmail.events import Event
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.sealing import Payload
 from gradientmail.memory.scratch import Scratch
 from gradientmail.run import Run
-from gradientmail.runtime.clock import Clock, Offload
 from gradientmail.watching.watch import Watch
 
 

@@ -14,6 +14,7 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.arguments import check_finite, check_formats, in_the_runs_names, options_for
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.growing import GrowingParameters
+from gradientmail.clock import MonotonicClock
 from gradientmail.errors import SessionClosed
 from gradientmail.events import (
     AdaptersMerged,
@@ -32,7 +33,6 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.store import folder_of
 from gradientmail.node.node import Node, Settings, planned
 from gradientmail.run import Run, arrays_over
-from gradientmail.runtime.clock import MonotonicClock
 from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.runtime.signals import is_from_signal
 from gradientmail.training.checkpoint import Checkpoint

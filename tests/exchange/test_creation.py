@@ -6,6 +6,7 @@ from typing import override
 
 import pytest
 
+from gradientmail.clock import inline
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import CREATIONS, Exchange
@@ -13,7 +14,6 @@ from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Estimates, Manifest, Ref, RoundRecord
 from gradientmail.exchange.sealing import Sealing
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.runtime.clock import inline
 from gradientmail.schema import TensorSpec
 
 SHA256 = "a" * 64

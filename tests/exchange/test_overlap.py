@@ -22,6 +22,7 @@ from gradientmail.algorithm import outer_parts
 from gradientmail.algorithm.outer import OuterStep
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
+from gradientmail.clock import inline
 from gradientmail.closing.committing import all_ended
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.events import Event, TaskFailed
@@ -30,7 +31,6 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Ref
 from gradientmail.exchange.sealing import Payload, Sealing
-from gradientmail.runtime.clock import inline
 from gradientmail.runtime.daemon_calls import PendingCall
 from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.schema import TensorSpec

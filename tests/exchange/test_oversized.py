@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from tests.exchange.wire import take
 
+from gradientmail.clock import inline
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
@@ -17,7 +18,6 @@ from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.runtime.clock import inline
 from gradientmail.schema import TensorSpec
 from gradientmail.testing.faults import CountingMailbox
 

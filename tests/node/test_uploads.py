@@ -10,11 +10,11 @@ import pytest
 from tests.node.worlds import World, train_until
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.clock import Flag
 from gradientmail.exchange import layout
 from gradientmail.exchange.layout import BlobKey
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.runtime.clock import Flag
 from gradientmail.testing.virtual_time import run_virtual
 
 PATIENCE = 100.0

@@ -2,10 +2,28 @@
 
 import argparse
 import inspect
+import json
 import re
 from collections.abc import Iterator
+from functools import cache, reduce
 from importlib import import_module
+from pathlib import Path
 from typing import Any
+
+GOLDEN = Path(__file__).parents[1] / "golden"
+RELEASES = ("0.1.0", "e221aca")
+
+OTHERWISE = {
+    # Still 2 with two fragments or more; with one, 2 was refused. The others had to be passed.
+    "gradientmail:DiLoCo": {
+        "in_flight=2": "in_flight=None",
+        "sync_every": "sync_every=100",
+        "fragments": "fragments=None",
+    },
+    # Still 8, unless --sync-every is less, which was refused.
+    "gradientmail.commands doctor --fragments": {"8": "None"},
+}
+"""Defaults that are written in another way, and why a program does not notice."""
 
 
 def described(thing: object) -> dict[str, list[str]]:
@@ -15,7 +33,7 @@ def described(thing: object) -> dict[str, list[str]]:
         found["bases"] = sorted(base.__name__ for base in thing.__mro__[1:-1])
         found["to implement"] = sorted(to_implement(thing))
     try:
-        signature = inspect.signature(thing)  # ty
+        signature = inspect.signature(thing)
     except (TypeError, ValueError):  # a property or a value; an exception with Python's arguments
         return found
     found |= {"in order": [], "by name": []}
@@ -40,6 +58,7 @@ class _Parsing(Exception):
     """Brings the parser of a command out of its ``main``."""
 
 
+@cache
 def flags(path: str) -> dict[str, dict[str, Any]]:
     """Flags and arguments of the command whose ``main`` lies there, and of its subcommands."""
 
@@ -72,3 +91,55 @@ def flags_of(parser: argparse.ArgumentParser) -> Iterator[tuple[str, dict[str, A
                     "required": action.required,
                 },
             )
+
+
+def lacking(before: dict[str, list[str]], now: dict[str, list[str]]) -> str | None:
+    """Why a program written against ``before`` might fail with ``now``; None if it would not."""
+    in_order, by_name = before.get("in order", []), before.get("by name", [])
+    if now.get("in order", [])[: len(in_order)] != in_order:
+        return "its arguments have another order or default"
+    rest = [*now.get("in order", [])[len(in_order) :], *now.get("by name", [])]
+    names = {argument.partition("=")[0] for argument in by_name}
+    defaults = {argument for argument in by_name if "=" in argument}
+    if not (defaults <= set(rest) and names <= {one.partition("=")[0] for one in rest}):
+        return "a keyword is gone or has another default"
+    if any(not re.search("[=*]", argument) and argument not in names for argument in rest):
+        return "it needs a new argument"
+    if not set(before.get("bases", ())) <= set(now.get("bases", ())):
+        return "a base class is gone"
+    if not set(now.get("to implement", ())) <= set(before.get("to implement", ())):
+        return "a subclass has new duties"
+    return None
+
+
+def _broken_name(path: str, before: dict[str, list[str]]) -> str | None:
+    module, _, names = path.partition(":")
+    try:
+        thing = reduce(getattr, names.split("."), import_module(module))
+    except (ImportError, AttributeError):
+        return "it is gone"
+    other = OTHERWISE.get(path, {})
+    before = {kind: [other.get(one, one) for one in found] for kind, found in before.items()}
+    return lacking(before, described(thing))
+
+
+def _broken_flag(place: str, before: dict[str, Any]) -> str | None:
+    path, _, flag = place.partition(" ")
+    if (now := flags(path).get(flag)) is None:
+        return "it is gone"
+    is_alike = (
+        now["default"] == OTHERWISE.get(place, {}).get(before["default"], before["default"])
+        and now["values"] in (before["values"], "?")
+        and set(before["choices"]) <= set(now["choices"])
+        and (before["required"] or not now["required"])
+    )
+    return None if is_alike else f"it was {before}, and is {now}"
+
+
+def broken_promises(release: str, *, trainers: bool) -> list[str]:
+    """What ``release`` offered and today's code does not: of the callbacks, or of all else."""
+    lines = (GOLDEN / f"version-{release}" / "interface.jsonl").read_text("utf-8").splitlines()
+    rows = [row for row in map(json.loads, lines) if (".integrations." in row[0]) == trainers]
+    assert rows
+    found = ((at, (_broken_name if ":" in at else _broken_flag)(at, was)) for at, was in rows)
+    return [f"{at}: {why}" for at, why in found if why]

@@ -1,11 +1,12 @@
 """Training programs that each recorded run was written by, and goes on with.
 
-They use the public interface alone, in the form that version 0.1.0 offered it: ``record.py`` ran
-them with that version, and the tests run them with the code of today. Their training moves each
-parameter by numbers that are the same on every machine.
+They use the public interface alone: ``record.py`` ran them with a release, and the tests run them
+with the code of today. Their training moves each parameter by numbers that are the same on every
+machine.
 """
 
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -14,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
+from tests.ranks.launch import on_ranks
 from torch import nn
 
 import gradientmail as gm
@@ -38,10 +41,13 @@ class Program:
     """One way to call the library: the model, the run's options and those of a node."""
 
     net: Callable[[], nn.Module]
-    algorithm: gm.DiLoCo
+    algorithm: gm.DiLoCo | None
     node: dict[str, Any] = field(default_factory=dict)
+    ranks: int = 1
+    """The processes of the node that is interrupted and goes on."""
 
-    def session(self, model: nn.Module, folder: Path, name: str, **more: Any) -> gm.Session:
+    def session(self, model: nn.Module, folder: Path, name: str) -> gm.Session:
+        more = {"group": dist.group.WORLD} if dist.is_initialized() else {}
         return gm.Session(
             model,
             algorithm=self.algorithm,
@@ -81,6 +87,8 @@ PROGRAMS = {
         gm.DiLoCo(**WAITING, partition=gm.Strided(), merge=gm.WeightedMean()),
         {"buffers": "average"},
     ),
+    "group": Program(plain_net, gm.DiLoCo(**WAITING), ranks=2),
+    "no-options": Program(plain_net, None),
 }
 
 
@@ -107,6 +115,8 @@ def train_steps(session: gm.Session, model: nn.Module, seed: int, steps: range) 
     for step in steps:
         train(model, seed, step)
         session.step(samples=8 + seed)
+        if session.algorithm.overlap_steps is None:
+            time.sleep(0.1)  # or no round would come in time
 
 
 def two_learners(program: Program, folder: Path, rounds: int) -> None:
@@ -150,3 +160,10 @@ def one_learner(program: Program, folder: Path, state: dict[str, Any] | None = N
             session.load_state_dict(state)
         train_steps(session, model, 2, range(8))
     return session.rounds_seen
+
+
+def as_node(program: Program, work: Callable[..., Any], *arguments: Any) -> Any:
+    """What ``work(program, *arguments)`` returns on the first rank of the program's node."""
+    if program.ranks == 1:
+        return work(program, *arguments)
+    return on_ranks(program.ranks, work, program, *arguments)[0]

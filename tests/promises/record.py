@@ -1,6 +1,7 @@
-"""Records what a released version offers and what it writes; README.md here says how to run it."""
+"""Records what a released version offers and what it writes; see tests/golden/README.md."""
 
 import json
+import pickle
 import re
 import shutil
 import sys
@@ -11,34 +12,33 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from interface import described, flags, to_implement
-from programs import PROGRAMS, Program, interrupted_learner, one_learner, two_learners
+from tests.promises.interface import described, flags, to_implement
+from tests.promises.programs import (
+    PROGRAMS,
+    Program,
+    as_node,
+    interrupted_learner,
+    one_learner,
+    two_learners,
+)
+from tests.promises.values import values
 
 MODULES: dict[str, tuple[str, ...]] = {
     "gradientmail": (),
     "gradientmail.backend": (),
     "gradientmail.errors": (),
     "gradientmail.events": (),
-    "gradientmail.mailbox": (),
-    "gradientmail.patterns.barrier": (),
-    "gradientmail.patterns.shared_queue": (),
+    "gradientmail.integrations.lightning": ("GradientMailCallback",),
+    "gradientmail.integrations.pytorch_lightning": ("GradientMailCallback",),
+    "gradientmail.integrations.transformers": ("GradientMailCallback",),
+    "gradientmail.mailbox.base": ("check_key",),
+    "gradientmail.patterns.barrier": ("Barrier",),
+    "gradientmail.patterns.shared_queue": ("shared_queue",),
     "gradientmail.testing.backend_contract": ("BackendContract",),
     "gradientmail.testing.mailbox_contract": ("MailboxContract",),
     "gradientmail.verification": (),
-    # Named by no page, and yet used by programs.
-    "gradientmail.clock": ("MonotonicClock",),
-    "gradientmail.exchange.compression": ("compress", "decompress"),
-    "gradientmail.exchange.payload": ("PayloadLayout",),
-    "gradientmail.mailbox.retrying": ("RetryingMailbox",),
-    "gradientmail.schema": ("TensorSpec",),
-    "gradientmail.testing.faults": ("CountingMailbox", "FaultyMailbox", "SlowMailbox"),
-    "gradientmail.testing.virtual_time": ("VirtualClock", "run_virtual"),
 }
-"""Modules that users import, with the names to keep: by default those that are documented."""
-
-
-NO_NAMES = {"gradientmail.events:checked", "gradientmail.events:logging"}
-"""Words of the pages that are names in these modules by chance."""
+"""The modules that the docs name, with the names to keep: by default all that are offered."""
 
 
 def documented() -> frozenset[str]:
@@ -49,20 +49,23 @@ def documented() -> frozenset[str]:
     return frozenset(re.findall(r"\w+", " ".join(code)))
 
 
+def is_ours(thing: object) -> bool:
+    return getattr(thing, "__module__", "gradientmail").startswith("gradientmail")
+
+
 def names(words: frozenset[str]) -> Iterator[tuple[str, Any]]:
     """Every name to keep by its path, members of classes too."""
     for path, chosen in MODULES.items():
         module = import_module(path)
         public = getattr(module, "__all__", words & vars(module).keys())
         for name in chosen or sorted(public):
-            if f"{path}:{name}" in NO_NAMES:
-                continue
             thing = getattr(module, name)
-            if not getattr(thing, "__module__", "gradientmail").startswith("gradientmail"):
+            if name.startswith("_") or not is_ours(thing):
                 continue
             yield f"{path}:{name}", described(thing)
             if isinstance(thing, type):
-                kept = to_implement(thing) | {each for each in dir(thing) if each in words}
+                own = {each for base in thing.__mro__ if is_ours(base) for each in vars(base)}
+                kept = to_implement(thing) | (own & words)
                 for member in sorted(each for each in kept if not each.startswith("_")):
                     yield f"{path}:{name}.{member}", described(getattr(thing, member))
 
@@ -78,14 +81,14 @@ def record_interface(file: Path) -> None:
 def record_run(program: Program, folder: Path) -> None:
     """Write a run, the state of a learner that was interrupted in it, and what both come to."""
     run = folder / "run"
-    two_learners(program, run, rounds=4)
-    state = interrupted_learner(program, run)
+    two_learners(program, run, rounds=4 if program.algorithm else 8)
+    state = as_node(program, interrupted_learner, run)
     torch.save(state, folder / "state.pt")
     reached = {"newest": program.aligned(run)}
-    for name, given in (("went on", None), ("resumed", state)):
+    for name, given in (("went on", None), ("resumed", state)) if program.algorithm else ():
         with tempfile.TemporaryDirectory() as copy:
             shutil.copytree(run, copy, dirs_exist_ok=True)
-            one_learner(program, Path(copy), given)
+            as_node(program, one_learner, Path(copy), given)
             reached[name] = program.aligned(Path(copy))
     (folder / "reached.json").write_text(json.dumps(reached) + "\n")
 
@@ -95,3 +98,4 @@ if __name__ == "__main__":
     for name, program in PROGRAMS.items():
         record_run(program, target / name)
     record_interface(target / "interface.jsonl")
+    (target / "values.pickle").write_bytes(pickle.dumps(list(values()), protocol=0))

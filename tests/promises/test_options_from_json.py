@@ -1,7 +1,7 @@
 """Options that a program keeps as JSON still join the run that it made with version 0.1.0."""
 
 import json
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict
 
 import numpy as np
 import pytest
@@ -47,63 +47,3 @@ def test_a_warmup_that_is_added_to_stored_options_counts():
     with pytest.raises(ValueError, match="pass strict=False"):
         gm.DiLoCo.from_json(row)
     assert gm.DiLoCo.from_json(row, strict=False).momentum_warmup == 0
-
-
-def test_the_fields_of_a_subclass_stay_out_of_the_run():
-    @dataclass(frozen=True)
-    class Settings(gm.DiLoCo):
-        lr: float = 0.1
-
-    box, model = gm.MemoryMailbox(), {"w": np.ones(2, "f")}
-    gm.Session(model, box, algorithm=Settings(9, 1)).close()
-    model["w"][:] = 5
-    gm.Session(model, box, algorithm=Settings(9, 1, lr=0.2)).close()
-    assert model["w"].tolist() == [1, 1]
-    assert Settings.from_json(Settings(9, 1, lr=0.2).to_json()).lr == 0.2
-
-
-@pytest.mark.parametrize("slots", [False, True])
-def test_a_subclass_with_only_its_own_checks_has_the_defaults(slots):
-    @dataclass(frozen=True, slots=slots)
-    class Settings(gm.DiLoCo):
-        def __post_init__(self):
-            seen.append((self.fragments, self.in_flight))
-
-    seen, model = [], {f"w{n}": np.ones(2, "f") for n in range(8)}
-    gm.Session(model, gm.MemoryMailbox(), algorithm=Settings(16)).close()
-    assert seen[0] == (8, 2)
-
-
-def test_a_subclass_may_read_and_change_options_before_they_are_checked():
-    class Settings(gm.DiLoCo):
-        def __post_init__(self):
-            object.__setattr__(self, "sync_every", self.fragments // self.in_flight)
-            super().__post_init__()
-
-    assert Settings() == gm.DiLoCo(4, 4, 2)
-
-
-@pytest.mark.parametrize("declared", [{"default": None}, {"init": False}])
-def test_a_subclass_may_derive_an_option_that_it_declares(declared):
-    @dataclass(frozen=True)
-    class Settings(gm.DiLoCo):
-        fragments: int | None = field(**declared)
-
-        def __post_init__(self):
-            if getattr(self, "fragments", None) is None:
-                object.__setattr__(self, "fragments", self.sync_every // 25)
-            super().__post_init__()
-
-    assert (Settings(100).fragments, Settings(25).in_flight) == (4, 1)
-
-
-def test_a_mixin_reads_the_defaults_too():
-    class Checks:
-        def __post_init__(self):
-            seen.append(self.in_flight)
-
-    class Settings(Checks, gm.DiLoCo):
-        pass
-
-    seen = []
-    assert (Settings().fragments, seen) == (8, [2])

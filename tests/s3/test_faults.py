@@ -15,6 +15,7 @@ import pytest
 from tests.s3 import servers
 from tests.s3.fault_proxy import TRANSIENT, Decide, Fault, FaultProxy, Message
 
+from gradientmail.clock import MonotonicClock, inline
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease import Lease
@@ -24,7 +25,6 @@ from gradientmail.mailbox.s3 import parts, probe, requests, store, transfers
 from gradientmail.mailbox.s3.answers import Content
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.runtime.buffers import HOST
-from gradientmail.runtime.clock import MonotonicClock, inline
 from gradientmail.testing.mailbox_races import content, holds
 
 DROP_AFTER = Fault("drop after")

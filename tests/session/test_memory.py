@@ -18,6 +18,7 @@ import gradientmail as gm
 from gradientmail.algorithm.precision import encode_tensors
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
+from gradientmail.clock import MonotonicClock, inline
 from gradientmail.closing.collecting import Collector
 from gradientmail.closing.round_buffers import RoundBuffers
 from gradientmail.context import Context
@@ -30,7 +31,6 @@ from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.node import planned
 from gradientmail.run import arrays_over, read_run
 from gradientmail.runtime.buffers import HOST, BufferPool
-from gradientmail.runtime.clock import MonotonicClock, inline
 from gradientmail.verification import verify
 from gradientmail.watching.watch import Watch
 

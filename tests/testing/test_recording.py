@@ -10,6 +10,7 @@ import pytest
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.precision import encode_tensors, scale_name
 from gradientmail.backend.numpy.backend import NumpyBackend
+from gradientmail.clock import inline
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout
@@ -17,7 +18,6 @@ from gradientmail.exchange.records import Manifest, SnapshotRecord
 from gradientmail.exchange.sealing import Payload, Sealing
 from gradientmail.node.node import planned
 from gradientmail.run import arrays_over
-from gradientmail.runtime.clock import inline
 from gradientmail.schema import TensorSpec, schema_digest
 from gradientmail.testing.recording import RecordingMailbox
 from gradientmail.verification.reading import memory

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, fields, replace
 from numbers import Real
 from typing import TYPE_CHECKING, Any, Self, cast
 
-from gradientmail.earlier_pickles import set_fields
+from gradientmail.runtime.pickles import set_fields
 
 LARGEST_COUNT = 2**53
 """An integer option may be at most this large, so that every JSON reader keeps it exact."""

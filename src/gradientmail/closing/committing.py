@@ -9,6 +9,7 @@ from functools import partial
 
 from gradientmail.algorithm.outer import FragmentState, Transition
 from gradientmail.algorithm.outer_parts import OuterParts, Part
+from gradientmail.clock import Flag
 from gradientmail.closing.collecting import Collector
 from gradientmail.closing.imbalance import Imbalance
 from gradientmail.closing.outer_state import Held
@@ -18,7 +19,6 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.records import Estimates, RoundRecord, Update
 from gradientmail.exchange.sealing import Payload, Sealing
 from gradientmail.run import arrays_over
-from gradientmail.runtime.clock import Flag
 
 MOST_COUNTED = 2**53
 """A run's sample count is capped at this number, so that it always fits into a record."""

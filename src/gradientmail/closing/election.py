@@ -8,9 +8,9 @@ or stale, or if no record has appeared within the takeover timeout, measured on 
 Claims only avoid duplicate work: if two nodes close one round, the first record created counts.
 """
 
+from gradientmail.clock import Flag, wait_or_sleep
 from gradientmail.context import Context
 from gradientmail.events import RoundClaimed, TookOver
-from gradientmail.runtime.clock import Flag, wait_or_sleep
 
 
 class Election:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from gradientmail.clock import Flag, wait_any, wait_or_sleep
 from gradientmail.closing.collecting import Collector
 from gradientmail.closing.committing import Closing, Committer, all_ended
 from gradientmail.closing.election import Election
@@ -32,7 +33,6 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import LISTED_ROUNDS
 from gradientmail.exchange.lease import sweep_beats
 from gradientmail.exchange.records import Estimates, RoundRecord
-from gradientmail.runtime.clock import Flag, wait_any, wait_or_sleep
 from gradientmail.watching.participation import Waiting
 from gradientmail.watching.timing import (
     RECENT,

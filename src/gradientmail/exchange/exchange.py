@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import lru_cache
 from weakref import WeakValueDictionary
 
+from gradientmail.clock import Offload
 from gradientmail.errors import MailboxRefused, PayloadCorrupt, ProtocolError
 from gradientmail.exchange import compression, layout
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
@@ -34,7 +35,6 @@ from gradientmail.exchange.sealing import Payload, Sealed, Sealing
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.download import Download, downloading
 from gradientmail.runtime.buffers import Take, show
-from gradientmail.runtime.clock import Offload
 
 REPAIR = (
     "Put the object back from a copy of the mailbox, or see docs/damaged-mailbox.md for what to "

@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from random import Random
 
+from gradientmail.clock import Clock, MonotonicClock
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.events import StoreOverdue, StoreUnavailable
 from gradientmail.events.reporting import EventLog
@@ -11,7 +12,6 @@ from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.runtime import open_sessions
-from gradientmail.runtime.clock import Clock, MonotonicClock
 from gradientmail.runtime.loop_thread import LoopThread
 
 STOP_SECONDS = 0.8

@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from gradientmail.clock import Clock
 from gradientmail.events.reporting import is_due
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, Operation, WrappedMailbox
-from gradientmail.runtime.clock import Clock
 from gradientmail.runtime.signals import ignoring
 
 TICK_SECONDS = 15.0

@@ -7,11 +7,11 @@ from contextvars import ContextVar
 from random import Random
 from typing import override
 
+from gradientmail.clock import Clock, Signal, wait_or_sleep
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import Mailbox, Unreadable
 from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.runtime.clock import Clock, Signal, wait_or_sleep
 from gradientmail.runtime.daemon_calls import uncancelled
 
 FIRST_DELAY_SECONDS = 0.5

@@ -17,6 +17,7 @@ from random import Random
 from typing import Any, get_args
 from urllib.parse import unquote_to_bytes, urlsplit
 
+from gradientmail.clock import MonotonicClock
 from gradientmail.mailbox.base import Mailbox, check_key
 from gradientmail.mailbox.filesystem.listing import as_spelled_there
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
@@ -34,7 +35,6 @@ from gradientmail.mailbox.s3.client import (
 )
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.typos import OPTION, OPTION_ADVICE
-from gradientmail.runtime.clock import MonotonicClock
 from gradientmail.runtime.fork_safety import lock_over_forks
 
 CHOICES = {"checksums": get_args(Checksums.__value__), "addressing": get_args(Addressing.__value__)}

@@ -5,12 +5,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from gradientmail.clock import Clock, Flag, Offload, wait_or_sleep
 from gradientmail.events import Event, ScratchFailed
 from gradientmail.events.reporting import is_due
 from gradientmail.exchange.sealing import Payload
 from gradientmail.memory.mapped_files import MappedFiles, is_mapped
 from gradientmail.runtime.buffers import SMALL, BufferPool
-from gradientmail.runtime.clock import Clock, Flag, Offload, wait_or_sleep
 
 PATIENCE_SECONDS = 20.0
 """A disk call times out after this many seconds, plus the time that its bytes would take at the

@@ -9,6 +9,7 @@ from time import perf_counter
 from typing import Any
 
 from gradientmail.backend.base import Parameters
+from gradientmail.clock import Signal, wait_any, wait_or_sleep
 from gradientmail.closing.collecting import judge
 from gradientmail.context import Context
 from gradientmail.errors import PayloadCorrupt, ProtocolError
@@ -30,7 +31,6 @@ from gradientmail.node.snapshot_buffers import Blanks
 from gradientmail.node.transfers import Transfers
 from gradientmail.node.versions import Versions
 from gradientmail.run import payload_arrays
-from gradientmail.runtime.clock import Signal, wait_any, wait_or_sleep
 from gradientmail.runtime.loop_thread import ENDING
 from gradientmail.watching.pace import mean_loss, mean_speed
 from gradientmail.watching.participation import Movement, explain_pause, explain_silence

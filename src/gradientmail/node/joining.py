@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from gradientmail.backend.base import Backend
+from gradientmail.clock import Clock
 from gradientmail.closing.committing import all_ended
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.events import Downloading, Event, WaitingForCreator
@@ -25,7 +26,6 @@ from gradientmail.mailbox.download import Download
 from gradientmail.memory.budget import DOWNLOADS
 from gradientmail.memory.scratch import Scratch
 from gradientmail.run import Fragment, Run, matching_run, payload_arrays
-from gradientmail.runtime.clock import Clock
 from gradientmail.schema import Schema
 from gradientmail.watching.progress import BEYOND, Progress
 

@@ -15,6 +15,7 @@ from gradientmail.algorithm.diloco import DiLoCo, for_manifest
 from gradientmail.algorithm.partition import partition
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.fingerprints import fitting
+from gradientmail.clock import Clock, Flag, Offload, wait_or_sleep
 from gradientmail.closing.syncer import Syncer
 from gradientmail.context import Context
 from gradientmail.errors import (
@@ -65,7 +66,6 @@ from gradientmail.run import (
     matching_run,
     read_run,
 )
-from gradientmail.runtime.clock import Clock, Flag, Offload, wait_or_sleep
 from gradientmail.runtime.daemon_calls import uncancelled
 from gradientmail.schema import Schema
 from gradientmail.watching.identity import REPLACED, RunIdentity

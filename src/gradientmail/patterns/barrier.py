@@ -18,6 +18,7 @@ from gradientmail.arguments import (
     store_at,
     store_in_use,
 )
+from gradientmail.clock import Clock
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import called, logger
 from gradientmail.exchange import layout
@@ -25,7 +26,6 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
 from gradientmail.patterns.spelling import if_storable
 from gradientmail.runtime import open_sessions
-from gradientmail.runtime.clock import Clock
 
 POLL_SECONDS = 1.0
 GRACE_SECONDS = 1.0

@@ -20,12 +20,12 @@ from types import TracebackType
 from typing import NoReturn, Self, override
 
 from gradientmail.arguments import count_of, reopened, store_at, store_in_use
+from gradientmail.clock import Clock
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.blocking import STOP_SECONDS, Store
 from gradientmail.patterns.spelling import if_storable
-from gradientmail.runtime.clock import Clock
 from gradientmail.runtime.exiting import abandon, until_exit
 from gradientmail.runtime.idle_threads import wait_at_exit
 from gradientmail.runtime.loop_thread import WAKE_SECONDS

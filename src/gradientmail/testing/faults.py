@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Buffer, Callable
 from random import Random
 from typing import Literal, override
 
+from gradientmail.clock import Clock
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, Operation, WrappedMailbox
-from gradientmail.runtime.clock import Clock
 
 type Strike = Literal["before", "after"]
 """Whether a call fails before or after the store has acted."""

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from random import Random
 from typing import override
 
+from gradientmail.clock import Inline
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.exchange import layout
 from gradientmail.exchange.payload import PayloadLayout
@@ -16,7 +17,6 @@ from gradientmail.exchange.records import Ref, SnapshotRecord
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.run import Run
-from gradientmail.runtime.clock import Inline
 from gradientmail.testing.plans import STRIKES, WORK_STRIKES, Strike
 
 

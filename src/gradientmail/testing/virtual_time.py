@@ -202,8 +202,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def run_in_executor(self, executor: object, func: object, *args: object) -> Never:
         """Refuse, since a thread's work has no virtual duration."""
         raise VirtualTimeError(
-            "threads cannot run under virtual time; pass gradientmail.runtime.clock.inline as "
-            "offload"
+            "threads cannot run under virtual time; pass gradientmail.clock.inline as offload"
         )
 
 

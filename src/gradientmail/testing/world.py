@@ -15,13 +15,13 @@ from typing import override
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend, Parameters
+from gradientmail.clock import Offload, Signal, inline, wait_or_sleep
 from gradientmail.events import Event
 from gradientmail.handoff import Handoff, Outgoing
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.node import Node, Settings, planned
 from gradientmail.run import arrays_over
 from gradientmail.runtime.buffers import BufferPool
-from gradientmail.runtime.clock import Offload, Signal, inline, wait_or_sleep
 from gradientmail.testing.vector import Vector, VectorBackend
 from gradientmail.testing.virtual_time import VirtualClock
 from gradientmail.training.learner import Learner

@@ -8,11 +8,11 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 
+from gradientmail.clock import Clock
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import SMALL_LIMIT, Beat
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
-from gradientmail.runtime.clock import Clock
 from gradientmail.watching.roster import Roster
 
 MOST_OLD_BEATS = 32

@@ -8,10 +8,10 @@ Until the node notices, the new run refuses its records, because they name the o
 import asyncio
 from collections.abc import Callable
 
+from gradientmail.clock import Clock
 from gradientmail.errors import MailboxRefused, ProtocolError
 from gradientmail.events import Event, MailboxCaution
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.runtime.clock import Clock
 
 UNUSED_CLAIM = 999
 """No round needs this many claims, so a read of this one only shows that the store answers."""

@@ -10,6 +10,7 @@ lists leases every other round, or more often if that is needed to notice dead l
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 
+from gradientmail.clock import Clock, Flag, Signal, wait_or_sleep
 from gradientmail.errors import ProtocolError
 from gradientmail.events import (
     Event,
@@ -20,7 +21,6 @@ from gradientmail.events.reporting import Failures
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import LISTED_ROUNDS, Exchange
 from gradientmail.exchange.records import Estimates, RoundRecord
-from gradientmail.runtime.clock import Clock, Flag, Signal, wait_or_sleep
 from gradientmail.watching.extensions import extend_leases
 from gradientmail.watching.identity import RunIdentity
 from gradientmail.watching.pace import mean_loss
