@@ -1,7 +1,7 @@
 """Fine-tune a language model from the Hugging Face hub in two processes that share only a folder.
 
-    uv run examples/finetune.py           all parameters of distilgpt2
-    uv run examples/finetune.py --lora    a LoRA adapter
+    uv run --group trainers examples/finetune.py           all parameters of distilgpt2
+    uv run --group trainers examples/finetune.py --lora    a LoRA adapter
 
 The text is the source of the Python standard library. Each process runs an ordinary ``Trainer`` on
 its own part of it, with ``GradientMailCallback``. Then one process takes as many steps alone, and
