@@ -353,7 +353,6 @@ def test_a_folder_is_left_as_it_was(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert list(tmp_path.iterdir()) == []
     shown = capsys.readouterr().out
     assert "This store can be used.\n" in shown
-    assert "clock             ok" in shown
     assert "run               ok  none is here yet: the first session makes it" in shown
     assert "Estimate for a month of training: $31.96 (" in shown
     assert "if the store charges by request and gigabyte" in shown

@@ -3,7 +3,6 @@
 import asyncio
 import errno
 import io
-import json
 import os
 import re
 import shutil
@@ -145,14 +144,6 @@ def test_a_mount_that_cannot_rename_is_refused_with_the_way_out(command, monkeyp
     assert "write to a local disk, and copy" in capsys.readouterr().err
 
 
-def test_the_doctor_lists_a_mistyped_address(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("gradientmail.commands.checks.RACES", 1)
-    small = ["--large", "1", "--samples", "1", "--keys", "2"]
-    assert main(["doctor", str(tmp_path / "s3://b/a"), "--json", *small]) == 0
-    findings = json.loads(capsys.readouterr().out)["findings"]
-    assert [one["state"] for one in findings if one["check"] == "address"] == ["warning"]
-
-
 def test_verify_does_not_trust_an_empty_listing_of_the_root(run, monkeypatch, capsys):
     """MinIO lists ``a/`` as empty if there is an object ``a``, but lists ``a/rounds/`` in full."""
     listed = FilesystemMailbox.list
@@ -196,14 +187,6 @@ def test_watching_prints_on_a_dumb_terminal(monkeypatch, capsys):
     with status._screen(in_place=True) as show:
         show("nothing is wrong")
         assert capsys.readouterr().out == "nothing is wrong\n"
-
-
-def test_outputs_go_into_the_folder_that_exists_in_another_unicode_form(run, tmp_path):
-    stored, typed = "la\u0308ufe", "l\xe4ufe"
-    run.rename(tmp_path / stored)
-    assert main(["export", typed, f"{typed}/final"]) == 0
-    assert main(["report", typed, "-o", f"{typed}/r.html"]) == 0
-    assert [one.name for one in tmp_path.iterdir()] == [stored]
 
 
 @pytest.mark.parametrize("total", [0, 10**9])

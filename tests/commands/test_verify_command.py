@@ -109,24 +109,6 @@ def test_a_run_whose_manifest_is_gone_is_damaged(
     assert "WRONG manifest: manifest.json: it is gone, although the run has rounds" in shown
 
 
-@pytest.mark.parametrize("command", [["verify"], ["doctor", "--large", "1", "--keys", "20"]])
-def test_the_folder_above_a_run_or_within_it_names_the_run(
-    command: list[str],
-    copied: Path,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("gradientmail.commands.verify.PAUSE_SECONDS", 0.0)
-    main([*command, str(copied.parent)])
-    assert f"runs are right below it: {copied}" in capsys.readouterr().out
-    main([*command, str(copied / "rounds")])
-    assert f"it is a part of the run in {copied}" in capsys.readouterr().out
-    main([*command, str(copied)])
-    shown = capsys.readouterr().out
-    assert "right below" not in shown
-    assert "a part of" not in shown
-
-
 def test_a_wrong_path_is_told_before_any_framework_is_imported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

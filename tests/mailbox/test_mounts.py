@@ -173,11 +173,10 @@ def test_a_mounted_drive_may_lose_the_run_of_one_machine(tmp_path, monkeypatch, 
     assert "alone" not in caution.advice
 
 
-@pytest.mark.parametrize("seconds", ["1e-9", "100"])
-def test_the_doctor_warns_of_a_mount_once_even_out_of_time(tmp_path, monkeypatch, capsys, seconds):
+def test_the_doctor_warns_of_a_mount_once(tmp_path, monkeypatch, capsys):
     mount(monkeypatch, tmp_path, "fuse.rclone remote:")
     monkeypatch.setattr(checks, "RACES", 0)
-    main(["doctor", str(tmp_path), "--seconds", seconds, "--keys=1", "--large=1", "--samples=1"])
+    main(["doctor", str(tmp_path), "--keys=1", "--large=1", "--samples=1"])
     assert capsys.readouterr().out.count("rclone mounts this folder") == 1
 
 

@@ -415,22 +415,6 @@ def test_an_adapter_of_mlx_lm_keeps_its_file_name(run, tmp_path):
     assert same(load_file(tmp_path / "out/adapters.safetensors"), aligned(run))
 
 
-@pytest.mark.parametrize(
-    "words", [["export", "a:1/b"], ["export", "a:1.safetensors"], ["report", "-o", "a:1"]]
-)
-def test_a_name_that_exfat_forbids(words, run, tmp_path, monkeypatch, capsys):
-    opened = os.open
-
-    def exfat(path, *rest, **given):
-        if ":" in str(path):
-            raise FileNotFoundError(errno.ENOENT, "No such file or directory")
-        return opened(path, *rest, **given)
-
-    monkeypatch.setattr(os, "open", exfat)
-    assert main([words[0], str(run), *words[1:-1], str(tmp_path / words[-1])]) != 0
-    assert "refuses a character" in capsys.readouterr().err
-
-
 def test_the_manifest_of_another_run_is_not_copied(run, tmp_path):
     """The first stage of a training saved its model into its own run's folder."""
     like, manifest = tmp_path / "like", (run / "manifest.json").read_bytes()

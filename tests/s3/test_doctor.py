@@ -6,7 +6,6 @@ import socket
 import pytest
 from tests.s3 import servers
 from tests.s3.conftest import BUCKET
-from tests.s3.fault_proxy import Fault, FaultProxy
 
 import gradientmail as gm
 from gradientmail.commands import checks, main
@@ -44,7 +43,7 @@ def test_a_server_is_fit_and_left_as_it_was(
     assert f"{races} races of 16, one winner each" in details
     assert f"{keys} keys listed and deleted" in details
     assert set(states.values()) == {"ok"}
-    assert {"create once", "clock", "own listing", "large object"} <= set(states)
+    assert {"create once", "large object"} <= set(states)
     left = servers.client(endpoint).list_objects_v2(Bucket=BUCKET, Prefix=prefix)
     # What the mailbox itself tries out when it is first written to is swept, too.
     assert [one["Key"] for one in left.get("Contents", ())] == []
@@ -71,42 +70,3 @@ def test_nobody_listens(capsys: pytest.CaptureFixture[str]) -> None:
     shown = capsys.readouterr().out
     assert "no usable answer" in shown
     assert address in shown
-
-
-@pytest.mark.parametrize(("denied", "verb"), [("uploadId=", "abort"), ("?uploads", "list")])
-def test_uploads_that_cannot_be_removed_get_a_warning(
-    moto, prefix, capsys, monkeypatch, denied, verb
-):
-    def decide(request):
-        return Fault("answer", 403, "AccessDenied") if denied in request.path else None
-
-    monkeypatch.setattr(checks, "RACES", 0)
-    with FaultProxy(moto, decide) as proxy:
-        url = f"s3://{BUCKET}/{prefix}?endpoint={proxy.endpoint}&region=us-east-1"
-        assert main(["doctor", url, "--json", "--keys=1", "--samples=1", "--large=1"]) == 0
-    findings = json.loads(capsys.readouterr().out)["findings"]
-    (warning,) = (one for one in findings if one["state"] != "ok")
-    assert f"may not {verb} an unfinished upload" in warning["detail"]
-    assert "s3:AbortMultipartUpload and s3:ListBucketMultipartUploads" in warning["advice"]
-
-
-@pytest.mark.parametrize(
-    ("status", "count", "states"), [(503, 1, ["warning"]), (503, 99, ["skipped"]), (500, 99, [])]
-)
-def test_a_busy_store_does_not_hide_the_warning_about_uploads(
-    moto, prefix, capsys, monkeypatch, status, count, states
-):
-    failures = [Fault("answer", status, "SlowDown" if status == 503 else "InternalError")] * count
-
-    def decide(request):
-        if "uploadId=none" not in request.path:
-            return None
-        return failures.pop() if failures else Fault("answer", 403, "AccessDenied")
-
-    monkeypatch.setattr(checks, "RACES", 0)
-    monkeypatch.setattr(checks, "PAUSE_SECONDS", 0.0)
-    with FaultProxy(moto, decide) as proxy:
-        url = f"s3://{BUCKET}/{prefix}?endpoint={proxy.endpoint}&region=us-east-1"
-        assert main(["doctor", url, "--json", "--keys=1", "--samples=1", "--large=1"]) == 0
-    findings = json.loads(capsys.readouterr().out)["findings"]
-    assert [one["state"] for one in findings if one["check"] == "uploads"] == states

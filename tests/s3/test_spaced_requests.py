@@ -6,7 +6,6 @@ from itertools import count, cycle
 import pytest
 from tests.s3.fault_proxy import Fault, FaultProxy
 
-from gradientmail.commands import checks, measuring
 from gradientmail.mailbox.s3 import parts, probe, requests, store
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.s3.versions import version_cautions
@@ -82,15 +81,6 @@ def test_an_upload_in_parts_begins(box):
 def test_a_bare_404_is_confirmed(box, bucket):
     bucket.missing = Fault("answer", 404, body="not found")
     assert asyncio.run(box.get("a")) is None
-
-
-def test_the_doctor_repeats_its_own_listings(box, monkeypatch):
-    monkeypatch.setattr(checks, "PAUSE_SECONDS", 0.001)
-    examination = checks.Examination([box])
-    for _ in range(2):
-        assert asyncio.run(measuring.clock_skew(examination)) == ""
-        assert asyncio.run(measuring._listed(box, examination, "")) == []
-    assert len(examination.failures) == 3
 
 
 def test_the_lifecycle_rule_is_still_found(box):

@@ -17,12 +17,7 @@ from typing import Any, Self, TextIO, override
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.filesystem.listing import as_spelled_there
-from gradientmail.mailbox.filesystem.os_errors import translated
-from gradientmail.mailbox.filesystem.placing import check_characters
-from gradientmail.mailbox.s3.advice import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_to_read
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.joining import find_manifest
@@ -153,7 +148,7 @@ def customer_key() -> str:
 
     The key is not a command-line argument, because ``ps`` would show it to other users.
     """
-    return os.environ.get(KEY_VARIABLE, "")
+    return os.environ.get("GRADIENTMAIL_SSE_CUSTOMER_KEY", "")
 
 
 class _Noticing(WrappedMailbox):
@@ -195,15 +190,14 @@ def open_run(url: str) -> tuple[Exchange, Run]:
 
 
 def no_run(url: str, exchange: Exchange) -> str:
-    """The message for a ``url`` without a run. It names the run's creator, or any runs nearby."""
+    """The message for a ``url`` without a run. It names a node that is creating one."""
     _, creator = complete(exchange.last_claim(None)) or (0, None)
     if creator:
         return (
             f"there is no run in {url} yet: {creator} has begun to create it, and is uploading the "
             "model. Try again later. If nothing changes, check that its process still runs"
         )
-    near = interruptibly(partial(other_runs, url))
-    return "; ".join(filter(None, (f"there is no run in {url}", near)))
+    return f"there is no run in {url}"
 
 
 def amount(text: str) -> int:
@@ -222,15 +216,11 @@ def local_path(text: str) -> Path:
     """A path on this machine, for argparse."""
     if "://" in text:
         raise argparse.ArgumentTypeError("pass a local path, not a URL")
-    path = Path(os.path.expanduser(text))  # noqa: PTH111 - pathlib raises for an unknown user
-    if text.isascii():
-        return path
-    whole = str(path.absolute())
-    return path if (there := as_spelled_there(whole)) == whole else Path(there)
+    return Path(os.path.expanduser(text))  # noqa: PTH111 - pathlib raises for an unknown user
 
 
-def check_writable(folder: Path, name: str = "") -> None:
-    """Raise ``OSError`` unless files can be created and renamed in ``folder``, ``name`` included.
+def check_writable(folder: Path) -> None:
+    """Raise ``OSError`` unless files can be created and renamed in ``folder``.
 
     If ``folder`` does not exist yet, its nearest existing parent is checked.
     """
@@ -242,8 +232,6 @@ def check_writable(folder: Path, name: str = "") -> None:
     probe = Path(tempfile.mkdtemp(prefix=".gradientmail-", dir=nearest.resolve()))
     try:
         (probe / "old").touch()
-        with translated("writing", str(folder / name)):
-            check_characters(str(probe / "old"), str(folder.absolute().relative_to(nearest) / name))
         try:
             (probe / "old").replace(probe / "new")
         except OSError as error:

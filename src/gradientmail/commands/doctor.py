@@ -36,12 +36,7 @@ from gradientmail.commands.examining import (
 from gradientmail.commands.signals import unwinding_on_signals
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted
-from gradientmail.exchange.nearby import other_runs
-from gradientmail.mailbox.filesystem.listing import located
-from gradientmail.mailbox.filesystem.staging import NO_LINKS
-from gradientmail.mailbox.filesystem.synchronized import synchronized_cautions
-from gradientmail.mailbox.typos import typos_in_bucket, typos_in_folder
-from gradientmail.mailbox.urls import open_with_key, parse_s3_url, path_of
+from gradientmail.mailbox.urls import open_with_key, path_of
 from gradientmail.memory.budget import Budget, broken_link, default_folder, estimate
 from gradientmail.memory.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.memory.mapped_files import MappedFiles
@@ -285,7 +280,7 @@ def examined(url: str, extent: Extent, *, quiet: bool = True) -> Report:
             report = Report((no_answer("reachable", limit),))
         else:
             report = _checked(store, extent, quiet=quiet)
-        return _with_surroundings(report, url)
+        return report
     finally:
         with suppress(TimeoutError):
             interruptibly(partial(_remove_if_empty, new), BRIEF_SECONDS)
@@ -315,45 +310,10 @@ def _checked(store: Examination, extent: Extent, *, quiet: bool) -> Report:
     return replace(report, findings=(*report.findings, *left))
 
 
-def _with_surroundings(report: Report, url: str) -> Report:
-    """``report`` with warnings about the address and its surroundings, if they come in time."""
-    findings = list(report.findings)
-    with suppress(TimeoutError):
-        findings += interruptibly(partial(_typos, url), FOLDER_SECONDS)
-        if all(one.check != "synchronized" for one in findings):  # the checks may have ended early
-            findings += interruptibly(partial(_synchronized, url), FOLDER_SECONDS)
-        if near := interruptibly(partial(other_runs, url), FOLDER_SECONDS):
-            advice = "pass that address if you mean that run"
-            findings.append(Finding("other runs", "warning", near, advice))
-    return replace(report, findings=tuple(findings))
-
-
-def _typos(url: str) -> list[Finding]:
-    """A warning for each likely mistake in ``url``."""
-    if (name := path_of(url)) is not None:
-        typos = typos_in_folder(name)
-    elif url.lower().startswith("s3:"):
-        place = parse_s3_url(url)
-        typos = typos_in_bucket(place.prefix, place.region, place.endpoint_url)
-    else:
-        return []
-    return [Finding(one.subject, "warning", one.detail, one.advice) for one in typos]
-
-
-def _synchronized(url: str) -> list[Finding]:
-    """A warning if ``url`` is a synchronized folder, or lies in a mounted bucket or drive."""
-    with suppress(OSError):
-        if (name := path_of(url)) is not None:
-            cautions = synchronized_cautions(str(_existing(Path(name).absolute())))
-            return [Finding(one.subject, "warning", one.detail, one.advice) for one in cautions]
-    return []
-
-
 def _remove_if_empty(folders: list[Path]) -> None:
     for folder in folders:
         with suppress(OSError):  # something was put there meanwhile
-            if folder.name != NO_LINKS or len([*folder.parents[1].iterdir()]) == 1:  # else in use
-                folder.rmdir()
+            folder.rmdir()
 
 
 def _new_folders(url: str) -> list[Path]:
@@ -364,8 +324,8 @@ def _new_folders(url: str) -> list[Path]:
         return []
     if name is None:
         return []
-    path = Path(located(name))
-    inside = [path / ".tmp" / NO_LINKS, path / ".tmp", path, *path.parents]
+    path = Path(name).resolve()
+    inside = [path / ".tmp", path, *path.parents]
     return [folder for folder in inside if not os.path.lexists(folder)]
 
 

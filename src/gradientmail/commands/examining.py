@@ -10,10 +10,7 @@ from gradientmail.commands.base import UNREACHED
 from gradientmail.commands.checks import Examination, Fault, Finding
 from gradientmail.commands.measuring import (
     Latency,
-    clock_skew,
     latencies,
-    own_listing,
-    unfinished_uploads,
 )
 from gradientmail.errors import GradientMailError, ProtocolError
 from gradientmail.exchange import layout
@@ -88,9 +85,6 @@ async def examine(store: Examination, extent: Extent) -> Report:
     plan = ESSENTIAL | {
         "many keys": lambda store: checks.many_keys(store, extent.keys),
         "large object": lambda store: checks.large_object(store, extent.large_bytes),
-        "clock": clock_skew,
-        "own listing": own_listing,
-        "uploads": unfinished_uploads,
         "run": _run,
     }
     clock = asyncio.get_running_loop().time

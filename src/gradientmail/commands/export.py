@@ -48,7 +48,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.out.is_dir():
         check_writable(arguments.out)
     else:
-        check_writable(arguments.out.parent, arguments.out.name)
+        check_writable(arguments.out.parent)
     with unwinding_on_signals():
         found = complete(
             export(exchange, opened, arguments.out, number=arguments.round, like=arguments.like)

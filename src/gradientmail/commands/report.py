@@ -40,7 +40,7 @@ def run(arguments: argparse.Namespace) -> int:
     is_stream |= str(arguments.output).startswith(("/dev/std", "/dev/fd/"))
     target = arguments.output.resolve()
     if not is_stream:
-        check_writable(target.parent, target.name)
+        check_writable(target.parent)
     warnings: list[str] = []
     with Progress(sys.stderr) as progress:
         page = complete(

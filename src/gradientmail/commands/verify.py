@@ -27,7 +27,6 @@ from gradientmail.commands.base import (
 from gradientmail.errors import MissingExtra
 from gradientmail.events.base import counted
 from gradientmail.exchange import layout
-from gradientmail.exchange.nearby import other_runs
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.verification import Report
 from gradientmail.verification.reading import all_keys
@@ -204,15 +203,13 @@ def _as_json(url: str, backend: str, report: Report) -> str:
 
 def as_text(url: str, backend: str, report: Report, since: int = 0, wanted: str = "auto") -> str:
     """The report as text for a terminal. ``since`` and ``wanted`` are the command's options."""
-    near = other_runs(url)
     if report.violations and not report.rounds and report.objects == len(report.strays):
         return (
-            f"there is no run in {url}; {f'{near}; ' if near else ''}pass the address that its "
+            f"there is no run in {url}; pass the address that its "
             "sessions have, or start one: the first session creates it"
         )
     first = f" from round {report.since} on" if report.since else ""
     lines = [f"{url}: {counted(report.rounds, 'round')}{first} in {report.objects} objects"]
-    lines += [near] if near else []
     if since and report.holds and (since >= report.since + report.rounds):
         lines.append(f"--since {since} is beyond the newest round")
     if report.payloads:

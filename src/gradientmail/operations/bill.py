@@ -8,7 +8,6 @@ totals over all nodes.
 from dataclasses import dataclass
 
 from gradientmail.mailbox.s3.parts import WHOLE_BYTES, cut
-from gradientmail.watching.timing import LONGEST_PAUSE_SECONDS, SOONER_POLLS
 
 MONTH_SECONDS = 730 * 3600.0
 BITS = {"F32": 32.0, "F16": 16.0, "BF16": 16.0, "F8_E4M3": 8.0, "F4": 4.25}
@@ -127,6 +126,8 @@ SEEKS = 4.0
 """A follower polls this many times per round for others' snapshots, once a commit is due."""
 CLOSER_RECORDS = 3.0
 """A closer polls this many times per round for the record that it will create itself."""
+SOONER_POLLS, LONGEST_PAUSE_SECONDS = 2, 30.0
+"""Polls are sparse, up to 30 s apart, until two intervals before a commit is due."""
 HURRIED = 4.0
 """Between its snapshot and the commit, a node polls this many times, ``poll / 4`` apart."""
 

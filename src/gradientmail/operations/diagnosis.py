@@ -7,10 +7,11 @@ from itertools import pairwise
 
 from gradientmail.events.base import shown_names
 from gradientmail.operations.status import LearnerStatus, Status
-from gradientmail.watching.participation import PARALLEL, REJECTED
 
 RISING, SURE = 0.05, 5.0
 """The loss has risen if it exceeds its best value by this share and this many standard errors."""
+PARALLEL = 0.99
+"""Above this mean cosine, deltas count as parallel."""
 NEARLY_PARALLEL = 0.92
 """Above this mean cosine, learners may read the same data a few steps apart, or have just begun."""
 FEW = 8
@@ -74,8 +75,7 @@ def _of_learners(status: Status) -> Iterator[str]:
     rejected = [one for one in status.learners if one.rejected and one.state != "left"]
     for one in rejected:
         reason = one.rejected[-1]
-        text = REJECTED.get(reason, "this version does not know the reason")
-        yield f"Contributions of {one.learner} are rejected ({reason}): {text}"
+        yield f"Contributions of {one.learner} are rejected ({reason}): look at its log"
     late = [one for one in status.learners if one.state == "late" and one not in rejected]
     if absent := [one for one in late if not one.share]:
         yield (

@@ -27,7 +27,7 @@ from gradientmail.operations.model_folder import (
 from gradientmail.operations.safetensors_file import Stored, Writer
 from gradientmail.operations.stored_fingerprints import differs
 from gradientmail.operations.target_folder import move_model, put_in_place, weight_files
-from gradientmail.run import Fragment, Run, probable_statistics
+from gradientmail.run import Fragment, Run
 from gradientmail.schema import TensorSpec, is_spectral
 from gradientmail.watching.progress import Progress
 
@@ -227,8 +227,8 @@ async def _write_tensors(
     run: Run,
 ) -> str:
     """Write the files. Return a warning if copied tensors differ from the run's; else nothing."""
-    known, changing = dict(run.manifest.untrained), probable_statistics(run.manifest)
-    names = {stored: name for name, stored in source.renamed.items() if name not in changing}
+    known = dict(run.manifest.untrained)
+    names = {stored: name for name, stored in source.renamed.items()}
     other: list[str] = []
     metadata = {"format": "pt", "gradientmail.round": str(commits.round)}
     writers: dict[str, Writer] = {}
