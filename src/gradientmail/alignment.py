@@ -15,7 +15,7 @@ from gradientmail.mailbox.blocking import Store
 from gradientmail.mailbox.filesystem.store import folder_of
 from gradientmail.node.joining import read_newest
 from gradientmail.ranks.membership import connect
-from gradientmail.run import probable_statistics, read_run, untrained_difference
+from gradientmail.run import read_run
 from gradientmail.runtime import open_sessions
 from gradientmail.training.model_warnings import model_warnings
 
@@ -85,11 +85,8 @@ def _load(
         if damage := store.call(exchange.damage_of(newest + 1)):
             detail = f"align loads round {newest}, which may not be the newest"
             log_events(MailboxCaution(subject="damage", detail=detail, advice=damage))
-        for event in model_warnings(parameters, read_run(manifest), buffers, newest):
+        for event in model_warnings(parameters, read_run(manifest), buffers):
             log_events(event)
-        changing = probable_statistics(manifest) if newest >= 0 else ()
-        if difference := untrained_difference(manifest, parameters.fingerprints(), changing):
-            log_events(difference)
         for version in versions:
             parameters.apply(parameters.stage(version.arrays))
         return newest

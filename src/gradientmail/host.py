@@ -13,11 +13,9 @@ from typing import Any
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.arguments import check_finite, check_formats, in_the_runs_names, options_for
 from gradientmail.backend.base import Backend, Parameters
-from gradientmail.backend.growing import GrowingParameters
 from gradientmail.clock import MonotonicClock
 from gradientmail.errors import SessionClosed
 from gradientmail.events import (
-    AdaptersMerged,
     Closed,
     Event,
     GaveUp,
@@ -38,7 +36,6 @@ from gradientmail.runtime.signals import is_from_signal
 from gradientmail.training.checkpoint import Checkpoint
 from gradientmail.training.learner import Learner
 from gradientmail.training.model_warnings import model_warnings
-from gradientmail.training.untrained import UntrainedCheck
 
 LEAVE_SECONDS = 30.0
 """Seconds that a clean exit waits for the store to finish a commit and delete the lease."""
@@ -51,12 +48,11 @@ EXIT_CALLBACKS_SECONDS = 5.0
 class Host:
     """Owns both halves of a node. Used on the training thread.
 
-    ``join`` sets the attributes ``learner``, ``checkpoint`` and ``untrained``.
+    ``join`` sets the attributes ``learner`` and ``checkpoint``.
     """
 
     learner: Learner
     checkpoint: Checkpoint
-    untrained: UntrainedCheck
 
     def __init__(
         self,
@@ -116,7 +112,6 @@ class Host:
             manifest = call(node.find(largest)) or self._create(algorithm)
         run, versions = call(node.enter(manifest, schema, wanted, self._backend, averaged))
         self._check_formats(run.algorithm)
-        self.untrained = UntrainedCheck(manifest, parameters, self.handoff.announce)
         claim_model()
         call(node.hold_lease())
         for version in versions:
@@ -174,14 +169,9 @@ class Host:
         )
 
     def warn_about_model(self, buffers: str) -> None:
-        """Report the parts of the model that the run does not exchange, and any added later."""
-        seen = self.learner.rounds_seen
-        for event in model_warnings(self.parameters, self.checkpoint.run, buffers, seen):
+        """Report the parts of the model that the run does not exchange."""
+        for event in model_warnings(self.parameters, self.checkpoint.run, buffers):
             self.handoff.announce(event)
-        if seen < 0:
-            self.untrained.report()
-        if isinstance(self.parameters, GrowingParameters):
-            self.parameters.announce = self.handoff.announce
 
     def save(self) -> dict[str, Any]:
         """The state for ``Session.state_dict``."""
@@ -226,11 +216,6 @@ class Host:
             if event and failed is None:  # otherwise the error below is the cause
                 self._announce(event)
         self.learner.settle()
-        if merged := self.parameters.merged_adapters():
-            self._announce(AdaptersMerged(modules=merged))
-        if self.learner.local_step > self.learner.resumed_at:
-            for event in self.untrained.changes(self.parameters):
-                self._announce(event)
         if failed is not None:
             raise failed
 
@@ -258,8 +243,6 @@ class Host:
         call or the wait, ``unregister`` is called again.
         """
         try:
-            if joined:
-                self.untrained.end()
             unregister()
             self._sign_off(LEAVE_SECONDS if clean else ABANDON_SECONDS, finish=clean)
         except BaseException as raised:

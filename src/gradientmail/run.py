@@ -1,7 +1,6 @@
 """The constants of a run: its schema, its fragments, its options, and every payload's layout."""
 
-import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from gradientmail.algorithm.diloco import DiLoCo, has_exact_buffers, with_fragments
@@ -14,9 +13,7 @@ from gradientmail.algorithm.precision import (
 )
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend.base import Array, Backend
-from gradientmail.backend.fingerprints import BLANK, differing, has_drifted
 from gradientmail.errors import ProtocolError, RunConfigMismatch, SchemaMismatch
-from gradientmail.events import UntrainedPartsDiffer
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Manifest
 from gradientmail.exchange.sealing import Payload
@@ -117,71 +114,10 @@ def check_schema(run: Run, schema: Schema, averaged: frozenset[str] = frozenset(
 
 def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:
     ours, theirs = {spec.name for spec in schema}, {spec.name for spec in run.schema}
-    if {(one.name, one.shape) for one in schema} == {(one.name, one.shape) for one in run.schema}:
-        return "Only the dtypes differ: convert the model to the run's dtypes before joining"
-    if run.averaged and ours == theirs - run.averaged:
-        return (
-            'They are buffers, which the run exchanges: pass buffers="average". If the model '
-            "is not PyTorch's, load the file that gradientmail export writes"
-        )
-    if averaged and theirs == ours - averaged:
-        return 'They are buffers, which the run leaves local: leave buffers="average" out'
-    if averaged and run.averaged and ours - averaged == theirs - run.averaged and ours != theirs:
-        return (
-            "Only buffers differ. If the first batch fills them, as in quantization-aware "
-            "training, run one batch first. "
-            "If layers share a buffer, model.to gives each layer its own: "
-            "register a clone in each layer, or build and move the model as the run's creator did"
-        )
-    if {f"online_model.{name}" for name in theirs} <= ours:
-        return (
-            "An EMA holds two models. Pass ema.online_model and then call "
-            "ema.copy_params_from_model_to_ema()"
-        )
-    short, long = sorted((sorted(ours), sorted(theirs)), key=lambda names: len(names[0]))
-    prefix = long[0].removesuffix(short[0])
-    if prefix and [prefix + name for name in short] == long:
-        return (
-            f"The names differ by the prefix {prefix!r}: pass the same module as the run's creator"
-        )
-    if set(schema) < set(run.schema) or set(run.schema) < set(schema):
-        return (
-            "Use the run's model, with the same parameters frozen and tied (in PyTorch, to_empty "
-            "and assign=True undo ties; tie the weights again afterwards)"
-        )
-    return "Use the run's model"
-
-
-def untrained_difference(
-    manifest: Manifest, untrained: Mapping[str, str], changing: Collection[str] = ()
-) -> UntrainedPartsDiffer | None:
-    """Return a warning if tensors that are not exchanged differ from those of the run's creator.
-
-    ``untrained`` holds this model's fingerprints of them. Tensors in ``changing`` are ignored.
-    """
-    theirs = dict(manifest.untrained)
-    parts = tuple(
-        name
-        for name in differing(untrained, theirs)
-        if name not in changing and not has_drifted(name, untrained, theirs)
-    )
-    return UntrainedPartsDiffer(parts=parts, created_by=manifest.created_by) if parts else None
-
-
-def probable_statistics(manifest: Manifest, *, averages: bool = True) -> set[str]:
-    """Guess from names and initial values which of the local tensors change during training.
-
-    Local tensors are those that the run does not exchange. With ``averages``, the result includes
-    tensors with ``ema`` in their name. Their initial values are no clue, since a moving average may
-    start as a copy of random weights.
-    """
-    return {
-        key.removesuffix(BLANK)
-        for key, _ in manifest.untrained
-        if key.endswith(BLANK)
-        or re.search(r"\b_?(last|prev)(_\w+)?$", key)
-        or (averages and re.search(r"(\b|_)ema(\b|_)", key))
-    }
+    if averaged != run.averaged and ours - averaged == theirs - run.averaged:
+        option = "average" if run.averaged else "local"
+        return f'Pass buffers="{option}" as the creator of the run did, with the same buffers'
+    return "Use the run's model, with the same dtypes and the same parameters frozen and tied"
 
 
 def matching_run(

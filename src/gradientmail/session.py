@@ -97,7 +97,6 @@ class Session:
     _closed = False
     _closing_thread: int | None = None
     _closed_because = "this session is closed; make a new Session to keep training"
-    _trainer_resumes = False  # from a checkpoint, which may lack the session's state
     _is_finalizing = staticmethod(sys.is_finalizing)  # by then, a module's globals may be None
 
     @refusing_run_options
@@ -191,7 +190,6 @@ class Session:
         open_sessions.opened(self)
         if self._has_host:
             self._host.warn_about_model(buffers)
-        self._checks_untrained = self._has_host and self._host.untrained.is_pending
 
     # Training
 
@@ -221,10 +219,6 @@ class Session:
         if loss is not None or metrics is not None:
             self._note(numbers_of(loss, metrics))
         self._step(samples)
-        if self._checks_untrained:
-            resumed = self._trainer_resumes or self._host.learner.resumed_at > 0
-            self._host.untrained.step(self._own, resumed=resumed)
-            self._checks_untrained = self._host.untrained.is_pending
 
     @property
     def learner_id(self) -> str:

@@ -474,7 +474,6 @@ def test_a_module_with_two_places_is_exchanged_once() -> None:
     parameters = MlxBackend().bind(model)
     name = "encoder.layers.0.weight"
     assert [spec.name for spec in parameters.schema] == [name]
-    assert parameters.trainable_names() == {name}
     assert not parameters.fingerprints()
     parameters.apply(parameters.stage({name: np.ones((2, 2), np.float32)}))
     assert model.decoder(mx.ones(2)).tolist() == [2, 2]

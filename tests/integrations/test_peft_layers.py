@@ -2,7 +2,6 @@
 
 import gc
 import weakref
-from unittest.mock import patch
 
 import peft
 import pytest
@@ -12,12 +11,11 @@ from tests.session.models import QUICK
 from torch.nn.utils import parametrizations, prune
 
 import gradientmail as gm
-from gradientmail.backend.torch import names
 
 LOCKSTEP = gm.DiLoCo(2, 1, overlap_steps=0)
 
 
-def test_lora_on_multihead_attention(caplog):
+def test_lora_on_multihead_attention():
     def make():
         torch.manual_seed(0)
         layer = torch.nn.TransformerEncoderLayer(8, 2, 8, dropout=0.0)
@@ -33,7 +31,6 @@ def test_lora_on_multihead_attention(caplog):
     assert not torch.allclose(model(x), other(x), atol=1e-4)
     assert gm.align(other, box) == 1
     assert torch.allclose(model(x), other(x), atol=1e-4)
-    assert "training has changed" not in caplog.text
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
@@ -68,25 +65,6 @@ def test_replaced_attention_weights_are_freed():
         assert sum(one() is not None for one in seen) == 0
 
 
-def test_the_rounding_of_attention_weights_is_no_difference(caplog):
-    model, box = attention(), gm.MemoryMailbox()
-    gm.Session(model, box, **QUICK).close()
-    model(torch.randn(3, 2, 32))
-    gm.align(model, box)
-    assert "in_proj_weight" not in caplog.text
-    model.self_attn.base_layer.in_proj_weight.normal_()
-    gm.align(model, box)
-    assert "in_proj_weight" in caplog.text
-
-
-def test_a_merged_attention_layer_gets_the_usual_warning(caplog):
-    model = attention()
-    with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
-        session.step(samples=1)
-        model.merge_adapter()
-    assert "merged" in caplog.text
-
-
 def test_an_unfrozen_attention_weight_is_still_noticed():
     model = attention()
     with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
@@ -95,16 +73,6 @@ def test_an_unfrozen_attention_weight_is_still_noticed():
         model.self_attn.base_layer.in_proj_weight.requires_grad_()
         with pytest.raises(ValueError, match="unfrozen"):
             session.step(samples=1)
-
-
-def test_the_projections_of_a_second_adapter_are_no_statistics(caplog):
-    base, options = torch.nn.Sequential(torch.nn.Linear(4, 4)), {"target_modules": ["0"], "r": 2}
-    model = peft.get_peft_model(base, peft.VeraConfig(**options))
-    with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
-        model.add_adapter("other", peft.VeraConfig(**options))
-        model.set_adapter("default")
-        session.step(samples=1)
-    assert "training has changed" not in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -125,15 +93,6 @@ def test_a_frozen_weight_that_leaves_an_adapted_layer(change):
         session.step(samples=1)
 
 
-def test_a_late_statistic_of_a_base_layer_is_named(caplog):
-    layers = torch.nn.Sequential(torch.nn.Linear(4, 4))
-    model = peft.get_peft_model(layers, peft.LoraConfig(target_modules=["0"]))
-    with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
-        layers[0].base_layer.register_buffer("scale", torch.ones(4))
-        session.step(samples=1)
-    assert "base_layer.scale" in caplog.text
-
-
 def test_a_frozen_adapter_on_attention_may_be_merged():
     model = attention().requires_grad_(False)
     model.linear2.requires_grad_()
@@ -142,13 +101,3 @@ def test_a_frozen_adapter_on_attention_may_be_merged():
         for _ in range(2):
             session.step(samples=1)
     assert session.rounds_seen == 0
-
-
-def test_merged_attention_layers_cost_one_walk_together():
-    layers = [attention() for _ in range(3)]
-    trained = names.TrainedSet(torch.nn.Sequential(*layers))
-    for layer in layers:
-        layer.merge_adapter()
-    with patch.object(names, "modules", wraps=names.modules) as walk:
-        trained.check()
-    assert walk.call_count == 1

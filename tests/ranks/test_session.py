@@ -200,84 +200,21 @@ def test_all_ranks_end_with_the_committed_buffers(tmp_path):
 def adapted(seed):
     model = net(seed).requires_grad_(False)
     model[4].requires_grad_(True)
+    model.register_buffer("features", torch.randn(4))
     return model
 
 
-def frozen(folder):
+def differing(kind, seed, folder):
     heard = []
-    for change in (0, 1):
-        training = Training("tp", adapted(0))
-        piece(training.model[2].weight).add_(change * dist.get_rank())
-        training.session(folder, callbacks=[heard.append]).close()
+    Training(kind, adapted(seed)).session(folder, callbacks=[heard.append]).close()
     return [event.parts for event in heard if isinstance(event, events.UntrainedPartsDiffer)]
 
 
-def test_frozen_shards_are_compared_with_the_whole_tensors_of_the_run(tmp_path):
-    Training("plain", adapted(0)).session(tmp_path).close()
-    assert on_ranks(2, frozen, tmp_path) == [[("2.weight",)], []]
-
-
-def seeded_by_rank(folder, kind):
-    heard, model, rank = [], adapted(0), dist.get_rank()
-    model.register_buffer("equal", torch.randn(4))
-    model.register_buffer("features", torch.randn(4) + (rank == 2))
-    model.register_buffer("usage", torch.zeros(4) + rank)  # a statistic
-    Training(kind, model).session(folder, callbacks=[heard.append]).close()
-    return [event.parts for event in heard if isinstance(event, events.RanksDiffer)]
-
-
-@pytest.mark.parametrize(("kind", "named"), [("fsdp", [("features",)]), ("ddp", [])])
-def test_constants_that_differ_between_ranks_are_named_once(kind, named, tmp_path):
-    """DDP copies the first rank's buffers to the others. FSDP2 does not."""
-    assert on_ranks(3, seeded_by_rank, tmp_path, kind) == [named, [], []]
-
-
-def replicas_of_shards(folder):
-    heard, training = [], Training("hsdp", adapted(0))
-    piece(training.model[2].weight).add_(dist.get_rank() == 3)
-    training.session(folder, callbacks=[heard.append]).close()
-    return [event.parts for event in heard if isinstance(event, events.RanksDiffer)]
-
-
-def test_the_replicas_of_a_frozen_shard_are_compared(tmp_path):
-    assert on_ranks(4, replicas_of_shards, tmp_path)[0] == [("2.weight",)]
-
-
-def with_constants(change, spread=lambda tensor: tensor):
-    model, values = net(), torch.arange(6.0) + change
-    model.register_buffer("keep", spread(values > 2))
-    model.register_buffer("waves", spread(values.clone()), persistent=False)
-    model.register_buffer("averaged", spread(values.clone()))
-    model.table = spread(values.clone())
-    model.phases = spread(values * (1 + 2j))
-    return model
-
-
-def sharded_constants(folder):
-    heard, mesh = [], init_device_mesh("cpu", (2,))
-    options = QUICK | {"callbacks": [heard.append], "group": dist.group.WORLD}
-    for change in (0, 1):
-        model = with_constants(change, lambda tensor: distribute_tensor(tensor, mesh, [Shard(0)]))
-        gm.Session(model, folder, buffers="average", **options).close()
-    return [event.parts for event in heard if hasattr(event, "parts")]
-
-
-def views_of_shards(folder):
-    heard = []
-    for seed in (0, 1):
-        training = Training("fsdp", net(seed))
-        training.model.codebook = training.model[2].weight.detach()
-        training.session(folder, callbacks=[heard.append]).close()
-    return [event.parts for event in heard if hasattr(event, "parts")]
-
-
-def test_a_view_of_a_trained_shard_is_not_compared(tmp_path):
-    assert on_ranks(2, views_of_shards, tmp_path) == [[], []]
-
-
-def test_sharded_buffers_and_attributes_are_compared(tmp_path):
-    gm.Session(with_constants(0), tmp_path, buffers="average", **QUICK).close()
-    assert on_ranks(2, sharded_constants, tmp_path)[0] == [("keep", "phases", "table", "waves")]
+def test_frozen_shards_are_listed_for_export_and_only_whole_tensors_are_compared(tmp_path):
+    on_ranks(2, differing, "fsdp", 0, tmp_path)
+    assert "2.weight" in (tmp_path / "manifest.json").read_text()
+    assert differing("plain", 0, tmp_path) == []
+    assert on_ranks(2, differing, "tp", 1, tmp_path) == [[("features",)], []]
 
 
 def offloaded(folder, flush):
@@ -293,19 +230,6 @@ def offloaded(folder, flush):
 @pytest.mark.parametrize("flush", [False, True])
 def test_shards_that_move_to_meta_before_close_are_named(flush, tmp_path):
     assert all("on the meta device now" in one for one in on_ranks(2, offloaded, tmp_path, flush))
-
-
-def unfrozen(folder):
-    heard, training = [], Training("tp", adapted(0))
-    with training.session(folder, callbacks=[heard.append]) as session:
-        session.step(samples=1)
-        piece(training.model[2].weight).add_(1)
-        training.model[2].requires_grad_(True)
-    return [event.tensors for event in heard if isinstance(event, events.ParametersStayLocal)]
-
-
-def test_a_shard_that_was_trained_only_after_the_last_snapshot_is_named(tmp_path):
-    assert on_ranks(2, unfrozen, tmp_path) == [[("2.weight",)], []]
 
 
 def many_tensors(folder):

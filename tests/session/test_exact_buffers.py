@@ -189,3 +189,16 @@ def test_verify_accepts_the_mean_of_this_and_of_earlier_versions(is_mean, monkey
                 session.step(samples=1)
     report = asyncio.run(verify(box, backend=NumpyBackend(), swept=False))
     assert (report.violations, report.recomputed) == ((), 3)
+
+
+@pytest.mark.parametrize("buffers", ["local", "average"])
+def test_a_repair_names_the_buffers_that_it_cannot_restore(buffers, caplog):
+    model, algorithm = torch.nn.BatchNorm1d(2), gm.DiLoCo(1, 1, overlap_steps=0)
+    options = {"algorithm": algorithm, "buffers": buffers, "poll_interval": 0.01}
+    with gm.Session(model, gm.MemoryMailbox(), **options) as session:
+        model(torch.full((3, 2), torch.nan))
+        model.weight.data.fill_(torch.nan)
+        session.step(samples=1)
+    (line,) = (line for line in caplog.messages if "values are back" in line)
+    is_named = "(running_mean, running_var) were not restored" in line
+    assert is_named == model.running_mean.isnan().any() == (buffers == "local")

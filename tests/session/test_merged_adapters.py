@@ -8,31 +8,6 @@ from torch import nn
 import gradientmail as gm
 
 
-@pytest.mark.parametrize(
-    ("layer", "mark", "value", "warnings"),
-    [
-        (1, "merged_adapters", ["default"], 2),  # PEFT
-        (1, "merged", True, 2),  # loralib, LitGPT
-        (1, "merged_adapters", [], 0),
-        (0, "merged", True, 0),  # not trained in this run
-    ],
-)
-def test_close_and_align_warn(layer, mark, value, warnings, caplog):
-    model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 2))
-    with gm.Session(model, box := gm.MemoryMailbox()):
-        setattr(model[layer], mark, value)
-    gm.align(model, box)
-    assert caplog.text.count("the adapters in 1 module (1) are merged") == warnings
-
-
-def test_joining_warns(caplog):
-    model = nn.Linear(2, 2)
-    model.merged = True
-    with gm.Session(model, gm.MemoryMailbox()):
-        model.merged = False
-    assert caplog.text.count("are merged") == 1
-
-
 def test_close_writes_no_raw_values_into_a_weight_whose_parametrization_was_removed():
     model = nn.utils.parametrizations.spectral_norm(nn.Linear(3, 3))
     session = gm.Session(model, gm.MemoryMailbox())
@@ -72,16 +47,3 @@ def test_an_unloaded_adapter_whose_vector_stays_on_the_tuner(is_trained):
     raises = pytest.raises(ValueError, match="the adapter of 'layer' was merged or removed")
     with raises if is_trained else nullcontext():
         session.close()
-
-
-def test_looking_for_merged_adapters_does_not_change_the_model():
-    class Attention(nn.Linear):
-        def named_modules(self, *arguments, **options):  # PEFT's registers a parameter here
-            walks.append(self)
-            return super().named_modules(*arguments, **options)
-
-    model, walks = Attention(2, 2), []
-    with gm.Session(model, gm.MemoryMailbox(), callbacks=[]):
-        model.merged = True
-        walks.clear()
-    assert walks == []

@@ -247,30 +247,3 @@ def settle() -> None:
     for thread in threading.enumerate():
         if thread.name.startswith("gradientmail-"):
             thread.join(60)
-
-
-class Drawn(nn.Module):
-    """With batch norm, and a frozen matrix that each process draws."""
-
-    def __init__(self, seed: int) -> None:
-        super().__init__()
-        mx.random.seed(seed)
-        self.norm, self.last, self.waves = nn.BatchNorm(4), nn.Linear(4, 1), nn.Linear(4, 4)
-        self.waves.freeze()
-
-
-def test_what_is_not_exchanged_is_named() -> None:
-    box, heard = gm.MemoryMailbox(), Events()
-    for name, seed in (("a", 1), ("b", 1), ("c", 2)):
-        gm.Session(
-            Drawn(seed),
-            algorithm=ALGORITHM,
-            mailbox=box,
-            learner_id=name,
-            callbacks=[heard],
-            **QUICK,
-        ).close()
-    local = heard.of(events.BuffersStayLocal)
-    assert [event.buffers for event in local] == [("norm.running_mean", "norm.running_var")] * 3
-    (event,) = heard.of(events.UntrainedPartsDiffer)
-    assert event.parts == ("waves.bias", "waves.weight")

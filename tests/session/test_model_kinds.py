@@ -532,13 +532,13 @@ def test_the_option_is_one_of_the_whole_run() -> None:
         lambda: session(with_buffers, Normed()),
         lambda: gm.align(Normed(), mailbox=with_buffers),
     ):
-        with pytest.raises(gm.SchemaMismatch, match=r'running_mean.*(?s:.)*pass buffers="average"'):
+        with pytest.raises(gm.SchemaMismatch, match=r'running_mean(?s:.)*buffers="average"'):
             call()
     for call in (
         lambda: session(without, Normed(), buffers="average"),
         lambda: gm.align(Normed(), mailbox=without, buffers="average"),
     ):
-        with pytest.raises(gm.SchemaMismatch, match=r'leave buffers="average" out'):
+        with pytest.raises(gm.SchemaMismatch, match='buffers="local"'):
             call()
 
 
@@ -580,50 +580,6 @@ def test_a_mask_is_left_alone_and_unit_vectors_stay_so() -> None:
         assert torch.equal(model.mask, Constrained(0).mask)
         lengths = [one.norm().item() for name, one in model.named_buffers() if name != "mask"]
         assert lengths == pytest.approx([1.0, 1.0], abs=1e-6)
-
-
-class Drawn(nn.Module):
-    """What each process draws for itself, and a run does not carry."""
-
-    def __init__(self, seed: int) -> None:
-        super().__init__()
-        torch.manual_seed(seed)
-        self.linear = nn.Linear(4, 3)
-        self.waves = nn.Parameter(torch.randn(5000, 2), requires_grad=False)
-        self.register_buffer("order", torch.randperm(100))
-        self.register_buffer("hidden", torch.randn(3), persistent=False)
-        self.register_buffer("steps", torch.tensor(seed))
-        self.register_buffer("ones", torch.ones(7, dtype=torch.int64))
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return self.linear(x)
-
-
-def test_what_differs_and_is_not_exchanged_is_named(caplog: pytest.LogCaptureFixture) -> None:
-    box, heard, half = gm.MemoryMailbox(), Events(), Events()
-    session(box, Drawn(1), callbacks=[heard], learner_id="a").close()
-    same = Drawn(1)
-    same.waves.data = same.waves.data.bfloat16()  # a frozen part in half precision is the same
-    session(box, same, callbacks=[half], learner_id="b").close()
-    assert heard.of(events.UntrainedPartsDiffer) == half.of(events.UntrainedPartsDiffer) == []
-    session(box, Drawn(2), callbacks=[heard], learner_id="c").close()
-    (event,) = heard.of(events.UntrainedPartsDiffer)
-    assert event == events.UntrainedPartsDiffer(parts=("hidden", "order", "waves"), created_by="a")
-    gm.align(Drawn(3), mailbox=box)
-    assert "hidden, order, waves" in caplog.text
-    gm.align(Drawn(1), mailbox=box)
-    assert caplog.text.count("hidden, order, waves") == 1
-
-
-def test_plain_attributes_and_scalars_that_differ_are_named() -> None:
-    box, heard = gm.MemoryMailbox(), Events()
-    for seed in (1, 2):
-        torch.manual_seed(seed)
-        model = nn.utils.spectral_norm(nn.Linear(4, 3))  # its attribute "weight" is derived
-        model.features, model.output = torch.randn(4, 4), model.bias * 2
-        model.register_buffer("scale", torch.randn(()), persistent=False)
-        session(box, model, callbacks=[heard]).close()
-    assert [one.parts for one in heard.of(events.UntrainedPartsDiffer)] == [("features", "scale")]
 
 
 def test_a_buffer_that_goes_away_is_named() -> None:
@@ -781,15 +737,6 @@ def test_a_scripted_parametrization():
     assert gm.align(model, box) == joined.rounds_seen
 
 
-def test_a_buffer_that_the_first_batch_has_not_filled_yet():
-    model, box = nn.BatchNorm1d(2), gm.MemoryMailbox()
-    model.register_buffer("max_val", torch.ones(2))
-    session(box, model, buffers="average").close()
-    model.max_val = None
-    with pytest.raises(gm.SchemaMismatch, match="run one batch"):
-        gm.align(model, box, buffers="average")
-
-
 def test_an_average_that_starts_at_length_one_is_no_unit_vector():
     model = nn.Linear(2, 2)
     model.register_buffer("ema_v", torch.full((4,), 0.5))
@@ -826,3 +773,13 @@ def test_a_parameter_that_was_made_sparse_is_named(flush) -> None:
     torch.utils.swap_tensors(model.weight, nn.Parameter(model.weight.detach().to_sparse()))
     with pytest.raises(ValueError, match=r"'weight' has the layout torch\.sparse_coo"):
         joined.close()
+
+
+def test_the_state_of_a_frozen_model_can_be_saved():
+    model = torch.nn.Linear(2, 2)
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=gm.DiLoCo(2, 1), **QUICK) as session:
+        session.step(samples=1)
+        model.requires_grad_(requires_grad=False)
+        assert set(session.state_dict()["parameters"]) == {"weight", "bias"}
+        with pytest.raises(ValueError, match="frozen"):
+            session.step(samples=1)

@@ -13,7 +13,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 import torch
-from tests.session.models import ALGORITHM, QUICK, Events, no_threads_left, together
+from tests.session.models import QUICK, Events, no_threads_left, together
 
 import gradientmail as gm
 from gradientmail import events
@@ -342,23 +342,3 @@ except gm.MissingExtra as error:
     )
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("ml_dtypes is not installed; install it with")
-
-
-def test_what_is_not_exchanged_and_differs_is_named() -> None:
-    """Arrays of whole numbers, such as a permutation; a counter may differ."""
-    box, heard = gm.MemoryMailbox(), Events()
-    for name, seed in (("a", 1), ("b", 1), ("c", 2)):
-        order = np.random.default_rng(seed).permutation(50)
-        model = {"w": np.zeros(4, np.float32), "order": order, "count": np.array(ord(name))}
-        gm.Session(
-            model, algorithm=ALGORITHM, mailbox=box, learner_id=name, callbacks=[heard], **QUICK
-        ).close()
-    (event,) = heard.of(events.UntrainedPartsDiffer)
-    assert event.parts == ("order",)
-
-
-def test_names_that_differ_by_a_prefix_are_explained():
-    box = gm.MemoryMailbox()
-    gm.Session({"w": np.ones(2, np.float32)}, box).close()
-    with pytest.raises(gm.SchemaMismatch, match=r"differ by the prefix 'model\.'"):
-        gm.align({"model.w": np.ones(2, np.float32)}, box)

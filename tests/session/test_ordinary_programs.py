@@ -1,6 +1,5 @@
 """Things that ordinary programs do around a session, and near misses in its arguments."""
 
-import functools
 import subprocess
 import sys
 
@@ -30,16 +29,6 @@ def test_the_default_number_of_fragments_follows_sync_every():
     assert [gm.DiLoCo(steps).fragments for steps in (1, 4, 8, 9)] == [1, 4, 8, 8]
     with pytest.raises(ValueError, match="fragments is missing"):
         gm.DiLoCo.from_json({"sync_every": 9, "fragments": None})
-
-
-@pytest.mark.parametrize(("name", "size"), [("mask", 1024), ("mask", 2048), ("proj_v", 8)])
-def test_constants_that_differ_beside_their_first_column_are_named(name, size):
-    box, heard = gm.MemoryMailbox(), []
-    for constant in torch.ones(size, size), torch.ones(size, size).tril():
-        model = torch.nn.Linear(2, 2)
-        model.register_buffer(name, constant)
-        gm.Session(model, box, callbacks=[heard.append], **QUICK).close()
-    assert [e.parts for e in heard if isinstance(e, gm.events.UntrainedPartsDiffer)] == [(name,)]
 
 
 @pytest.mark.parametrize(
@@ -86,67 +75,6 @@ def test_a_refused_option_leaves_no_folder(option, tmp_path):
     with pytest.raises((TypeError, ValueError)):
         gm.Session({"w": np.ones(2, "f")}, tmp_path / "run", **{option: -1})
     assert list(tmp_path.iterdir()) == []
-
-
-def test_constants_are_found_behind_a_decorator_without_wraps():
-    def counted(function):
-        def wrapper(*args):
-            wrapper.calls += 1
-            return function(*args)
-
-        return wrapper
-
-    class Model(torch.nn.Linear):
-        @counted
-        @counted
-        def forward(self, x):
-            self.attn = x @ self.bases[0]
-            return self.attn
-
-    box, heard = gm.MemoryMailbox(), []
-    for _ in range(2):
-        model = Model(2, 2)
-        model.bases, model.attn = [torch.randn(2, 2)], torch.randn(2, 2)
-        gm.Session(model, box, callbacks=[heard.append], **QUICK).close()
-    named = [e.parts for e in heard if isinstance(e, gm.events.UntrainedPartsDiffer)]
-    assert named == [("bases[0]",)]
-
-
-class Decorator:
-    def __init__(self, function):
-        self.function, self.itself = function, self
-
-    def __get__(self, instance, owner):
-        return functools.partial(self.function, instance)
-
-
-@pytest.mark.parametrize(
-    "decorator",
-    [
-        functools.cache,
-        functools.cached_property,
-        functools.partialmethod,
-        functools.singledispatchmethod,
-        staticmethod,
-        Decorator,
-    ],
-)
-def test_constants_are_found_in_a_decorated_method(decorator):
-    class Model(torch.nn.Linear):
-        @decorator
-        def stacked(self):
-            return torch.stack(self.bases)
-
-        def forward(self):
-            return self.stacked
-
-    box, heard = gm.MemoryMailbox(), []
-    for _ in range(2):
-        model = Model(2, 2)
-        model.bases, model.predictions = [torch.randn(2, 2)], [torch.randn(2, 2)]
-        gm.Session(model, box, callbacks=[heard.append], **QUICK).close()
-    named = [e.parts for e in heard if isinstance(e, gm.events.UntrainedPartsDiffer)]
-    assert named == [("bases[0]",)]
 
 
 @pytest.mark.parametrize("now", [0, 0.0, 1000])

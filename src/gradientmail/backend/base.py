@@ -40,9 +40,6 @@ class Parameters(ABC):
     keeps those objects alive, so that the ids stay unique."""
     averaged: frozenset[str] = frozenset()
     """The names of the buffers in ``schema``. Buffers are averaged, not trained."""
-    unset_flags: tuple[str, ...] = ()
-    """The names of the "initialized" flags that were still zero when the model was bound. These are
-    integer or boolean buffers of layers that initialize themselves from their first batch."""
     local_buffers: tuple[str, ...] = ()
     """Names of floating-point buffers that are saved in checkpoints but not exchanged."""
 
@@ -58,27 +55,8 @@ class Parameters(ABC):
     def let_go(self) -> None:  # noqa: B027 - optional
         """Drop all references to the model, so that the user can free it. No exchange follows."""
 
-    def merged_adapters(self) -> tuple[str, ...]:
-        """The modules whose exchanged adapters are merged into frozen weights. Training thread."""
-        return ()
-
     def fingerprints(self) -> Mapping[str, str]:
-        """Short hashes of the tensors that are not exchanged, by name. Training thread.
-
-        Statistics that training changes are left out.
-        """
-        return {}
-
-    def unequal_replicas(self) -> set[str]:
-        """The local tensors that differ between the node's ranks. Call ``fingerprints`` first."""
-        return set()
-
-    def saved_locally(self) -> Mapping[str, bool]:
-        """For each tensor that a checkpoint holds and the run does not: whether it is trainable.
-
-        Training thread. The names are those of ``fingerprints``. A name appears after binding only
-        if a module has gained a buffer, or has filled one that was None.
-        """
+        """The entries of ``fingerprints.py`` for the model's constants. Training thread."""
         return {}
 
     def bind_as_before(self) -> bool:

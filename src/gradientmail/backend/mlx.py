@@ -12,27 +12,13 @@ receives are plain copies from the host.
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from itertools import islice
 from typing import Any
 
-from gradientmail.backend.attributes import named_by, overwritten_by
-from gradientmail.backend.base import Array
-from gradientmail.backend.fingerprints import (
-    MOMENT,
-    MOST_HELD,
-    TABLE,
-    TRANSIENT,
-    VALUES,
-    coordinates,
-    fingerprints,
-    numpy_sample,
-    sampled,
-)
-from gradientmail.backend.growing import GrowingParameters
+from gradientmail.backend.base import Array, Parameters
+from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.backend import HostArithmetic
 from gradientmail.backend.numpy.chunks import np
 from gradientmail.errors import MissingExtra
-from gradientmail.runtime.signals import ignoring
 from gradientmail.schema import Schema, TensorSpec
 
 try:
@@ -68,7 +54,7 @@ class MlxBackend(HostArithmetic):
         return MlxParameters(model)
 
 
-class MlxParameters(GrowingParameters):
+class MlxParameters(Parameters):
     """The parameters that were trainable when the model was bound.
 
     A later ``freeze`` or ``unfreeze`` does not change which ones are exchanged.
@@ -99,15 +85,6 @@ class MlxParameters(GrowingParameters):
                 "To load a run for inference, call align before freezing the model"
             )
         self.schema: Schema = tuple(self._specs[name] for name in sorted(self._specs))
-        self._frozen = {_name(path) for path, _ in self._once(model.parameters())} - {*self._paths}
-        self._modules = {id(one): (one, set(_own_arrays(one))) for one in nn.Module.modules(model)}
-        """By ``id``, each module and the keys of its arrays at binding."""
-        self._scalars = self._transient_scalars()
-        self._results = {
-            f"{prefix}.{key}".removeprefix(".")
-            for prefix, module in (model.named_modules() if self._scalars else ())
-            for key in overwritten_by("__call__", type(module))
-        }
 
     def bind_as_before(self) -> bool:
         """Exchange unfrozen statistics, as version 0.1.0 does; return whether there are any."""
@@ -116,13 +93,11 @@ class MlxParameters(GrowingParameters):
         self._specs |= {name: _spec(name, self._at(path)) for name, path in unfrozen.items()}
         self.schema = tuple(self._specs[name] for name in sorted(self._specs))
         self.local_buffers = tuple(name for name in self.local_buffers if name not in unfrozen)
-        self._frozen -= unfrozen.keys()
         return bool(unfrozen)
 
     def let_go(self) -> None:
         """Drop the model."""
         self._model = nn.Module()
-        self._modules.clear()
 
     def _once(self, tree: Any) -> Iterator[tuple[Path, Any]]:
         """The arrays of ``tree``. Those of a module with several places have only their first."""
@@ -132,69 +107,17 @@ class MlxParameters(GrowingParameters):
                 seen.add(place)
                 yield path, array
 
-    def trainable_names(self) -> set[str]:
-        """The names of the arrays that are not frozen, except the statistics of batch norm."""
-        names = {_name(path) for path, _ in self._once(self._model.trainable_parameters())}
-        return names.difference(self.local_buffers)
-
     def fingerprints(self) -> Mapping[str, str]:
-        """Fingerprints of frozen and private arrays, except statistics, caches and counters."""
-        named = {_name(path): x for path, x in self._once(self._model.parameters())}
-        read = named_by("__call__", nn.Module.modules(self._model))
-        named |= _unregistered(self._model, (), set(map(id, named.values())), read)
-        known = self._paths.keys() | set(self.local_buffers)
-        found: dict[str, str] = {}
-        for name, x in named.items():
-            if name not in known and not _may_count(name, x):
-                key = name + VALUES if x.dtype == mx.complex64 else name
-                # An array cannot be evaluated if it leaked from `mx.compile` or another thread.
-                with ignoring(Exception):
-                    found |= fingerprints(key, x.shape, _patterns(x), x.dtype)
-        return found
-
-    def saved_locally(self) -> Mapping[str, bool]:
-        """The arrays that were frozen at binding, and new ones. ``check`` reports unfrozen ones.
-
-        A scalar without a fingerprint is left out until it is a float with a new value.
-        """
-        changed = {
-            name
-            for name, value in self._transient_scalars().items()
-            if isinstance(value, float)
-            and name not in self._results
-            and repr(value) != repr(float(self._scalars.get(name, value)))
-        }
-        changed |= set(self._late_statistics()) - self._reported
-        return dict.fromkeys((self._frozen - self._scalars.keys()) | changed, False)
-
-    def _late_statistics(self) -> Iterator[str]:
-        """The arrays that modules have gained since binding, except tables, counters and results.
-
-        A new module with weights is skipped with all its parts, as in PyTorch.
-        """
-        skipped: tuple[str, ...] = ()
-        for name, module in sorted(self._model.named_modules(), key=lambda pair: pair[0]):
-            prefix, arrays = f"{name}.".removeprefix("."), _own_arrays(module)
-            if id(module) in self._modules:
-                keys = arrays.keys() - self._modules[id(module)][1]
-            else:
-                keys = set(filter(MOMENT.search, arrays))
-                if any(path[-1] == "weight" for path, _ in _arrays(module.parameters(), ())):
-                    skipped += (prefix,)
-            for key in () if prefix.startswith(skipped) or "._" in f".{prefix}" else keys:
-                is_counter = not arrays[key].ndim and mx.issubdtype(arrays[key].dtype, mx.integer)
-                is_result = key.partition(".")[0] in overwritten_by("__call__", type(module))
-                if not (is_counter or is_result or TABLE.search(key)):
-                    yield prefix + key
-
-    def _transient_scalars(self) -> dict[str, Any]:
-        """The values of the frozen real scalars that have no fingerprint."""
-        found: dict[str, Any] = {}
+        """Fingerprints of the frozen arrays, except scalars and the statistics of batch norm."""
+        entries: dict[str, str] = {}
         for path, x in self._once(self._model.parameters()):
-            if (name := _name(path)) in self._frozen and _may_count(name, x):
-                with ignoring(Exception):  # as in ``fingerprints``
-                    found[name] = x.item().real
-        return found
+            name = _name(path)
+            if x.ndim and name not in self._paths and name not in self.local_buffers:
+                entries[name] = ""
+                if x.dtype != mx.complex64:
+                    with suppress(RuntimeError, ValueError):  # lazy, from another thread or a trace
+                        entries |= fingerprints(name, x.shape, _sample(x), x.dtype)
+        return entries
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Keep references to the current parameters; the returned function copies them.
@@ -312,56 +235,8 @@ def _arrays(tree: Any, path: Path) -> Iterator[tuple[Path, Any]]:
             yield from _arrays(value, (*path, key))
 
 
-def _own_arrays(module: nn.Module) -> dict[str, Any]:
-    """The module's public arrays by name, also in dicts and lists, but not in other modules."""
-    found, pending = dict[str, Any](), [pair for pair in module.items() if pair[0][:1] != "_"]
-    while pending:
-        name, value = pending.pop()
-        if isinstance(value, mx.array):
-            found[name] = value
-        elif isinstance(value, (dict, list)) and not isinstance(value, nn.Module):
-            items = value.items() if isinstance(value, dict) else enumerate(value)
-            pending += [(f"{name}.{key}", item) for key, item in items]
-    return found
-
-
 def _name(path: Path) -> str:
     return ".".join(map(str, path))
-
-
-def _may_count(name: str, array: Any) -> bool:
-    """Whether the array is a scalar that training probably changes."""
-    is_integer = mx.issubdtype(array.dtype, mx.integer)
-    return not array.ndim and (is_integer or bool(TRANSIENT.search(name.rpartition(".")[2])))
-
-
-def _unregistered(
-    tree: Any, path: Path, seen: set[int], read: set[str], *, wanted: bool = True
-) -> Iterator[tuple[str, Any]]:
-    """Yield the name and value of each array in ``tree`` whose id is not in ``seen``.
-
-    ``read`` holds the attribute names that the forward pass uses. It matters only for 0-d arrays,
-    and for arrays inside a list or dict: these are skipped unless their attribute is in ``read``.
-    """
-    if id(tree) in seen:
-        return
-    if isinstance(tree, (dict, list, tuple)):
-        seen.add(id(tree))
-        items = tree.items() if isinstance(tree, dict) else enumerate(tree)
-        for key, value in (*islice(items, MOST_HELD), *getattr(tree, "__dict__", {}).items()):
-            with ignoring(Exception):  # a model may hold anything
-                if isinstance(tree, nn.Module):
-                    if key in overwritten_by("__call__", type(tree)):
-                        continue
-                    wanted = key in read or bool(getattr(value, "ndim", 0))
-                if isinstance(value, nn.Module) or not TRANSIENT.search(str(key)):
-                    yield from _unregistered(value, (*path, key), seen, read, wanted=wanted)
-    elif wanted and _name(path).isprintable():
-        seen.add(id(tree))
-        if isinstance(tree, mx.array):
-            yield _name(path), tree
-        elif (sample := numpy_sample(tree)) is not None:
-            yield _name(path), mx.array(sample)
 
 
 def _statistics(model: nn.Module) -> Iterator[str]:
@@ -372,11 +247,8 @@ def _statistics(model: nn.Module) -> Iterator[str]:
             yield from (f"{name}.{key}" if name else key for key in kept)
 
 
-def _patterns(array: Any) -> list[int]:
-    at = coordinates(array.shape, sampled(array.size))
-    some = array[tuple(map(mx.array, at))] if array.size > 1 else array.reshape(-1)
-    if some.dtype == mx.complex64:
-        some = some.view(mx.float32)
+def _sample(array: Any) -> list[int]:
+    some = array.reshape(-1)[mx.array(sampled(array.size), mx.int64)]
     if mx.issubdtype(some.dtype, mx.floating):
         some = some.astype(mx.bfloat16).view(mx.int16)
     return some.astype(mx.int64).tolist()

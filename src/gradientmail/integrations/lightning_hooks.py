@@ -123,7 +123,7 @@ class LightningHooks:
         self._outdated, self._has_trained = frozenset[int](), False
         self._global_step, self._has_warned = trainer.global_step, False
         model = pl_module.get_submodule(self._submodule)
-        self._member.join(model, ranks=trainer.world_size, resumes=trainer.global_step > 0)
+        self._member.join(model, ranks=trainer.world_size)
         self._covered, self._has_looked = set(map(id, model.parameters())), False
         state, self._state = self._state, dict[str, Any]()
         if state:

@@ -78,7 +78,7 @@ class Membership:
         member._is_stripped = True
         return member
 
-    def join(self, model: nn.Module, *, ranks: int, resumes: bool = False) -> None:
+    def join(self, model: nn.Module, *, ranks: int) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node."""
         if self._is_stripped:
             raise ValueError(STRIPPED)
@@ -89,7 +89,6 @@ class Membership:
             options.setdefault("group", dist.group.WORLD)
         self._end_predecessor()
         self.session = self._open(model, options)
-        self.session._trainer_resumes = resumes  # noqa: SLF001 - it is not for users
         _joined.last = weakref.ref(self)
         if parent_process() is not None and threading.current_thread() is threading.main_thread():
             # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.

@@ -85,7 +85,7 @@ class GradientMailCallback(TrainerCallback):
                 "the trials of a hyperparameter search would all train one run; search without "
                 "GradientMailCallback"
             )
-        self._member.join(trainer.model, ranks=args.world_size, resumes=checkpoint is not None)
+        self._member.join(trainer.model, ranks=args.world_size)
         self._attach(trainer)
         if checkpoint is not None:
             self._saved_at = state.global_step

@@ -10,7 +10,6 @@ from gradientmail.backend.base import Array, Sums
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.backend.torch.model import TorchParameters
 from gradientmail.backend.torch.shards import Piece, resharding
-from gradientmail.backend.torch.untrained import Sample, sharded_constants, sharded_samples
 from gradientmail.events import Callback, Event, log_events
 from gradientmail.events.reporting import Announcer
 from gradientmail.ranks.layout import Holding, Hop, Layout
@@ -112,15 +111,6 @@ class Part:
     def adopt(self, layout: Layout) -> None:
         """Store the layout of all ranks' pieces."""
         self._layout = layout
-
-    def fingerprints(self) -> Mapping[str, str]:
-        """As ``Parameters.fingerprints``, without sharded tensors."""
-        return self.own.fingerprints()
-
-    def samples(self) -> dict[str, Sample]:
-        """This rank's sampled elements of the sharded tensors that are not exchanged."""
-        frozen = sharded_samples(self._model, self.own.saved_locally())
-        return frozen | sharded_constants(self._model, self.own.averaged)
 
     def check(self) -> None:
         """As ``Parameters.check``."""

@@ -17,8 +17,6 @@ from itertools import count
 from typing import Any, cast
 
 from gradientmail.backend.base import Array, Parameters, Sums
-from gradientmail.backend.fingerprints import differing
-from gradientmail.backend.torch.untrained import joined_fingerprints, unequal_samples
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Event
 from gradientmail.ranks.layout import layout_of
@@ -42,8 +40,6 @@ class WholeParameters(Parameters):
         self._numbers = count()
         self._unused: deque[int] = deque()
         self._background = threading.Lock()
-        self._unequal_shards: set[str] = set()
-        """As of the last call of ``fingerprints``, because sampling the shards is slow."""
 
     def bind(self) -> None:
         """Bind every rank's model; ``ValueError`` unless together they form one whole model."""
@@ -55,7 +51,6 @@ class WholeParameters(Parameters):
         own = self._part.own
         self.schema, self.identity = own.schema, own.identity
         self.averaged, self.local_buffers = own.averaged, own.local_buffers
-        self.unset_flags = own.unset_flags
 
     def bind_as_before(self) -> bool:
         """Switch all ranks to the tensors and names of version 0.1.0."""
@@ -76,25 +71,9 @@ class WholeParameters(Parameters):
         """Note on every rank that no step follows, so that the user may freeze the model."""
         self._order(Part.end_training)
 
-    def merged_adapters(self) -> tuple[str, ...]:
-        """The merged adapters of the first rank's model."""
-        return self._part.own.merged_adapters()
-
     def fingerprints(self) -> Mapping[str, str]:
-        """The fingerprints that one process with the whole model would have."""
-        samples = self._order(Part.samples)
-        self._unequal_shards = unequal_samples(samples)
-        return {**self._part.own.fingerprints(), **joined_fingerprints(samples)}
-
-    def unequal_replicas(self) -> set[str]:
-        """The local tensors whose copies differ between ranks, including the copies of a shard."""
-        first, *others = self._order(Part.fingerprints)
-        whole = {name for other in others for name in differing(first, other)}
-        return whole | self._unequal_shards
-
-    def saved_locally(self) -> Mapping[str, bool]:
-        """The saved tensors of the first rank's model that are not exchanged."""
-        return self._part.own.saved_locally()
+        """The fingerprints of the leader's model. This needs no meeting."""
+        return self._part.own.fingerprints()
 
     def not_finite(self) -> list[str]:
         """Names of the parameters with a NaN or an infinity on any rank."""

@@ -8,9 +8,8 @@ local, like a module's buffers. Arrays are looked up on every use, so both
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Literal
 
-from gradientmail.backend.base import Array
-from gradientmail.backend.fingerprints import TABLE, fingerprints, sampled
-from gradientmail.backend.growing import GrowingParameters
+from gradientmail.backend.base import Array, Parameters
+from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.chunks import CHUNK, Values, np, quiet
 from gradientmail.schema import Schema, TensorSpec
 
@@ -22,7 +21,7 @@ _MOST_WORK = 100_000
 """``np.shares_memory`` gives up after this much work. The two arrays then count as overlapping."""
 
 
-class NumpyParameters(GrowingParameters):
+class NumpyParameters(Parameters):
     """The floating-point arrays of one mapping."""
 
     def __init__(self, model: object) -> None:
@@ -42,34 +41,19 @@ class NumpyParameters(GrowingParameters):
         self._model: Mapping[str, Any] = model
         self._specs = {n: TensorSpec(n, _DTYPES[x.dtype.name], x.shape) for n, x in found.items()}
         self.schema: Schema = tuple(self._specs[name] for name in sorted(found))
-        self._untrained = {str(name) for name in model} - found.keys()
 
     def let_go(self) -> None:
         """Drop the model."""
         self._model = dict[str, Any]()
 
-    def trainable_names(self) -> Iterator[str]:
-        """The names of the floating-point arrays."""
-        for name, x in self._model.items():
-            if isinstance(x, np.ndarray | np.generic) and x.dtype.kind in "fcV":  # V: bfloat16
-                yield str(name)
-
     def fingerprints(self) -> Mapping[str, str]:
         """Fingerprints of the integer and boolean arrays, except 0-d ones, which are counters."""
-        found: dict[str, str] = {}
-        for name, x in self._integer_arrays().items():
-            values = np.asarray(x).flat[sampled(x.size)].astype(np.int64).tolist()
-            found |= fingerprints(name, x.shape, values)
-        return found
-
-    def saved_locally(self) -> Mapping[str, bool]:
-        """The untrained entries at binding, and later integer arrays that are no tables."""
-        later = (name for name in self._integer_arrays() if not TABLE.search(name))
-        return dict.fromkeys(self._untrained.union(later), False)
-
-    def _integer_arrays(self) -> dict[str, Array]:
-        arrays = {str(name): x for name, x in self._model.items() if isinstance(x, np.ndarray)}
-        return {name: x for name, x in arrays.items() if x.dtype.kind in "iub" and x.ndim}
+        entries: dict[str, str] = {}
+        for name, x in self._model.items():
+            if name not in self._specs and x.ndim:
+                values = np.asarray(x).flat[sampled(x.size)].astype(np.int64).tolist()
+                entries |= fingerprints(name, x.shape, values)
+        return entries
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Copy the model's arrays into ``arrays``. The copy is complete when this returns."""

@@ -22,10 +22,10 @@ from gradientmail.backend.torch.cuda_copies import pinned_memory
 from gradientmail.backend.torch.formats import DECODERS, ENCODERS, convert
 from gradientmail.backend.torch.memory import SeparateMemory
 from gradientmail.backend.torch.model import TorchParameters
-from gradientmail.backend.torch.names import TrainedSet, places, unset_flags
+from gradientmail.backend.torch.names import TrainedSet, places
 from gradientmail.backend.torch.shards import local
 from gradientmail.backend.torch.sums import ROWS_FROM, RowSums, exact_dot
-from gradientmail.backend.torch.untrained import fingerprints_of, watch_saved
+from gradientmail.backend.torch.untrained import fingerprints_of
 from gradientmail.runtime.buffers import HOST, BufferPool
 
 _ALL_FROZEN = (
@@ -111,15 +111,12 @@ class TorchBackend(Backend):
                 if place.traced_name != place.name
             },
             others=partial(fingerprints_of, model),
-            saved_locally=watch_saved(model, exchanged),
             check=check,
             end_training=trained.end_training,
             resume_training=trained.resume_training,
-            merged_adapters=trained.merged_adapters,
         )
         memory = SeparateMemory(tensors)
         parameters.local_buffers = tuple(sorted(place.name for place in named))
-        parameters.unset_flags = unset_flags(model)
         if self._pinned is None and any(one.device.type == "cuda" for one in tensors().values()):
             self._pinned = BufferPool(allocate=partial(pinned_memory, torch))
         return parameters

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from gradientmail.backend.torch.chunks import torch
+from gradientmail.backend.torch.shards import local
 from gradientmail.runtime.signals import is_from_signal
 
 type Tensors = Mapping[str, torch.Tensor]
@@ -61,6 +62,14 @@ def _address(tensor: torch.Tensor) -> int:
     except Exception as error:  # a subclass without storage may raise any error
         if is_from_signal(error):
             raise
+        return 0
+
+
+def storage_of(tensor: torch.Tensor) -> int:
+    """A number that all views of one storage share; 0 if the tensor has no memory of its own."""
+    try:
+        return local(tensor).untyped_storage().data_ptr()
+    except Exception:  # a subclass without storage may raise any error
         return 0
 
 

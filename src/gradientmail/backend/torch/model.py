@@ -49,11 +49,9 @@ class TorchParameters(Parameters):
         masks: Iterable[Place] = (),
         traced_names: Mapping[str, str] | None = None,
         others: Callable[[list[Array]], Mapping[str, str]] = _no_fingerprints,
-        saved_locally: Callable[[], Mapping[str, bool]] = dict,
         check: Callable[[], None] = lambda: None,
         end_training: Callable[[], None] = lambda: None,
         resume_training: Callable[[], None] = lambda: None,
-        merged_adapters: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         """Check the tensors. Raises ``ValueError`` if one cannot be exchanged.
 
@@ -68,8 +66,7 @@ class TorchParameters(Parameters):
         self._torch = torch
         self._parameters = dict(parameters)
         self._buffers = {place.name: place for place in buffers}
-        self.check, self._others, self.merged_adapters = check, others, merged_adapters
-        self.saved_locally = saved_locally
+        self.check, self._others = check, others
         self.end_training, self.resume_training = end_training, resume_training
         self._traced_names, self._masks = dict(traced_names or {}), list(masks)
         self.identity = frozenset(map(id, self._parameters.values()))
@@ -105,7 +102,7 @@ class TorchParameters(Parameters):
         self._parameters, self._buffers = dict[str, Array](), dict[str, Place]()
         self._masks.clear()
         self.check = self.end_training = self.resume_training = lambda: None
-        self._others, self.saved_locally, self.merged_adapters = _no_fingerprints, dict, tuple
+        self._others = _no_fingerprints
 
     def pieces(self) -> dict[str, Piece]:
         """This process's piece of each tensor. Raises ``ValueError`` as ``piece_of`` does."""

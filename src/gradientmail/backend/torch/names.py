@@ -12,7 +12,6 @@ This file reads each module's *tables*: the dicts ``_parameters``, ``_buffers`` 
 imports no framework, since a wrapper whose class was never imported cannot be part of a model.
 """
 
-import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -21,7 +20,6 @@ from operator import is_
 from types import SimpleNamespace
 from typing import Any, Literal
 
-from gradientmail.backend.fingerprints import DRIFTING
 from gradientmail.backend.torch.shards import is_sharded
 from gradientmail.runtime.signals import ignoring
 from gradientmail.schema import TensorSpec
@@ -257,28 +255,6 @@ def _offloaded(model: Any, buffers: Sequence[Place]) -> set[int]:
     return offloaded
 
 
-def unset_flags(model: Any) -> tuple[str, ...]:
-    """The names of the model's "initialized" flags that are still zero.
-
-    Layers such as ActNorm set this flag once they have initialized themselves from a first batch.
-    """
-    # Skip the flag of ema_pytorch's EMA. While it is unset, the EMA just copies the model.
-    emas = {
-        f"{prefix}initted"
-        for prefix, _, one in modules(model)
-        if "ema_model" in vars(one) or "ema_model" in one._modules  # noqa: SLF001
-    }
-    return tuple(
-        place.name
-        for place in places(model, "buffer")
-        if re.search(r"(^|_)init(t?ed|iali[sz]ed)?(_|$)", place.key)
-        and place.name not in emas
-        and not (place.tensor.is_floating_point() or place.tensor.is_meta)
-        and place.tensor.numel() == 1
-        and not place.tensor.item()
-    )
-
-
 class TrainedSet:
     """Records which parameters of a model are trained, and detects later changes.
 
@@ -359,23 +335,17 @@ class TrainedSet:
         gone = [place for place in self._remade if place.tensor is None]
         if gone and any(vars(one).get("merged_adapters") for _, _, one in modules(self._model)):
             # While PEFT's attention layer is merged, its weights are plain attributes.
-            gone = [place for place in gone if not place.name.endswith(DRIFTING)]
+            gone = [
+                place
+                for place in gone
+                if not place.name.endswith(("in_proj_weight", "out_proj.base_layer.weight"))
+            ]
         if gone:
             is_pruned = f"{gone[0].key}_orig" in gone[0].table
             raise ValueError(_replaced("parameter", gone[0].name, None, is_renamed=is_pruned))
         for place in self._remade:
             if _is_trained(place.tensor) and self._is_training:
                 raise ValueError(_switched(place.name, trained=True))
-
-    def merged_adapters(self) -> tuple[str, ...]:
-        """The trained modules that PEFT, loralib or LitGPT has marked as merged."""
-        trained = set(map(id, self.parameters.values()))
-        return tuple(
-            prefix.removesuffix(".") or "the model"
-            for prefix, _, module in modules(self._model)
-            if (vars(module).get("merged_adapters") or vars(module).get("merged") is True)
-            and not trained.isdisjoint(id(place.tensor) for place in places(module, "parameter"))
-        )
 
     def _check_modules(self) -> None:
         """Walk the model again. Wrapping or regrouping modules is fine if the tensors stay."""
