@@ -182,7 +182,6 @@ class Session:
         rank = self._rank
         self._step: Callable[[int], None] = (rank or self._host.learner).step
         self._note = (self._host.learner if rank is None else rank.part).note
-        self._own = self._host.parameters if rank is None else rank.part.own
         if self._follower is not None:
             self.identity = self._follower.part.own.identity | {id(self._model)}
             open_sessions.give_way_to(self)
@@ -277,11 +276,7 @@ class Session:
         """
         self._check_open("call state_dict before close")
         state: dict[str, Any] = {}
-        try:
-            self._own.end_training()  # the model may be frozen, for an evaluation or for good
-            self._together("state_dict", lambda: state.update(self._host.save()))
-        finally:
-            self._own.resume_training()
+        self._together("state_dict", lambda: state.update(self._host.save()))
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -297,7 +297,7 @@ class CudaParameter(DeviceTensor):
     """A parameter on the device; its data is itself."""
 
     layout = torch.strided
-    requires_grad = True
+    is_meta = False
 
     @property
     def data(self) -> "CudaParameter":
@@ -306,14 +306,11 @@ class CudaParameter(DeviceTensor):
     def stride(self) -> tuple[int, ...]:
         return self.values.stride()
 
-    def is_neg(self) -> bool:
-        return self.values.is_neg()
-
 
 def test_parameters_on_a_device_go_through_the_side_streams() -> None:
     cuda = Cuda()
     parameter = CudaParameter(cuda, torch.full((4,), 2.0))
-    parameters = TorchParameters(Torch(cuda), {"w": parameter})
+    parameters = TorchParameters(Torch(cuda), {"w": parameter}, {})
     host = HostTensor(cuda, torch.zeros(4))
     wait = parameters.capture({"w": host})
     train_step(cuda, parameter)
@@ -333,7 +330,7 @@ def test_parameters_on_a_device_go_through_the_side_streams() -> None:
 def test_a_model_moved_to_a_device_after_a_commit_was_staged_is_written(mixing: float) -> None:
     cuda = Cuda()
     parameter = CudaParameter(cuda, torch.full((4,), 4.0))
-    parameters = TorchParameters(Torch(cuda), {"w": parameter})
+    parameters = TorchParameters(Torch(cuda), {"w": parameter}, {})
     parameters.apply({"w": HostTensor(cuda, torch.full((4,), 8.0))}, mixing=mixing)
     cuda.training.run()
     assert parameter.values.tolist() == [8.0 - 4.0 * mixing] * 4
@@ -343,7 +340,7 @@ def test_a_model_moved_to_a_device_after_a_commit_was_staged_is_written(mixing: 
 def test_a_commit_reaches_a_device_that_has_no_room_for_it_beside_the_model(mixing: float) -> None:
     cuda = Cuda(full=True)
     parameter = CudaParameter(cuda, torch.full((4,), 4.0))
-    parameters = TorchParameters(Torch(cuda), {"w": parameter})
+    parameters = TorchParameters(Torch(cuda), {"w": parameter}, {})
     parameters.apply(
         parameters.stage({"w": HostTensor(cuda, torch.full((4,), 8.0))}), mixing=mixing
     )
@@ -361,7 +358,7 @@ class Elsewhere(CudaParameter):
 def test_a_model_on_another_device_than_cuda_is_written(mixing: float) -> None:
     cuda = Cuda()
     parameter = Elsewhere(cuda, torch.full((4,), 4.0))
-    parameters = TorchParameters(Torch(cuda), {"w": parameter})
+    parameters = TorchParameters(Torch(cuda), {"w": parameter}, {})
     parameters.apply(
         parameters.stage({"w": HostTensor(cuda, torch.full((4,), 8.0))}), mixing=mixing
     )

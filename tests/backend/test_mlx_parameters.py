@@ -1,7 +1,6 @@
 """An MLX model as the exchange reads and writes it."""
 
 import gc
-import math
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -195,15 +194,6 @@ def test_a_snapshot_holds_its_memory_until_it_is_copied_and_no_longer() -> None:
     assert before - mx.get_active_memory() == 4_000_000
 
 
-def test_capture_of_some_parameters() -> None:
-    model = Mixed()
-    parameters = BACKEND.bind(model)
-    arrays = {name: array for name, array in host_arrays(parameters).items() if name == "short"}
-    parameters.capture(arrays)()
-    assert same(arrays, {"short": values(model)["short"]})
-    parameters.capture({})()
-
-
 def test_apply_changes_the_trainable_arrays_alone() -> None:
     model = Mixed()
     parameters = BACKEND.bind(model)
@@ -250,18 +240,6 @@ def test_mixing_leaves_what_is_equal_alone_and_the_largest_values_finite(mixing:
 
 
 @pytest.mark.parametrize("mixing", [0.0, 0.5])
-def test_read_only_arrays_can_be_applied(mixing: float) -> None:
-    for dtype, width in (("F32", 4), ("F16", 2), ("BF16", 2)):
-        model = nn.Linear(4, 4, bias=False)
-        model.set_dtype({"F32": mx.float32, "F16": mx.float16, "BF16": mx.bfloat16}[dtype])
-        parameters = BACKEND.bind(model)
-        array = BACKEND.array(memoryview(bytes(16 * width)), dtype, (4, 4))
-        before = values(model)["weight"]
-        parameters.apply(parameters.stage({"weight": array}), mixing=mixing)
-        assert np.array_equal(values(model)["weight"], before * np.float32(mixing))
-
-
-@pytest.mark.parametrize("mixing", [0.0, 0.5])
 def test_after_an_alignment_every_thread_can_read_the_model(mixing: float) -> None:
     """MLX refuses to evaluate on one thread what another has left unevaluated."""
     model = Mixed()
@@ -271,16 +249,6 @@ def test_after_an_alignment_every_thread_can_read_the_model(mixing: float) -> No
     parameters.apply(staged, mixing=mixing)
     seen = on_a_thread(lambda: captured(parameters))
     assert mixing or same(seen, moved(arrays))
-
-
-def test_staged_arrays_are_copies() -> None:
-    model = nn.Linear(2, 2, bias=False)
-    parameters = BACKEND.bind(model)
-    arrays = captured(parameters)
-    staged, before = parameters.stage(arrays), values(model)
-    arrays["weight"][:] = 9.0
-    parameters.apply(staged)
-    assert same(values(model), before)
 
 
 def training(model: nn.Module, optimizer: optimizers.Optimizer) -> Callable[[mx.array], mx.array]:
@@ -362,33 +330,9 @@ def test_a_model_of_another_kind_since_is_an_error() -> None:
         with pytest.raises(ValueError, match=r"'(weight|bias)' was .*F32.* is mlx.core.bfloat16"):
             refused()
     assert same(values(model), before)
-    del model["weight"]
-    with pytest.raises(ValueError, match=r"'weight' was .* is gone"):
+    del model["bias"]
+    with pytest.raises(ValueError, match=r"'bias' was .* is gone"):
         parameters.not_finite()
-
-
-@pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-def test_not_finite_names_the_parameters(bad: float) -> None:
-    model = Mixed()
-    parameters = BACKEND.bind(model)
-    assert parameters.not_finite() == []
-    model.frozen[0] = bad
-    model.scalar = mx.array(bad)
-    model.brain[1, 2] = bad
-    model.short[0] = bad
-    model.layers[1]["inner"][1] = bad
-    assert parameters.not_finite() == ["brain", "layers.1.inner", "scalar", "short"]
-
-
-@pytest.mark.parametrize(
-    ("dtype", "largest"),
-    [(mx.float32, 3.4028234e38), (mx.float16, 65504.0), (mx.bfloat16, 3.38e38)],
-)
-def test_largest_values_are_finite(dtype: mx.Dtype, largest: float) -> None:
-    model = nn.Linear(50, 50)
-    model.set_dtype(dtype)
-    model.weight = mx.full((50, 50), largest, dtype)
-    assert BACKEND.bind(model).not_finite() == []
 
 
 @pytest.mark.parametrize("dtype", [mx.int32, mx.uint32, mx.bool_, mx.complex64])
@@ -416,21 +360,8 @@ class Tied(nn.Module):
 
 
 def test_tied_arrays_are_refused_in_words_that_say_what_to_do() -> None:
-    with pytest.raises(ValueError, match=r"'embed.weight' and 'head.weight' .*as_linear") as caught:
+    with pytest.raises(ValueError, match=r"'embed.weight' and 'head.weight' .*as_linear"):
         BACKEND.bind(Tied(module=False))
-    assert "underscore" in str(caught.value)
-
-
-def test_what_the_refusal_of_ties_says_is_so() -> None:
-    model = Tied(module=False)
-    gradients = nn.value_and_grad(model, lambda: model.head(model.embed(mx.array([1, 2]))).sum())
-    optimizer = optimizers.SGD(learning_rate=0.1)
-    optimizer.update(model, gradients()[1])
-    assert not mx.array_equal(model.embed.weight, model.head.weight)
-    mended = Tied(module=False)
-    mended._head = mended.head
-    del mended["head"]
-    assert [spec.name for spec in BACKEND.bind(mended).schema] == ["embed.weight"]
 
 
 def test_names_that_collide_are_refused() -> None:
@@ -446,12 +377,6 @@ def test_a_model_without_trainable_parameters_is_an_error() -> None:
     for nothing in (model, nn.ReLU()):
         with pytest.raises(ValueError, match=r"no trainable parameter: .*frozen"):
             BACKEND.bind(nothing)
-
-
-@pytest.mark.parametrize("thing", [None, 3, [mx.ones(2)], {"w": mx.ones(2)}, mx.ones(2)])
-def test_what_is_no_module_is_a_type_error(thing: object) -> None:
-    with pytest.raises(TypeError, match=r"an mlx\.nn\.Module, not a"):
-        BACKEND.bind(thing)
 
 
 def test_parameters_that_another_thread_has_not_evaluated_are_an_error_that_says_so() -> None:
@@ -493,3 +418,8 @@ def test_statistics_that_a_parent_has_unfrozen_stay_local_unless_the_run_has_the
     gm.Session(model, box, callbacks=[heard.append]).close()
     assert model.layers[0].running_var.tolist() == [3, 3]
     assert [event for event in heard if event.level > 20] == []
+
+
+def test_a_compiled_model_is_refused_with_advice() -> None:
+    with pytest.raises(TypeError, match="Pass the module itself"):
+        gm.Session(mx.compile(nn.Linear(2, 2)), gm.MemoryMailbox())

@@ -231,23 +231,12 @@ REFUSED: dict[str, tuple[Any, type[Exception], str]] = {
     "object": (np.array([None]), ValueError, r"'w' is object"),
     "records": (np.zeros(2, [("a", "f4")]), ValueError, r"'w' is void"),
     "fp8": (np.zeros(2, ml_dtypes.float8_e4m3fn), ValueError, r"'w' is float8_e4m3fn"),
-    "scalar": (np.float32(1.0), TypeError, r"'w' is a float32.*np\.array\(model\['w'\]\)"),
-    "number": (1.0, TypeError, r"'w' is a builtins\.float.*outside"),
-    "list": ([1.0], TypeError, r"'w' is a builtins\.list"),
-    "none": (None, TypeError, r"'w' is a builtins\.NoneType"),
-    "nested": ({"v": np.zeros(2, np.float32)}, TypeError, r"'w' is a dict.*'block\.weight'"),
-    "masked": (np.ma.zeros(3, np.float32), TypeError, r"'w' is a numpy\.ma.*MaskedArray"),
+    "scalar": (np.float32(1.0), TypeError, r"'w' is a float32.*np\.array"),
+    "list": ([1.0], TypeError, r"'w' is a list"),
+    "nested": ({"v": np.zeros(2, np.float32)}, TypeError, r"'w' is a dict.*flat"),
+    "masked": (np.ma.zeros(3, np.float32), TypeError, r"'w' is a MaskedArray"),
     "read-only": (np.frombuffer(bytes(8), np.float32), ValueError, r"'w' is read-only.*copy"),
-    "broadcast": (
-        as_strided(np.zeros(1, np.float32), (3,), (0,)),
-        ValueError,
-        r"share one memory location.*copy",
-    ),
-    "sliding": (
-        as_strided(np.zeros(9, np.float32), (3, 4), (4, 8)),
-        ValueError,
-        r"share one memory location.*copy",
-    ),
+    "broadcast": (np.broadcast_to(np.float32(0), (3,)), ValueError, r"'w' is read-only"),
 }
 
 

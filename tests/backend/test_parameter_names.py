@@ -3,7 +3,6 @@
 import asyncio
 import json
 import sys
-import warnings
 from collections.abc import Callable
 from types import ModuleType
 
@@ -117,7 +116,7 @@ def test_a_run_whose_names_have_the_trace_of_a_wrapper_goes_on(
                 session.step(samples=1)
 
     with monkeypatch.context() as patch:
-        patch.setattr("gradientmail.backend.torch.names._TRACED_WRAPPERS", ())
+        patch.setattr("gradientmail.backend.torch.names._LATER_WRAPPERS", ())
         train(wrap(model()))
     run = json.loads(bytes(asyncio.run(mailbox.get("manifest.json")) or b""))
     assert sorted(spec["name"] for spec in run["schema"]) == sorted(trace + name for name in PLAIN)
@@ -128,14 +127,6 @@ def test_a_run_whose_names_have_the_trace_of_a_wrapper_goes_on(
         train(model())
     with pytest.raises(gm.SchemaMismatch, match=r"\n  0\.weight: F32\[2, 2\] here, not in the run"):
         train(wrap(nn.Sequential(nn.Linear(2, 2))))
-
-
-def test_a_scripted_module_is_refused_in_words() -> None:
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        scripted = torch.jit.script(nn.Linear(2, 2))
-    with pytest.raises(ValueError, match="the module 1 is scripted"):
-        names(nn.Sequential(nn.ReLU(), scripted))
 
 
 @pytest.mark.parametrize("name", ["module", "_orig_mod", "_checkpoint_wrapped_module"])
@@ -165,4 +156,4 @@ def test_names_that_collide_without_the_wrapper_are_an_error() -> None:
     wrapper = wrapped_by_ddp(nn.Linear(2, 2))
     wrapper.register_parameter("weight", nn.Parameter(torch.ones(1)))
     with pytest.raises(ValueError, match="'weight'"):
-        names(wrapper)
+        gm.align(wrapper, gm.MemoryMailbox())

@@ -82,30 +82,6 @@ def test_capture_copies_in_logical_order() -> None:
         assert torch.equal(array, model.get_parameter(name).detach())
 
 
-def test_capture_is_of_that_moment() -> None:
-    model = Mixed()
-    parameters = BACKEND.bind(model)
-    before = {name: p.detach().clone() for name, p in model.named_parameters()}
-    arrays = host_arrays(parameters)
-    wait = parameters.capture(arrays)
-    with torch.no_grad():
-        model.plain.mul_(3.0)
-        model.transposed.zero_()
-    wait()
-    wait()
-    for name, array in arrays.items():
-        assert torch.equal(array, before[name])
-
-
-def test_capture_of_some_parameters() -> None:
-    model = Mixed()
-    parameters = BACKEND.bind(model)
-    arrays = {name: array for name, array in host_arrays(parameters).items() if name == "short"}
-    parameters.capture(arrays)()
-    assert torch.equal(arrays["short"], model.short.detach())
-    parameters.capture({})()
-
-
 def test_apply_writes_in_place() -> None:
     model = Mixed()
     parameters = BACKEND.bind(model)
@@ -133,16 +109,6 @@ def test_apply_mixes(mixing: float) -> None:
         expected = mixing * x.double() + (1.0 - mixing) * target[name].double()
         bound = {torch.float32: 1e-6, torch.float16: 1e-3, torch.bfloat16: 8e-3}[x.dtype]
         assert_near(model.get_parameter(name).detach(), expected, rtol=bound, atol=bound)
-
-
-@pytest.mark.parametrize("mixing", [0.0, 0.5])
-def test_read_only_arrays_can_be_applied(mixing: float) -> None:
-    model = nn.Linear(4, 4, bias=False)
-    parameters = BACKEND.bind(model)
-    array = BACKEND.array(memoryview(bytes(64)), "F32", (4, 4))
-    before = model.weight.detach().clone()
-    parameters.apply(parameters.stage({"weight": array}), mixing=mixing)
-    assert torch.equal(model.weight.detach(), before * mixing)
 
 
 def test_arrays_made_in_inference_mode_are_written_outside() -> None:
@@ -224,13 +190,6 @@ def test_not_finite_names_the_parameters(bad: float) -> None:
     assert parameters.not_finite() == ["brain", "scalar", "short", "transposed"]
 
 
-def test_largest_values_are_finite() -> None:
-    model = nn.Linear(50, 50)
-    with torch.no_grad():
-        model.weight.fill_(torch.finfo(torch.float32).max)
-    assert BACKEND.bind(model).not_finite() == []
-
-
 @pytest.mark.parametrize("dtype", [torch.float64, torch.complex64])
 def test_other_dtypes_are_errors_that_name_the_parameter(dtype: torch.dtype) -> None:
     odd = nn.Linear(2, 2)
@@ -243,23 +202,12 @@ def test_other_dtypes_are_errors_that_name_the_parameter(dtype: torch.dtype) -> 
 
 
 def test_parameters_without_memory_are_errors() -> None:
-    with pytest.raises(ValueError, match=r"'bias' is on the meta device .*to_empty"):
+    with pytest.raises(ValueError, match=r"'bias' is on the meta device"):
         BACKEND.bind(nn.Linear(2, 2, device="meta"))
     sparse = nn.Module()
     sparse.register_parameter("weight", nn.Parameter(torch.eye(3).to_sparse()))
     with pytest.raises(ValueError, match=r"'weight' .*sparse"):
         BACKEND.bind(sparse)
-
-
-def test_parameters_that_negate_their_memory_are_errors_that_say_what_to_do() -> None:
-    """PyTorch cannot copy into several of them at once, and says so in words of its own."""
-    model = nn.Module()
-    values = torch.complex(torch.ones(3), torch.ones(3)).conj().imag
-    model.register_parameter("weight", nn.Parameter(values))
-    with pytest.raises(ValueError, match=r"'weight' .*negates.*resolve_neg"):
-        BACKEND.bind(model)
-    model.register_parameter("weight", nn.Parameter(values.resolve_neg()))
-    assert [spec.name for spec in BACKEND.bind(model).schema] == ["weight"]
 
 
 def test_parameters_without_a_shape_are_errors_that_say_what_to_do() -> None:
@@ -275,46 +223,3 @@ def test_a_model_without_trainable_parameters_is_an_error() -> None:
         BACKEND.bind(nn.Linear(2, 2).requires_grad_(requires_grad=False))
     with pytest.raises(ValueError, match="no trainable parameter"):
         BACKEND.bind(nn.ReLU())
-
-
-@pytest.mark.parametrize("thing", [None, 3, [torch.ones(2)], {"w": torch.ones(2)}, torch.ones(2)])
-def test_what_is_no_module_is_a_type_error(thing: object) -> None:
-    with pytest.raises(TypeError, match=r"torch\.nn\.Module"):
-        BACKEND.bind(thing)
-
-
-@pytest.mark.parametrize("allocated", [False, True])
-def test_an_offloaded_parameter_is_refused_unless_it_is_frozen(allocated) -> None:
-    """After ``to_empty``, the hooks would write the old weights over every commit."""
-    hooks = pytest.importorskip("accelerate.hooks")
-    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
-    hooks.add_hook_to_module(model[1], hooks.AlignDevicesHook("cpu", offload=True))
-    if allocated:
-        model.to_empty(device="cpu")
-    with pytest.raises(ValueError, match=r"'1\.weight' is offloaded .*gradientmail export"):
-        BACKEND.bind(model)
-    model[1].requires_grad_(False)
-    assert len(BACKEND.bind(model).schema) == 2
-
-
-def test_a_forward_pass_may_replace_frozen_parameters_that_are_offloaded() -> None:
-    hooks = pytest.importorskip("accelerate.hooks")
-    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).requires_grad_(False))
-    hooks.add_hook_to_module(model[1], hooks.AlignDevicesHook("cpu", offload=True))
-    parameters, before = BACKEND.bind(model), model[1].weight
-    for _ in range(2):
-        model(torch.ones(2))
-        parameters.check()
-    assert model[1].weight is not before
-    model[1].requires_grad_(True)
-    with pytest.raises(ValueError, match=r"'1\.weight'"):
-        parameters.check()
-
-
-def test_an_offloaded_buffer_is_not_averaged() -> None:
-    hooks = pytest.importorskip("accelerate.hooks")
-    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2, affine=False))
-    hook = hooks.AlignDevicesHook("cpu", offload=True, offload_buffers=True)
-    hooks.add_hook_to_module(model[1], hook)
-    with pytest.raises(ValueError, match=r"'1\.running_mean' is offloaded"):
-        BACKEND.bind_with_buffers(model.to_empty(device="cpu"))

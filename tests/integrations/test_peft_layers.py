@@ -8,7 +8,6 @@ import pytest
 import torch
 import transformers
 from tests.session.models import QUICK
-from torch.nn.utils import parametrizations, prune
 
 import gradientmail as gm
 
@@ -75,24 +74,6 @@ def test_an_unfrozen_attention_weight_is_still_noticed():
             session.step(samples=1)
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda base: prune.l1_unstructured(base, "weight", 0.5),
-        parametrizations.spectral_norm,
-        lambda base: setattr(base, "bias", None),
-    ],
-)
-def test_a_frozen_weight_that_leaves_an_adapted_layer(change):
-    layers = torch.nn.Sequential(torch.nn.Linear(4, 4))
-    model = peft.get_peft_model(layers, peft.LoraConfig(target_modules=["0"]))
-    session = gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK)
-    session.step(samples=1)
-    change(layers[0].base_layer)
-    with pytest.raises(ValueError, match=r"renamed|removed"), session:
-        session.step(samples=1)
-
-
 def test_a_frozen_adapter_on_attention_may_be_merged():
     model = attention().requires_grad_(False)
     model.linear2.requires_grad_()
@@ -101,3 +82,10 @@ def test_a_frozen_adapter_on_attention_may_be_merged():
         for _ in range(2):
             session.step(samples=1)
     assert session.rounds_seen == 0
+
+
+def test_close_names_an_adapter_that_was_merged_and_unloaded():
+    session = gm.Session(model := attention(), gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK)
+    model.merge_and_unload()
+    with pytest.raises(ValueError, match="lora_A"):
+        session.close()

@@ -229,7 +229,7 @@ def offloaded(folder, flush):
 
 @pytest.mark.parametrize("flush", [False, True])
 def test_shards_that_move_to_meta_before_close_are_named(flush, tmp_path):
-    assert all("on the meta device now" in one for one in on_ranks(2, offloaded, tmp_path, flush))
+    assert all("offloaded" in one for one in on_ranks(2, offloaded, tmp_path, flush))
 
 
 def many_tensors(folder):

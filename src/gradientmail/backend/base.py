@@ -49,9 +49,6 @@ class Parameters(ABC):
     def end_training(self) -> None:  # noqa: B027 - most frameworks have no use for it
         """Note that no step follows, so that the user may freeze the model. Training thread."""
 
-    def resume_training(self) -> None:  # noqa: B027 - as above
-        """Undo ``end_training`` in this process. Training thread."""
-
     def let_go(self) -> None:  # noqa: B027 - optional
         """Drop all references to the model, so that the user can free it. No exchange follows."""
 

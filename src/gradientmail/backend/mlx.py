@@ -10,7 +10,7 @@ computes in MLX. It evaluates arrays before it passes them to another thread, an
 receives are plain copies from the host.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -19,7 +19,7 @@ from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.backend import HostArithmetic
 from gradientmail.backend.numpy.chunks import np
 from gradientmail.errors import MissingExtra
-from gradientmail.schema import Schema, TensorSpec
+from gradientmail.schema import TensorSpec
 
 try:
     import mlx.core as mx
@@ -49,7 +49,7 @@ class MlxBackend(HostArithmetic):
         if not hasattr(type(model), "__getitem__"):  # a transformation only forwards attributes
             raise TypeError(
                 "the model is a function made by mx.compile, mx.vmap or the like. Pass the module "
-                "itself, and compile the training step (docs/frameworks.md)"
+                "itself, and compile the training step"
             )
         return MlxParameters(model)
 
@@ -63,37 +63,28 @@ class MlxParameters(Parameters):
     def __init__(self, model: nn.Module) -> None:
         """Check the parameters. Raises ``ValueError`` if one cannot be exchanged."""
         self._model = model
-        self._paths: dict[str, Path] = {}
-        self._specs: dict[str, TensorSpec] = {}
-        names: dict[int, str] = {}
         self.local_buffers = tuple(sorted(_statistics(model)))
-        self._unfrozen: dict[str, Path] = {}
-        """Batch norm's statistics that count as trainable, as after ``unfreeze`` of a parent."""
-        for path, array in self._once(model.trainable_parameters()):
-            name = _name(path)
-            if name in self.local_buffers:
-                self._unfrozen[name] = path
-                continue
-            if name in self._paths:
-                raise ValueError(f"two parameters are both called {name!r}; rename one")
-            _refuse_tie(names.setdefault(id(array), name), name)
-            self._paths[name] = path
-            self._specs[name] = _spec(name, array)
-        if not self._paths:
+        trainable = list(self._once(model.trainable_parameters()))
+        _check_ties(one for one in trainable if _name(one[0]) not in self.local_buffers)
+        self._trainable = {_name(path): path for path, _ in trainable}
+        """With the statistics of batch norm, if ``unfreeze`` of a parent has reached them."""
+        self._select(self._trainable.keys() - set(self.local_buffers))
+        if not self.schema:
             raise ValueError(
                 "the model has no trainable parameter: it has no arrays, or all are frozen. "
                 "To load a run for inference, call align before freezing the model"
             )
-        self.schema: Schema = tuple(self._specs[name] for name in sorted(self._specs))
+
+    def _select(self, names: Iterable[str]) -> None:
+        self._specs = {name: _spec(name, self._at(self._trainable[name])) for name in sorted(names)}
+        self.schema = tuple(self._specs.values())
 
     def bind_as_before(self) -> bool:
         """Exchange unfrozen statistics, as version 0.1.0 does; return whether there are any."""
-        unfrozen, self._unfrozen = self._unfrozen, dict[str, Path]()
-        self._paths |= unfrozen
-        self._specs |= {name: _spec(name, self._at(path)) for name, path in unfrozen.items()}
-        self.schema = tuple(self._specs[name] for name in sorted(self._specs))
-        self.local_buffers = tuple(name for name in self.local_buffers if name not in unfrozen)
-        return bool(unfrozen)
+        before = self.schema
+        self._select(self._trainable)
+        self.local_buffers = tuple(name for name in self.local_buffers if name not in self._specs)
+        return self.schema != before
 
     def let_go(self) -> None:
         """Drop the model."""
@@ -112,7 +103,7 @@ class MlxParameters(Parameters):
         entries: dict[str, str] = {}
         for path, x in self._once(self._model.parameters()):
             name = _name(path)
-            if x.ndim and name not in self._paths and name not in self.local_buffers:
+            if x.ndim and name not in self._specs and name not in self.local_buffers:
                 entries[name] = ""
                 if x.dtype != mx.complex64:
                     with suppress(RuntimeError, ValueError):  # lazy, from another thread or a trace
@@ -147,10 +138,7 @@ class MlxParameters(Parameters):
     def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
         """Replace each parameter θ with ``mixing·θ + (1−mixing)·Θ``."""
         old = {name: self._leaf(name) for name in staged}
-        new = dict(staged)
-        if mixing:
-            new = {name: _mixed(old[name], array, mixing) for name, array in new.items()}
-        self._put(new)
+        self._put({n: _mixed(old[n], x, mixing) for n, x in staged.items()} if mixing else staged)
 
     def carry_over(
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
@@ -175,30 +163,18 @@ class MlxParameters(Parameters):
         return float(total)
 
     def _put(self, new: Mapping[str, Any]) -> None:
-        self._refuse_new_ties()
         mx.async_eval(list(new.values()))  # another thread may read the model afterwards
         for name, array in new.items():
-            *above, key = self._paths[name]
+            *above, key = self._trainable[name]
             self._at(above)[key] = array
-
-    def _refuse_new_ties(self) -> None:
-        """Raise ``ValueError`` if the commit of one parameter would overwrite another."""
-        names: dict[tuple[int, Any], str] = {}
-        for name, (*above, key) in self._paths.items():
-            with suppress(KeyError, IndexError, TypeError):  # ``_leaf`` reports what is gone
-                if (first := names.setdefault((id(self._at(above)), key), name)) != name:
-                    raise ValueError(
-                        f"the parameters {first!r} and {name!r} were tied during the session; tie "
-                        "modules before it begins, or after it ends"
-                    )
 
     def not_finite(self) -> list[str]:
         """Names of the parameters with a NaN or an infinity; evaluates all of them."""
-        finite = {name: mx.isfinite(self._leaf(name)).all() for name in self._paths}
+        finite = {name: mx.isfinite(self._leaf(name)).all() for name in self._specs}
         _evaluate(list(finite.values()))
         return sorted(name for name, good in finite.items() if not good.item())
 
-    def _at(self, path: Path | list[Any]) -> Any:
+    def _at(self, path: Sequence[Any]) -> Any:
         found: Any = self._model
         for key in path:
             found = found[key]
@@ -211,7 +187,7 @@ class MlxParameters(Parameters):
         """
         spec = self._specs[name]
         try:
-            array = self._at(self._paths[name])
+            array = self._at(self._trainable[name])
         except (KeyError, IndexError, TypeError):  # a module or a list was replaced
             array = None
         if isinstance(array, mx.array):
@@ -254,14 +230,18 @@ def _sample(array: Any) -> list[int]:
     return some.astype(mx.int64).tolist()
 
 
-def _refuse_tie(first: str, second: str) -> None:
-    if first != second:
-        raise ValueError(
-            f"the parameters {first!r} and {second!r} are one array. MLX cannot keep them tied: "
-            "the first update separates them. Keep one, and use its module in both places (for an "
-            "embedding that is also the output layer: embedding.as_linear(x)). MLX ignores "
-            "attributes whose names begin with an underscore"
-        )
+def _check_ties(trainable: Iterable[tuple[Path, Any]]) -> None:
+    """Raise ``ValueError`` if two parameters have one name, or are one array."""
+    taken, names = set[str](), dict[int, str]()
+    for path, array in trainable:
+        if (name := _name(path)) in taken:
+            raise ValueError(f"two parameters are both called {name!r}; rename one")
+        taken.add(name)
+        if (first := names.setdefault(id(array), name)) != name:
+            raise ValueError(
+                f"the parameters {first!r} and {name!r} are one array, and MLX's first update "
+                "would separate them. Use one module in both places, as embedding.as_linear(x) does"
+            )
 
 
 def _spec(name: str, array: Any) -> TensorSpec:

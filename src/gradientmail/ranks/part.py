@@ -129,16 +129,18 @@ class Part:
         self._announce(event)
 
     def capture(
-        self, number: int, names: Sequence[str], with_sums: bool, whole: Arrays | None = None
+        self, number: int, names: Sequence[str], is_snapshot: bool, whole: Arrays | None = None
     ) -> list[str]:
         """Begin to copy this rank's pieces to host memory; return the names of its metrics."""
         hops = list(self._layout.gathering(names, self._link.index))
         given = [hop.name for hop in hops] if whole is None else names
         slots = self._slots([(name, self._pieces[name]) for name in given], whole)
         arrays = {name: slot for (name, _), slot in slots.items()}
-        ready, sums = self.own.snapshot(arrays, self._sums if with_sums else {})
-        if with_sums:
+        if is_snapshot:
+            ready, sums = self.own.snapshot(arrays, self._sums)
             self._sums.clear()
+        else:
+            ready, sums = self.own.capture(arrays), dict[str, tuple[Any, int]]()
         self._snapshots[number] = _Snapshot(hops, slots, ready, sums)
         return list(sums)
 

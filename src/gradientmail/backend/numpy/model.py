@@ -11,14 +11,11 @@ from typing import Any, Literal
 from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.chunks import CHUNK, Values, np, quiet
-from gradientmail.schema import Schema, TensorSpec
+from gradientmail.schema import TensorSpec
 
 _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
 """Maps NumPy's dtype names to formats. Going by name works for any byte order, and does not need
 ``ml_dtypes`` to be imported."""
-
-_MOST_WORK = 100_000
-"""``np.shares_memory`` gives up after this much work. The two arrays then count as overlapping."""
 
 
 class NumpyParameters(Parameters):
@@ -31,7 +28,8 @@ class NumpyParameters(Parameters):
                 f"a model is a dict of NumPy arrays, not a {type(model).__module__}."
                 f"{type(model).__qualname__}"
             )
-        found = dict(_trained(model))
+        arrays = {name: _checked(model, name) for name in model}
+        found = {name: x for name, x in arrays.items() if x.dtype.kind not in "iub"}
         if not found:
             raise ValueError(
                 "the model has no floating-point array to train; pass at least one of float32, "
@@ -39,8 +37,8 @@ class NumpyParameters(Parameters):
             )
         _check_memory(found)
         self._model: Mapping[str, Any] = model
-        self._specs = {n: TensorSpec(n, _DTYPES[x.dtype.name], x.shape) for n, x in found.items()}
-        self.schema: Schema = tuple(self._specs[name] for name in sorted(found))
+        self._specs = {name: _spec(name, found[name]) for name in sorted(found)}
+        self.schema = tuple(self._specs.values())
 
     def let_go(self) -> None:
         """Drop the model."""
@@ -91,7 +89,11 @@ class NumpyParameters(Parameters):
     @quiet
     def not_finite(self) -> list[str]:
         """Names of arrays with a NaN or an infinity."""
-        return [spec.name for spec in self.schema if not _is_finite(self._array(spec.name))]
+        return [
+            name
+            for name in self._specs
+            if not all(np.isfinite(x).all() for x in _pieces(["readonly"], self._array(name)))
+        ]
 
     def _array(self, name: str) -> Values:
         """The model's current array. Raises ``ValueError`` if it is gone or has changed.
@@ -103,75 +105,44 @@ class NumpyParameters(Parameters):
         if isinstance(value, np.generic) and isinstance(self._model, MutableMapping):
             # Arithmetic turns a 0-d array into a scalar, which cannot be written in place.
             self._model[name] = value = np.array(value)
-        if value is None:
-            raise ValueError(
-                f"the array {name!r} was {spec} when the session began and is gone; remove it only "
-                "after the session"
-            )
-        if not isinstance(value, np.ndarray):
-            now = f"a {type(value).__qualname__}"
-        else:
-            dtype = _DTYPES.get(value.dtype.name)
-            if dtype == spec.dtype and value.shape == spec.shape:
+        if isinstance(value, np.ndarray):
+            if (_DTYPES.get(value.dtype.name), value.shape) == (spec.dtype, spec.shape):
                 return np.asarray(value)
             now = f"{value.dtype.name} {list(value.shape)}"
+        else:
+            now = "gone" if value is None else f"a {type(value).__qualname__}"
         raise ValueError(
             f"the array {name!r} was {spec} when the session began and is {now}; keep its dtype "
             "and shape (arithmetic with float64 arrays gives float64 ones: convert what you assign)"
         )
 
 
-def _trained(model: Mapping[Any, Any]) -> Iterator[tuple[str, Values]]:
-    for name in model:
-        value = model[name]
-        if not isinstance(name, str):
-            raise TypeError(
-                f"the model has the key {name!r}, a {type(name).__qualname__}; names of arrays "
-                "are strings, the same on every node"
-            )
-        array = _checked_array(name, value)
-        if array.dtype.kind in "iub":
-            continue
-        if model[name] is not value:
-            raise TypeError(
-                f"the model returns a new array for {name!r} on every access, so writes to it are "
-                f"lost; pass a dict: dict({type(model).__qualname__.lower()})"
-            )
-        yield str(name), _checked_parameter(name, array)
-
-
-def _checked_array(name: str, value: object) -> Values:
-    if isinstance(value, np.generic):
-        raise TypeError(
-            f"{name!r} is a {type(value).__qualname__}, which cannot be written in place; make it "
-            f"an array: np.array(model[{name!r}])"
-        )
-    if isinstance(value, Mapping):
-        raise TypeError(
-            f"{name!r} is a {type(value).__qualname__}; a model is one flat dict of arrays: give "
-            "nested ones names like 'block.weight'"
-        )
+def _checked(model: Mapping[Any, Any], name: object) -> Values:
+    """The array ``model[name]``. Raises ``TypeError`` if commits could not reach it."""
+    value = model[name]
+    if not isinstance(name, str):
+        raise TypeError(f"the model has the key {name!r}, but names of arrays are strings")
     if not isinstance(value, np.ndarray) or isinstance(value, np.ma.MaskedArray):
         raise TypeError(
-            f"{name!r} is a {type(value).__module__}.{type(value).__qualname__}; a model is a dict "
-            "of NumPy arrays. Convert it, or keep it outside of the dict"
+            f"{name!r} is a {type(value).__qualname__}, but a model is one flat dict of NumPy "
+            "arrays. Convert it with np.array, or keep it outside of the dict"
+        )
+    if model[name] is not value:  # as with the result of ``np.load``
+        raise TypeError(
+            f"the model returns a new array for {name!r} on every access, so writes to it are "
+            "lost; pass a dict: dict(model)"
         )
     return np.asarray(value)
 
 
-def _checked_parameter(name: str, array: Values) -> Values:
+def _spec(name: str, array: Values) -> TensorSpec:
     if array.dtype.name not in _DTYPES:
         raise ValueError(
             f"the array {name!r} is {array.dtype.name}; trained arrays can be float32, float16 or "
             f"bfloat16. Convert it (model[{name!r}].astype('float32')), or keep it outside of the "
             "dict"
         )
-    if _overlaps_itself(array):
-        raise ValueError(
-            f"several elements of the array {name!r} share one memory location (a broadcast or a "
-            f"sliding view); copy it: model[{name!r}] = model[{name!r}].copy()"
-        )
-    return _writable(name, array)
+    return TensorSpec(name, _DTYPES[array.dtype.name], _writable(name, array).shape)
 
 
 def _writable(name: str, array: Values) -> Values:
@@ -183,21 +154,6 @@ def _writable(name: str, array: Values) -> Values:
     return array
 
 
-def _overlaps_itself(array: Values) -> bool:
-    """Whether two elements may share an address. Slicing and transposing never cause that."""
-    steps = sorted(
-        (abs(stride), size)
-        for stride, size in zip(array.strides, array.shape, strict=True)
-        if size != 1
-    )
-    reached = array.itemsize
-    for stride, size in steps:
-        if stride < reached and array.size:
-            return True
-        reached += stride * (size - 1)
-    return False
-
-
 def _check_memory(arrays: Mapping[str, Values]) -> None:
     """Raise ``ValueError`` if two arrays overlap in memory."""
     bounds = sorted((*_bounds(array), name) for name, array in arrays.items() if array.size)
@@ -205,7 +161,7 @@ def _check_memory(arrays: Mapping[str, Values]) -> None:
     for start, stop, name in bounds:
         reaching = [(end, other) for end, other in reaching if end > start]
         for _, other in reaching:
-            if _share(arrays[name], arrays[other]):
+            if np.shares_memory(arrays[name], arrays[other]):
                 first, second = sorted((name, other))
                 raise ValueError(
                     f"the arrays {first!r} and {second!r} share memory, so that each commit would "
@@ -221,13 +177,6 @@ def _bounds(array: Values) -> tuple[int, int]:
     reach = [stride * (size - 1) for stride, size in zip(array.strides, array.shape, strict=True)]
     low, high = sum(min(one, 0) for one in reach), sum(max(one, 0) for one in reach)
     return start + low, start + high + array.itemsize
-
-
-def _share(x: Values, y: Values) -> bool:
-    try:
-        return np.shares_memory(x, y, max_work=_MOST_WORK)
-    except np.exceptions.TooHardError:
-        return True
 
 
 def _pieces(access: Sequence[Literal["readonly", "readwrite"]], *arrays: Values) -> Iterator[Any]:
@@ -260,7 +209,3 @@ def _mix(array: Values, source: Values, mixing: float) -> None:
         np.subtract(difference, np.multiply(near, half), out=difference)
         np.multiply(difference, share, out=difference)
         np.add(near, difference, out=x)
-
-
-def _is_finite(array: Values) -> bool:
-    return all(bool(np.isfinite(x).all()) for x in _pieces(["readonly"], array))

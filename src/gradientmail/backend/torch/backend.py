@@ -20,25 +20,9 @@ from gradientmail.backend.torch.chunks import (
 )
 from gradientmail.backend.torch.cuda_copies import pinned_memory
 from gradientmail.backend.torch.formats import DECODERS, ENCODERS, convert
-from gradientmail.backend.torch.memory import SeparateMemory
-from gradientmail.backend.torch.model import TorchParameters
-from gradientmail.backend.torch.names import TrainedSet, places
-from gradientmail.backend.torch.shards import local
+from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.sums import ROWS_FROM, RowSums, exact_dot
-from gradientmail.backend.torch.untrained import fingerprints_of
 from gradientmail.runtime.buffers import HOST, BufferPool
-
-_ALL_FROZEN = (
-    "the model has no trainable parameter: none has requires_grad=True. To load a run for "
-    "inference, call align before freezing the model. PeftModel.from_pretrained freezes its "
-    "adapter unless you pass is_trainable=True"
-)
-
-_EMPTY = (
-    "the model has no trainable parameter, since it has no parameters at all. Create its layers "
-    "first (in Lightning: call configure_model), and hold them in attributes, a ModuleList or a "
-    "ModuleDict. To load a run for inference, call align before quantizing or torch.jit.freeze"
-)
 
 _DTYPES = {
     "F32": torch.float32,
@@ -65,7 +49,7 @@ class TorchBackend(Backend):
         """Create a backend that is not bound to a model yet."""
         self._pinned: BufferPool | None = None
 
-    def bind(self, model: object) -> "TorchParameters":
+    def bind(self, model: object) -> ModuleParameters:
         """The trainable F32, F16 and BF16 parameters of a ``torch.nn.Module``.
 
         Raises ``TypeError`` if ``model`` is not a module, and ``ValueError`` if a parameter cannot
@@ -74,50 +58,15 @@ class TorchBackend(Backend):
         return self._bind(model, averaged=False)
 
     @override
-    def bind_with_buffers(self, model: object) -> "TorchParameters":
+    def bind_with_buffers(self, model: object) -> ModuleParameters:
         """Like ``bind``, but also bind the floating-point buffers in ``state_dict``."""
         return self._bind(model, averaged=True)
 
-    def _bind(self, model: object, *, averaged: bool) -> "TorchParameters":
+    def _bind(self, model: object, *, averaged: bool) -> ModuleParameters:
         if not isinstance(model, torch.nn.Module):
             raise TypeError(f"a model is a torch.nn.Module, not a {type(model).__qualname__}")
-        buffers = [place for place in places(model, "buffer") if place.tensor.is_floating_point()]
-        masks = [place for place in buffers if averaged and _is_mask(local(place.tensor))]
-        exchanged = [place for place in buffers if averaged and place not in masks]
-        # ``named`` lists the local buffers that the user is warned about. A buffer that holds only
-        # infinities is among them: it is not a true mask, but the initial value of a running
-        # minimum or maximum.
-        named = [one for one in masks if local(one.tensor).isinf().all()] if averaged else buffers
-        trained = TrainedSet(model, exchanged)
-        if not trained.parameters:
-            raise ValueError(_ALL_FROZEN if any(places(model, "parameter")) else _EMPTY)
-
-        def tensors() -> dict[str, Tensor]:
-            there = trained.parameters | {place.name: place.tensor for place in exchanged}
-            return {name: local(one) for name, one in there.items() if one is not None}
-
-        def check() -> None:
-            trained.check()
-            memory.check()
-
-        parameters = TorchParameters(
-            torch,
-            trained.parameters,
-            buffers=exchanged,
-            masks=masks,
-            traced_names={
-                place.name: place.traced_name
-                for place in (*places(model, "parameter"), *exchanged)
-                if place.traced_name != place.name
-            },
-            others=partial(fingerprints_of, model),
-            check=check,
-            end_training=trained.end_training,
-            resume_training=trained.resume_training,
-        )
-        memory = SeparateMemory(tensors)
-        parameters.local_buffers = tuple(sorted(place.name for place in named))
-        if self._pinned is None and any(one.device.type == "cuda" for one in tensors().values()):
+        parameters = ModuleParameters(model, averaged=averaged)
+        if self._pinned is None and any(one.is_cuda for one in parameters.tensors().values()):
             self._pinned = BufferPool(allocate=partial(pinned_memory, torch))
         return parameters
 
@@ -325,14 +274,6 @@ class TorchBackend(Backend):
                 torch.add(x, y, out=o)
             else:
                 o.copy_(torch.add(x, y, out=y))
-
-
-def _is_mask(buffer: Tensor) -> bool:
-    """Whether a buffer has infinities but no NaN. It then counts as a mask, and is not averaged."""
-    try:
-        return bool(buffer.isinf().any()) and not bool(buffer.isnan().any())
-    except (RuntimeError, ValueError):  # unsupported or lazy, which ``tensor_spec`` refuses later
-        return False
 
 
 def _exhaust(steps: Iterable[object]) -> None:

@@ -11,23 +11,15 @@ from typing import Any
 
 from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.torch.cuda_copies import DeviceCopies
-from gradientmail.backend.torch.names import Kind, Place, tensor_spec
+from gradientmail.backend.torch.names import Place
+from gradientmail.backend.torch.refusals import tensor_spec
 from gradientmail.backend.torch.shards import Piece, is_sharded, local, piece_of
-from gradientmail.schema import Schema, is_spectral
+from gradientmail.schema import is_spectral
 
 TWO_PASSES_FROM = 2**16
 """``carry_over`` updates a CPU tensor separately if it has at least this many elements. That takes
 two passes over memory, while a batched update takes three. All other tensors are batched, because
 each separate call would launch a kernel or release the GIL."""
-
-_GROWING_BUFFER = (
-    ". If the first batch sets the shape, as in quantization-aware training, run one batch before "
-    "the session. If the buffer is a cache, register it with persistent=False"
-)
-
-
-def _no_fingerprints(_: list[Array]) -> Mapping[str, str]:
-    return {}
 
 
 class TorchParameters(Parameters):
@@ -41,106 +33,44 @@ class TorchParameters(Parameters):
     """
 
     def __init__(
-        self,
-        torch: Any,
-        parameters: Mapping[str, Array],
-        *,
-        buffers: Iterable[Place] = (),
-        masks: Iterable[Place] = (),
-        traced_names: Mapping[str, str] | None = None,
-        others: Callable[[list[Array]], Mapping[str, str]] = _no_fingerprints,
-        check: Callable[[], None] = lambda: None,
-        end_training: Callable[[], None] = lambda: None,
-        resume_training: Callable[[], None] = lambda: None,
+        self, torch: Any, parameters: Mapping[str, Array], buffers: Mapping[str, Place]
     ) -> None:
         """Check the tensors. Raises ``ValueError`` if one cannot be exchanged.
 
         ``torch`` is the ``torch`` package, or a test's stand-in that simulates a CUDA device.
         ``buffers`` are looked up on every use, since a module may replace their tensors.
-        ``masks`` are buffers with infinities. They stay local unless the run exchanges them, as
-        runs of version 0.1.0 do.
-        ``traced_names`` maps a tensor's name to its name in version 0.1.0, if the two differ.
-        ``others`` takes the exchanged tensors, and gives the fingerprints of the rest.
-        ``check`` is called before each snapshot, and raises if the model has changed.
         """
         self._torch = torch
-        self._parameters = dict(parameters)
-        self._buffers = {place.name: place for place in buffers}
-        self.check, self._others = check, others
-        self.end_training, self.resume_training = end_training, resume_training
-        self._traced_names, self._masks = dict(traced_names or {}), list(masks)
-        self.identity = frozenset(map(id, self._parameters.values()))
-        self._describe()
-        self._directions = {n for n in self._buffers if self._is_direction(n)}
         self._copies: dict[Any, DeviceCopies] = {}
         self._lock = threading.Lock()
+        self.identity = frozenset(map(id, parameters.values()))
+        self._select(parameters, buffers)
 
-    def _describe(self) -> None:
-        self.averaged = frozenset(self._buffers)
-        kinds: dict[str, Kind] = dict.fromkeys(self._buffers, "buffer")
-        names = sorted(self._parameters.keys() | self._buffers.keys())
-        self.schema: Schema = tuple(
-            tensor_spec(name, self._whole(name), kinds.get(name, "parameter")) for name in names
+    def _select(self, parameters: Mapping[str, Array], buffers: Mapping[str, Place]) -> None:
+        self._parameters, self._buffers = dict(parameters), dict(buffers)
+        self.averaged = frozenset(buffers)
+        self.schema = tuple(
+            tensor_spec(name, self._whole(name), "buffer" if name in buffers else "parameter")
+            for name in sorted(parameters.keys() | buffers.keys())
         )
-
-    def _is_direction(self, name: str) -> bool:
-        """Whether the buffer looks like one of spectral norm's unit vectors.
-
-        The mean of unit vectors is shorter than 1, so ``apply`` normalizes such a buffer again.
-        After ``to_empty``, only the name shows what a buffer is.
-        """
-        buffer = self._tensor(name)
-        if not name.endswith(("_u", "_v")) or buffer.dim() != 1 or len(buffer) < 2:
-            return False
-        if is_spectral(name, self._parameters):
-            return True
-        is_average = {"ema", "running", "moving"} & set(name.rpartition(".")[2].split("_"))
-        return not is_average and abs(float(buffer.float().norm()) - 1) < 0.01
+        names = {spec.name for spec in self.schema}
+        self._units = {name for name in buffers if is_spectral(name, names)}
+        """Spectral norm's unit vectors. Their mean is shorter, so ``apply`` normalizes it."""
 
     def let_go(self) -> None:
-        """Drop the tensors, and the functions that hold the model."""
+        """Drop the tensors."""
         self._parameters, self._buffers = dict[str, Array](), dict[str, Place]()
-        self._masks.clear()
-        self.check = self.end_training = self.resume_training = lambda: None
-        self._others = _no_fingerprints
+
+    def tensors(self) -> dict[str, Array]:
+        """The elements that this process holds of each exchanged tensor."""
+        return {spec.name: self._tensor(spec.name) for spec in self.schema}
 
     def pieces(self) -> dict[str, Piece]:
         """This process's piece of each tensor. Raises ``ValueError`` as ``piece_of`` does."""
         return {spec.name: piece_of(spec.name, self._whole(spec.name)) for spec in self.schema}
 
-    def fingerprints(self) -> Mapping[str, str]:
-        """Fingerprints of frozen parameters and buffers, except exchanged ones and statistics."""
-        buffers = (place.tensor for place in self._buffers.values())
-        return self._others([*self._parameters.values(), *buffers])
-
-    def bind_as_before(self) -> bool:
-        """Switch to the masks and names of version 0.1.0; return whether that changes anything."""
-        names, is_other = dict(self._traced_names), bool(self._traced_names or self._masks)
-        self._traced_names.clear()
-        self._buffers |= {place.name: place for place in self._masks}
-        self._masks.clear()
-        self._parameters = {names.get(name, name): one for name, one in self._parameters.items()}
-        self._buffers = {names.get(name, name): one for name, one in self._buffers.items()}
-        self._describe()
-        self._directions = {names.get(name, name) for name in self._directions}
-        return is_other
-
-    def average_only(self, names: frozenset[str]) -> None:
-        """Average only the buffers and masks in ``names``; do nothing if the model lacks any."""
-        known = self._buffers | {place.name: place for place in self._masks}
-        if not names <= known.keys():
-            return
-        finite = {name for name in self._buffers if self._tensor(name).isfinite().all()}
-        self.local_buffers = tuple(sorted(finite.union(self.local_buffers) - names))
-        self._buffers = {name: one for name, one in known.items() if name in names}
-        self._describe()
-
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
-        """Copy parameters into ``arrays``. On CUDA the copies overlap with training.
-
-        Raises ``ValueError`` if the model has changed since the session began.
-        """
-        self.check()
+        """Copy parameters into ``arrays``. On CUDA the copies overlap with training."""
         waits = []
         for device, pairs in self._by_device(arrays).items():
             parameters, hosts = map(list, zip(*pairs, strict=True))
@@ -183,7 +113,7 @@ class TorchParameters(Parameters):
                 # ``lerp_`` needs both tensors on one device. Move the sources one at a time, since
                 # the device may have room for only one.
                 target.lerp_(source.to(device), 1.0 - mixing)
-        for name in self._directions & staged.keys():
+        for name in self._units & staged.keys():
             data = self._tensor(name).data
             data.div_(data.norm().clamp_min(1e-12))
 
@@ -251,29 +181,14 @@ class TorchParameters(Parameters):
         """Names of parameters with a NaN or an infinity. It waits once for each device."""
         found: list[str] = []
         by_device: dict[Any, dict[str, Array]] = defaultdict(dict)
-        for spec in self.schema:
-            tensor = self._tensor(spec.name)
+        for name, tensor in self.tensors().items():
             if tensor.numel():
-                by_device[tensor.device][spec.name] = tensor.data
+                by_device[tensor.device][name] = tensor.data
         for named in by_device.values():
-            norms = self._largest(named)
+            norms = self._torch._foreach_norm(list(named.values()), math.inf)  # noqa: SLF001
             finite = self._torch.stack([norm.float() for norm in norms]).isfinite().tolist()
             found += [name for name, good in zip(named, finite, strict=True) if not good]
         return sorted(found)
-
-    def _largest(self, named: Mapping[str, Array]) -> list[Array]:
-        """Each tensor's largest magnitude. Raises ``ValueError`` if a subclass cannot give it."""
-        try:
-            return list(self._torch._foreach_norm(list(named.values()), math.inf))  # noqa: SLF001
-        except NotImplementedError as error:
-            for name, tensor in named.items():
-                if type(tensor) is not self._torch.Tensor:
-                    raise ValueError(
-                        f"{name!r} is a {type(tensor).__name__}, which lacks operators that the "
-                        "exchange needs. Train it as a plain tensor, or leave it out with "
-                        "requires_grad=False"
-                    ) from error
-            raise
 
     def _by_device(self, arrays: Mapping[str, Array]) -> dict[Any, list[tuple[Array, Array]]]:
         """Pair each array with its parameter, and group the pairs by the parameter's device."""
@@ -281,28 +196,24 @@ class TorchParameters(Parameters):
         for name, array in arrays.items():
             data = self._tensor(name).data
             if data.dtype != array.dtype or data.shape != array.shape:
-                kind = "buffer" if name in self._buffers else "parameter"
-                grows = kind == "buffer" and data.shape != array.shape
                 raise ValueError(
-                    f"the {kind} {name!r} is {data.dtype} {tuple(data.shape)} and was "
-                    f"{array.dtype} {tuple(array.shape)} when the session began; change dtypes "
-                    f"and shapes before that{_GROWING_BUFFER if grows else ''}"
+                    f"{name!r} is {data.dtype} {tuple(data.shape)} and was {array.dtype} "
+                    f"{tuple(array.shape)} when the session began. If the first batch sets the "
+                    "shape, run one batch before the session. Register a cache with "
+                    "persistent=False"
                 )
-            if data.layout != self._torch.strided:
+            if self._is_gone(data):
                 raise ValueError(
-                    f"{name!r} has the layout {data.layout}, but the exchange needs dense tensors; "
-                    "convert weights only after the session"
-                )
-            if self._is_freed(data):
-                raise ValueError(
-                    f"the storage of {name!r} was freed since the session began; free or offload "
-                    "weights only after the session"
+                    f"{name!r} was freed, offloaded or made sparse since the session began; do "
+                    "that only after the session"
                 )
             pairs[data.device].append((data, array))
         return pairs
 
-    def _is_freed(self, data: Array) -> bool:
-        """Whether the storage was resized to 0. Copying such a tensor would crash the process."""
+    def _is_gone(self, data: Array) -> bool:
+        """Whether a tensor has no dense values. Copying freed storage would crash the process."""
+        if data.is_meta or data.layout != self._torch.strided:
+            return True
         has_memory = type(data) is self._torch.Tensor and (data.is_cpu or data.is_cuda)
         return bool(has_memory and data.numel() and not data.untyped_storage().nbytes())
 

@@ -6,8 +6,8 @@ from typing import Any
 
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.torch.chunks import Tensor, torch
-from gradientmail.backend.torch.memory import storage_of
 from gradientmail.backend.torch.names import modules, places
+from gradientmail.backend.torch.refusals import storage_of
 from gradientmail.backend.torch.shards import is_sharded
 from gradientmail.schema import is_spectral
 

@@ -1,4 +1,4 @@
-"""Averaged buffers travel in F32, except in stored runs that round them."""
+"""Averaged buffers: their precision, masks, and the unit vectors of spectral norm."""
 
 import asyncio
 import json
@@ -7,8 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
+from safetensors.torch import load_file
+from torch import nn
 
 import gradientmail as gm
+from gradientmail import commands
 from gradientmail.algorithm.outer import OuterStep
 from gradientmail.backend.numpy import NumpyBackend
 from gradientmail.verification import verify
@@ -134,6 +137,7 @@ def test_the_run_decides_on_such_a_buffer_under_a_wrapper_too(first, later):
     assert wrapped.module.least == min(first, later)
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("final", [False, True])
 @pytest.mark.parametrize("dtypes", [{}, {"delta_dtype": "F4", "commit_dtype": "F4"}], ids=str)
@@ -202,3 +206,42 @@ def test_a_repair_names_the_buffers_that_it_cannot_restore(buffers, caplog):
     (line,) = (line for line in caplog.messages if "values are back" in line)
     is_named = "(running_mean, running_var) were not restored" in line
     assert is_named == model.running_mean.isnan().any() == (buffers == "local")
+
+
+@pytest.mark.parametrize("norm", [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm])
+def test_only_pytorchs_spectral_vectors_are_normalized_and_export_agrees(norm, tmp_path):
+    def make():
+        model = norm(nn.Linear(4, 4))
+        model.register_buffer("own_u", torch.full((4,), 0.5))  # of length 1, too
+        return model
+
+    model, aligned = make(), make()
+    with join(model, tmp_path / "run") as session:
+        for buffer in model.buffers():
+            buffer.fill_(3)
+        session.step(samples=1)
+    gm.align(aligned, tmp_path / "run", buffers="average")
+    assert commands.main(["export", str(tmp_path / "run"), str(tmp_path / "out")]) == 0
+    exported = load_file(tmp_path / "out/model.safetensors")
+    for tensors in (dict(model.named_buffers()), dict(aligned.named_buffers()), exported):
+        for name, _ in model.named_buffers():
+            assert tensors[name].tolist() == pytest.approx([3 if name == "own_u" else 0.5] * 4)
+
+
+def test_a_mask_stays_local_and_only_one_of_infinities_alone_is_named():
+    model, heard = nn.BatchNorm1d(2), []
+    model.register_buffer("mask", torch.tensor([0, -torch.inf]))
+    model.register_buffer("least", torch.tensor(torch.inf))
+    gm.Session(model, gm.MemoryMailbox(), buffers="average", callbacks=[heard.append]).close()
+    assert model.mask.tolist() == [0, -torch.inf]
+    assert [e.buffers for e in heard if isinstance(e, gm.events.BuffersStayLocal)] == [("least",)]
+
+
+@pytest.mark.parametrize(
+    "buffer", [torch.zeros(2).double(), torch.eye(2).to_sparse(), torch.tensor(torch.nan)]
+)
+def test_a_buffer_that_cannot_be_averaged_is_refused_with_the_way_out(buffer):
+    model = nn.Linear(2, 2)
+    model.register_buffer("odd", buffer)
+    with pytest.raises(ValueError, match=r"odd.*persistent=False"):
+        join(model, gm.MemoryMailbox())

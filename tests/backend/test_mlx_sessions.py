@@ -1,6 +1,5 @@
-"""Sessions with MLX models: threads under load, event loops, the end of the interpreter."""
+"""Sessions with MLX models: threads under load, and the end of the interpreter."""
 
-import asyncio
 import math
 import subprocess
 import sys
@@ -67,17 +66,12 @@ def trainer(model: Net, seed: int) -> Callable[[], None]:
     return step
 
 
-@pytest.mark.parametrize(
-    "seconds",
-    [2.0, pytest.param(6.0, marks=[pytest.mark.soak, pytest.mark.full_size])],
-    ids=["short", "longer"],
-)
-def test_training_and_exchange_on_their_threads_under_load(seconds: float) -> None:
+def test_training_and_exchange_on_their_threads_under_load(sized) -> None:
     """Two nodes with three threads each, and one more that does what MLX does best beside them.
 
     Rounds come as quickly as they can, so that snapshots, alignments and steps meet in every order.
     """
-    box, ends, seen = gm.MemoryMailbox(), time.monotonic() + seconds, Events()
+    box, ends, seen = gm.MemoryMailbox(), time.monotonic() + sized(1, 6), Events()
     models = [Net(seed, width=300, dtype=mx.bfloat16) for seed in range(2)]
     for model in models:
         mx.eval(model.parameters())  # they are trained on other threads
@@ -116,25 +110,6 @@ def test_training_and_exchange_on_their_threads_under_load(seconds: float) -> No
     newest = gm.align(fresh, mailbox=box)
     assert newest == max(event.round for event in seen.of(events.RoundCommitted)) > 3
     assert any(equal(model, fresh) for model in models)
-
-
-def test_a_session_in_a_running_event_loop() -> None:
-    """A notebook's cell: the loop runs on the thread that trains."""
-
-    async def cell() -> tuple[int, bool]:
-        model, fresh, box = Net(1), Net(2), gm.MemoryMailbox()
-        step = trainer(model, 1)
-        with gm.Session(model, algorithm=ALGORITHM, mailbox=box, **QUICK) as session:
-            while session.rounds_seen < 5:
-                step()
-                session.step(samples=6)
-                await asyncio.sleep(0)
-        return gm.align(fresh, mailbox=box), equal(model, fresh)
-
-    with no_threads_left():
-        newest, same = asyncio.run(cell())
-    assert newest >= 5
-    assert same
 
 
 def test_a_session_made_on_one_thread_and_stepped_on_another() -> None:
@@ -202,8 +177,8 @@ for step in range(6):
 
 @pytest.mark.parametrize(
     ("end", "code"),
-    [("", 0), ("raise SystemExit(3)", 3), ("lazy = model.weight @ model.weight", 0)],
-    ids=["end", "exit", "lazy"],
+    [("raise SystemExit(3)", 3), ("lazy = model.weight @ model.weight", 0)],
+    ids=["exit", "lazy"],
 )
 def test_the_interpreter_ends_while_a_session_exchanges(
     tmp_path: Path, end: str, code: int

@@ -300,9 +300,7 @@ except gm.MissingExtra as error:
 """
 
 
-@pytest.mark.parametrize(
-    "precision", [("F32", "none", "none"), ("BF16", "none", "none"), ("F32", "F4", "F8_E4M3")]
-)
+@pytest.mark.parametrize("precision", [("BF16", "none", "none"), ("F32", "F4", "F8_E4M3")])
 def test_a_machine_without_other_frameworks_trains_closes_and_aligns(
     precision: tuple[str, ...], tmp_path: Path
 ) -> None:

@@ -1,0 +1,152 @@
+"""Chooses the tensors of a ``torch.nn.Module`` that are exchanged, and notices if they change."""
+
+from collections.abc import Callable, Mapping
+from itertools import chain
+from typing import Any
+
+from gradientmail.backend.base import Array, Sums
+from gradientmail.backend.torch.chunks import torch
+from gradientmail.backend.torch.model import TorchParameters
+from gradientmail.backend.torch.names import Place, modules, places
+from gradientmail.backend.torch.refusals import check_memory
+from gradientmail.backend.torch.shards import local
+from gradientmail.backend.torch.untrained import fingerprints_of
+
+
+class ModuleParameters(TorchParameters):
+    """A module's trainable parameters and, with ``averaged``, its floating-point buffers.
+
+    A buffer with infinities is a *mask*. It stays local, unless the run exchanges it.
+    """
+
+    def __init__(self, model: Any, *, averaged: bool) -> None:
+        """Raise ``ValueError`` if the model cannot be exchanged."""
+        trained = [one for one in places(model, "parameter") if one.tensor.requires_grad]
+        if not trained:
+            raise ValueError(
+                "the model has no trainable parameter: none has requires_grad=True. Create its "
+                "layers first. To load a run for inference, call align before freezing or "
+                "quantizing the model (with PEFT: from_pretrained(..., is_trainable=True))"
+            )
+        floats = [one for one in places(model, "buffer") if one.tensor.is_floating_point()]
+        self._model, self._is_training = model, True
+        self._trained = _by_name(trained)
+        self._averageable = _by_name(floats if averaged else [])
+        self._remember()
+        buffers = {n: one for n, one in self._averageable.items() if not _is_mask(one.tensor)}
+        super().__init__(torch, {one.name: one.tensor for one in trained}, buffers)
+        check_memory(self.tensors())
+        # A buffer of infinities alone is no true mask: a running minimum or maximum begins so.
+        unsent = (one for one in floats if one.name not in buffers)
+        self.local_buffers = tuple(
+            sorted(one.name for one in unsent if not averaged or local(one.tensor).isinf().all())
+        )
+
+    def fingerprints(self) -> Mapping[str, str]:
+        """Fingerprints of frozen parameters, buffers and tensor attributes."""
+        return fingerprints_of(self._model, [self._whole(spec.name) for spec in self.schema])
+
+    def average_only(self, names: frozenset[str]) -> None:
+        """Average only the buffers and masks in ``names``; do nothing if the model lacks any."""
+        if names <= self._averageable.keys():
+            finite = {name for name, one in self._buffers.items() if not _is_mask(one.tensor)}
+            self.local_buffers = tuple(sorted(finite.union(self.local_buffers) - names))
+            self._select(self._parameters, {name: self._averageable[name] for name in names})
+
+    def bind_as_before(self) -> bool:
+        """Use the old names and average all masks, as version 0.1.0; return whether it differs."""
+        before = self.schema
+        self._trained = {one.old_name: one for one in self._trained.values()}
+        self._averageable = {one.old_name: one for one in self._averageable.values()}
+        self._select({name: one.tensor for name, one in self._trained.items()}, self._averageable)
+        return self.schema != before
+
+    def end_training(self) -> None:
+        """From now on, ``check`` accepts parameters that were frozen, unfrozen or added."""
+        self._is_training = False
+
+    def snapshot(self, arrays: Mapping[str, Array], sums: Sums) -> tuple[Callable[[], None], Sums]:
+        """``check``, then take the snapshot."""
+        self.check()
+        return super().snapshot(arrays, sums)
+
+    def check(self) -> None:
+        """Raise ``ValueError`` unless the model holds and trains just the exchanged tensors.
+
+        Modules may be wrapped or moved, and frozen parameters may come and go.
+        """
+        if self._outline() != self._checked:
+            self._check_parameters()
+            self._check_buffers()
+            self._remember()
+
+    def _remember(self) -> None:
+        """Note the modules' tables, so that a snapshot need not walk an unchanged model."""
+        found = [module for _, _, module in modules(self._model)]
+        self._child_tables = [module._modules for module in found]  # noqa: SLF001
+        self._parameter_tables = [module._parameters for module in found]  # noqa: SLF001
+        self._checked = self._outline()
+
+    def _outline(self) -> tuple[list[Any], list[str], list[int]]:
+        """The children in the tables, the parameters' keys, and the trainable parameters' ids."""
+        parameters = chain.from_iterable(map(dict.values, self._parameter_tables))
+        return (
+            list(chain.from_iterable(map(dict.values, self._child_tables))),
+            list(chain.from_iterable(self._parameter_tables)),
+            [id(one) for one in parameters if one is not None and one.requires_grad],
+        )
+
+    def _check_parameters(self) -> None:
+        """Compare keys too: pruning and parametrizations give a tensor another key and meaning."""
+        held = {
+            (key, id(parameter)): (prefix + key, parameter)
+            for prefix, _, module in modules(self._model)
+            for key, parameter in module._parameters.items()  # noqa: SLF001
+            if parameter is not None
+        }
+        for name, parameter in self._parameters.items():
+            if (self._trained[name].key, id(parameter)) not in held:
+                raise _changed(f"the parameter {name!r} was removed, renamed or replaced")
+        for name, parameter in held.values() if self._is_training else ():
+            if parameter.requires_grad != (id(parameter) in self.identity):
+                how = "added or unfrozen" if parameter.requires_grad else "frozen"
+                raise _changed(f"the parameter {name!r} was {how}")
+
+    def _check_buffers(self) -> None:
+        tables = {id(module._buffers) for _, _, module in modules(self._model)}  # noqa: SLF001
+        for name, place in self._buffers.items():
+            if id(place.table) not in tables:
+                raise _changed(f"the buffer {name!r} was removed or replaced")
+
+    def let_go(self) -> None:
+        """Drop the model."""
+        super().let_go()
+        self._model = torch.nn.Module()
+        self._trained = self._averageable = dict[str, Place]()
+        self._remember()
+
+
+def _by_name(found: list[Place]) -> dict[str, Place]:
+    named: dict[str, Place] = {}
+    for place in found:
+        if named.setdefault(place.name, place) is not place:
+            raise ValueError(
+                f"two tensors are both called {place.name!r} once the wrappers around the model "
+                "are left out; rename one"
+            )
+    return named
+
+
+def _is_mask(buffer: Any) -> bool:
+    """Whether a buffer holds an infinity, but no NaN."""
+    try:
+        return bool(local(buffer).isinf().any() and not local(buffer).isnan().any())
+    except (RuntimeError, ValueError):  # sparse or lazy, which ``tensor_spec`` refuses
+        return False
+
+
+def _changed(what: str) -> ValueError:
+    return ValueError(
+        f"{what} since the session began. All nodes of a run exchange the same tensors: change "
+        "the model before or after the session, and load values in place (without assign=True)"
+    )

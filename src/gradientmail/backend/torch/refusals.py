@@ -1,0 +1,85 @@
+"""The PyTorch modules and tensors that cannot be exchanged. Each check raises ``ValueError``."""
+
+import sys
+from collections.abc import Mapping
+from itertools import pairwise
+from typing import Any, Literal
+
+from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.shards import is_sharded, local
+from gradientmail.schema import TensorSpec
+
+type Kind = Literal["parameter", "buffer"]
+
+_DTYPES = {torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16"}
+
+_USE_FSDP2 = (
+    "Shard the model with torch.distributed.fsdp.fully_shard (FSDP2; in Accelerate fsdp_version=2, "
+    "in Lightning ModelParallelStrategy), or replicate it with DistributedDataParallel alone"
+)
+
+
+def check_module(prefix: str, module: Any) -> None:
+    """Refuse a trainable scripted module, and FSDP1, whose shards look like whole tensors."""
+    where = f"the module {prefix.removesuffix('.')}" if prefix else "the model"
+    fsdp = sys.modules.get("torch.distributed.fsdp.fully_sharded_data_parallel")
+    if fsdp is not None and isinstance(module, fsdp.FullyShardedDataParallel):
+        raise ValueError(f"{where} is sharded by FullyShardedDataParallel (FSDP1). {_USE_FSDP2}")
+    is_scripted = isinstance(module, torch.jit.ScriptModule)
+    if is_scripted and any(one.requires_grad for one in module.parameters()):
+        raise ValueError(
+            f"{where} is scripted (torch.jit) and has trainable parameters. Freeze them, or train "
+            "or align the eager model and script it afterwards"
+        )
+
+
+def tensor_spec(name: str, tensor: Any, kind: Kind) -> TensorSpec:
+    """The name, dtype and shape of a tensor that can be exchanged."""
+    what = f"the {kind} {name!r}"
+    leave_out = f"leave it out with {'persistent' if kind == 'buffer' else 'requires_grad'}=False"
+    if torch.nn.parameter.is_lazy(tensor):
+        raise ValueError(f"{what} has no shape yet; run the model once before the session")
+    if tensor.dtype not in _DTYPES:
+        raise ValueError(
+            f"{what} is {tensor.dtype}. Convert it to float32, float16 or bfloat16, or {leave_out}"
+        )
+    # DeepSpeed's ZeRO 3, and DDP over tensor parallelism, mark their shards with these attributes.
+    is_marked = hasattr(tensor, "_st_info") or hasattr(tensor, "ds_tensor")
+    if not is_sharded(tensor) and (is_marked or "torch.distributed." in type(tensor).__module__):
+        raise ValueError(f"{what} is a piece of a sharded tensor, but not a DTensor. {_USE_FSDP2}")
+    if tensor.device.type == "meta":
+        raise ValueError(
+            f"{what} is on the meta device and has no values. Load its weights first, and offload "
+            "only frozen parameters. An offloaded model can load the output of gradientmail export"
+        )
+    if tensor.layout != torch.strided:
+        raise ValueError(f"{what} has the layout {tensor.layout}. Make it dense, or {leave_out}")
+    return TensorSpec(name, _DTYPES[tensor.dtype], tuple(tensor.shape))
+
+
+def check_memory(tensors: Mapping[str, Tensor]) -> None:
+    """Refuse a tensor that begins where another does, or inside a contiguous one.
+
+    Views of one storage may lie side by side, or interleave as the columns of a matrix do.
+    """
+    starts = sorted(
+        (str(x.device), storage_of(x), int(x.storage_offset()) * x.element_size(), name)
+        for name, x in tensors.items()
+        if x.numel() and storage_of(x)
+    )
+    for (*storage, start, name), (*next_storage, next_start, other) in pairwise(starts):
+        covered = tensors[name].nbytes if tensors[name].is_contiguous() else 1
+        if storage == next_storage and next_start < start + covered:
+            raise ValueError(
+                f"the tensors {name!r} and {other!r} share memory, so that each commit would write "
+                "one over the other. Clone one of them, or make them one parameter "
+                "(decoder.weight = encoder.weight, without .data)"
+            )
+
+
+def storage_of(tensor: Tensor) -> int:
+    """A number that all views of one storage share; 0 if the tensor has no memory of its own."""
+    try:
+        return local(tensor).untyped_storage().data_ptr()
+    except Exception:  # a subclass without storage may raise any error
+        return 0
