@@ -9,7 +9,7 @@ LANES = (
     ("processes/", "test_examples", "benchmarks/test_link", "s3/test_processes"),
     ("s3/", "commands/"),
     ("ranks/", "backend/test_choosing", "backend/test_broken", "mailbox/", "patterns/", "memory/"),
-    ("benchmarks/", "node/test_kills", "session/", "operations/", "simulation/"),
+    ("benchmarks/", "node/test_kills", "session/", "simulation/"),
 )
 """The files and folders that each of four workers begins with. The first match counts."""
 

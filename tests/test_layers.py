@@ -27,7 +27,7 @@ LAYERS = {
     "arguments": 9,
     **dict.fromkeys(("ranks", "host"), 10),
     **dict.fromkeys(("session", "alignment", "patterns", "verification"), 11),
-    **dict.fromkeys(("testing", "operations", "__init__"), 12),
+    **dict.fromkeys(("testing", "__init__"), 12),
     **dict.fromkeys(("commands", "integrations"), 13),
     "__main__": 14,
 }

@@ -15,13 +15,9 @@ from tests.node.worlds import World, happened
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
-from gradientmail.commands.verify import as_text
 from gradientmail.events import reporting
-from gradientmail.exchange.exchange import REPAIR
 from gradientmail.mailbox.filesystem.os_errors import translate
-from gradientmail.operations.export import _Commits
 from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.verification.report import Report, Violation
 
 
 @pytest.mark.parametrize(
@@ -102,29 +98,8 @@ def test_defaults_make_room_for_given_options():
     assert replace(gm.DiLoCo(), fragments=1, in_flight=None) == gm.DiLoCo(fragments=1)
 
 
-def test_verify_sums_up_many_violations():
-    wrong = [Violation("records", f"rounds/{number}", "empty") for number in range(300)]
-    wrong.insert(150, Violation("payloads", "blob", "gone"))
-    text = as_text("memory://a", "none", Report(1, 301, 0, 0, 0, (), tuple(wrong)))
-    assert len(text.splitlines()) < 20
-    assert all(part in text for part in ("rounds/0", "290 more", "rounds/299", "blob: gone"))
-
-
 def test_a_denied_folder_is_told_the_mode_for_groups():
     assert "2770" in str(translate(OSError(errno.EACCES, ""), "putting", "run"))
-
-
-def test_export_advises_on_a_lost_payload_after_the_run_went_on(tmp_path, monkeypatch, capsys):
-    gm.Session({"w": np.zeros(2, "f")}, tmp_path / "run").close()
-    box = gm.open_mailbox(tmp_path / "run")
-    asyncio.run(box.delete(asyncio.run(box.list("blobs/"))))
-
-    async def find(commits):
-        commits.warning = "the run went on"
-
-    monkeypatch.setattr(_Commits, "find", find)
-    assert main(["export", box.path, str(tmp_path / "out")]) == 1
-    assert REPAIR in capsys.readouterr().err
 
 
 def test_a_crowd_of_silent_leases_stops_counting_after_three_rounds():

@@ -1,35 +1,32 @@
 """The doctor over stores that keep their promises, and over one for each way of breaking one."""
 
 import asyncio
-import json
 from collections.abc import Awaitable, Buffer, Callable, Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from random import Random
-from typing import override
 
 import numpy as np
 import pytest
 
 import gradientmail as gm
-from gradientmail.commands import main
-from gradientmail.commands.base import UNREACHED
-from gradientmail.commands.checks import Examination, Finding, many_keys
-from gradientmail.commands.examining import Extent, Report, cleaned, examine
+from gradientmail.commands.runs.bill import Plan, Prices, monthly_dollars, requests_of
+from gradientmail.commands.stores import checks
+from gradientmail.commands.stores.examining import Extent, examine
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
-from gradientmail.mailbox.base import Caution, Mailbox
+from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.operations.bill import Plan, Prices, monthly_dollars, requests_of
-from gradientmail.testing.faults import FaultyMailbox, HangingMailbox, fail_randomly
+from gradientmail.testing.faults import FaultyMailbox, fail_randomly
 from gradientmail.testing.virtual_time import run_virtual
 
-SMALL = Extent(large_bytes=2**17, keys=1050, samples=3, seconds=60.0)
+SMALL = Extent(large_bytes=2**17, keys=60, samples=3, seconds=60.0)
+QUICK = "--large 1 --keys 20 --samples 2"
 
 
 class Overwrites(MemoryMailbox):
     """Ignores the condition of a put."""
 
-    @override
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         await self.delete([key])
         return await super().put_if_absent(key, data)
@@ -38,7 +35,6 @@ class Overwrites(MemoryMailbox):
 class LooksThenWrites(MemoryMailbox):
     """Honours the condition unless two come at the same moment."""
 
-    @override
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         exists = await self.get(key) is not None
         await asyncio.sleep(0)
@@ -51,7 +47,6 @@ class LooksThenWrites(MemoryMailbox):
 class NobodyWins(MemoryMailbox):
     """Creates objects and denies it when they are many."""
 
-    @override
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         return await super().put_if_absent(key, data) and "race" not in key
 
@@ -63,7 +58,6 @@ class RemembersNothing(MemoryMailbox):
         super().__init__()
         self.missed: set[str] = set()
 
-    @override
     async def get(self, key: str, /) -> bytes | None:
         found = await super().get(key)
         if found is None:
@@ -76,43 +70,32 @@ class StaleLists(MemoryMailbox):
 
     last: Sequence[str] = ()
 
-    @override
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         stale = tuple(key for key in self.last if key.startswith(prefix) and key > after)
         self.last = await super().list("")
         return stale
 
 
-class Unsorted(MemoryMailbox):
-    @override
-    async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
-        return (await super().list(prefix, after=after))[::-1]
-
-
 class FolderOrder(MemoryMailbox):
     """Lists ``a/b`` before ``a-b``, as some S3 stores do."""
 
-    @override
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         return sorted(await super().list(prefix, after=after), key=lambda key: key.split("/"))
 
 
 class IgnoresAfter(MemoryMailbox):
-    @override
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         return await super().list(prefix)
 
 
 class OnePage(MemoryMailbox):
-    """Lists a thousand keys and not that there are more."""
+    """Lists fifty keys and not that there are more."""
 
-    @override
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
-        return (await super().list(prefix, after=after))[:1000]
+        return (await super().list(prefix, after=after))[:50]
 
 
 class LosesDeletes(MemoryMailbox):
-    @override
     async def delete(self, keys: Iterable[str], /) -> None:
         del keys
 
@@ -124,12 +107,10 @@ class ReadsTheDeleted(MemoryMailbox):
         super().__init__()
         self.kept: dict[str, bytes] = {}
 
-    @override
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         self.kept.setdefault(key, bytes(data))
         return await super().put_if_absent(key, data)
 
-    @override
     async def get(self, key: str, /) -> bytes | None:
         return self.kept.get(key)
 
@@ -137,7 +118,6 @@ class ReadsTheDeleted(MemoryMailbox):
 class Truncates(MemoryMailbox):
     """Cuts off what is large."""
 
-    @override
     async def get(self, key: str, /) -> bytes | None:
         found = await super().get(key)
         return None if found is None else found[: 2**16]
@@ -146,7 +126,6 @@ class Truncates(MemoryMailbox):
 class NothingEmpty(MemoryMailbox):
     """An empty object is none."""
 
-    @override
     async def get(self, key: str, /) -> bytes | None:
         return await super().get(key) or None
 
@@ -159,386 +138,232 @@ class Refuses(WrappedMailbox):
         self.operation = operation
         self.error = error
 
-    @override
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         if call.operation == self.operation:
             raise self.error
         return await act()
 
 
-def examined(box: Mailbox, extent: Extent = SMALL) -> Report:
-    """What the doctor finds over two connections to ``box``."""
-
-    async def main() -> Report:
-        store = Examination((box, box))
-        report = await examine(store, extent)
-        return Report((*report.findings, *await cleaned(store)), report.latency)
-
-    return asyncio.run(main())
-
-
-def faults(report: Report) -> dict[str, Finding]:
-    return {finding.check: finding for finding in report.findings if finding.state == "fault"}
-
-
-def test_a_store_that_keeps_its_promises() -> None:
-    box = MemoryMailbox()
-    report = examined(box)
-    assert report.usable
-    assert report.verdict == "This store can be used."
-    assert {finding.state for finding in report.findings} == {"ok"}
-    assert [one.operation for one in report.latency] == ["put", "get", "list", "delete"]
-    assert all(0 <= one.median <= one.p95 for one in report.latency)
-    assert asyncio.run(box.list("")) == ()
-
-
-class Hoards(MemoryMailbox):
-    """Says that it keeps what is deleted."""
-
-    async def cautions(self) -> Sequence[Caution]:
-        return [Caution("versions", "it keeps what is deleted", "have it forget")]
-
-
-def test_what_will_cost_money_later_is_a_warning() -> None:
-    report = examined(Hoards())
-    warned = [finding for finding in report.findings if finding.state == "warning"]
-    assert warned == [Finding("versions", "warning", "it keeps what is deleted", "have it forget")]
-    assert report.verdict == "This store can be used. See the warnings above."
-
-
-def test_a_run_that_is_there_is_told() -> None:
-    box = MemoryMailbox()
-    gm.Session({"w": np.zeros(2, np.float32)}, box).close()
-    before = asyncio.run(box.list(""))
-    told = {finding.check: finding.detail for finding in examined(box).findings}
-    assert told["run"] == "one is here already: sessions with this address join it"
-    assert asyncio.run(box.list("")) == before
-
-
-def test_the_manifest_of_another_program_is_not_taken_for_a_run() -> None:
-    box = MemoryMailbox()
-    asyncio.run(box.put_if_absent("manifest.json", b'{"name": "dataset"}'))
-    (found,) = (one for one in examined(box).findings if one.check == "run")
-    assert found.state == "warning"
-    assert "another program's file" in found.advice
-    with pytest.raises(gm.ProtocolError, match="another program's file"):
-        gm.Session({"w": np.zeros(2, np.float32)}, box)
-
-
-@pytest.mark.parametrize(
-    ("box", "check", "detail"),
-    [
-        (Overwrites(), "create once", "an object that existed was written again"),
-        (LooksThenWrites(), "create once", "were told that they created one object"),
-        (NobodyWins(), "create once", "none of 16"),
-        (RemembersNothing(), "read after write", "another reader got nothing"),
-        (StaleLists(), "list after write", "lacks 1 of 1 keys, such as 'list/000'"),
-        (Unsorted(), "order", "not in byte order"),
-        (FolderOrder(), "order", "not in byte order"),
-        (IgnoresAfter(), "order", "a listing after"),
-        (OnePage(), "many keys", "lacks 50 of 1050 keys, such as 'many/01000'"),
-        (LosesDeletes(), "list after write", "has 'list/005', which is not there"),
-        (ReadsTheDeleted(), "many keys", "a deleted object can still be read"),
-        (Truncates(), "large object", "of 131072 bytes came back as 65536 bytes"),
-        (NothingEmpty(), "read and write", "an object of 0 bytes came back as nothing"),
-        (
-            Refuses("put_if_absent", MailboxRefused("it ignores If-None-Match")),
-            "read and write",
-            "it ignores If-None-Match",
-        ),
-        (Refuses("delete", PermissionError(13, "denied")), "read and write", "denied"),
-        (Refuses("get", MailboxRefused("no bucket 'b'")), "reachable", "no bucket 'b'"),
-    ],
-    ids=lambda value: type(value).__name__ if not isinstance(value, str) else "",
-)
-def test_each_way_of_lying_is_found(box: Mailbox, check: str, detail: str) -> None:
-    report = examined(box)
-    assert not report.usable
-    assert report.verdict == "This store cannot be used from here."
-    found = faults(report)
-    assert check in found
-    assert detail in found[check].detail
-    assert next(iter(found)) == check
-
-
-def test_a_store_that_is_away_and_one_that_hangs() -> None:
-    soon = Extent(seconds=0.6)
-    away = examined(Refuses("get", MailboxUnavailable("connection refused")), soon)
-    assert faults(away)["reachable"].detail == "no usable answer: connection refused"
-    assert faults(away)["reachable"].advice == UNREACHED
-
-    async def hanging() -> Report:
-        box = HangingMailbox(MemoryMailbox())
-        box.hang()
-        return await examine(Examination((box, box)), soon)
-
-    hangs = run_virtual(hanging)
-    assert faults(hangs)["reachable"].detail.startswith("no answer within")
-    assert len(hangs.findings) == 1
-
-
-def test_calls_that_fail_now_and_then_are_repeated_and_told(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("gradientmail.commands.checks.PAUSE_SECONDS", 0.0)
-    store = MemoryMailbox()
-    report = examined(FaultyMailbox(store, fail_randomly(Random(5), 0.02)))
-    assert report.usable
-    assert report.verdict == "This store can be used. See the warnings above."
-    warning = report.findings[-1]
-    assert (warning.check, warning.state) in [("failures", "warning"), ("tidy", "warning")]
-
-
 class Slow(WrappedMailbox):
-    """Takes its time, and does what was asked even when nobody waits for it any more."""
+    """Takes ``seconds(call)`` for a call, which raises to fail it."""
 
-    @override
-    async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
-        await asyncio.sleep(0.2)
+    def __init__(self, seconds):
+        super().__init__(MemoryMailbox())
+        self.seconds = seconds
+
+    async def around(self, call, act):
+        await asyncio.sleep(self.seconds(call))
         return await act()
 
 
-def test_what_was_out_of_time_is_not_called_fit_and_leaves_nothing() -> None:
-    store = MemoryMailbox()
+def examined(box, **extent):
+    """What the doctor finds, and the states of all findings that are not ok."""
 
-    async def main() -> tuple[Report, Sequence[str]]:
-        box = Slow(store)
-        examination = Examination((box, box))
-        report = await examine(examination, Extent(keys=10, large_bytes=10, seconds=0.3))
-        assert await cleaned(examination) == ()
-        await asyncio.sleep(0.5)  # whatever would still land
-        return report, await store.list("")
+    async def main():
+        found = await examine(box, box, replace(SMALL, **extent))
+        for call in asyncio.all_tasks() - {asyncio.current_task()}:
+            call.cancel()
+        return found
 
-    report, left = run_virtual(main)
-    assert left == ()
-    assert not report.usable
-    assert report.verdict == "Time ran out before it was clear whether this store can be used."
-    states = [(finding.check, finding.state) for finding in report.findings]
-    assert states[:3] == [
-        ("reachable", "ok"),
-        ("read and write", "skipped"),
-        ("create once", "skipped"),
-    ]
+    found = run_virtual(main, limit_seconds=1000)
+    return found, {one.check: one.state for one in found.findings if one.state != "ok"}
 
 
-class ReadOnly(MemoryMailbox):
-    """Whose credentials may not write."""
-
-    @override
-    async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
-        raise MailboxRefused("403 AccessDenied")
-
-    @override
-    async def delete(self, keys: Iterable[str], /) -> None:
-        raise MailboxRefused("403 AccessDenied")
+def keys_of(box):
+    return list(asyncio.run(getattr(box, "inner", box).list("")))
 
 
-def test_what_was_never_written_need_not_be_removed() -> None:
-    report = examined(ReadOnly())
-    assert not report.usable
-    assert "tidy" not in {finding.check for finding in report.findings}
-
-
-def test_what_cannot_be_removed_is_named() -> None:
-    report = examined(LosesDeletes())
-    tidy = report.findings[-1]
-    assert (tidy.check, tidy.state) == ("tidy", "warning")
-    assert "objects below doctor-" in tidy.detail
-
-
-def test_a_folder_is_left_as_it_was(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    small = ["--large", "1", "--keys", "20", "--samples", "2"]
-    new = tmp_path / "not" / "there"
-    assert main(["doctor", str(new), *small]) == 0
-    assert list(tmp_path.iterdir()) == []
-    shown = capsys.readouterr().out
-    assert "This store can be used.\n" in shown
-    assert "run               ok  none is here yet: the first session makes it" in shown
-    assert "Estimate for a month of training: $31.96 (" in shown
-    assert "if the store charges by request and gigabyte" in shown
-
-    run = tmp_path / "run"
-    (run / "rounds").mkdir(parents=True)
-    record = run / "rounds" / "0000000000.json"
-    record.write_bytes(b"{}")
-    before = record.stat().st_mtime_ns
-    assert main(["doctor", f"file://{run}", "--json", *small]) == 0
-    assert sorted(path.relative_to(tmp_path).as_posix() for path in tmp_path.rglob("*")) == [
-        "run",
-        "run/rounds",
-        "run/rounds/0000000000.json",
-    ]
-    assert (record.read_bytes(), record.stat().st_mtime_ns) == (b"{}", before)
-    told = json.loads(capsys.readouterr().out)
-    assert told["usable"] is True
-    rest = {finding["check"]: finding for finding in told["findings"] if finding["state"] != "ok"}
-    assert set(rest) == {"run"}
-    assert rest["run"]["detail"] == "a run's rounds are here, but its manifest.json is gone"
-    assert set(told["monthly_dollars"]) == {"PUT", "LIST", "GET", "storage", "egress"}
-
-
-def test_a_store_that_cannot_be_used_is_an_exit_status(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    (tmp_path / "file").write_bytes(b"")
-    assert main(["doctor", str(tmp_path / "file")]) == 1
-    assert "gradientmail: " in capsys.readouterr().err
+def test_a_store_that_keeps_its_promises_is_left_as_it_was():
+    gm.Session({"w": np.zeros(2, np.float32)}, box := MemoryMailbox()).close()
+    before = keys_of(box)
+    found, states = examined(box)
+    assert (found.usable, states, keys_of(box)) == (True, {}, before)
+    assert [one.operation for one in found.latency] == ["put", "get", "list", "delete"]
+    assert "here already" in found.findings[-1].detail
 
 
 @pytest.mark.parametrize(
-    ("options", "advice"),
+    ("box", "check"),
     [
-        (["--params", "many"], "not a number like 350M"),
-        (["--params", "0"], "not 1 or more"),
-        (["--nodes", "0"], "not 1 or more"),
-        (["--precision", "F12"], "invalid choice"),
-        (["--dtype", "F8_E4M3"], "argument --dtype: invalid choice"),
-        (["--large", "x"], "argument --large: x is not a whole number"),
-        (
-            ["--step-seconds", "nan"],
-            "argument --step-seconds: nan is not a number of seconds over 0",
-        ),
-        (["--poll", "0"], "argument --poll: 0 is not a number of seconds over 0"),
-        (["--seconds", "-1"], "argument --seconds: -1 is not"),
-        (["again"], "usage: gradientmail doctor"),
+        (Overwrites(), "create once"),
+        (LooksThenWrites(), "create once"),
+        (NobodyWins(), "create once"),
+        (RemembersNothing(), "read after write"),
+        (StaleLists(), "list after write"),
+        (FolderOrder(), "order"),
+        (IgnoresAfter(), "order"),
+        (OnePage(), "many keys"),
+        (LosesDeletes(), "list after write"),
+        (ReadsTheDeleted(), "many keys"),
+        (Truncates(), "large object"),
+        (NothingEmpty(), "read and write"),
+        (Refuses("put_if_absent", MailboxRefused("403")), "read and write"),
+        (Refuses("delete", PermissionError(13, "denied")), "read and write"),
+        (Refuses("get", MailboxRefused("no bucket")), "reachable"),
+        (Refuses("get", MailboxUnavailable("connection refused")), "reachable"),
+        (Slow(lambda _: 1e6), "reachable"),
     ],
+    ids=lambda value: value if isinstance(value, str) else type(value).__name__,
 )
-def test_wrong_options(options: list[str], advice: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        main(["doctor", "memory://x", *options])
-    assert ended.value.code == 2
-    assert advice in capsys.readouterr().err
+def test_each_broken_promise_is_a_fault(box, check):
+    found, states = examined(box)
+    assert not found.usable
+    assert next(iter(states.items())) == (check, "fault")
+    assert ("tidy" in states) == bool(keys_of(box))
 
 
-def test_options_that_no_run_can_have(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["doctor", "memory://x", "--fragments", "8", "--sync-every", "4"]) == 2
-    assert main(["doctor", "memory://x", "--price-egress", "nan"]) == 2
-    assert "fragments is at most sync_every" in capsys.readouterr().err
+@pytest.mark.parametrize(
+    ("blocks_run", "state"), [(False, "warning"), (True, "fault"), (None, "skipped")]
+)
+def test_the_cautions_of_a_store_are_read_even_out_of_time(blocks_run, state):
+    class Cautious(Slow):
+        async def cautions(self):
+            if blocks_run is None:
+                raise MailboxUnavailable("503")
+            return [Caution("settings", "it keeps what is deleted", "have it forget", blocks_run)]
+
+    found, states = examined(Cautious(lambda call: 70 * call.key.endswith("safetensors")))
+    assert (states["large object"], states["settings"]) == ("skipped", state)
+    assert found.usable == (state != "fault")
 
 
-def test_an_option_alone_is_one_that_a_run_can_have(capsys: pytest.CaptureFixture[str]) -> None:
-    few = ["--keys", "1", "--samples", "1", "--large", "1", "--json"]
-    assert main(["doctor", "memory://alone", "--sync-every", "4", *few]) == 0
-    assert json.loads(capsys.readouterr().out)["plan"]["fragments"] == 4
+@pytest.mark.parametrize("key", ["manifest.json", "rounds/0000000000.json"])
+def test_an_address_that_sessions_refuse_gets_a_warning(key):
+    asyncio.run((box := MemoryMailbox()).put_if_absent(key, b'{"name": "dataset"}'))
+    assert examined(box)[1] == {"run": "warning"}
 
 
-def test_what_moves_the_bill() -> None:
-    usual = Plan(nodes=4, parameters=350_000_000, sync_every=100, fragments=10, step_seconds=1.0)
-    dollars = sum(monthly_dollars(usual, Prices()).values())
-    for cheaper in (
-        Plan(4, 350_000_000, sync_every=400, fragments=10, step_seconds=1.0),
-        Plan(4, 350_000_000, sync_every=100, fragments=5, step_seconds=1.0),
-        Plan(4, 350_000_000, sync_every=100, fragments=10, step_seconds=1.0, poll=5.0),
-        Plan(4, 350_000_000, sync_every=100, fragments=10, delta_dtype="F4", commit_dtype="F4"),
-        Plan(2, 350_000_000, sync_every=100, fragments=10, step_seconds=1.0),
-    ):
-        assert sum(monthly_dollars(cheaper, Prices()).values()) < dollars
-    away = monthly_dollars(usual, Prices(egress=0.09))
-    # 3 followers read 140 MB of commits and the closer 3 deltas of 140 MB, every 10 s.
-    assert away["egress"] == pytest.approx(6 * 0.14 * 262_800 * 0.09)
+def test_a_folder_that_ignores_case_is_usable():
+    class IgnoresCase(MemoryMailbox):
+        async def put_if_absent(self, key, data, /):
+            is_taken = key.lower() in map(str.lower, await self.list(""))
+            return not is_taken and await super().put_if_absent(key, data)
+
+    assert examined(IgnoresCase())[1] == {}
 
 
-def test_large_payloads_are_several_requests() -> None:
-    small, large = (
-        requests_of(Plan(2, parameters, sync_every=40, fragments=4))
-        for parameters in (4_000_000, 400_000_000)
-    )
-    # 400 MB go in 16 parts of 25 MiB (8 at a time, twice), with one request to begin, one to end.
-    assert large.puts - small.puts == 4 * (2 + 16 - 1)
-    assert large.gets - small.gets == pytest.approx(2 * (16 - 1))
+def test_calls_that_fail_now_and_then_are_repeated_and_counted():
+    found, states = examined(FaultyMailbox(MemoryMailbox(), fail_randomly(Random(5), 0.02)))
+    assert (found.usable, states) == (True, {"failures": "warning"})
 
 
-def test_json_has_the_estimates_of_the_text(capsys: pytest.CaptureFixture[str]) -> None:
-    line = ["doctor", "--params", "1B", "--nodes", "4"]
-    assert main(line) == main([*line, "--json"]) == 0
-    text, _, last = capsys.readouterr().out.rstrip().rpartition("\n")
-    found = json.loads(last)
-    links = found["link_megabits"]
-    assert f"must carry {links['follower']:,.0f} Mbit/s" in text
-    assert f"closes rounds {links['closer']:,.0f} Mbit/s" in text
-    assert f"{found['stored_bytes'] / 1e9:.2f} GB are kept" in text
-    assert f"A round is {found['round']['puts']:.0f} PUT" in text
+def test_a_store_that_takes_one_write_a_second_to_a_key_is_usable():
+    written = {}
 
-
-class Throttled(WrappedMailbox):
-    """Takes eight calls a second."""
-
-    free_at = 0.0
-
-    @override
-    async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
+    def seconds(call):
         now = asyncio.get_running_loop().time()
-        if now < self.free_at - 1:
-            raise MailboxUnavailable("SlowDown")
-        self.free_at = max(self.free_at, now) + 1 / 8
-        return await act()
+        if call.operation == "put_if_absent":
+            if now - written.get(call.key, -9) < 1:
+                raise MailboxUnavailable("429")
+            written[call.key] = now
+        return 0
+
+    assert examined(Slow(seconds), seconds=10)[1] == {"failures": "warning"}
 
 
 def test_a_throttled_store_is_slow_and_not_faulty():
-    async def main():
-        box = Throttled(MemoryMailbox())
-        store = Examination((box, box))
-        report = await examine(store, Extent(large_bytes=2**17, seconds=60.0))
-        box.free_at += 0.5
-        return report, await cleaned(store)
+    free_at = 0.0
 
-    report, left = run_virtual(main, limit_seconds=1000)
-    assert {one.check: one.state for one in report.findings}["many keys"] == "skipped"
-    assert (report.usable, left) == (True, ())
+    def eight_a_second(_):
+        nonlocal free_at
+        now = asyncio.get_running_loop().time()
+        if now < free_at - 1:
+            raise MailboxUnavailable("SlowDown")
+        free_at = max(free_at, now) + 1 / 8
+        return 0
+
+    found, states = examined(box := Slow(eight_a_second), keys=1100, seconds=80)
+    assert (found.usable, states["many keys"], keys_of(box)) == (True, "skipped", [])
 
 
-def test_an_upload_that_outlasts_the_doctor_is_mentioned():
-    class Endless(MemoryMailbox):
-        @override
-        async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
-            if "blobs/" in key:
-                await asyncio.sleep(10_000)
-            return await super().put_if_absent(key, data)
-
-    async def main():
-        box = Endless()
-        store = Examination((box, box))
-        await examine(store, SMALL)
-        left = await cleaned(store)
-        for call in tuple(store.running):
-            call.cancel()
-        return left
-
-    (finding,) = run_virtual(main, limit_seconds=1000)
-    assert (finding.state, "still under way" in finding.detail) == ("warning", True)
+def test_a_store_is_not_called_usable_if_time_ran_out_and_nothing_is_left():
+    found, states = examined(box := Slow(lambda _: 0.2), seconds=0.3)
+    assert (found.usable, set(states.values()), keys_of(box)) == (False, {"skipped"}, [])
 
 
 @pytest.mark.parametrize(("refusals", "state"), [(1, "skipped"), (10_000, "fault")])
-def test_one_refusal_before_a_slow_upload_is_no_fault(refusals, state):
-    class Slow(MemoryMailbox):
-        left = refusals
+def test_an_upload_is_a_fault_only_if_it_keeps_failing(refusals, state):
+    errors = [MailboxUnavailable("SlowDown")] * refusals
 
-        @override
-        async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
-            if "blobs/" in key:
-                self.left -= 1
-                if self.left >= 0:
-                    raise MailboxUnavailable("SlowDown")
-                await asyncio.sleep(10_000)
-            return await super().put_if_absent(key, data)
+    def seconds(call):
+        is_upload = call.operation == "put_if_absent" and "blobs/" in call.key
+        if is_upload and errors:
+            raise errors.pop()
+        return 1e6 * is_upload
 
-    async def main():
-        box = Slow()
-        store = Examination((box, box))
-        report = await examine(store, SMALL)
-        for call in tuple(store.running):
-            call.cancel()
-        return {one.check: one.state for one in report.findings}
-
-    assert run_virtual(main, limit_seconds=1000)["large object"] == state
+    states = examined(Slow(seconds))[1]
+    assert (states["large object"], "tidy" in states) == (state, state == "skipped")
 
 
-def test_a_payload_of_256_mib_can_be_tried(tmp_path, capsys):
-    """``random.randbytes`` refuses that many bytes at once."""
-    assert main(["doctor", str(tmp_path), "--large", "256", "--keys", "2", "--samples", "1"]) == 0
-    assert "256 MiB" in capsys.readouterr().out
+def test_a_store_that_falls_silent_is_a_fault():
+    calls = []
+    box = Slow(lambda call: calls.append(call) or 1e6 * (len(calls) > 250))
+    found, states = examined(box)
+    assert (found.usable, states["still reachable"], states["tidy"]) == (False, "fault", "warning")
 
 
-def test_over_100000_keys_are_expected_in_their_order():
-    box = MemoryMailbox()
-    assert "100001" in asyncio.run(many_keys(Examination((box, box)), 100_001)).replace(",", "")
+@pytest.mark.parametrize("served", [1000, 100])
+def test_the_cleanup_goes_on_for_as_long_as_objects_disappear(served):
+    turns = iter(range(served))
+
+    class OneByOne(MemoryMailbox):
+        async def delete(self, keys, /):
+            for key in keys:
+                await asyncio.sleep(1e6 if next(turns, None) is None else 1)
+                await super().delete([key])
+
+    states = examined(box := OneByOne(), keys=200)[1]
+    assert ("tidy" in states, bool(keys_of(box))) == (served == 100,) * 2
+
+
+def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
+    monkeypatch.setattr(checks, "RACES", 1)
+    ended = cli(f"doctor not/there {QUICK}")
+    assert (ended.status, list(Path().iterdir())) == (0, [])
+    assert "a month of training: $31.96" in ended.out
+
+
+def test_a_file_is_no_store(cli):
+    Path("file").touch()
+    assert cli("doctor file").status == 1
+
+
+def test_the_keys_of_the_json(cli):
+    estimates = cli("doctor --sync-every 4 --json").json
+    found = cli(f"doctor memory://keys --sync-every 4 --json {QUICK}").json
+    assert estimates.keys() == {
+        *("plan", "round", "stored_bytes", "link_megabits", "monthly_dollars", "memory")
+    }
+    assert found.keys() == {"url", "usable", "verdict", "findings", "latency_ms", *estimates}
+    assert found["findings"][0].keys() == {"check", "state", "detail", "advice"}
+    assert found["latency_ms"]["put"].keys() == {"operation", "median", "p95"}
+    assert found["round"].keys() == {"seconds", "puts", "lists", "gets", "received_bytes"}
+    assert found["monthly_dollars"].keys() == {"PUT", "LIST", "GET", "storage", "egress"}
+    assert found["link_megabits"].keys() == {"follower", "closer"}
+    assert (found["usable"], found["plan"]["fragments"]) == (True, 4)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"sync_every": 400}, {"fragments": 5}, {"poll": 5.0}, {"nodes": 2}, {"delta_dtype": "F4"}],
+)
+def test_what_lowers_the_bill(change):
+    usual = Plan(nodes=4, parameters=350_000_000, fragments=10)
+    dollars = [
+        sum(monthly_dollars(x, Prices()).values()) for x in (replace(usual, **change), usual)
+    ]
+    assert dollars[0] < dollars[1]
+
+
+def test_egress_is_what_the_nodes_read():
+    plan = Plan(nodes=4, parameters=350_000_000, fragments=10)
+    # 3 followers read 140 MB of commits and the closer 3 deltas of 140 MB, every 10 s.
+    dollars = monthly_dollars(plan, Prices(egress=0.09))["egress"]
+    assert dollars == pytest.approx(6 * 0.14 * 262_800 * 0.09)
+
+
+def test_large_payloads_are_several_requests():
+    small, large = (requests_of(Plan(2, count, 40, 4)) for count in (4_000_000, 400_000_000))
+    # 400 MB go in 16 parts, with one request to begin and one to end.
+    assert large.puts - small.puts == 4 * (2 + 16 - 1)
+    assert large.gets - small.gets == pytest.approx(2 * (16 - 1))

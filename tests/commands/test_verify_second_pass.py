@@ -41,7 +41,7 @@ def checked(objects, late=()):
 def run(request):
     """A run's objects, and whether it was swept."""
     if request.param == "swept":
-        return short_run(), True
+        return dict(short_run()), True
     files = [path for path in RECORDED.rglob("*") if path.is_file()]
     return {path.relative_to(RECORDED).as_posix(): path.read_bytes() for path in files}, False
 
@@ -50,6 +50,7 @@ def last(objects, prefix):
     return max(key for key in objects if key.startswith(prefix))
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("is_deleted", [True, False])
 @pytest.mark.parametrize("prefix", ["manifest", "rounds/0000000001", "blobs/init", "blobs/rounds"])
 def test_damage_is_confirmed_without_reading_the_rest_again(run, prefix, is_deleted):

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from gradientmail import FilesystemMailbox, MemoryMailbox
-from gradientmail.commands import checks, main
+from gradientmail import FilesystemMailbox
+from gradientmail.commands import main
+from gradientmail.commands.stores import checks
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.filesystem import permissions, staging
 from gradientmail.mailbox.filesystem.os_errors import translate
@@ -112,14 +113,6 @@ def test_other_mounts_neither_warn_nor_give_up_links(tmp_path, monkeypatch, entr
     refuse(monkeypatch, errno.EIO, "link")
     with pytest.raises(MailboxUnavailable):
         FilesystemMailbox(tmp_path)
-
-
-def test_the_doctors_names_suit_a_folder_that_ignores_case():
-    examined = checks.Examination([MemoryMailbox()] * 2)
-    asyncio.run(checks.ordered(examined))
-    names = {key.split("/")[2] for key in examined.written}
-    assert len({name.lower() for name in names}) == len(names)
-    assert sorted(names) != sorted(names, key=str.lower)
 
 
 def test_a_dangling_link_as_scratch_is_named(tmp_path):

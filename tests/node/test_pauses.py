@@ -8,8 +8,8 @@ from tests.node.history import check_history
 from tests.node.worlds import World
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.commands.stop import stop
 from gradientmail.events import RoundWaits, TookOver
-from gradientmail.operations.stop import stop
 from gradientmail.run import read_run
 from gradientmail.testing.virtual_time import run_virtual
 

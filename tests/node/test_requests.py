@@ -16,9 +16,9 @@ import pytest
 from tests.node.worlds import Archive, World, happened, train_until
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.commands.runs.bill import Plan, requests_of
 from gradientmail.events import Event, RoundSeen, SnapshotPublished
 from gradientmail.mailbox.wrapped import Operation
-from gradientmail.operations.bill import Plan, requests_of
 from gradientmail.testing.faults import CountingMailbox
 from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual

@@ -9,7 +9,8 @@ import urllib3
 from tests.exchange.wire import recorded
 
 import gradientmail as gm
-from gradientmail.commands import checks, main
+from gradientmail.commands import main
+from gradientmail.commands.stores import checks
 from gradientmail.mailbox.s3.errors import translate
 
 VARIABLE = "GRADIENTMAIL_SSE_CUSTOMER_KEY"

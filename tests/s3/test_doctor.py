@@ -8,7 +8,8 @@ from tests.s3 import servers
 from tests.s3.conftest import BUCKET
 
 import gradientmail as gm
-from gradientmail.commands import checks, main
+from gradientmail.commands import main
+from gradientmail.commands.stores import checks
 
 SMALL = ["--large", "33", "--samples", "3"]
 

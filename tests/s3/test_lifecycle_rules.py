@@ -93,7 +93,7 @@ def test_the_doctor_reports_a_rule_for_large_objects(moto, prefix, monkeypatch, 
         return answer
 
     monkeypatch.setattr(Requests, "call", expiring)
-    monkeypatch.setattr("gradientmail.commands.checks.RACES", 1)
+    monkeypatch.setattr("gradientmail.commands.stores.checks.RACES", 1)
     url = f"s3://{BUCKET}/{prefix}?endpoint={moto}&region=us-east-1"
     main(["doctor", url, "--json", "--large", "2", "--samples", "1", "--keys", "2"])
     findings = json.loads(capsys.readouterr().out)["findings"]

@@ -2,6 +2,7 @@
 
 import json
 import re
+from functools import cache
 from typing import Any
 
 from tests.node.worlds import World
@@ -14,8 +15,9 @@ from gradientmail.testing.world import train_together
 SCHEDULE = Schedule(4, 2)
 
 
+@cache
 def short_run() -> dict[str, bytes]:
-    """What is left in the mailbox after 20 rounds of two nodes that have ended."""
+    """What is left in the mailbox after 20 rounds of two nodes. Tests share it."""
 
     async def main() -> dict[str, bytes]:
         world = World(DiLoCo(sync_every=4, fragments=2, quorum_size=2, sync_warmup=0), seed=1)

@@ -3,14 +3,13 @@
 import asyncio
 import hashlib
 import json
-from collections.abc import Buffer, Callable
-from typing import Any, override
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 import torch
 from tests.exchange.wire import RUNS, recorded
 from tests.node.worlds import World
-from tests.verification.long_runs import long_run
 
 from gradientmail.algorithm import merge
 from gradientmail.algorithm.diloco import DiLoCo
@@ -18,12 +17,11 @@ from gradientmail.backend.base import Backend
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.exchange.compression import compress, decompress
 from gradientmail.exchange.records import Manifest
-from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.run import read_run
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import train_together
 from gradientmail.verification import INVARIANTS, Report, verify
-from gradientmail.verification.reading import AT_ONCE, FrozenMailbox, memory
+from gradientmail.verification.reading import memory
 
 type Objects = dict[str, bytes]
 
@@ -97,16 +95,6 @@ def test_without_a_backend_structure_and_hashes_are_checked(live: Objects) -> No
     assert report.holds
     assert (report.recomputed, report.consistent) == (0, 0)
     assert report.payloads == 2 + 2 * 4
-
-
-def test_over_a_mailbox(live: Objects) -> None:
-    async def main() -> Report:
-        mailbox = MemoryMailbox()
-        for key, data in live.items():
-            await mailbox.put_if_absent(key, data)
-        return await verify(mailbox, backend=TorchBackend())
-
-    assert asyncio.run(main()) == checked(live)
 
 
 def last_round(objects: Objects) -> int:
@@ -385,86 +373,6 @@ def test_strays_are_named_and_no_violation(live: Objects) -> None:
     assert set(report.strays) == set(strays)
 
 
-class Moving(MemoryMailbox):
-    """A run that goes on while it is read: what is older than the newest commits is swept."""
-
-    def __init__(self, objects: Objects) -> None:
-        super().__init__()
-        self.later = dict(objects)
-
-    async def get(self, key: str, /) -> bytes | None:
-        found = await super().get(key)
-        if key.startswith("blobs/rounds/"):
-            for other, data in self.later.items():
-                await self.put_if_absent(other, data)
-            await self.delete(
-                k
-                for k in list(self._objects)
-                if k.startswith("blobs/rounds/") and k not in self.later
-            )
-            found = await super().get(key)
-        return found
-
-
-def test_a_run_that_goes_on_meanwhile_is_no_violation() -> None:
-    async def main() -> tuple[Objects, Objects]:
-        world = World(DiLoCo(sync_every=4, fragments=2, sync_warmup=0), seed=2)
-        one = world.node("a")
-        await one.join()
-        await one.train(20)
-        before = dict(world.archive._objects)
-        await one.train(40)
-        await one.close()
-        return before, dict(world.archive._objects)
-
-    before, after = run_virtual(main)
-    assert last_round(after) > last_round(before) + 8
-
-    async def moving() -> Report:
-        mailbox = Moving(after)
-        for key, data in before.items():
-            await mailbox.put_if_absent(key, data)
-        return await verify(mailbox, backend=TorchBackend())
-
-    report = asyncio.run(moving())
-    assert report.violations == ()
-
-
-def test_old_records_can_be_left_out_and_all_are_asked_for_together() -> None:
-    """A run of 3,000 rounds; its record 100 is damaged, and one of its last."""
-    objects = long_run(3000)
-    objects["rounds/0000000100.json"] = b"{"
-    told: list[tuple[int, int]] = []
-    asked = most = 0
-
-    class Far(FrozenMailbox):
-        @override
-        async def get(self, key: str, /) -> Buffer | None:
-            nonlocal asked, most
-            asked += 1
-            most = max(most, asked)
-            await asyncio.sleep(0.0)
-            asked -= 1
-            return await super().get(key)
-
-    def check(since: int) -> Report:
-        told.clear()
-        return asyncio.run(
-            verify(Far(objects), since=since, on_progress=lambda read, of: told.append((read, of)))
-        )
-
-    whole, part = check(0), check(2990)
-    assert most == AT_ONCE
-    assert [one.key for one in whole.violations] == ["rounds/0000000100.json"]
-    assert (whole.rounds, whole.since) == (3020, 0)
-    assert part.holds
-    assert (part.rounds, part.since) == (30, 2990)
-    assert told == [(read, 30) for read in range(1, 31)]
-    assert check(10**9).rounds == 4  # two versions of each fragment must be there
-    objects["rounds/0000003005.json"] = b"{"
-    assert [one.key for one in check(2990).violations] == ["rounds/0000003005.json"]
-
-
 class Scalars(torch.nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -490,12 +398,3 @@ def test_either_merge_of_one_element_holds(version: str, monkeypatch: pytest.Mon
     report = asyncio.run(verify(objects, backend=TorchBackend(), swept=False))
     assert report.violations == ()
     assert report.recomputed == report.rounds >= 5
-
-
-def test_every_missing_record_is_reported():
-    objects = long_run(200)
-    for number in (*range(1, 101), *range(110, 170, 2)):
-        del objects[f"rounds/{number:010d}.json"]
-    found = [str(one) for one in checked(objects).violations if one.invariant == "records"]
-    assert len(found) == 31
-    assert "missing up to round 100, though round 101 is there" in found[0]

@@ -1,23 +1,35 @@
 """``gradientmail export URL OUT``: the model of a run as safetensors files."""
 
 import argparse
-import sys
+import asyncio
+import shutil
+import tempfile
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
 
 from gradientmail.commands.base import (
     FINE,
+    URL_HELP,
     Subcommands,
-    check_writable,
-    complete,
+    cancelled_by_signals,
+    find_run,
     local_path,
-    open_run,
-    whole_number,
+    open_exchange,
+    round_number,
+    warn,
 )
-from gradientmail.commands.signals import unwinding_on_signals
-from gradientmail.events.base import counted
-from gradientmail.operations.export import export
+from gradientmail.commands.models import target
+from gradientmail.commands.models.commits import Commits
+from gradientmail.commands.models.fingerprints import differs
+from gradientmail.commands.models.like import ADAPTER_CONFIG, Like, read_like
+from gradientmail.commands.models.matching import untrained_of
+from gradientmail.commands.models.safetensors_file import Stored, sharded, writing
+from gradientmail.events.base import counted, shown_names
+from gradientmail.exchange.records import Manifest
 
 
-def add_to(subcommands: Subcommands) -> None:
+def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "export",
@@ -26,10 +38,10 @@ def add_to(subcommands: Subcommands) -> None:
         "names, shapes and dtypes. No framework is needed, and one fragment at a time is held in "
         "memory. Whole files are written, or none.",
     )
-    parser.add_argument("url", help="s3://bucket/prefix, file:///folder, or the path of a folder")
+    parser.add_argument("url", help=URL_HELP)
     parser.add_argument("out", type=local_path, help="a file NAME.safetensors, or a folder")
     parser.add_argument(
-        "--round", type=whole_number, metavar="N", help="as of this round, while it is kept"
+        "--round", type=round_number, metavar="N", help="as of this round, while it is kept"
     )
     parser.add_argument(
         "--like",
@@ -39,31 +51,94 @@ def add_to(subcommands: Subcommands) -> None:
         "tensors and its other files, such as configuration and tokenizer, are copied, so that "
         "from_pretrained loads OUT",
     )
-    parser.set_defaults(run=run)
+    return parser
 
 
-def run(arguments: argparse.Namespace) -> int:
-    """Write the files, print a summary, and return the exit status."""
-    exchange, opened = open_run(arguments.url)
-    if arguments.out.is_dir():
-        check_writable(arguments.out)
+async def run(arguments: argparse.Namespace) -> int:
+    """Write the files. None appears before all are complete."""
+    exchange, out = await open_exchange(arguments.url), arguments.out
+    found = await find_run(exchange, arguments.url)
+    folder = out.parent if out.suffix == ".safetensors" else out
+    if arguments.like is None:
+        like = _without_like(found.manifest, out, folder)
     else:
-        check_writable(arguments.out.parent)
-    with unwinding_on_signals():
-        found = complete(
-            export(exchange, opened, arguments.out, number=arguments.round, like=arguments.like)
-        )
-    others = f", {found.taken_over} of them from {arguments.like}" if found.taken_over else ""
-    when = f"as of round {found.round}" if found.round >= 0 else "from before the first round"
-    print(f"{arguments.out}: {counted(found.tensors, 'tensor')} {when}{others}")
-    configurations = ("config.json", "adapter_config.json")
-    if arguments.out.is_dir() and not any((arguments.out / x).exists() for x in configurations):
-        source = (
-            "--like MODEL_FOLDER copies" if arguments.like is None else f"{arguments.like} lacks"
-        )
-        print(f"if you use from_pretrained, it also needs the configuration, which {source}")
-        if arguments.like is not None:
-            print(f"any other files of {arguments.like} are copied too: check before you share")
-    for warning in found.warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+        like = read_like(arguments.like, found.manifest)
+    target.check_target(out, folder, arguments.like)
+    changes = target.changes_to(folder, like) if out == folder else None
+    commits = Commits(exchange, found, arguments.round)
+    await commits.find()
+    tensors = [
+        Stored(like.names.get(x.name, x.name), x.dtype, x.shape, x.nbytes) for x in found.schema
+    ]
+    tensors += [one.tensor for one in like.tensors]
+    with cancelled_by_signals(), _staging(out, folder) as staging:
+        if changes is None:
+            await _write({staging / out.name: tensors}, commits, like, found.manifest)
+            folder.mkdir(parents=True, exist_ok=True)
+            (staging / out.name).replace(out)
+        else:
+            await _write(sharded(staging, like.stem, tensors), commits, like, found.manifest)
+            _complete(staging, folder, like.stem, changes)
+    for warning in (*like.warnings, *sorted(commits.warnings)):
+        warn(warning)
+    when = f"as of round {commits.round}" if commits.round >= 0 else "from before the first round"
+    copied = f", {len(like.tensors)} of them from {arguments.like}" if like.tensors else ""
+    print(f"{out}: {counted(len(tensors), 'tensor')} {when}{copied}")
+    if out == folder and not any((out / name).exists() for name in ("config.json", ADAPTER_CONFIG)):
+        print("from_pretrained also needs a config.json: pass a folder that has one as --like")
     return FINE
+
+
+def _without_like(manifest: Manifest, out: Path, folder: Path) -> Like:
+    replaced = target.weight_files(out, "model") if out == folder else [out]
+    target.check_nothing_is_lost(manifest, replaced)
+    if frozen := shown_names(untrained_of(manifest)):
+        lack = f"the export lacks the untrained {frozen}"
+        return Like(warnings=[f"{lack}. Unless loading rebuilds them, copy them with --like"])
+    return Like()
+
+
+@contextmanager
+def _staging(out: Path, folder: Path) -> Generator[Path]:
+    """A hidden folder on the disk of ``folder``, for the unfinished files."""
+    nearest = next(one for one in (folder, *folder.absolute().parents) if one.exists()).resolve()
+    prefix = ".gradientmail-export-"
+    try:
+        with tempfile.TemporaryDirectory("", prefix, nearest, ignore_cleanup_errors=True) as name:
+            yield Path(name)
+    except OSError as error:
+        if error.errno and (error.filename is None or prefix in str(error.filename)):
+            error.filename = str(out)
+        raise
+
+
+async def _write(
+    files: dict[Path, list[Stored]], commits: Commits, like: Like, manifest: Manifest
+) -> None:
+    """Write the run's tensors, and those of ``like``. Warn if these are of another model."""
+    known, own_names = dict(manifest.untrained), {saved: x for x, saved in like.names.items()}
+    differing: list[str] = []
+    with writing(files, {"format": "pt", "gradientmail.round": str(commits.round)}) as write:
+        await commits.read(lambda name, data: write(like.names.get(name, name), data))
+        for one in like.tensors:
+            write(one.tensor.name, data := await asyncio.to_thread(one.read))
+            if differs(own_names.get(one.tensor.name, ""), one.tensor, data, known):
+                differing.append(one.tensor.name)
+    if differing:
+        warn(
+            f"the untrained {shown_names(sorted(differing))} of --like had other values when the "
+            "run was created. Unless training changes them, pass the model that the run began "
+            "with, including its random parts"
+        )
+
+
+def _complete(staging: Path, folder: Path, stem: str, changes: target.Changes) -> None:
+    """Add configuration and tokenizer to the weights, and move all of them into ``folder``."""
+    for name, source in changes.copied.items():
+        (staging / name).parent.mkdir(exist_ok=True)
+        shutil.copyfile(source, staging / name)
+    if backups := target.move_in(staging, folder, stem, changes):
+        names = shown_names([str(path.relative_to(folder)) for path in backups], 30)
+        warn(f"files of {folder} were in the way, and are renamed to {names}")
+    if changes.kept:
+        warn(f"{folder} keeps its own {shown_names([str(name) for name in changes.kept], 30)}")

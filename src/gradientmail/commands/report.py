@@ -1,24 +1,30 @@
 """``gradientmail report URL -o run.html``: the history of a run, drawn in one file."""
 
 import argparse
+import asyncio
 import sys
+from functools import partial
 from pathlib import Path
-from uuid import uuid4
 
 from gradientmail.commands.base import (
     FINE,
-    Progress,
+    URL_HELP,
     Subcommands,
-    check_writable,
-    complete,
+    find_run,
     local_path,
-    open_run,
+    open_exchange,
+    progress_line,
+    show_progress,
+    warn,
 )
-from gradientmail.operations.report import read_report
-from gradientmail.operations.target_folder import put_in_place
+from gradientmail.commands.runs.charts import as_html, columns
+from gradientmail.events.base import counted
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.verification.reading import each, sound_round, with_unlisted
 
 
-def add_to(subcommands: Subcommands) -> None:
+def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "report",
@@ -26,39 +32,36 @@ def add_to(subcommands: Subcommands) -> None:
         description="Read every round of a run and write a page that draws loss, speed, who was in "
         "which round, agreement, times and traffic. It needs no network.",
     )
-    parser.add_argument("url", help="s3://bucket/prefix, file:///folder, or the path of a folder")
+    parser.add_argument("url", help=URL_HELP)
     parser.add_argument("-o", "--output", type=local_path, default=Path("run.html"), metavar="FILE")
-    parser.set_defaults(run=run)
+    return parser
 
 
-def run(arguments: argparse.Namespace) -> int:
-    """Write the page and return the exit status."""
-    exchange, opened = open_run(arguments.url)
-    if arguments.output.is_dir() or not arguments.output.parent.is_dir():
-        raise ValueError(f"--output {arguments.output} must be a file in a folder that exists")
-    is_stream = arguments.output.exists() and not arguments.output.is_file()
-    is_stream |= str(arguments.output).startswith(("/dev/std", "/dev/fd/"))
-    target = arguments.output.resolve()
-    if not is_stream:
-        check_writable(target.parent)
-    warnings: list[str] = []
-    with Progress(sys.stderr) as progress:
-        page = complete(
-            read_report(exchange, opened, arguments.url, progress.show, warnings.append)
-        )
-    for warning in warnings:
-        print(f"warning: {warning}", file=sys.stderr)
-    if is_stream:  # a pipe or a device, which must not be replaced
-        with arguments.output.open("a", encoding="utf-8") as stream:
-            stream.write(page)
-        return FINE
-    partial = target.with_name(f".gradientmail-report-{uuid4().hex}")
-    try:
-        partial.write_text(page, encoding="utf-8")
-        put_in_place(partial, target)
-    except OSError as error:
-        raise OSError(error.errno, error.strerror, str(arguments.output)) from error
-    finally:
-        partial.unlink(missing_ok=True)
-    print(f"{arguments.output}: open it in a browser")
+async def run(arguments: argparse.Namespace) -> int:
+    """Write the page."""
+    exchange, output = await open_exchange(arguments.url), arguments.output
+    found = await find_run(exchange, arguments.url)
+    if output.is_dir() or not output.parent.is_dir():
+        raise ValueError(f"--output {output} must be a file in a folder that exists")
+    with progress_line():
+        records, lost = await read_history(exchange)
+    data = columns(found, records, arguments.url)
+    if lost:
+        damage = f"{counted(lost, 'record')} missing or damaged: run gradientmail verify"
+        data["about"] = f"{data['about']}. {damage}"
+        warn(damage)
+    await asyncio.to_thread(output.write_text, as_html(data), "utf-8")  # a pipe waits for a reader
+    print(f"{output}: open it in a browser", file=sys.stderr)  # the page may be on stdout
     return FINE
+
+
+async def read_history(exchange: Exchange) -> tuple[list[RoundRecord], int]:
+    """All readable records in order, and the number of those that are missing or damaged."""
+    numbers = await exchange.rounds_from(0)
+    numbers = await with_unlisted(exchange, numbers, 0, max(numbers, default=-1))
+    records: list[RoundRecord] = []
+    async for _, record in each(numbers, partial(sound_round, exchange)):
+        if record is not None:
+            records.append(record)
+            show_progress("records", len(records), len(numbers))
+    return records, max(len(numbers), records[-1].round + 1 if records else 0) - len(records)

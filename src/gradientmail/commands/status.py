@@ -1,43 +1,47 @@
 """``gradientmail status URL``: who trains in a run, how fast, how well, and what is wrong."""
 
 import argparse
+import asyncio
 import json
 import sys
 import time
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, fields
 from datetime import datetime
 from importlib.util import find_spec
+from typing import NamedTuple
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.base import (
     FAULTY,
     FINE,
+    URL_HELP,
     Subcommands,
-    complete,
-    no_run,
-    open_store,
+    find_run,
+    open_exchange,
+    shown_seconds,
     table,
 )
+from gradientmail.commands.runs.learners import LearnerStatus
+from gradientmail.commands.runs.problems import Problem, problems_of
+from gradientmail.commands.runs.state import Status, read_status
 from gradientmail.errors import MailboxRefused, MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted, shown_rate
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.operations.diagnosis import is_notice, problems, shown_seconds
-from gradientmail.operations.status import MOST_BEATS, LearnerStatus, Status, read_status
-from gradientmail.verification.reading import reading_exchange
 
-CLEAR = "\x1b[H\x1b[J"
-"""The escape sequence that moves the cursor to the top of a terminal and clears it."""
-STYLES = {"^PROBLEM|  silent ": "bold red", "  late ": "yellow", "  live |^nothing is .*": "green"}
-"""The styles of the output under ``--watch``, by the regular expression that they apply to."""
 WATCH_SECONDS = 10.0
-"""The default interval of ``--watch``, in seconds."""
 MOST_ABSENT = 20
 """The table shows at most this many learners that are silent, unknown or have left."""
+COLORS = {"live": "green", "late": "yellow", "silent": "red"}
 
 
-def add_to(subcommands: Subcommands) -> None:
+class Line(NamedTuple):
+    """A line of the output, with the color that ``--watch`` gives it."""
+
+    text: str
+    color: str | None = None
+
+
+def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "status",
@@ -49,206 +53,149 @@ def add_to(subcommands: Subcommands) -> None:
             "there, or all learners have left without a gradientmail stop."
         ),
     )
-    url = parser.add_argument(
-        "url", help="s3://bucket/prefix, file:///folder, or the path of a folder"
-    )
-    url.required = False  # in ``status --watch URL``, argparse gives the URL to ``--watch``
+    parser.add_argument("url", help=URL_HELP).required = False  # ``--watch URL`` takes it
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument(
         "--watch",
-        type=_seconds_or_url,
         nargs="?",
         const=WATCH_SECONDS,
         metavar="SECONDS",
         help="show it again at this interval in seconds (default: 10), until Ctrl-C",
     )
-    parser.set_defaults(run=run, misused=parser.error)
+    return parser
 
 
-def _seconds_or_url(text: str) -> float | str:
+async def run(arguments: argparse.Namespace) -> int:
+    """Print the state of the run, once or until Ctrl-C."""
+    url, seconds = _url_and_interval(arguments)
+    exchange = await open_exchange(url)
+    while True:
+        now, status = time.time(), None
+        try:
+            status = await read_status(exchange, await find_run(exchange, url), now)
+            problems = problems_of(status, now)
+        except ProtocolError as error:
+            problems = [Problem(str(error))]
+        except (MailboxUnavailable, MailboxRefused) as error:
+            # Watching outlasts an outage and a change of keys, but not keys that never worked.
+            if seconds is None or (isinstance(error, MailboxRefused) and not exchange.run_id):
+                raise
+            problems = [Problem(str(error))]
+        if arguments.json:
+            texts = [one.text for one in problems]
+            found = {"url": url, "status": status and asdict(status), "problems": texts}
+            print(json.dumps(found), flush=True)
+        else:
+            lines = [*(_lines(url, status, now) if status else ()), *_verdict(problems)]
+            _print(lines, in_place=seconds is not None and sys.stdout.isatty())
+        if seconds is None:
+            return FAULTY if problems else FINE
+        await asyncio.sleep(seconds)
+
+
+def _url_and_interval(arguments: argparse.Namespace) -> tuple[str, float | None]:
+    url, watch = arguments.url, arguments.watch
     try:
-        return float(text)
+        seconds = None if watch is None else float(watch)
     except ValueError:
-        return text
-
-
-def _settle_url(arguments: argparse.Namespace) -> None:
-    """If ``--watch`` consumed the URL, move it to ``url``. Exit unless there is exactly one URL."""
-    if isinstance(arguments.watch, str):
-        if arguments.url is not None:
-            arguments.misused(f"argument --watch: {arguments.watch!r} is not a number of seconds")
-        arguments.url, arguments.watch = arguments.watch, WATCH_SECONDS
-    if arguments.url is None:
-        arguments.misused("the following arguments are required: url")
-
-
-def run(arguments: argparse.Namespace) -> int:
-    """Print the state of the run, once or until Ctrl-C; return the exit status."""
-    _settle_url(arguments)
-    if arguments.watch is not None and not 0.5 <= arguments.watch < 1e6:
+        if url is not None:
+            raise ValueError(f"--watch takes a number of seconds, not {watch!r}") from None
+        url, seconds = watch, WATCH_SECONDS
+    if url is None:
+        raise ValueError("pass the url of a run")
+    if seconds is not None and not 0.5 <= seconds < 1e6:
         raise ValueError("--watch takes from 0.5 to under a million seconds")
-    exchange = reading_exchange(open_store(arguments.url))
-    if arguments.watch is None:
-        text, is_fine = _read(exchange, arguments)
-        print(text)
-        return FINE if is_fine else FAULTY
-    with _screen(in_place=sys.stdout.isatty() and not arguments.json) as show:
-        while True:
-            try:
-                show(_read(exchange, arguments)[0])
-            except (MailboxUnavailable, TimeoutError) as error:
-                problem = f"The store does not answer: {error}"
-                show(_as_json(arguments.url, None, [problem]) if arguments.json else problem)
-            except MailboxRefused as error:
-                if not exchange.run_id:  # once it has worked, the keys may just be changing
-                    raise
-                problem = f"The store refuses: {error}"
-                show(_as_json(arguments.url, None, [problem]) if arguments.json else problem)
-            time.sleep(arguments.watch)
+    return url, seconds
 
 
-def _read(exchange: Exchange, arguments: argparse.Namespace) -> tuple[str, bool]:
-    """The text to print, and whether all is well."""
-    url, now = arguments.url, time.time()
-    try:
-        status = complete(read_status(exchange, now))
-    except ProtocolError as error:
-        if not arguments.json:
-            raise
-        return _as_json(url, None, [str(error)]), False
-    found = [no_run(url, exchange)] if status is None else problems(status, now)
-    text = _as_json(url, status, found) if arguments.json else as_text(url, status, found, now)
-    return text, not found
+def _print(lines: Sequence[Line], *, in_place: bool) -> None:
+    """With ``in_place``, clear the screen first, and use color if rich is installed."""
+    if in_place and find_spec("rich"):
+        from rich.console import Console
+
+        with Console() as console:  # writes all at once
+            console.clear()
+            for line in lines:
+                console.out(line.text, style=line.color, highlight=False)
+    else:
+        print("\x1b[H\x1b[J" * in_place + "\n".join(line.text for line in lines), flush=True)
 
 
-@contextmanager
-def _screen(*, in_place: bool) -> Generator[Callable[[str], None]]:
-    """Yield a function that displays text. With ``in_place`` and rich installed, it uses color."""
-    if not in_place or find_spec("rich") is None:
-        yield lambda text: print(CLEAR * in_place + text, flush=True)
-        return
-    from rich import get_console
-    from rich.live import Live
-    from rich.text import Text
-
-    if not get_console().is_interactive:  # with TERM=dumb, rich would show nothing
-        yield lambda text: print(text, flush=True)
-        return
-    with Live(auto_refresh=False) as live:
-
-        def show(plain: str) -> None:
-            if len(live.console.render_lines(Text(plain))) > live.console.height:
-                plain = _verdict_first(plain)  # rich cuts off the end
-            text = Text(plain)
-            for pattern, style in STYLES.items():
-                text.highlight_regex(f"(?m){pattern}", style)
-            live.update(text, refresh=True)
-
-        yield show
-
-
-def _verdict_first(text: str) -> str:
-    """Move the last paragraph of ``as_text``, which has the problems, up to follow the title."""
-    above, _, verdict = text.rpartition("\n\n")
-    title, _, rest = above.partition("\n")
-    return "\n".join(filter(None, (title, verdict, rest)))
-
-
-def _as_json(url: str, status: Status | None, found: list[str]) -> str:
-    return json.dumps({"url": url, "status": status and asdict(status), "problems": found})
-
-
-def as_text(url: str, status: Status | None, found: list[str], now: float) -> str:
-    """The state of the run for a terminal."""
-    if status is None:
-        return "\n".join(found)
-    lines = [_run(url, status, now), _options(status), _pace(status, now), *_stop(status), ""]
+def _lines(url: str, status: Status, now: float) -> Iterator[Line]:
+    created = f"created by {status.created_by}"
+    if status.created_at is not None:
+        day = datetime.fromtimestamp(status.created_at).astimezone()
+        created += f" on {day:%Y-%m-%d %H:%M}, {shown_seconds(now - status.created_at)} ago"
+    fragments = counted(status.fragments, "fragment")
+    yield Line(f"{url}: {status.parameters:,} parameters in {fragments}, {created}")
+    yield Line(f"options: {', '.join(_options(status))}")
+    yield Line(", ".join(_pace(status, now)) if status.round >= 0 else "no round is committed yet")
+    if status.stop is not None:
+        unit, number = status.stop
+        point = f"round {number}" if unit == "round" else f"{number:,} samples"
+        reached = ", which it has reached; nodes that join after that ignore it"
+        yield Line(f"asked to stop after {point}{reached * status.stop_reached}")
+    yield Line("")
     if status.learners:
-        lines += [_table(status), ""]
-    verdict = "nothing is wrong"
-    if any(one.state == "unknown" for one in status.learners):
-        why = "older versions record no times"
-        if status.created_at is not None and len(status.learners) > MOST_BEATS:
-            why = "not all leases were read"
-        verdict = f"{why}: use --watch to see whether rounds still come"
-    shown = [f"{text}." if is_notice(text) else f"PROBLEM  {text}." for text in found]
-    return "\n".join(lines + (shown or [verdict]))
+        yield from _table(status.learners)
+        yield Line("")
 
 
-def _options(status: Status) -> str:
-    """A line with ``sync_every`` and the options that differ from the defaults."""
+def _options(status: Status) -> Iterator[str]:
+    """``sync_every``, and the options that differ from the defaults."""
     options = DiLoCo.from_json(status.options)
     usual = DiLoCo.from_json(DiLoCo(options.sync_every, options.fragments).to_json())
-    shown = [
-        f"{one.name}={getattr(options, one.name)!r}"
-        for one in fields(options)
-        if one.name == "sync_every"
-        or (one.compare and getattr(options, one.name) != getattr(usual, one.name))
-    ]
-    return f"options: {', '.join(shown)}"
+    for one in fields(options):
+        value = getattr(options, one.name)
+        if one.name == "sync_every" or (one.compare and value != getattr(usual, one.name)):
+            yield f"{one.name}={value!r}"
 
 
-def _stop(status: Status) -> list[str]:
-    if status.stop is None:
-        return []
-    kind, number = status.stop
-    when = f"after round {number}" if kind == "round" else f"after {number:,} samples"
-    reached = ", which it has reached; nodes that join after that ignore it" * status.stop_reached
-    return [f"asked to stop {when}{reached}"]
-
-
-def _run(url: str, status: Status, now: float) -> str:
-    made = ""
-    if status.created_at is not None:
-        day = datetime.fromtimestamp(status.created_at).astimezone().strftime("%Y-%m-%d %H:%M")
-        made = f" on {day}, {shown_seconds(now - status.created_at)} ago"
-    return (
-        f"{url}: {status.parameters:,} parameters in {counted(status.fragments, 'fragment')}, "
-        f"created by {status.created_by}{made}"
-    )
-
-
-def _pace(status: Status, now: float) -> str:
-    if status.round < 0:
-        return "no round is committed yet"
-    ago = ""
-    if status.committed_at is not None:
-        ago = f" ({shown_seconds(max(now - status.committed_at, 0.0))} ago)"
-    parts = [f"round {status.round}{ago}"]
+def _pace(status: Status, now: float) -> Iterator[str]:
+    if status.committed_at is None:
+        yield f"round {status.round}"
+    else:
+        yield f"round {status.round} ({shown_seconds(max(now - status.committed_at, 0.0))} ago)"
     if status.rounds_per_hour is not None:
-        parts.append(f"{shown_rate(status.rounds_per_hour)} rounds an hour")
+        yield f"{shown_rate(status.rounds_per_hour)} rounds an hour"
     if status.tokens_per_second is not None:
-        parts.append(f"{shown_rate(status.tokens_per_second)} samples a second")
+        yield f"{shown_rate(status.tokens_per_second)} samples a second"
     if status.samples is not None:
-        parts.append(f"{status.samples:,} samples so far")
+        yield f"{status.samples:,} samples so far"
     if status.loss is not None:
         number, earlier = status.losses[len(status.losses) // 4]
-        parts.append(f"loss {status.loss:.4g} ({earlier:.4g} in round {number})")
-    parts += [f"{name} {value:.4g}" for name, value in status.metrics.items()]
-    return ", ".join(parts)
+        yield f"loss {status.loss:.4g} ({earlier:.4g} in round {number})"
+    yield from (f"{name} {value:.4g}" for name, value in status.metrics.items())
 
 
-def _table(status: Status) -> str:
-    head = ("learner", "state", "rounds", "steps/s", "samples/s", "loss", "last seen")
-    absent = [one for one in status.learners if one.state in ("silent", "unknown", "left")]
+def _table(learners: Sequence[LearnerStatus]) -> Iterator[Line]:
+    absent = [one for one in learners if one.state in ("silent", "unknown", "left")]
     hidden = {one.learner for one in sorted(absent, key=lambda one: -one.share)[MOST_ABSENT:]}
-    rows = table([head, *(_row(one) for one in status.learners if one.learner not in hidden)])
-    return f"{rows}\n… and {len(hidden):,} more; --json lists all" if hidden else rows
+    shown = [one for one in learners if one.learner not in hidden]
+    head = ("learner", "state", "rounds", "steps/s", "samples/s", "loss", "last seen")
+    colors = (None, *(COLORS.get(one.state) for one in shown))
+    yield from map(Line, table([head, *map(_row, shown)]), colors)
+    if hidden:
+        yield Line(f"... and {len(hidden):,} more; --json lists all")
+    if any(one.state == "unknown" for one in learners):
+        yield Line("not all leases have times: use --watch to see whether rounds still come")
 
 
 def _row(one: LearnerStatus) -> tuple[str, ...]:
-    def number(value: float | None, form: str) -> str:
-        return "-" if value is None else format(value, form)
-
-    loss = number(one.metrics.get("loss"), ".4g")
-    if "loss" in one.metrics and one.metrics["loss"] is None:
-        loss = "NaN"
+    loss = one.metrics.get("loss")
     return (
         one.learner,
         one.state,
         f"{one.share:.0%}",
-        number(one.steps_per_second, ".3g"),
+        "-" if one.steps_per_second is None else f"{one.steps_per_second:.3g}",
         "-" if one.tokens_per_second is None else shown_rate(one.tokens_per_second),
-        loss,
+        "-" if "loss" not in one.metrics else "NaN" if loss is None else f"{loss:.4g}",
         "-" if one.seen_seconds is None else f"{shown_seconds(one.seen_seconds)} ago",
     )
+
+
+def _verdict(problems: Sequence[Problem]) -> Iterator[Line]:
+    for one in problems:
+        yield Line(f"{one.text}.") if one.is_notice else Line(f"PROBLEM  {one.text}.", "red")
+    if not problems:
+        yield Line("nothing is wrong", "green")

@@ -1,12 +1,41 @@
 """``gradientmail stop URL``: all learners end their training at the same round."""
 
 import argparse
+import math
+import statistics
+from collections.abc import Collection
+from contextlib import suppress
+from itertools import pairwise
 
-from gradientmail.commands.base import FINE, Subcommands, amount, complete, open_run, whole_number
-from gradientmail.operations.stop import cancel, caution_of_cancelling, stop
+from gradientmail.commands.base import (
+    FINE,
+    URL_HELP,
+    Subcommands,
+    amount,
+    find_run,
+    open_exchange,
+    round_number,
+)
+from gradientmail.commands.runs.records import newest_round, read_records
+from gradientmail.errors import ProtocolError
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.run import Run
+
+NOTICE_ROUNDS, NOTICE_SECONDS = 4, 3.0
+"""Nodes get at least so many rounds and so many seconds to find a request. They look for one every
+second round."""
+TOO_NEAR = (
+    ". The change comes so late that some learners may miss it, and end with different models; "
+    "gm.align then loads the last commit"
+)
+
+type Request = tuple[str, int]
+"""``round`` or ``samples``, and the number after which the learners end."""
 
 
-def add_to(subcommands: Subcommands) -> None:
+def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "stop",
@@ -14,9 +43,9 @@ def add_to(subcommands: Subcommands) -> None:
         description="Ask all learners to end at the same round. session.stopping turns true there, "
         "and the training loop should leave then. A run that is started again goes on.",
     )
-    parser.add_argument("url", help="s3://bucket/prefix, file:///folder, or the path of a folder")
+    parser.add_argument("url", help=URL_HELP)
     when = parser.add_mutually_exclusive_group()
-    when.add_argument("--at-round", type=whole_number, metavar="N", help="after this round")
+    when.add_argument("--at-round", type=round_number, metavar="N", help="after this round")
     when.add_argument(
         "--at-tokens",
         type=amount,
@@ -25,17 +54,101 @@ def add_to(subcommands: Subcommands) -> None:
         "session.step",
     )
     when.add_argument("--cancel", action="store_true", help="take the request back")
-    parser.set_defaults(run=run)
+    return parser
 
 
-def run(arguments: argparse.Namespace) -> int:
-    """Write or remove the stop request, and return the exit status."""
-    exchange, opened = open_run(arguments.url)
+async def run(arguments: argparse.Namespace) -> int:
+    """Write or remove the stop request."""
+    exchange = await open_exchange(arguments.url)
+    found = await find_run(exchange, arguments.url)
     if arguments.cancel:
-        caution = complete(caution_of_cancelling(exchange, opened))
-        found = complete(cancel(exchange))
-        print(f"the request is withdrawn{caution}" if found else "nobody has asked the run to stop")
-        return FINE
-    request = stop(exchange, opened, at_round=arguments.at_round, at_samples=arguments.at_tokens)
-    print(complete(request))
+        print(await cancel(exchange, found))
+    else:
+        print(await stop(exchange, found, arguments.at_round, arguments.at_tokens))
     return FINE
+
+
+async def stop(
+    exchange: Exchange, run: Run, at_round: int | None = None, at_samples: int | None = None
+) -> str:
+    """Write a request in place of any older one, and say when the run ends.
+
+    By default it ends once all learners can have read the request, or at an older request's round
+    if that comes sooner. Raises ``ValueError`` for a point that the run has passed or cannot see.
+    """
+    record, notice = await _newest_and_notice(exchange, run)
+    leases = await exchange.keys(layout.LEASES)
+    older = set(filter(None, map(layout.parse_stop_key, leases)))
+    unit, number = request = _request(record, notice, older, at_round, at_samples)
+    key = layout.stop_key("round" if unit == "round" else "samples", number)
+    text = f"after round {number}" if unit == "round" else f"after {number:,} samples"
+    await exchange.mailbox.put_if_absent(key, b"{}")  # first, so that a request always exists
+    await exchange.delete(one for one in leases if one.startswith(layout.STOPS) and one != key)
+    if not any(layout.beats_among(leases)):
+        text += ". No learner is in the run now, so this ends the next job; --cancel withdraws it"
+    elif record is not None and record.closed_at is None:
+        text += ". A node of version 0.1.0 closed the newest round; such nodes ignore the request"
+    elif _any_near(run, record, notice, older ^ {request}):
+        text += TOO_NEAR
+    return f"the learners end {text}"
+
+
+async def cancel(exchange: Exchange, run: Run) -> str:
+    """Withdraw the request, and say so."""
+    keys = await exchange.keys(layout.STOPS)
+    if not keys:
+        return "nobody has asked the run to stop"
+    await exchange.delete(keys)
+    withdrawn, is_late = set(filter(None, map(layout.parse_stop_key, keys))), False
+    with suppress(ProtocolError):  # the request of a damaged run can be withdrawn too
+        is_late = _any_near(run, *await _newest_and_notice(exchange, run), withdrawn)
+    return "the request is withdrawn" + TOO_NEAR * is_late
+
+
+async def _newest_and_notice(exchange: Exchange, run: Run) -> tuple[RoundRecord | None, int]:
+    """The newest record, and how many rounds may follow before all nodes know of a change."""
+    newest = await newest_round(exchange, run)
+    if newest < 0 or (record := await exchange.round(newest)) is None:
+        return None, run.algorithm.in_flight + NOTICE_ROUNDS
+    records = await read_records(exchange, range(newest + 1)[-8:])
+    times = [one.closed_at for one in records if one.closed_at]
+    gaps = [end - start for start, end in pairwise(times)]
+    stepping = run.schedule.gap(newest + 1) * (record.estimates.step or 0.0)
+    seconds = max(statistics.median(gaps), stepping, 0.05) if gaps else math.inf
+    return record, run.algorithm.in_flight + max(NOTICE_ROUNDS, math.ceil(NOTICE_SECONDS / seconds))
+
+
+def _request(
+    record: RoundRecord | None,
+    notice: int,
+    older: Collection[Request],
+    at_round: int | None,
+    at_samples: int | None,
+) -> Request:
+    newest, samples = (-1, 0) if record is None else (record.round, record.samples)
+    if at_samples is not None:
+        if samples is None:
+            raise ValueError("version 0.1.0 closed rounds without counting samples: use --at-round")
+        if at_samples <= samples:
+            raise ValueError(f"the run has {samples:,} samples already")
+        return "samples", at_samples
+    if at_round is None:
+        ahead = [number for unit, number in older if unit == "round" and number > newest]
+        return "round", min([newest + notice, *ahead])
+    if at_round <= newest:
+        raise ValueError(f"round {newest} is committed already")
+    return "round", at_round
+
+
+def _any_near(
+    run: Run, record: RoundRecord | None, notice: int, requests: Collection[Request]
+) -> bool:
+    """Whether one of the requests ends the run in fewer than ``notice`` rounds from ``record``."""
+    if record is None or not record.samples:
+        return False
+    per_round = record.samples / (record.round + 1)
+    ends = (
+        number if unit == "round" else number / per_round - 1 + run.algorithm.in_flight
+        for unit, number in requests
+    )
+    return any(0 <= end - record.round < notice for end in ends)

@@ -8,8 +8,7 @@ it too. That pass reads only the objects that the violations depend on.
 import argparse
 import asyncio
 import json
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 
@@ -18,14 +17,15 @@ from gradientmail.backend.base import Backend
 from gradientmail.commands.base import (
     FAULTY,
     FINE,
-    Progress,
+    URL_HELP,
     Subcommands,
-    complete,
-    open_store,
-    whole_number,
+    open_exchange,
+    progress_line,
+    round_number,
+    show_progress,
 )
 from gradientmail.errors import MissingExtra
-from gradientmail.events.base import counted
+from gradientmail.events.base import counted, shown_names
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.verification import Report
@@ -40,21 +40,21 @@ _FOREIGN = (
     "a faulty node wrote it, or somebody changed it; continue from an earlier copy of the mailbox, "
     "or start a new run from the newest correct parameters"
 )
+_GO_BACK = (
+    "go back: stop all nodes, delete the records from that round on and everything under "
+    "snapshots/, and start the nodes again"
+)
 REMEDIES = {
     "manifest": "check that this is the run's URL. If the run is new, try again later. If it was "
     "there before, put the object back from any copy of the mailbox (it never changes)",
-    "records": (
-        "put the object back from a copy of the mailbox. Without a copy, see "
-        "docs/damaged-mailbox.md if it is the newest record of its fragment; an older record is "
-        "not needed: do nothing. If it lies beyond the last round, it is a stray: delete it"
-    ),
+    "records": "put the object back from a copy of the mailbox. Without a copy, do nothing about "
+    f"an older record; for the newest record of a fragment, {_GO_BACK}. Delete an object that lies "
+    "beyond the last round. If a record has a second copy, move the run to a store that is not "
+    "synchronized, and delete that copy",
     "versions": _FOREIGN,
     "participants": _FOREIGN,
-    "payloads": (
-        "put the object back from a copy of the mailbox. A running node may still hold it; then "
-        "the fragment's next commit replaces it. Otherwise see docs/damaged-mailbox.md. After a "
-        "rollback as described there, do nothing: the next commit clears this violation"
-    ),
+    "payloads": "put the object back from a copy of the mailbox. If a running node still holds it, "
+    f"or if you have just gone back, the fragment's next commit replaces it. Otherwise {_GO_BACK}",
     "snapshots": "nothing: closers reject this contribution; delete its record if it stays",
     "bases": _FOREIGN,
     "commits": _FOREIGN,
@@ -71,7 +71,7 @@ MOST_SHOWN = 10
 """The text shows at most this many violations of one invariant: the first ones and the last."""
 
 
-def add_to(subcommands: Subcommands) -> None:
+def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "verify",
@@ -80,7 +80,7 @@ def add_to(subcommands: Subcommands) -> None:
         "read from it; commits are computed again where their deltas are still there. Writes "
         "nothing. Exit status: 0 if all holds, 1 if not, 2 for a wrong command line.",
     )
-    parser.add_argument("url", help="s3://bucket/prefix, file:///folder, or the path of a folder")
+    parser.add_argument("url", help=URL_HELP)
     parser.add_argument(
         "--backend",
         choices=("auto", *BACKENDS, "none"),
@@ -89,67 +89,55 @@ def add_to(subcommands: Subcommands) -> None:
     )
     parser.add_argument(
         "--since",
-        type=whole_number,
+        type=round_number,
         default=0,
         metavar="ROUND",
         help="leave out the records of earlier rounds (the newest are always read)",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.set_defaults(run=run)
+    return parser
 
 
-def run(arguments: argparse.Namespace) -> int:
-    """Check the mailbox, print the findings, and return the exit status."""
-    mailbox = open_store(arguments.url)  # first, so that a wrong path is reported at once
-    name, backend = choose(arguments.backend)
-    try:
-        report = _check_with_progress(mailbox, backend, arguments.since)
-    except MissingExtra as error:
-        if (arguments.backend, error.name) != ("auto", "ml_dtypes"):
-            raise
-        name, backend = choose("auto", but=name)  # only NumPy needs that package for bfloat16
-        if backend is None:
-            raise
-        report = _check_with_progress(mailbox, backend, arguments.since)
+async def run(arguments: argparse.Namespace) -> int:
+    """Check the mailbox, and print the findings."""
+    url, mailbox = arguments.url, (await open_exchange(arguments.url)).mailbox
+    name, backend = _choose(arguments.backend)
+    with progress_line():
+        try:
+            report = await check(mailbox, backend, since=arguments.since)
+        except MissingExtra as error:
+            if (arguments.backend, error.name) != ("auto", "ml_dtypes"):
+                raise
+            name, backend = _choose("auto", but=name)  # only NumPy needs that for bfloat16
+            if backend is None:
+                raise
+            report = await check(mailbox, backend, since=arguments.since)
     if arguments.json:
-        print(_as_json(arguments.url, name, report))
+        rows = [{**asdict(one), "what_to_do": REMEDIES[one.invariant]} for one in report.violations]
+        found = {**asdict(report), "url": url, "backend": name, "holds": report.holds}
+        print(json.dumps({**found, "violations": rows}, sort_keys=True))
     else:
-        print(as_text(arguments.url, name, report, arguments.since, arguments.backend))
+        print(*_lines(url, name, report), sep="\n")
     return FINE if report.holds else FAULTY
 
 
-def _check_with_progress(mailbox: Mailbox, backend: Backend | None, since: int) -> Report:
-    with Progress(sys.stderr) as progress:
-        progress.begin("listing the mailbox")
-        payloads = partial(progress.show, what="payloads")
-        return complete(
-            check(mailbox, backend, since=since, on_progress=progress.show, on_payload=payloads)
-        )
-
-
-def choose(wanted: str, *, but: str = "") -> tuple[str, Backend | None]:
+def _choose(wanted: str, *, but: str = "") -> tuple[str, Backend | None]:
     """The name and an instance of the wanted backend; for ``auto``, the first one installed."""
-    for name, cls in BACKENDS.items():
-        if wanted not in ("auto", name) or name == but:
-            continue
-        try:
-            return name, getattr(backends, cls)()
-        except ImportError as error:
-            if wanted == name and isinstance(error, MissingExtra):
-                raise
-            if wanted == name:
-                raise MissingExtra(name, name) from error
+    for name, kind in BACKENDS.items():
+        if wanted in ("auto", name) and name != but:
+            try:
+                return name, getattr(backends, kind)()
+            except MissingExtra:
+                if wanted == name:
+                    raise
+            except ImportError as error:
+                if wanted == name:
+                    raise MissingExtra(name, name) from error
     return "none", None
 
 
 async def check(
-    mailbox: Mailbox,
-    backend: Backend | None,
-    *,
-    pause: float | None = None,
-    since: int = 0,
-    on_progress: Callable[[int, int], object] | None = None,
-    on_payload: Callable[[int, int], object] | None = None,
+    mailbox: Mailbox, backend: Backend | None, *, pause: float | None = None, since: int = 0
 ) -> Report:
     """Verify the mailbox. If it breaks an invariant in ``PASSING``, wait ``pause`` seconds.
 
@@ -159,10 +147,15 @@ async def check(
 
     async def look(only: set[str] | None = None) -> tuple[Report, Verification]:
         keys = await all_keys(mailbox)
-        swept = not was_never_swept(keys)
-        computes = backend if only is None else None
-        verification = Verification(mailbox, computes, on_payload, swept=swept, only=only)
-        return await verification.report(keys, since, on_progress), verification
+        verification = Verification(
+            mailbox,
+            backend if only is None else None,
+            partial(show_progress, "payloads"),
+            swept=not _was_never_swept(keys),
+            only=only,
+        )
+        report = await verification.report(keys, since, partial(show_progress, "records"))
+        return report, verification
 
     for _ in range(2):
         report, first = await look()
@@ -177,7 +170,7 @@ async def check(
     return report
 
 
-def was_never_swept(keys: Sequence[str]) -> bool:
+def _was_never_swept(keys: Sequence[str]) -> bool:
     """Whether every round still has all its objects, as in a run that was recorded for tests.
 
     The newest round is ignored, since even a live run may not have swept it yet. With fewer than
@@ -195,72 +188,32 @@ def was_never_swept(keys: Sequence[str]) -> bool:
     return is_short and older <= snapshots & commits & deltas
 
 
-def _as_json(url: str, backend: str, report: Report) -> str:
-    rows = [{**asdict(one), "what_to_do": REMEDIES[one.invariant]} for one in report.violations]
-    found = {**asdict(report), "url": url, "backend": backend, "holds": report.holds}
-    return json.dumps({**found, "violations": rows}, sort_keys=True)
-
-
-def as_text(url: str, backend: str, report: Report, since: int = 0, wanted: str = "auto") -> str:
-    """The report as text for a terminal. ``since`` and ``wanted`` are the command's options."""
+def _lines(url: str, backend: str, report: Report) -> Iterator[str]:
     if report.violations and not report.rounds and report.objects == len(report.strays):
-        return (
-            f"there is no run in {url}; pass the address that its "
-            "sessions have, or start one: the first session creates it"
-        )
+        yield f"there is no run in {url}: pass the address that its sessions have"
+        return
     first = f" from round {report.since} on" if report.since else ""
-    lines = [f"{url}: {counted(report.rounds, 'round')}{first} in {report.objects} objects"]
-    if since and report.holds and (since >= report.since + report.rounds):
-        lines.append(f"--since {since} is beyond the newest round")
-    if report.payloads:
-        lines += [
-            f"payloads read and hashed: {report.payloads}",
-            _computed(backend, wanted, report),
-        ]
-    if report.strays:
-        shown = ", ".join(map(repr, report.strays[:5])) + (" …" if report.strays[5:] else "")
-        lines.append(f"objects that every node ignores: {len(report.strays)}: {shown}")
-    for invariant in dict.fromkeys(one.invariant for one in report.violations):
-        wrong = [f"WRONG {one}" for one in report.violations if one.invariant == invariant]
-        if len(wrong) > MOST_SHOWN:
-            wrong[MOST_SHOWN - 1 : -1] = [
-                f"      … {len(wrong) - MOST_SHOWN} more; --json lists all"
-            ]
-        lines += [*wrong, f"      what to do: {REMEDIES[invariant]}"]
-    count = len(report.violations)
-    lacks_arithmetic = backend == "none" or _checked_no_commit(report)
-    checked = " that can be checked without arithmetic" if lacks_arithmetic else ""
-    lines.append(f"violations: {count}" if count else f"every invariant{checked} holds")
-    return "\n".join(lines)
-
-
-def _checked_no_commit(report: Report) -> bool:
-    """Whether the run has commits, but none was compared with the version before it."""
-    return report.rounds > 0 and not report.recomputed and not report.consistent
-
-
-def _computed(backend: str, wanted: str, report: Report) -> str:
-    """A line on how many commits were recomputed, and why the others were not."""
-    if wanted == "none":
-        return "no arithmetic was checked, because of --backend none"
+    yield f"{url}: {counted(report.rounds, 'round')}{first} in {report.objects} objects"
+    yield f"payloads read and hashed: {report.payloads}"
     if backend == "none":
-        return "no arithmetic was checked; that needs a --backend: pip install numpy ml-dtypes"
-    if _checked_no_commit(report):
-        why = (
-            "the run swept its payloads before they were read. Verify it over a faster link, or "
-            "after it has ended"
-            if report.holds
-            else "the payloads that it needs could not be read"
+        yield "no arithmetic was checked: that needs a --backend, such as numpy"
+    else:
+        yield (
+            f"commits, with {backend}: {report.recomputed} computed again from their deltas, "
+            f"{report.consistent} compared only with the version before; the others are swept"
         )
-        return f"no commit's arithmetic could be checked: {why}"
-    again, traced = report.recomputed, report.consistent
-    parts = [
-        f"{count} {what}"
-        for count, what in (
-            (again, "computed again from their deltas"),
-            (traced, "compared with the version before only, because their deltas are swept"),
-            (report.rounds - again - traced, "older, of which only the records remain"),
-        )
-        if count
-    ]
-    return f"commits, with {backend}: {'; '.join(parts) or 'none yet'}"
+    if report.strays:
+        shown = shown_names([repr(key) for key in report.strays], 5)
+        yield f"objects that every node ignores: {len(report.strays)}: {shown}"
+    for invariant in dict.fromkeys(one.invariant for one in report.violations):
+        wrong = sorted(f"WRONG {one}" for one in report.violations if one.invariant == invariant)
+        if (more := len(wrong) - MOST_SHOWN) > 0:
+            wrong[MOST_SHOWN - 1 : -1] = [f"      ... {more} more; --json lists all"]
+        yield from wrong
+        yield f"      what to do: {REMEDIES[invariant]}"
+    if report.violations:
+        yield f"violations: {len(report.violations)}"
+    elif report.rounds and not report.recomputed and not report.consistent:
+        yield "every invariant that can be checked without arithmetic holds"
+    else:
+        yield "every invariant holds"

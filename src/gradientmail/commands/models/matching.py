@@ -1,0 +1,122 @@
+"""Matches the tensors of a run with those of a saved model, whose names may differ.
+
+An export must leave out the saved copy of every trained tensor, or a loader might silently prefer
+that copy. Where the names and sizes do not show which these are, the export is refused.
+"""
+
+import math
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from gradientmail.commands.models.safetensors_file import Located
+from gradientmail.exchange.records import Manifest
+from gradientmail.schema import TensorSpec
+
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+"""The names of batch norm's buffers end like this. A manifest does not list them as untrained."""
+TIED = ("lm_head.weight", "decoder.weight", "embed_tokens.weight")
+"""Under these names, a file may hold a second copy of a tied embedding."""
+WAY_OUT = "Or load the run with gm.align, and save the model yourself"
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """The tensors of a run and of a saved model, sorted by what the other side has of them."""
+
+    names: Mapping[str, str]
+    """The saved name for each trained or untrained tensor of the run."""
+    absent: Sequence[str]
+    """The untrained tensors that are not saved, or under other names."""
+    replaced: Sequence[tuple[TensorSpec, Located]]
+    """The trained tensors that are saved too."""
+    new: Sequence[TensorSpec]
+    """The trained tensors that are not saved, or under other names."""
+    tied: Sequence[Located]
+    """Second copies of replaced tensors. A loader ties them again."""
+    untrained: Sequence[Located]
+    """The saved tensors that the run's model has, and that the run does not exchange."""
+    unknown: Sequence[Located]
+    """All other saved tensors."""
+
+    @property
+    def is_renamed(self) -> bool:
+        """Whether the unknown tensors are the new ones: transformers renames and fuses some."""
+        saved = sum(math.prod(one.tensor.shape) for one in self.unknown)
+        return saved == sum(spec.count for spec in self.new)
+
+
+def untrained_of(manifest: Manifest) -> list[str]:
+    """The names of the model's frozen tensors and constants, without other entries about them."""
+    return [name for name, _ in manifest.untrained if not name.endswith("]")]
+
+
+def match(
+    manifest: Manifest, saved: Iterable[Located], names: Mapping[str, str] | None = None
+) -> Match:
+    """Match the run's tensors with the ``saved`` ones, whose names may differ by one prefix.
+
+    ``names`` translates the names of all trained tensors, and of the untrained ones that may be
+    saved. Raises ``ValueError`` if the prefix is ambiguous.
+    """
+    own = (*(spec.name for spec in manifest.schema), *untrained_of(manifest))
+    names = names or {name: name for name in own}
+    rest = {_modern(one.tensor.name): one for one in saved}
+    names = _with_prefix(names, [names[spec.name] for spec in manifest.schema], rest)
+    absent = [x for x in untrained_of(manifest) if x in names and names[x] not in rest]
+    new = [spec for spec in manifest.schema if names[spec.name] not in rest]
+    replaced = [(x, rest.pop(names[x.name])) for x in manifest.schema if names[x.name] in rest]
+    known = set(names.values())
+    tied, untrained, unknown = list[Located](), list[Located](), list[Located]()
+    for name, one in rest.items():
+        if name in known or name.endswith(STATISTICS):
+            untrained.append(one)
+        elif name.endswith(TIED) and any(_is_equal(one, old) for _, old in replaced):
+            tied.append(one)
+        else:
+            unknown.append(one)
+    return Match(names, absent, replaced, new, tied, untrained, unknown)
+
+
+def _with_prefix(
+    names: Mapping[str, str], trained: Collection[str], saved: Collection[str]
+) -> dict[str, str]:
+    """Add or remove the prefix with which most of the ``names`` are ``saved``.
+
+    A model may be trained inside another module, and may be saved with or without its head.
+    """
+    of_all, of_trained = _found(names.values(), saved), _found(trained, saved)
+    removed, added = best = max(of_all, key=of_all.__getitem__)
+    found = {key: added + name.removeprefix(removed) for key, name in names.items()}
+    if of_trained[best] < max(of_trained.values()) or len(set(found.values())) < len(found):
+        raise ValueError(
+            "several parts of the run's model fit the saved one, as a student and its teacher do. "
+            f"Export into a new folder without --like. {WAY_OUT}"
+        )
+    return found
+
+
+def _found(names: Collection[str], saved: Collection[str]) -> Counter[tuple[str, str]]:
+    """By the prefix to remove and the prefix to add, how many ``names`` are then ``saved``."""
+    counts, ours = Counter({("", ""): 0}), set(names)
+    for name in names:
+        counts.update((prefix, "") for prefix, rest in _splits(name) if rest in saved)
+    for name in saved:
+        counts.update(("", prefix) for prefix, rest in _splits(name) if prefix and rest in ours)
+    return counts
+
+
+def _splits(name: str) -> list[tuple[str, str]]:
+    cuts = [0, *(dot.end() for dot in re.finditer(r"\.", name))]
+    return [(name[:cut], name[cut:]) for cut in cuts]
+
+
+def _modern(name: str) -> str:
+    """The name that transformers gives to a tensor of an old checkpoint."""
+    name = name.replace("LayerNorm.gamma", "LayerNorm.weight")
+    return name.replace("LayerNorm.beta", "LayerNorm.bias")
+
+
+def _is_equal(one: Located, other: Located) -> bool:
+    return one.tensor.shape == other.tensor.shape and one.read() == other.read()

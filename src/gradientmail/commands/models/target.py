@@ -1,0 +1,128 @@
+"""Moves an export into a folder that may already hold another model, or a user's files.
+
+Only the earlier model's weights are deleted. Any other file in the way gets a numbered name.
+"""
+
+import errno
+import filecmp
+import os
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+
+from gradientmail.commands.models.like import ADAPTER_CONFIG, DIFFUSERS, WEIGHTS, Like
+from gradientmail.commands.models.matching import match
+from gradientmail.commands.models.safetensors_file import Located, index_of, shards_in, tensors_in
+from gradientmail.errors import ProtocolError
+from gradientmail.events.base import shown_names
+from gradientmail.exchange.records import Manifest
+
+OWN = re.compile(r"(?i)(readme|licen[cs]e|notice|requirements)\b.*|.*\.(md|sh|ipynb|toml|log)")
+"""Matches files that no loader reads. If the folder has its own, it keeps them."""
+TOKENIZER = re.compile(
+    r"(additional_)?chat_template.*[^~]|(tokenizer|vocab|merges|tekken|.*_tokens).*\.(json|txt)"
+    r"|.*\.(model(\.v\d+)?|spm|tiktoken)"
+)
+"""Matches the files of tokenizers. A loader mixes all that it finds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """What becomes of the files of ``--like``. Names are relative to the folders."""
+
+    copied: Mapping[Path, Path]
+    """The source of each file that the target lacks, or has with other contents."""
+    kept: tuple[Path, ...]
+    """The files of which the target keeps its own."""
+
+
+def check_target(out: Path, folder: Path, like: Path | None) -> None:
+    """Raise unless a model can be written to ``out``, which is ``folder`` or a file in it."""
+    if folder.exists() and not folder.is_dir():
+        raise NotADirectoryError(errno.ENOTDIR, "not a folder, nor *.safetensors", str(folder))
+    if out != folder and out.is_dir():
+        raise ValueError(f"{out} is a folder with the name of a file: choose another name")
+    if out == folder and out.suffix in WEIGHTS:
+        raise ValueError(f"export writes safetensors: name the file {out.stem}.safetensors")
+    if like is not None and like.resolve() == folder.resolve():
+        raise ValueError(f"the export would overwrite the model in {like}: choose another folder")
+    for pattern in (ADAPTER_CONFIG, f"{DIFFUSERS}*.safetensors"):
+        if (old := next(out.glob(pattern), None)) and not (like and any(like.glob(pattern))):
+            raise ValueError(
+                f"{out} holds {old.name}, so its library would not load just the export. Export "
+                f"into another folder{'' if like else ', and pass this one as --like'}"
+            )
+
+
+def check_nothing_is_lost(manifest: Manifest, replaced: Iterable[Path]) -> None:
+    """Raise ``ValueError`` if these files hold more of the run's model than the run does."""
+    saved: list[Located] = []
+    for path in replaced:
+        with suppress(ProtocolError, OSError):  # a damaged file may be replaced
+            saved += tensors_in(path)
+    found = match(manifest, saved)
+    lost = [*found.untrained, *(() if found.is_renamed else found.unknown)]
+    if lost and (found.replaced or manifest.untrained):  # else the files hold another model
+        raise ValueError(
+            "the export would delete tensors that the run does not hold: "
+            f"{shown_names(sorted(one.tensor.name for one in lost))}. Export into another folder, "
+            "and pass this one as --like"
+        )
+
+
+def weight_files(folder: Path, stem: str) -> set[Path]:
+    """The weights of a model that is in ``folder`` already, and their index."""
+    index, name = index_of(folder, stem), re.compile(rf"{stem}(-\d+-of-\d+)?\.safetensors")
+    listed = {index, *(path for path in shards_in(index) if path.suffix == ".safetensors")}
+    return {path for path in folder.glob("*") if path in listed or name.fullmatch(path.name)}
+
+
+def changes_to(folder: Path, like: Like) -> Changes:
+    """Compare the files of ``like`` with the target's. Raises if they cannot replace them."""
+    configurations = (path for name, path in like.files.items() if name.match("*config.json"))
+    has_code = any(re.search(rb'"auto_map"|"custom_pipe', x.read_bytes()) for x in configurations)
+    copied, kept = dict[Path, Path](), list[Path]()
+    for name, source in sorted(like.files.items()):
+        if (old := folder / name).is_dir():
+            raise IsADirectoryError(errno.EISDIR, "a folder is in the way of a file", str(old))
+        if old.exists() and filecmp.cmp(source, old, shallow=False):
+            continue
+        is_own = OWN.fullmatch(name.name) or (name.suffix == ".py" and not has_code)
+        if is_own and os.path.lexists(old):
+            kept.append(name)
+        else:
+            copied[name] = source
+    held = (path.relative_to(folder) for path in (*folder.glob("*.*"), *folder.glob("*/*.jinja")))
+    mixed = sorted(str(x) for x in held if x not in like.files and TOKENIZER.fullmatch(str(x)))
+    if mixed and any(TOKENIZER.fullmatch(str(name)) for name in copied):
+        raise ValueError(
+            f"{folder} holds {shown_names(mixed)}, which a loader would mix with the tokenizer of "
+            "--like. Remove such files, or export into a new folder"
+        )
+    return Changes(copied, tuple(kept))
+
+
+def move_in(staging: Path, folder: Path, stem: str, changes: Changes) -> list[Path]:
+    """Move all files of ``staging`` into ``folder``; return the new names of those in the way."""
+    old_weights, backups = weight_files(folder, stem), list[Path]()
+    for source in sorted(path for path in staging.rglob("*") if path.is_file()):
+        target = folder / (name := source.relative_to(staging))
+        target.parent.mkdir(parents=True, exist_ok=True)
+        if name in changes.copied and os.path.lexists(target):
+            backups.append(target.replace(_backup_of(target)))
+        source.replace(target)
+        old_weights.discard(target)
+    for path in old_weights:
+        path.unlink(missing_ok=True)
+    return backups
+
+
+def _backup_of(path: Path) -> Path:
+    """A free name, as ``cp --backup=numbered`` chooses it."""
+    # transformers takes any name that contains "tokenizer.model" for that file.
+    name = path.name.replace(".", "_", 1) if TOKENIZER.fullmatch(path.name) else path.name
+    names = (path.with_name(f"{name}.~{number}~") for number in count(1))
+    return next(one for one in names if not os.path.lexists(one))

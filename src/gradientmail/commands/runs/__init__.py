@@ -1,0 +1,1 @@
+"""What the records of a run say: its state, its problems, its history and its cost."""

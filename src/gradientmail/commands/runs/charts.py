@@ -1,0 +1,126 @@
+"""One HTML page that plots the whole history of a run, and works offline."""
+
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from importlib.resources import files
+
+from gradientmail.commands.base import shown_seconds
+from gradientmail.commands.runs.bill import EGRESS, GB, MONTH_SECONDS, Plan, Prices, monthly_dollars
+from gradientmail.commands.runs.records import mean_metrics
+from gradientmail.events.base import counted, shown_bytes
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.run import Run
+from gradientmail.watching.pace import LOSS, mean_loss, samples_per_second
+
+MOST_METRICS = 8
+"""Up to this many metrics besides the loss get a chart. The most often reported are chosen."""
+MOST_LEARNERS = 24
+"""Up to this many learners get their own line. Those in the most rounds are chosen."""
+
+
+def as_html(data: Mapping[str, object]) -> str:
+    """The page with ``data`` embedded, escaped so that no text from a run can become markup."""
+    text = json.dumps(data, separators=(",", ":")).replace("<", "\\u003c")
+    page = files("gradientmail.commands.runs").joinpath("charts.html").read_text("utf-8")
+    return page.replace("DATA", text, 1)
+
+
+def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, object]:
+    """The page's data. Each series has one value per round, and None marks a missing value."""
+    counts = Counter(part.learner for record in records for part in record.participants)
+    names = sorted(name for name, _ in counts.most_common(MOST_LEARNERS))
+    times = [record.closed_at for record in records]
+    losses = [mean_loss([record]) for record in records]
+    traffic = [_traffic(run, record) for record in records]
+    more = len(counts) - len(names)
+    total = sum(up + down for up, down in traffic)
+    known = [time for time in times if time is not None]
+    rates = samples_per_second(records)
+    return {
+        "title": title,
+        "about": f"{sum(spec.count for spec in run.schema):,} parameters in "
+        f"{counted(len(run.fragments), 'fragment')}, created by {run.manifest.created_by}",
+        "facts": [
+            ["rounds", f"{len(records):,}"],
+            ["learners", f"{len(counts):,}"],
+            [
+                "time" if len(known) == len(times) else "time, as far as recorded",
+                shown_seconds(known[-1] - known[0]) if known else "-",
+            ],
+            ["last loss", next((f"{x:.4g}" for x in reversed(losses) if x is not None), "-")],
+            ["traffic", shown_bytes(total)],
+            ["would cost on AWS S3", _dollars(run, records, known)],
+            ["plus, if nodes are outside AWS", f"${sum(d for _, d in traffic) / GB * EGRESS:,.2f}"],
+        ],
+        "rounds": [record.round for record in records],
+        "times": times if len(known) == len(times) else None,
+        "loss": _rounded(losses),
+        "metrics": _metrics(records),
+        "rate": _rounded(rates),
+        "cosine": _rounded([record.cosine for record in records]),
+        "quorum": _rounded([record.quorum_seconds for record in records]),
+        "grace": _rounded([record.grace_seconds for record in records]),
+        "sync": _rounded([record.estimates.sync for record in records]),
+        "up": [up for up, _ in traffic],
+        "down": [down for _, down in traffic],
+        "presence_note": f"The {len(names)} of {len(counts)} learners that were in the most rounds"
+        if more
+        else "A line for each learner",
+        "learners": [_learner(name, records) for name in names],
+    }
+
+
+def _metrics(records: Sequence[RoundRecord]) -> list[tuple[str, list[float | None]]]:
+    """Each metric but the loss, with its mean in each round."""
+    means = [mean_metrics([record]) for record in records]
+    counts = Counter(name for one in means for name in one)
+    names = sorted(name for name, _ in counts.most_common(MOST_METRICS))
+    return [(name, _rounded([one.get(name) for one in means])) for name in names]
+
+
+def _learner(name: str, records: Sequence[RoundRecord]) -> dict[str, object]:
+    presence: list[str] = []
+    losses: list[float | None] = []
+    for record in records:
+        part = next((part for part in record.participants if part.learner == name), None)
+        rejected = any(learner == name for learner, _ in record.rejected)
+        presence.append("1" if part is not None else "x" if rejected else "0")
+        losses.append(None if part is None else dict(part.metrics).get(LOSS))
+    return {"name": name, "presence": "".join(presence), "loss": _rounded(losses)}
+
+
+def _traffic(run: Run, record: RoundRecord) -> tuple[int, int]:
+    """The bytes that all nodes upload and download in a round.
+
+    The closer downloads the others' deltas, and the others download the commit.
+    """
+    delta = run.fragments[record.fragment].delta.nbytes
+    count = len(record.participants)
+    commit = record.theta if record.update is None else record.update.payload
+    up = count * delta + sum(ref.size for ref in record.payloads)
+    return up, max(count - 1, 0) * (delta + commit.size)
+
+
+def _dollars(run: Run, records: Sequence[RoundRecord], times: Sequence[float]) -> str:
+    """The cost of the run's requests and storage on S3 Standard, for nodes in the same region."""
+    if len(times) < 2 or times[-1] <= times[0]:
+        return "-"
+    plan = Plan(
+        nodes=max(round(sum(len(one.participants) for one in records) / len(records)), 1),
+        parameters=sum(spec.count for spec in run.schema),
+        sync_every=run.schedule.sync_every,
+        fragments=len(run.fragments),
+        step_seconds=records[-1].estimates.step or 1.0,
+        dtype=max(run.schema, key=lambda spec: spec.count).dtype,
+        delta_dtype=run.algorithm.delta_dtype,
+        commit_dtype=run.algorithm.commit_dtype,
+    )
+    costs = monthly_dollars(plan, Prices())
+    requests = sum(costs[name] for name in ("PUT", "LIST", "GET")) * plan.round_seconds
+    months = (times[-1] - times[0]) / MONTH_SECONDS
+    return f"${requests * len(records) / MONTH_SECONDS + costs['storage'] * months:,.2f}"
+
+
+def _rounded(values: Sequence[float | None]) -> list[float | None]:
+    return [float(f"{x:.5g}") if x is not None and abs(x) < 1e308 else None for x in values]

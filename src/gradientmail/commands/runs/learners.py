@@ -1,0 +1,140 @@
+"""Each learner of a run, as its lease and the newest rounds show it."""
+
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Literal
+
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import BEAT_SECONDS, Beat, Participant, RoundRecord
+from gradientmail.mailbox.base import Unreadable
+from gradientmail.mailbox.retrying import optional_reads
+from gradientmail.verification.reading import each
+
+SILENT_BEATS = 3
+"""A learner is silent after this many intervals between beats without a beat or a contribution."""
+FEW_ROUNDS = 4
+"""A new learner may miss this many rounds before it counts as late."""
+
+type State = Literal["live", "starting", "late", "silent", "left", "unknown"]
+type Contributions = Sequence[tuple[RoundRecord, Participant]]
+
+
+@dataclass(frozen=True, slots=True)
+class LearnerStatus:
+    """A learner. The fields are the keys of ``status --json``."""
+
+    learner: str
+    state: State
+    share: float
+    """The share of the newest rounds that it contributed to, not counting any before it joined."""
+    steps_per_second: float | None
+    tokens_per_second: float | None
+    metrics: Mapping[str, float | None]
+    """The newest value of each metric; None if that is not finite."""
+    seen_seconds: float | None
+    """Seconds since its last sign of life. Clock skew between machines affects this."""
+    rejected: tuple[str, ...]
+    """Why its snapshots were rejected in the newest rounds."""
+
+
+async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]:
+    """The newest beat of each learner that has one among ``keys``; empty if it is unreadable."""
+    newest = dict(sorted(layout.beats_among(keys)))
+
+    async def read(learner: str) -> Beat:
+        with suppress(Unreadable), optional_reads():
+            return await exchange.beat(layout.beat_key(learner, newest[learner])) or Beat()
+        return Beat()
+
+    return {learner: beat async for learner, beat in each(newest, read)}
+
+
+def learners_of(
+    records: Sequence[RoundRecord], beats: Mapping[str, Beat], now: float
+) -> tuple[LearnerStatus, ...]:
+    """The learners that hold a lease or appear in ``records``, sorted by id."""
+    merged: dict[str, list[tuple[RoundRecord, Participant]]] = {}
+    rejected: dict[str, list[str]] = {}
+    for record in records:
+        for part in record.participants:
+            merged.setdefault(part.learner, []).append((record, part))
+        for learner, reason in record.rejected:
+            rejected.setdefault(learner, []).append(reason)
+    return tuple(
+        _learner(who, merged.get(who, []), rejected.get(who, []), beats.get(who), records, now)
+        for who in sorted({*beats, *merged, *rejected})
+    )
+
+
+def _learner(
+    who: str,
+    merged: Contributions,
+    rejected: Sequence[str],
+    beat: Beat | None,
+    records: Sequence[RoundRecord],
+    now: float,
+) -> LearnerStatus:
+    rounds = [record.round for record, _ in merged]
+    lease = beat or Beat()
+    joined = lease.since or 0.0
+    # Once it is in a few rounds, or has left, the rounds of its startup no longer count as missed.
+    first = rounds[0] if rounds and (beat is None or len(rounds) >= FEW_ROUNDS) else 0
+    possible = [
+        one
+        for one in records
+        if one.round in rounds or (one.round >= first and (one.closed_at or now) > joined)
+    ]
+    signs = (lease.at, *(record.closed_at for record, _ in merged))
+    seen = max(filter(None, signs), default=None)
+    speed = _steps_per_second(merged, joined)
+    batch = sum(p.tokens for _, p in merged) / max(sum(p.steps for _, p in merged), 1)
+    return LearnerStatus(
+        learner=who,
+        state=_state(beat, rounds, possible, seen, now),
+        share=len(rounds) / max(len(possible), 1),
+        steps_per_second=speed,
+        tokens_per_second=None if speed is None else speed * batch,
+        metrics={name: value for _, part in merged for name, value in part.metrics},
+        seen_seconds=None if seen is None else max(now - seen, 0.0),
+        rejected=tuple(dict.fromkeys(rejected)),
+    )
+
+
+def _steps_per_second(merged: Contributions, joined: float) -> float | None:
+    """Steps ÷ seconds between the contributions of one process, its pauses included."""
+    timed = [(record.closed_at, part.local_step) for record, part in merged if record.closed_at]
+    spans = [
+        (end - start, after - before)
+        for (start, before), (end, after) in pairwise(timed)
+        if after > before and not start < joined < end
+    ]
+    seconds = sum(seconds for seconds, _ in spans)
+    return sum(steps for _, steps in spans) / seconds if seconds > 0 else None
+
+
+def _state(
+    beat: Beat | None,
+    rounds: Sequence[int],
+    possible: Sequence[RoundRecord],
+    seen: float | None,
+    now: float,
+) -> State:
+    """The state of a learner that is in ``rounds`` of ``possible``, and was last ``seen`` then."""
+    if beat is None:
+        return "left"
+    if seen is None:
+        return "unknown"
+    beats_missed = (now - seen) / max(beat.every or 0.0, BEAT_SECONDS)
+    rounds_missed = sum((record.closed_at or 0) > seen for record in possible)
+    longest_absence = max((b - a for a, b in pairwise(rounds)), default=math.inf)
+    if beats_missed > SILENT_BEATS or rounds_missed > FEW_ROUNDS * longest_absence:
+        return "silent"
+    if len(possible) <= FEW_ROUNDS:
+        return "live" if rounds else "starting"
+    if not rounds and beats_missed > 1.25:
+        return "silent"
+    return "live" if 2 * len(rounds) >= len(possible) else "late"

@@ -1,0 +1,120 @@
+"""What in a run's state needs an operator's attention."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from gradientmail.commands.base import shown_seconds
+from gradientmail.commands.runs.learners import LearnerStatus
+from gradientmail.commands.runs.state import Status
+from gradientmail.events.base import shown_names
+
+STALL_ROUNDS, STALL_SECONDS = 5, 60.0
+"""A run has stalled if no commit has come for so many usual rounds, and so many seconds."""
+SLOWER = 4
+"""A learner is a straggler if the fastest learner steps more than this many times as fast."""
+PARALLEL, NEARLY_PARALLEL = 0.99, 0.92
+"""Learners that read the same batches have a cosine above the first. The second is reached if they
+read them a few steps apart, but also on their own data early in training."""
+FIRST_JUDGED = 8
+"""The mean cosine of the newest rounds counts from this round on."""
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """What was seen, and what to do about it."""
+
+    text: str
+    is_notice: bool = False
+    """Whether healthy runs pass through this stage too."""
+
+
+def problems_of(status: Status, now: float) -> list[Problem]:
+    """The problems of a run at the time ``now``; none for a healthy run."""
+    return [
+        *_damage(status),
+        *_attendance(status),
+        *_stragglers(status),
+        *_stall(status, now),
+        *_training(status),
+    ]
+
+
+def _damage(status: Status) -> Iterator[Problem]:
+    if status.damaged:
+        rounds = shown_names([str(number) for number in status.damaged])
+        yield Problem(f"Records are missing or damaged (round {rounds}): run gradientmail verify")
+
+
+def _attendance(status: Status) -> Iterator[Problem]:
+    present = [one for one in status.learners if one.state != "left"]
+    if not present and not status.stop_reached:
+        yield Problem(
+            "Nobody trains now: all learners have left. If the run is finished, gradientmail "
+            "export writes its model. If not, start its script again with the same address",
+            is_notice=True,
+        )
+    if silent := [one for one in present if one.state == "silent"]:
+        least = shown_seconds(min(one.seen_seconds or 0.0 for one in silent))
+        yield Problem(
+            f"No sign of life from {_named(silent)} for {least}. Look at the log. If a process has "
+            "died, start it again with the same learner_id; the others go on without it"
+        )
+    for one in present:
+        if one.rejected:
+            reasons = ", ".join(one.rejected)
+            yield Problem(f"Snapshots of {one.learner} are rejected ({reasons}): look at its log")
+    if late := [one for one in present if one.state == "late" and not one.rejected]:
+        yield Problem(
+            f"Most of the newest rounds closed without {_named(late)}. Unless that was a pause, "
+            "such as an evaluation, use a faster link or machine, or raise quorum_size or "
+            "sync_every in the next run"
+        )
+
+
+def _stragglers(status: Status) -> Iterator[Problem]:
+    timed = [one for one in status.learners if one.state == "live" and one.steps_per_second]
+    fastest = max((one.steps_per_second or 0.0 for one in timed), default=0.0)
+    slow = [one for one in timed if SLOWER * (one.steps_per_second or 0.0) < fastest]
+    if slow and status.grace_share > 0.5:
+        yield Problem(
+            f"Rounds wait {min(status.grace_share, 1):.0%} of their time for {_named(slow)}. "
+            "Unless that was a pause, give a slow learner smaller batches, or take it out"
+        )
+
+
+def _stall(status: Status, now: float) -> Iterator[Problem]:
+    states = {one.state for one in status.learners}
+    if status.committed_at is None or not status.rounds_per_hour or states <= {"left"}:
+        return
+    usual, waited = 3600 / status.rounds_per_hour, now - status.committed_at
+    longest = max(STALL_ROUNDS * usual, STALL_SECONDS)
+    if waited > longest:
+        age = max(now - status.joined_at, 0.0)
+        restarted = f"The learners started only {shown_seconds(age)} ago"
+        yield Problem(
+            f"No round was committed for {shown_seconds(waited)}, although one used to come every "
+            f"{shown_seconds(usual)}. {restarted if age < longest else 'Look at the logs'}",
+            is_notice=age < longest,
+        )
+
+
+def _training(status: Status) -> Iterator[Problem]:
+    training = [one for one in status.learners if one.state in ("live", "late")]
+    if diverged := [one for one in training if one.metrics.get("loss", 0.0) is None]:
+        yield Problem(
+            f"The loss of {_named(diverged)} is not a finite number: lower the learning rate, and "
+            "reset the optimizer"
+        )
+    recent = (status.cosine or 0.0) if status.round >= FIRST_JUDGED else 0.0
+    first = status.first_cosine or 0.0
+    if recent > NEARLY_PARALLEL or first > PARALLEL:
+        yield Problem(
+            f"All learners move in the same direction (cosine {max(recent, first):.3f} in the "
+            f"{'first' if first > recent else 'newest'} rounds). Check that each has its own part "
+            "of the data, or its own seed. If so, this is harmless",
+            is_notice=max(recent, first) <= PARALLEL,
+        )
+
+
+def _named(learners: Sequence[LearnerStatus]) -> str:
+    return shown_names([one.learner for one in learners])

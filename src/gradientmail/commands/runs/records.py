@@ -1,0 +1,61 @@
+"""Finds and reads the newest records of a run that may be live, or damaged."""
+
+import asyncio
+from collections.abc import Iterable, Sequence
+
+from gradientmail.errors import ProtocolError
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.run import Run
+from gradientmail.verification.reading import sound_round
+from gradientmail.watching.pace import LOSS
+from gradientmail.watching.progress import Progress
+
+LONGEST_GAP = 100
+"""An invalid record after more than this many missing ones is a stray object, not the run's end."""
+
+
+async def newest_round(exchange: Exchange, run: Run) -> int:
+    """The newest round with a record, even a damaged one; −1 for none.
+
+    The closer claims the next round with each commit, so the newest claim usually gives the answer.
+    Otherwise the records are searched. That search also finds records after a gap of deleted ones.
+    """
+
+    async def is_taken(number: int) -> bool:
+        try:
+            return await exchange.round(number) is not None
+        except ProtocolError:
+            return True
+
+    claims = filter(None, map(layout.parse_claim_key, await exchange.keys(layout.CLAIMS)))
+    claimed = max((number or 0 for number, _ in claims), default=0)
+    progress = Progress(exchange, len(run.fragments))
+    if claimed and await is_taken(claimed - 1):
+        if not await is_taken(claimed):
+            return claimed - 1
+        progress.next_round = claimed
+    await progress.find_end()
+    newest = progress.next_round - 1  # the newest valid record; damaged ones may follow it
+    for number in await exchange.rounds_from(newest + 1):
+        if number - newest - 1 > LONGEST_GAP:
+            break
+        newest = number
+    return newest
+
+
+async def read_records(exchange: Exchange, numbers: Iterable[int]) -> list[RoundRecord]:
+    """The readable records of these rounds, in order."""
+    found = await asyncio.gather(*(sound_round(exchange, number) for number in numbers))
+    return [record for record in found if record is not None]
+
+
+def mean_metrics(records: Sequence[RoundRecord]) -> dict[str, float]:
+    """The mean of each metric but the loss, over all contributions that have it."""
+    values: dict[str, list[float]] = {}
+    for part in (part for record in records for part in record.participants):
+        for name, value in part.metrics:
+            if name != LOSS and value is not None:
+                values.setdefault(name, []).append(value)
+    return {name: sum(x / len(found) for x in found) for name, found in sorted(values.items())}

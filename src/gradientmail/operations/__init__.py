@@ -1,1 +1,0 @@
-"""The work behind the commands: status, report, export, stop and cost estimates."""

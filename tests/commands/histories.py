@@ -1,0 +1,68 @@
+"""Runs in the folder ``run`` whose records and leases are made up. They have no payloads."""
+
+import time
+from pathlib import Path
+
+import numpy as np
+
+import gradientmail as gm
+from gradientmail.exchange import layout
+from gradientmail.exchange.records import Beat, Estimates, Participant, Ref, RoundRecord
+
+STEPS, BATCH = 10, 8
+"""A learner makes so many steps in a round, of so many samples."""
+
+
+def plant(key, data):
+    path = Path("run", key)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(data)
+
+
+def lease(learner, *, ago=1.0, joined_ago=1e6, every=None):
+    now = time.time()
+    beat = Beat(at=now - ago, since=now - joined_ago, every=every)
+    plant(layout.beat_key(learner, 1), beat.to_bytes())
+
+
+def history(
+    rounds=40,
+    *,
+    live="ab",
+    ago=lambda back: 1 + 10 * back,
+    learners=lambda number: "ab",
+    steps=lambda learner: STEPS,
+    loss=lambda number: 3 - number / 100,
+    cosine=lambda number: 0.1,
+    step_seconds=1.0,
+    **members,
+):
+    """Make a run of two fragments. ``ago(n)`` is the age of the commit n before the newest."""
+    model = {name: np.zeros(3, np.float32) for name in "vw"}
+    gm.Session(model, "run", algorithm=gm.DiLoCo(2 * STEPS, 2, delta_dtype="F16")).close()
+    now, samples = time.time(), 0
+    for number in range(rounds):
+        ref = Ref(layout.round_blob_key(number, "0" * 64, layout.RAW_EXT), "0" * 64, 100)
+        metrics = (("accuracy", 0.5), ("loss", loss(number)))
+        parts = [(who, (number + 1) * steps(who), steps(who)) for who in learners(number)]
+        samples += sum(BATCH * made for _, _, made in parts)
+        usual = {"rejected": (), "quorum_seconds": 9.0, "grace_seconds": 0.5}
+        record = RoundRecord(
+            round=number,
+            step=(number + 1) * STEPS,
+            fragment=number % 2,
+            version=number // 2 + 1,
+            participants=tuple(Participant(*x, BATCH * x[2], 1.0, metrics) for x in parts),
+            cosine=cosine(number),
+            theta=ref,
+            outer=ref,
+            update=None,
+            estimates=Estimates(step_seconds, 9.0, 0.5),
+            closed_at=now - ago(rounds - 1 - number),
+            samples=samples,
+            **(usual | members),
+        )
+        plant(record.key, record.to_bytes())
+    plant(layout.claim_key(rounds, 1), b'{"learner":"a"}')
+    for learner in live:
+        lease(learner)

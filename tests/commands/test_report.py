@@ -1,0 +1,173 @@
+"""The page of ``gradientmail report``: its numbers, and that a real browser draws it."""
+
+import html
+import json
+import os
+import re
+import shutil
+import subprocess
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.commands.histories import history
+from tests.promises.test_recorded_programs import RECORDED
+
+from gradientmail.commands.runs.charts import as_html
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+FLAGS = [
+    "--headless",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+]
+COUNT_COLORS = """<script>
+document.title = JSON.stringify({
+  pixels: [...document.querySelectorAll("canvas")].map(canvas => {
+    const pixels = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data
+    return new Set(new Uint32Array(pixels.buffer)).size
+  }),
+  labels, wide: document.documentElement.scrollWidth, window: innerWidth, ready: performance.now()
+})
+</script>"""
+NOTE_LABELS = """<script>
+const labels = []
+CanvasRenderingContext2D.prototype.fillText = new Proxy(CanvasRenderingContext2D.prototype.fillText,
+  { apply: (draw, pen, given) => { labels.push(given[0]); draw.apply(pen, given) } })
+</script>"""
+MARKUP = "</script><b onclick=x>&"
+
+
+def data_of(page: str) -> dict[str, Any]:
+    found = re.search(r'id="data">(.*?)</script>', page, re.DOTALL)
+    assert found is not None
+    return json.loads(found[1])
+
+
+def drawn(page: str, folder: Path, width: int) -> dict[str, Any]:
+    """What the page looks like in a window of this width."""
+    if CHROMIUM is None:
+        pytest.skip("there is no chromium here; .ci/run installs it")
+    path = folder / "page.html"
+    framed = folder / "frame.html"
+    page = page.replace("<style>", NOTE_LABELS + "<style>", 1)
+    path.write_text(page.replace("</html>", COUNT_COLORS + "</html>"), "utf-8")
+    # A window of the browser has a least width; a frame has none.
+    framed.write_text(
+        f'<iframe src="page.html" style="width:{width}px;height:900px;border:0"></iframe><script>'
+        'onload = () => { document.title = document.querySelector("iframe").contentDocument.title }'
+        "</script>",
+        "utf-8",
+    )
+    root = ["--no-sandbox"] if hasattr(os, "geteuid") and os.geteuid() == 0 else []
+    dumped = subprocess.run(
+        [
+            CHROMIUM,
+            *FLAGS,
+            *root,
+            "--allow-file-access-from-files",
+            f"--user-data-dir={folder / 'profile'}",
+            "--virtual-time-budget=20000",
+            "--dump-dom",
+            framed.as_uri(),
+        ],
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=True,
+    ).stdout
+    title = re.search(r"<title>(.*?)</title>", dumped, re.DOTALL)
+    assert title is not None, dumped[:500]
+    return json.loads(html.unescape(title[1]))
+
+
+def long_run(rounds: int) -> dict[str, Any]:
+    numbers = list(range(rounds))
+    values = [2 + 3 / (1 + one / 100) for one in numbers]
+    learners = [
+        {
+            "name": f"n{i}{MARKUP}",
+            "presence": "1x0" * (rounds // 3) + "1" * (rounds % 3),
+            "loss": values,
+        }
+        for i in range(8)
+    ]
+    columns = dict.fromkeys(
+        ("loss", "rate", "cosine", "quorum", "grace", "sync", "up", "down"), values
+    )
+    return {
+        "title": MARKUP,
+        "about": MARKUP,
+        "facts": [[MARKUP, MARKUP]],
+        "rounds": numbers,
+        "times": [1.8e9 + 10 * one for one in numbers],
+        "presence_note": MARKUP,
+        "learners": learners,
+        "metrics": [[MARKUP * 5, values]],
+        **columns,
+    }
+
+
+@pytest.mark.parametrize("width", [1400, 390])
+def test_a_browser_draws_20000_rounds_on_a_laptop_and_on_a_phone(
+    width: int, tmp_path: Path
+) -> None:
+    """Text of a run stays text, and nothing is wider than the window."""
+    page = as_html(long_run(20_000))
+    found = drawn(page, tmp_path, width)
+    assert len(found["pixels"]) == 7
+    assert min(found["pixels"]) > 3
+    assert found["wide"] <= found["window"] <= width
+
+
+def test_the_labels_of_a_narrow_range_differ(tmp_path: Path) -> None:
+    metrics = [
+        ["a", [20_000 + n for n in range(31)]],
+        ["b", [1 + n / 100_000 for n in range(31)]],
+    ]
+    labels = drawn(as_html(long_run(31) | {"metrics": metrics}), tmp_path, 1400)["labels"]
+    assert {"20.010k", "20.020k", "1.0001", "1.0002"} <= set(labels)
+
+
+def test_the_page_has_what_the_records_say(cli):
+    history(4, learners=lambda number: "ab" if number % 2 else "a", loss=float)
+    assert cli("report run").status == 0
+    data = data_of(Path("run.html").read_text("utf-8"))
+    assert data["rounds"] == data["loss"] == [0, 1, 2, 3]
+    assert [(x["name"], x["presence"]) for x in data["learners"]] == [("a", "1111"), ("b", "0101")]
+    assert data["rate"] == [None, 8, 8, 16]
+    assert data["metrics"] == [["accuracy", [0.5] * 4]]
+    assert [bool(down) for down in data["down"]] == [False, True, False, True]
+    assert len(data["times"]) == 4
+
+
+def test_text_stays_text():
+    page = as_html({"title": MARKUP})
+    assert MARKUP not in page
+    assert data_of(page) == {"title": MARKUP}
+
+
+@pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
+def test_the_runs_of_releases(recorded, cli):
+    assert cli(f"report {recorded / 'run'}").status == 0
+    data = data_of(Path("run.html").read_text("utf-8"))
+    assert data["rounds"]
+    assert (data["times"] is None) == recorded.parent.name.endswith("0.1.0")
+
+
+def test_the_page_is_written_through_links_and_pipes(recorded, cli):
+    Path("link").symlink_to("page")
+    os.mkfifo("pipe")
+    read = []
+    reader = threading.Thread(target=lambda: read.append(Path("pipe").read_bytes()), daemon=True)
+    reader.start()
+    for name in ("link", "pipe"):
+        ended = cli(f"report run -o {name}")
+        assert (ended.status, ended.out) == (0, "")
+    reader.join()
+    assert read == [Path("page").read_bytes()]

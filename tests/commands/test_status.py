@@ -1,0 +1,239 @@
+"""What an operator sees who knows only the address of a run."""
+
+import asyncio
+import json
+import sys
+
+import pytest
+from tests.commands.histories import history, lease, plant
+from tests.node.worlds import World
+from tests.promises.test_recorded_programs import RECORDED
+
+import gradientmail as gm
+from gradientmail.commands.base import find_run
+from gradientmail.commands.runs.problems import problems_of
+from gradientmail.commands.runs.state import read_status
+from gradientmail.exchange import layout
+from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.verification.reading import reading_exchange
+
+
+@pytest.fixture
+def seen(cli):
+    """``seen()`` gives the run's status, its learners by id, and its problems."""
+
+    def look():
+        ended = cli("status run --json")
+        status, problems = ended.json["status"], ended.json["problems"]
+        assert ended.status == bool(problems)
+        return status, {one["learner"]: one for one in status["learners"]}, problems
+
+    return look
+
+
+def test_a_healthy_run_has_these_keys_and_values(seen, cli):
+    history()
+    status, learners, problems = seen()
+    assert problems == []
+    assert learners["a"].pop("seen_seconds") >= 1
+    assert learners["a"] == {
+        "learner": "a",
+        "state": "live",
+        "share": 1.0,
+        "steps_per_second": pytest.approx(1),
+        "tokens_per_second": pytest.approx(8),
+        "metrics": {"accuracy": 0.5, "loss": 2.61},
+        "rejected": [],
+    }
+    numbers = {
+        "parameters": 6,
+        "fragments": 2,
+        "round": 39,
+        "rounds_per_hour": 360,
+        "tokens_per_second": 16,
+        "samples": 6400,
+        "loss": 2.615,
+        "cosine": 0.1,
+        "first_cosine": 0.1,
+        "grace_share": 0.05,
+    }
+    assert {key: status.pop(key) for key in numbers} == pytest.approx(numbers)
+    assert status.pop("losses")[0] == status.pop("loss_trend")[0] == [0, 3.0]
+    assert [status.pop(x) for x in ("metrics", "stop", "damaged")] == [{"accuracy": 0.5}, None, []]
+    times = {"created_at", "committed_at", "joined_at"}
+    assert status.keys() == {"options", "created_by", "learners", *times}
+    text = cli("status run").out
+    assert all(x in text for x in ("sync_every=20, delta_dtype='F16'", "360 rounds", "loss 2.615"))
+
+
+def test_the_records_and_leases_of_real_nodes():
+    async def main():
+        world = World(gm.DiLoCo(sync_every=20, fragments=2, sync_warmup=0))
+        a, b, c = (world.node(name, poll=1.0) for name in "abc")
+        await asyncio.gather(a.join(), b.join(), c.join())
+        await asyncio.gather(a.train(20), b.train(20), c.train(20))
+        await c.kill()
+        await asyncio.gather(a.train(300), b.train(300))
+        exchange, now = reading_exchange(world.archive), a.clock.wall()
+        status = await read_status(exchange, await find_run(exchange, ""), now)
+        await asyncio.gather(a.kill(), b.kill())
+        return status, problems_of(status, now)
+
+    status, (problem,) = run_virtual(main, limit_seconds=6000)
+    assert [one.state for one in status.learners] == ["live", "live", "silent"]
+    assert status.rounds_per_hour == pytest.approx(360, rel=0.1)
+    assert status.tokens_per_second == pytest.approx(16, rel=0.1)
+    assert " c " in problem.text
+
+
+def test_a_long_run_takes_few_requests(seen, monkeypatch):
+    history(600)
+    keys, get = [], gm.FilesystemMailbox.get
+    monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda box, x: keys.append(x) or get(box, x))
+    assert seen()[0]["round"] == 599
+    assert len(keys) < 50
+
+
+@pytest.mark.parametrize(
+    ("rounds", "beat", "state", "share", "is_problem"),
+    [
+        (range(0, 40, 2), {}, "live", 0.52, False),
+        (range(0, 40, 4), {}, "late", 0.25, True),
+        ((), {}, "late", 0.0, True),
+        ((), {"joined_ago": 25}, "starting", 0.0, False),
+        (range(36, 40), {"joined_ago": 200}, "live", 1.0, False),  # after a slow start
+        ([*range(20), 38, 39], {"joined_ago": 15}, "live", 1.0, False),  # it has come back
+        ((), {"ago": 80}, "silent", 0.0, True),
+        ((), {"ago": 290, "every": 300}, "late", 0.0, True),
+        (range(30), {"ago": 110}, "silent", 0.58, True),
+        (range(30, 40), None, "left", 1.0, False),
+    ],
+)
+def test_the_state_of_a_learner(rounds, beat, state, share, is_problem, seen):
+    history(learners=lambda number: "ab" if number in rounds else "a", live="a")
+    if beat is not None:
+        lease("b", **beat)
+    _, learners, problems = seen()
+    assert (learners["b"]["state"], learners["b"]["share"]) == (state, pytest.approx(share, 0.05))
+    assert [" b" in text for text in problems] == [True] * is_problem
+
+
+@pytest.mark.parametrize(
+    ("run", "fact", "is_labelled"),
+    [
+        ({"live": ""}, "all learners have left", False),
+        ({"ago": lambda back: 100 + 10 * back}, "No round was committed", True),
+        ({"loss": lambda number: None if number > 30 else 2.0}, "a, b is not a finite", True),
+        ({"learners": lambda _: "a", "rejected": (("b", "stale"),)}, "rejected (stale)", True),
+        ({"steps": {"a": 10, "b": 1}.get, "grace_seconds": 8.0}, "80% of their time for b", True),
+        ({"cosine": lambda _: 0.995}, "0.995", True),
+        ({"cosine": lambda number: 1.0 if number < 3 else 0.5}, "1.000 in the first", True),
+        ({"cosine": lambda _: 0.95}, "0.950", False),
+    ],
+)
+def test_each_problem_is_one_line_and_an_exit_status(run, fact, is_labelled, seen, cli):
+    history(**run)
+    (problem,) = seen()[2]
+    assert fact in problem
+    assert ("PROBLEM" in cli("status run").out) == is_labelled
+
+
+@pytest.mark.parametrize(("joined_ago", "is_labelled"), [(5, False), (500, True)])
+def test_a_restart_is_labelled_once_its_first_round_is_overdue(joined_ago, is_labelled, cli):
+    history(ago=lambda back: 1000 + 10 * back, live="")
+    lease("a", joined_ago=joined_ago)
+    ended = cli("status run")
+    assert (ended.status, "PROBLEM" in ended.out) == (1, is_labelled)
+
+
+@pytest.mark.parametrize(("joined_ago", "seconds"), [(100, 10), (1e6, 10 + 2300 / 23)])
+def test_rates_count_the_pauses_of_a_job_but_not_the_time_between_jobs(joined_ago, seconds, seen):
+    history(ago=lambda back: 1 + 10 * back + 2300 * (back > 5), live="")
+    lease("a", joined_ago=joined_ago)
+    status, learners, _ = seen()
+    assert status["rounds_per_hour"] == pytest.approx(3600 / seconds)
+    assert learners["a"]["steps_per_second"] == pytest.approx(10 / seconds)
+
+
+@pytest.mark.parametrize(
+    ("stop", "counts"),
+    [(["round", 38], True), (["round", 5], False), (["samples", 6000], True), (["samples", 9], 0)],
+)
+def test_a_run_that_has_ended_on_request_is_fine(stop, counts, seen):
+    history(live="")
+    plant(layout.stop_key(*stop), b"{}")
+    status, _, problems = seen()
+    assert (status["stop"], len(problems)) == ((stop, 0) if counts else (None, 1))
+
+
+def test_a_new_run_is_fine(seen):
+    history(0)
+    status, learners, problems = seen()
+    assert (status["round"], learners["a"]["state"], problems) == (-1, "starting", [])
+
+
+def test_stale_leases_do_not_fill_the_screen(seen, cli):
+    history()
+    for number in range(200):
+        plant(layout.beat_key(f"gone-{number}", 1), b"{}")
+    assert [one["state"] for one in seen()[1].values()] == ["live"] * 2 + ["unknown"] * 200
+    assert cli("status run").out.count("\n") < 40
+
+
+@pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
+def test_the_runs_of_releases(recorded, cli):
+    newest = json.loads((recorded / "reached.json").read_text())["newest"][0]
+    ended = cli(f"status {recorded / 'run'}")
+    assert (ended.status, f"round {newest}" in ended.out) == (1, True)
+
+
+@pytest.fixture
+def watch(cli, monkeypatch):
+    """``watch(line, *errors)`` looks once for each error or None. Returns also the pauses."""
+
+    def look(line, *errors):
+        left, pauses, get = list(errors), [], gm.FilesystemMailbox.get
+
+        async def failing(box, key):
+            if left[0]:
+                raise left[0]
+            return await get(box, key)
+
+        async def sleep(seconds, real=asyncio.sleep):
+            if seconds >= 2:  # a retry pauses for less
+                pauses.append(seconds)
+                left.pop(0)
+            if not left:
+                raise KeyboardInterrupt
+            await real(0)
+
+        monkeypatch.setattr("gradientmail.mailbox.retrying.FIRST_DELAY_SECONDS", 0.001)
+        monkeypatch.setattr(gm.FilesystemMailbox, "get", failing)
+        monkeypatch.setattr(asyncio, "sleep", sleep)
+        return cli(line), pauses
+
+    history()
+    return look
+
+
+@pytest.mark.parametrize(
+    ("line", "seconds"), [("--watch run", 10), ("run --watch", 10), ("--watch 2 run", 2)]
+)
+def test_watch_may_stand_before_the_url(line, seconds, watch):
+    ended, pauses = watch(f"status {line} --json", None, None)
+    assert (ended.status, pauses) == (130, [seconds] * 2)
+    assert [json.loads(one)["status"]["round"] for one in ended.out.splitlines()] == [39, 39]
+
+
+@pytest.mark.parametrize("terminal", [True, False])
+def test_watching_outlasts_an_outage_and_a_change_of_keys(terminal, watch, monkeypatch):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
+    monkeypatch.setenv("TERM", "xterm")
+    errors = gm.MailboxUnavailable("[bold]503"), None, gm.MailboxRefused("AccessDenied")
+    out = watch("status run --watch", *errors)[0].out
+    assert out.index("[bold]503") < out.index("round 39") < out.index("AccessDenied")
+    assert ("\x1b[" in out) == terminal
+
+
+def test_watching_ends_if_the_keys_never_worked(watch):
+    assert watch("status run --watch", gm.MailboxRefused("AccessDenied"))[0].status == 1
