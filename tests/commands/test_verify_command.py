@@ -49,6 +49,25 @@ def test_damage_is_told_with_its_key_and_what_to_do_and_nothing_is_written(recor
     assert REMEDIES.keys() == INVARIANTS.keys()
 
 
+@pytest.mark.parametrize(
+    ("name", "status"),
+    [
+        ("0000000003.sync-conflict-20300101-120000-ABCDEFG.json", 1),
+        ("0000000003 (conflicted copy).json", 1),
+        ("0000000003-LAPTOP.json", 1),
+        ("0000000003.json.1", 1),
+        ("00000000031.json", 0),
+        ("._0000000003.json", 0),
+        ("3.json", 0),
+    ],
+)
+def test_a_second_copy_of_a_record_is_a_violation(name, status, recorded, cli):
+    plant(f"rounds/{name}", (recorded / layout.round_key(3)).read_bytes())
+    ended = cli("verify run --backend none --since 7 --json")
+    found = [(row["invariant"], row["key"]) for row in ended.json["violations"]]
+    assert (ended.status, found) == (status, [("records", f"rounds/{name}")] * status)
+
+
 def test_a_huge_object_beyond_the_last_round_is_one_violation_and_is_not_read(recorded, cli):
     plant(key := layout.round_key(10**10 - 1), b"")
     os.truncate(recorded / key, 2**40)

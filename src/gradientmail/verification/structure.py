@@ -1,5 +1,6 @@
 """Checks of records and keys alone, without reading a payload."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
@@ -57,6 +58,17 @@ def _participant_faults(record: RoundRecord) -> Iterator[str]:
     cosine, few = record.cosine, len(record.participants) < 2
     if (cosine is None) != few or (cosine is not None and abs(cosine) > 1):
         yield f"cosine {cosine!r} of {len(record.participants)} contributions"
+
+
+def copy_violations(strays: Iterable[str]) -> Iterator[Violation]:
+    """A violation for each foreign key that begins like a record's.
+
+    A program that synchronizes folders leaves such a copy if two nodes have committed one round.
+    """
+    for key in strays:
+        if found := re.match(rf"{layout.ROUNDS}([0-9]{{10}})(?![0-9])", key):
+            text = f"a second record of round {int(found[1])}, which may have been committed twice"
+            yield Violation("records", key, text)
 
 
 def leftover_violations(keys: Iterable[str], last: int, fragments: int) -> Iterator[Violation]:

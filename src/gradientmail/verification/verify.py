@@ -26,6 +26,7 @@ from gradientmail.verification.reading import (
 )
 from gradientmail.verification.report import Report, Violation
 from gradientmail.verification.structure import (
+    copy_violations,
     lease_violations,
     leftover_violations,
     record_violations,
@@ -102,7 +103,7 @@ class Verification:
     ) -> Report:
         """Make the pass over the listed ``keys``. Call it once."""
         self._strays += [key for key in keys if not is_known(key)]
-        self._violations += lease_violations(keys)
+        self._violations += (*copy_violations(self._strays), *lease_violations(keys))
         run = await self._run(keys)
         numbers = [r for key in keys if (r := layout.parse_round_key(key)) is not None]
         last = await self._last_readable(numbers)
