@@ -1,6 +1,5 @@
 """A node of several ranks commits what one process commits that sees the same batches."""
 
-import os
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -45,13 +44,13 @@ def assert_as_one_process(found, folder, algorithm):
     ("kind", "size"),
     [
         ("ddp", 3),
-        ("fsdp", 1),
+        pytest.param("fsdp", 1, marks=pytest.mark.full_size),
         ("fsdp", 3),
         ("hsdp", 4),
-        ("tp", 2),
+        pytest.param("tp", 2, marks=pytest.mark.full_size),
         ("fsdp tp", 4),
-        ("ddp compiled", 2),
-        ("fsdp compiled", 2),
+        pytest.param("ddp compiled", 2, marks=pytest.mark.full_size),
+        pytest.param("fsdp compiled", 2, marks=pytest.mark.full_size),
     ],
 )
 def test_each_kind_of_parallelism(kind, size, tmp_path):
@@ -71,32 +70,6 @@ def test_options_of_the_run_with_anchors_in_files(kind, options, tmp_path):
     algorithm, scratch = lockstep(**options), {"scratch": tmp_path}
     found = on_ranks(2, trained, kind, tmp_path / "ranks", algorithm, scratch)
     assert_as_one_process(found, tmp_path, algorithm)
-
-
-def wrapped(library, folder):
-    rank = str(dist.get_rank())
-    os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0", OMP_NUM_THREADS="1")
-    training = Training("plain")
-    training.share, training.shares, training.group = int(rank), 2, dist.group.WORLD
-    if library == "accelerate":
-        from accelerate import Accelerator
-
-        training.model = Accelerator(cpu=True).prepare(training.model)
-    else:
-        from lightning.fabric import Fabric
-
-        fabric = Fabric(accelerator="cpu", devices=2, strategy="ddp")
-        fabric.launch()
-        training.model = fabric.setup(training.model)
-    with training.session(folder) as session:
-        training.train(session, 13)
-    return values(training.model)
-
-
-@pytest.mark.parametrize("library", ["accelerate", "fabric"])
-def test_wrappers_of_libraries(library, tmp_path):
-    assert_as_one_process(on_ranks(2, wrapped, library, tmp_path / "ranks"), tmp_path, lockstep())
 
 
 def on_a_gpu(folder):

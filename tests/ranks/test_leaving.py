@@ -2,7 +2,6 @@
 
 import gc
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -20,6 +19,7 @@ import torch
 import torch.distributed as dist
 from tests.ranks.launch import CONTEXT, launched, on_ranks, until
 from tests.ranks.models import QUICK, Training, leases, lockstep, log, net, piece, records
+from tests.sizes import full_size
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
@@ -145,7 +145,7 @@ def stays_away(folder, absent):
     return [record.getMessage() for record in logged]
 
 
-@pytest.mark.parametrize("absent", [0, 1])
+@pytest.mark.parametrize("absent", [0, *full_size(1)])
 def test_a_rank_that_stays_away_brings_a_hint_and_then_the_timeout(absent, tmp_path):
     hints = on_ranks(2, stays_away, tmp_path, absent)[1 - absent]
     assert sum("to call step" in hint for hint in hints) == 1
@@ -265,7 +265,7 @@ def test_kills_at_random_moments_leave_nobody_waiting(tmp_path, chaos_seed, size
         return len(records(tmp_path)) > session.rounds_seen + 1
 
     with gm.Session(model, tmp_path, learner_id="other", **ALL) as session:
-        for _ in range(sized(6, 20)):
+        for _ in range(sized(4, 20)):
             kill_one(session)
     print(f"from a kill to the second commit after it: {max(waits):.2f} s at most; lease {LEASE} s")
     assert any(len(record["participants"]) == 2 for record in records(tmp_path))
@@ -284,7 +284,7 @@ def fail_and_exit_slowly(rank, folder, culprit):
         raise KeyError("no such batch")
 
 
-@pytest.mark.parametrize("culprit", [0, 1])
+@pytest.mark.parametrize("culprit", [*full_size(0), 1])
 def test_spawn_reports_the_rank_that_failed_first(culprit, tmp_path, monkeypatch):
     """It shows only the error of the process that exits first, as does Lightning's ddp_spawn."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
@@ -313,54 +313,6 @@ def test_a_forked_trainer_tells_rank_zero_before_it_exits(error, told, tmp_path)
         assert str(launch.outcomes()[0]).endswith(f"rank 1 of this node left{told}")
 
 
-def closes_in_finally(folder, culprit, other_steps):
-    session, logged = joined(folder), log()
-    if dist.get_rank() != culprit:
-        return step_on(session) if other_steps else session._rank.link.broken.wait()
-    if not other_steps:  # it hangs in a collective
-        rendezvous.HINT_SECONDS = 0.5
-        session._rank.link.members = replace(session._rank.link.members, timeout=4.0)
-    try:
-        raise KeyError("no such batch")
-    except KeyError:
-        with pytest.raises(gm.SessionClosed) as raised:
-            session.close()
-    hints = [one.getMessage() for one in logged if "to call close" in one.getMessage()]
-    return [str(raised.value), *hints]
-
-
-@pytest.mark.parametrize("culprit", [0, 1])
-def test_a_close_in_finally_that_waits_names_the_passing_error(culprit, tmp_path):
-    said = on_ranks(2, closes_in_finally, tmp_path, culprit, False)[culprit]
-    assert len(said) >= 2
-    assert all("KeyError: 'no such batch'" in one and "`with`" in one for one in said)
-
-
-def test_a_close_in_finally_of_rank_zero_names_its_error_on_the_others(tmp_path):
-    with launched(2, closes_in_finally, tmp_path, 0, True) as launch:
-        assert "KeyError: 'no such batch'" in str(launch.outcomes()[1])
-
-
-class Unprintable(Exception):
-    def __str__(self):
-        raise ValueError
-
-
-def closes_while_handling(folder):
-    session = joined(folder)
-    try:
-        raise Unprintable
-    except Unprintable:
-        session.step(samples=1)
-        dist.destroy_process_group()
-        session.close()
-    return leases(folder)
-
-
-def test_calls_of_all_ranks_work_while_an_error_is_handled(tmp_path):
-    assert not on_ranks(2, closes_while_handling, tmp_path)[0]
-
-
 def leaves_with_a_collective_pending(folder, culprit):
     ours = link.Link(rendezvous.rendezvous([0, 1], dist.group.WORLD))
     dist.barrier()
@@ -378,72 +330,6 @@ def leaves_with_a_collective_pending(folder, culprit):
 def test_a_collective_that_gloo_never_ends_holds_up_no_rank(culprit, tmp_path):
     """If a connection closes at the wrong moment, gloo loses track of a message."""
     assert on_ranks(2, leaves_with_a_collective_pending, tmp_path, culprit) == ["left"] * 2
-
-
-def one_leaves_before_the_last_arrives(folder):
-    def turns(seconds, timeout, awaited, real=rendezvous.turns):
-        if awaited() == "the other ranks to join":
-            (folder / "left").touch()
-            os._exit(9)
-        return real(seconds, timeout, awaited)
-
-    rendezvous.ROLL_CALL_SECONDS = 3.0
-    if dist.get_rank() == 1:
-        rendezvous.turns = turns
-    elif dist.get_rank() == 2:
-        until((folder / "left").exists)
-    joined(folder / "run")
-
-
-def test_a_rank_that_dies_while_it_waits_for_a_slower_one_is_named(tmp_path):
-    with launched(3, one_leaves_before_the_last_arrives, tmp_path) as launch:
-        first, killed, last = launch.outcomes()
-    assert (type(first), killed, type(last)) == (gm.SessionClosed, 9, gm.SessionClosed)
-    assert str(first) == str(last)
-    assert re.search(r"ranks? 1.* ended or stalled", str(first))
-
-
-NEVER_CLOSED = """
-import sys, time, torch
-from gradientmail.ranks import link, rendezvous
-
-def work():
-    while True:
-        torch.ones(300, 300).matrix_power(9)
-
-link.Link(rendezvous.Members([0], 0, torch.distributed.HashStore(), 60, "a")).start(work)
-time.sleep(0.5)
-sys.exit(3)
-"""
-
-
-def test_a_rank_whose_leaving_was_interrupted_exits_with_its_own_status(monkeypatch):
-    """After a second signal, its thread may still be in PyTorch."""
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
-    ended = subprocess.run([sys.executable, "-c", NEVER_CLOSED], timeout=100, check=False)
-    assert ended.returncode == 3
-
-
-def drops_an_open_link(folder):
-    ours = link.Link(rendezvous.rendezvous([0, 1], dist.group.WORLD))
-    dist.barrier()
-    if dist.get_rank():
-        del ours  # as the interpreter does at exit
-        gc.collect()
-        (folder / "left").touch()
-    until((folder / "left").exists)
-    return "left"
-
-
-def test_a_link_that_a_second_signal_has_left_open_holds_up_no_rank(tmp_path):
-    assert on_ranks(2, drops_an_open_link, tmp_path) == ["left"] * 2
-
-
-@pytest.mark.parametrize("is_exiting", [False, True])
-def test_a_close_at_exit_that_waits_names_the_programs_error(is_exiting, monkeypatch):
-    monkeypatch.setattr(sys, "last_exc", KeyError("no such batch"), raising=False)
-    with patch.object(threading.main_thread(), "is_alive", return_value=not is_exiting):
-        assert ("KeyError: 'no such batch'" in rendezvous.advice()) == is_exiting
 
 
 def destroys_its_group_after_a_session(folder, fails):
@@ -505,7 +391,7 @@ def one_dies_while_connecting(folder, culprit):
         return error.__notes__[-1]
 
 
-@pytest.mark.parametrize("culprit", [0, 1])
+@pytest.mark.parametrize("culprit", [*full_size(0), 1])
 def test_a_rank_that_dies_while_connecting_does_not_cost_the_groups_timeout(culprit, tmp_path):
     with launched(2, one_dies_while_connecting, tmp_path, culprit) as launch:
         assert "could not connect to each other" in launch.outcomes()[1 - culprit]
@@ -522,38 +408,39 @@ def transfers_late(late):
     return tensor.item()
 
 
+@pytest.mark.full_size
 @pytest.mark.parametrize("late", [0, 1])
 def test_a_transfer_may_take_longer_than_connecting(late):
     assert on_ranks(2, transfers_late, late) == [7, 7]
 
 
-SUSPENDED = """
-import sys, torch, torch.distributed as dist, gradientmail as gm
-
-def training():
-    with gm.Session(torch.nn.Linear(2, 2), sys.argv[1], group=dist.group.WORLD, callbacks=()):
-        yield
-
-dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-steps = training()
-next(steps)
-"""
+def closes_in_a_meeting(folder):
+    """As a signal handler would."""
+    session = joined(folder)
+    if dist.get_rank() == 0:
+        session._host.learner.act = session.close
+    with pytest.raises((RuntimeError, gm.SessionClosed)) as raised, session:
+        step_on(session)
+    return str(raised.value)
 
 
-def test_a_session_in_a_suspended_generator_exits_without_a_traceback(tmp_path, monkeypatch):
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
-    command = [sys.executable, "-c", SUSPENDED, tmp_path]
-    ended = subprocess.run(command, timeout=100, check=True, capture_output=True, text=True)
-    assert "Traceback" not in ended.stderr
+def test_a_call_that_interrupts_a_meeting_is_refused_on_all_ranks(tmp_path):
+    assert all("signal handler" in said for said in on_ranks(2, closes_in_a_meeting, tmp_path))
     assert not leases(tmp_path)
 
 
-def joins_while_exiting(folder):
-    error = RuntimeError("can't create new thread at interpreter shutdown")
-    with patch.object(threading.Thread, "start", side_effect=error):
-        joined(folder)
+NEVER_CLOSED = """
+import sys, torch, torch.distributed as dist, gradientmail as gm
+
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+session = gm.Session(torch.nn.Linear(2, 2), sys.argv[1], group=dist.group.WORLD, callbacks=())
+session.step(samples=1)
+sys.exit(3)
+"""
 
 
-def test_a_session_that_begins_during_the_exit_says_what_to_do(tmp_path):
-    with launched(1, joins_while_exiting, tmp_path) as launch:
-        assert str(*launch.outcomes()).startswith("the program is ending")
+def test_a_rank_that_never_closes_exits_with_its_own_status(tmp_path, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
+    command = [sys.executable, "-c", NEVER_CLOSED, tmp_path]
+    ended = subprocess.run(command, timeout=100, check=False, capture_output=True, text=True)
+    assert (ended.returncode, "Traceback" in ended.stderr) == (3, False)

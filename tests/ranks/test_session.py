@@ -1,7 +1,6 @@
 """Everything that a session does, it does on every rank."""
 
 import asyncio
-import gc
 import math
 import time
 from unittest.mock import patch
@@ -217,9 +216,9 @@ def test_frozen_shards_are_listed_for_export_and_only_whole_tensors_are_compared
     assert on_ranks(2, differing, "tp", 1, tmp_path) == [[("features",)], []]
 
 
-def offloaded(folder, flush):
+def offloaded(folder):
     training = Training("fsdp")
-    session = training.session(folder, lockstep(flush_on_close=flush))
+    session = training.session(folder, lockstep(flush_on_close=True))
     training.train(session, 3)
     training.model.to("meta")
     with pytest.raises(ValueError) as raised:
@@ -227,9 +226,8 @@ def offloaded(folder, flush):
     return str(raised.value)
 
 
-@pytest.mark.parametrize("flush", [False, True])
-def test_shards_that_move_to_meta_before_close_are_named(flush, tmp_path):
-    assert all("offloaded" in one for one in on_ranks(2, offloaded, tmp_path, flush))
+def test_shards_that_move_to_meta_before_close_are_named(tmp_path):
+    assert all("offloaded" in one for one in on_ranks(2, offloaded, tmp_path))
 
 
 def many_tensors(folder):
@@ -315,42 +313,19 @@ def test_an_error_reaches_a_slow_rank_as_itself(tmp_path):
         assert [type(one) for one in launch.outcomes()] == [ValueError] * 3
 
 
-def without_a_group(folder, unwrapped):
+def without_a_group(folder):
     logged, model = log(), Training("ddp").model
     if dist.get_rank() == 0:
-        gm.Session(model.module if unwrapped else model, folder, **QUICK).close()
+        gm.Session(model, folder, **QUICK).close()
     with gm.Session(net(), folder, **QUICK) as session:
         return session.learner_id, [record.getMessage() for record in logged]
 
 
-@pytest.mark.parametrize("unwrapped", [False, True])
-def test_without_a_group_a_process_is_a_node_and_ddp_gets_a_hint(tmp_path, unwrapped):
-    (first, (hint,)), (second, nothing) = on_ranks(2, without_a_group, tmp_path, unwrapped)
+def test_without_a_group_a_process_is_a_node_and_ddp_gets_a_hint(tmp_path):
+    (first, (hint,)), (second, nothing) = on_ranks(2, without_a_group, tmp_path)
     assert first != second
     assert "group=torch.distributed.group.WORLD" in hint
     assert nothing == []
-
-
-def replicated_in_place_or_no_longer(folder):
-    from torch.distributed._composable.replicate import replicate
-
-    logged, model = log(), net()
-    gc.disable()
-    cycle = [nn.parallel.DistributedDataParallel(model)]
-    cycle.append(cycle)
-    del cycle
-    gm.Session(model, folder, **QUICK).close()
-    mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("nodes", "dp"))
-    gm.Session(replicate(net(), device_mesh=mesh["dp"]), folder, **QUICK).close()
-    before = len(logged)
-    gm.Session(replicate(net()), folder, **QUICK).close()
-    return before, [record.getMessage() for record in logged]
-
-
-def test_replicate_gets_the_hint_and_a_deleted_wrapper_does_not(tmp_path):
-    for before, (hint,) in on_ranks(2, replicated_in_place_or_no_longer, tmp_path):
-        assert before == 0
-        assert "group=torch.distributed.group.WORLD" in hint
 
 
 def refused(folder):

@@ -7,6 +7,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.ranks.link import Link, portable
 from gradientmail.ranks.part import Order, Part
 from gradientmail.ranks.rank import Call, Ending, Opening, Rank, Skip
+from gradientmail.ranks.rendezvous import TOGETHER
 from gradientmail.training.learner import Outlook
 
 
@@ -43,7 +44,7 @@ class Follower(Rank):
         if first.call != call:
             raise RuntimeError(
                 f"rank {self._rank} called {call} where rank {self._leader} called {first.call}. "
-                + first.advice
+                + TOGETHER
             )
         ending = self._obey()
         self.part.forget(ending.unused)

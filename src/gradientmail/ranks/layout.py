@@ -7,7 +7,6 @@ from itertools import combinations
 from typing import NamedTuple
 
 from gradientmail.backend.torch.shards import Piece
-from gradientmail.ranks.membership import PIPELINES
 from gradientmail.schema import Schema
 
 
@@ -97,5 +96,6 @@ def _check_same_model(first: Holding, other: Holding) -> None:
                 raise ValueError(
                     f"rank {one.rank} exchanges {spec.name!r} as {spec} "
                     f"and rank {another.rank} does not. All ranks of a node need the same model, "
-                    f"with the same frozen parameters and the same option buffers. {PIPELINES}"
+                    "with the same frozen parameters and the same option buffers. Pipeline stages "
+                    "cannot be one node: use fully_shard (FSDP2) or tensor parallelism"
                 )

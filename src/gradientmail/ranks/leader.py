@@ -9,7 +9,6 @@ from gradientmail.errors import SessionClosed
 from gradientmail.ranks.link import Link, portable
 from gradientmail.ranks.part import Part
 from gradientmail.ranks.rank import Call, Ending, Opening, Rank, Skip
-from gradientmail.ranks.rendezvous import TOGETHER, advice
 from gradientmail.ranks.whole import WholeParameters
 from gradientmail.training.learner import Learner, Outlook
 
@@ -106,7 +105,7 @@ class Leader(Rank):
             del error  # it refers to this frame: see ``meet``
 
     def _open(self, call: Call) -> None:
-        self.link.training.send(Opening(call, advice() if call == "close" else TOGETHER))
+        self.link.training.send(Opening(call))
         self.part.reshard()
         if samples := sum(self.link.training.answers(f"the other ranks to call {call}")):
             self._learner.add_samples(samples)

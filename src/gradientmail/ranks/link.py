@@ -24,6 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import wait
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -40,8 +41,6 @@ from gradientmail.events.reporting import in_words
 from gradientmail.ranks.rendezvous import Members, turns
 from gradientmail.runtime.exiting import until_exit
 from gradientmail.runtime.lanes import Lanes
-from gradientmail.runtime.loop_thread import ENDING
-from gradientmail.runtime.signals import ignoring, is_from_signal
 
 FRAME_BYTES = 4096
 """A message travels in a frame of this many bytes. A larger one is sent in a separate transfer."""
@@ -89,12 +88,7 @@ class Link:
         """Run ``work`` on a daemon thread. ``work`` must return when the link breaks."""
         run = partial(until_exit, work)  # a second signal may keep ``close`` from ending it
         self._threads.append(threading.Thread(target=run, name="gradientmail-rank", daemon=True))
-        try:
-            self._threads[-1].start()
-        except RuntimeError as error:
-            if "interpreter shutdown" in str(error):
-                raise RuntimeError(ENDING) from None
-            raise
+        self._threads[-1].start()
 
     def is_here(self) -> bool:
         """Whether this process made the link. A forked child must leave the connections alone."""
@@ -116,7 +110,7 @@ class Link:
         if (tripwire := self._tripwire) is None:
             self.broken.wait(seconds)
         else:
-            with ignoring(RuntimeError):
+            with suppress(RuntimeError):
                 tripwire.wait(timedelta(seconds=seconds))
         self.check()
 
@@ -132,7 +126,7 @@ class Link:
         how = "left" if error is None else f"left with {in_words(error):.2000}"
         reason = f"rank {self.members.ranks[self.index]} of this node {how}"
         if not self._reason and not self.parting:
-            with ignoring(RuntimeError):  # the process that served the store has ended
+            with suppress(RuntimeError):  # the process that served the store has ended
                 self.members.store.compare_set("left", "", reason.encode(errors="replace").decode())
         self._break(reason)
 
@@ -153,7 +147,7 @@ class Link:
         self.members = replace(self.members, store=dist.HashStore())
 
     def _note(self) -> str:
-        with ignoring(RuntimeError):  # the process that served the store has ended
+        with suppress(RuntimeError):  # the process that served the store has ended
             if not self.parting and self.members.store.check(["left"]):
                 return self.members.store.get("left").decode()
         return ""
@@ -308,7 +302,7 @@ class Channel:
     def disconnect(self) -> None:
         """Close all connections, which ends the waits on both ends of each."""
         for peer in {0, *self._link.followers} - {self._link.index}:
-            with ignoring(RuntimeError):
+            with suppress(RuntimeError):
                 receipt = self._group.recv([_Frame().tensor], peer, UNUSED_TAG)
                 receipt.wait(timedelta(milliseconds=1))
 
@@ -317,10 +311,10 @@ class Channel:
         self._mover.shutdown()
         self._mover.join(time.monotonic() + TURN_SECONDS)
         for work in self._collectives:
-            with ignoring(RuntimeError):
+            with suppress(RuntimeError):
                 work.wait(_TURN)
         if all(work.is_completed() for work in self._collectives):
-            with ignoring(IndexError):  # an earlier call has unpinned it
+            with suppress(IndexError):  # an earlier call has unpinned it
                 ctypes.pythonapi.Py_DecRef(ctypes.py_object(self._pinned.pop()))
             self._collectives = []
             self._broadcast = None
@@ -344,23 +338,21 @@ class Channel:
     def _wait(self, is_done: Callable[[], bool], awaited: str | None) -> None:
         timeout = self._link.members.timeout
         try:
-            for _ in turns(TURN_SECONDS, timeout, lambda: awaited) if awaited else repeat(None):
+            for _ in turns(TURN_SECONDS, timeout, awaited) if awaited else repeat(None):
                 if is_done():
                     return
                 self._link.check()
         except TimeoutError as error:
-            if is_from_signal(error):
-                raise
             self._link.fail(error)
             raise self._link.lost() from None
 
     def _is_done(self, work: Any) -> bool:
         """Wait up to ``TURN_SECONDS`` for a collective; return whether it has completed."""
-        with ignoring(RuntimeError):  # the wait timed out, or the collective failed
+        with suppress(RuntimeError):  # the wait timed out, or the collective failed
             return work.wait(_TURN)
         if not work.is_completed():
             return False
-        with ignoring(RuntimeError):
+        with suppress(RuntimeError):
             return work.wait()
         raise self._link.lost() from None
 

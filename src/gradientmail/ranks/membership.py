@@ -3,7 +3,6 @@
 This module imports PyTorch only in a program that uses process groups.
 """
 
-import gc
 import logging
 import sys
 from collections.abc import Iterable
@@ -17,7 +16,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("gradientmail")
 
-PIPELINES = (
+_PIPELINES = (
     "Pipeline stages cannot be one node: shard the whole model with fully_shard (FSDP2) or tensor "
     "parallelism instead"
 )
@@ -49,7 +48,7 @@ def connect(
 def _members(model: Any, group: object) -> tuple[list[int], Any] | None:
     """The global ranks of the node, and the process group whose timeout applies."""
     if any(base.__name__ == "_PipelineStageBase" for base in type(model).__mro__):
-        raise ValueError(f"the model is a {type(model).__name__}. {PIPELINES}")
+        raise ValueError(f"the model is a {type(model).__name__}. {_PIPELINES}")
     dist = _distributed()
     if group is not None and not (dist and isinstance(group, dist.ProcessGroup)):
         raise TypeError(
@@ -82,44 +81,21 @@ def _meshes(model: Any) -> list[Any]:
         root = getattr(mesh, "_root_mesh", None) or mesh
         for name, size in zip(root.mesh_dim_names or (), root.shape, strict=False):
             if size > 1 and (name == "pp" or name.startswith("pipe")):
-                raise ValueError(f"the model's device mesh has the dimension {name!r}. {PIPELINES}")
+                raise ValueError(
+                    f"the model's device mesh has the dimension {name!r}. {_PIPELINES}"
+                )
     return meshes
 
 
 def suggest_group(model: Any) -> None:
-    """For a session without ``group``, log a warning if DDP replicates the model over ranks."""
+    """For a session without ``group``, log a warning if the model holds a DDP over other ranks."""
     nn = sys.modules.get("torch.nn")
-    if nn is None or not (dist := _distributed()) or not isinstance(model, nn.Module):
+    if nn is None or not _distributed() or not isinstance(model, nn.Module):
         return
-    if dist.get_world_size() == 1 or _replicas(model, dist, nn) == 1:
-        return
-    gc.collect()  # the wrapper may have been deleted
-    if (ranks := _replicas(model, dist, nn)) > 1:
+    kind = nn.parallel.DistributedDataParallel
+    if any(isinstance(one, kind) and one.process_group.size() > 1 for one in model.modules()):
         logger.warning(
-            "DistributedDataParallel replicates the model over %d ranks, and this session writes "
-            "commits into this rank's copy only. To make the ranks one node, make the Session on "
-            "every rank, with group=torch.distributed.group.WORLD",
-            ranks,
+            "DistributedDataParallel replicates the model over several ranks, and this session "
+            "writes commits into this rank's copy only. To make the ranks one node, make the "
+            "Session on every rank, with group=torch.distributed.group.WORLD"
         )
-
-
-def _replicas(model: Any, dist: Any, nn: Any) -> int:
-    """The number of ranks over which a DDP wrapper or ``replicate`` keeps the model equal."""
-    composable: Any = sys.modules.get("torch.distributed._composable.replicate")
-    for one in model.modules() if composable is not None else ():
-        # ``replicate`` makes its wrapper in the first forward pass, from the arguments kept here.
-        if isinstance(one, getattr(composable, "DDP", ())):
-            state = composable.replicate.state(one)
-            if not getattr(state, "has_initialized", True):
-                given = getattr(state, "_init_kwargs", {})
-                group = given.get("device_mesh") or given.get("process_group") or dist.group.WORLD
-                return group.size()
-    # The model may lie inside the wrapper, and has no reference to it.
-    own, kind = set(map(id, model.parameters())), nn.parallel.DistributedDataParallel
-    wrappers = (one for one in (*model.modules(), *gc.get_objects()) if issubclass(type(one), kind))
-    replicated = (
-        wrapper
-        for wrapper in wrappers
-        if "_modules" in vars(wrapper) and not own.isdisjoint(map(id, wrapper.parameters()))
-    )
-    return max((wrapper.process_group.size() for wrapper in replicated), default=1)

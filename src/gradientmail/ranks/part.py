@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, cast
 from gradientmail.arguments import bound
 from gradientmail.backend.base import Array, Sums
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.backend.torch.model import TorchParameters
+from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.shards import Piece, resharding
 from gradientmail.events import Callback, Event, log_events
 from gradientmail.events.reporting import Announcer
@@ -47,7 +47,7 @@ class Part:
     Some methods take ``whole``, the host arrays of the whole tensors. Only the leader passes it.
     """
 
-    own: TorchParameters
+    own: ModuleParameters
 
     def __init__(
         self, link: Link, model: object, buffers: object, callbacks: Iterable[Callback]
@@ -92,15 +92,11 @@ class Part:
 
     def bind(self) -> None:
         """Find the exchanged tensors of the model."""
-        self.own = cast("TorchParameters", bound(self.backend, self._model, self._buffers))
+        self.own = cast("ModuleParameters", bound(self.backend, self._model, self._buffers))
 
-    def bind_as_before(self) -> bool:
-        """As ``Parameters.bind_as_before``."""
-        return self.own.bind_as_before()
-
-    def average_only(self, names: frozenset[str]) -> None:
-        """As ``Parameters.average_only``."""
-        self.own.average_only(names)
+    def call[T](self, method: Callable[..., T], *arguments: object) -> T:
+        """Call a method of ``ModuleParameters`` on this rank's model."""
+        return method(self.own, *arguments)
 
     def describe(self) -> Holding:
         """The exchanged tensors, and this rank's piece of each."""
@@ -111,18 +107,6 @@ class Part:
     def adopt(self, layout: Layout) -> None:
         """Store the layout of all ranks' pieces."""
         self._layout = layout
-
-    def check(self) -> None:
-        """As ``Parameters.check``."""
-        self.own.check()
-
-    def end_training(self) -> None:
-        """As ``Parameters.end_training``."""
-        self.own.end_training()
-
-    def not_finite(self) -> list[str]:
-        """As ``Parameters.not_finite``."""
-        return self.own.not_finite()
 
     def announce(self, event: Event) -> None:
         """Call this rank's callbacks. Only the leader logs."""

@@ -23,8 +23,6 @@ class Opening(NamedTuple):
     """Begins a meeting. Each follower answers with its count of samples since the last meeting."""
 
     call: Call
-    advice: str
-    """For a follower that has made another call."""
 
 
 class Ending(NamedTuple):

@@ -8,10 +8,8 @@ node take no part.
 
 import logging
 import socket
-import sys
-import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -19,8 +17,6 @@ from uuid import uuid4
 
 import torch.distributed as dist
 
-from gradientmail.errors import SessionClosed
-from gradientmail.events.reporting import in_words
 from gradientmail.exchange.layout import default_learner_id
 
 logger = logging.getLogger("gradientmail")
@@ -29,16 +25,11 @@ HINT_SECONDS = 30.0
 """A rank that has waited this many seconds for another logs what it waits for."""
 POLL_SECONDS = 0.01
 """Seconds between polls of the store while ranks are missing."""
-ROLL_CALL_SECONDS = 60.0
-"""Once the last rank has arrived, the others have this many seconds to show that they live."""
 
 TOGETHER = (
     "All ranks of a node must make the same calls of Session, step, state_dict, load_state_dict, "
-    "close and align, in the same order: give each the same number of batches"
-)
-BUSY = (
-    "That is normal while a rank loads, evaluates or saves, and the wait ends when it is done. "
-    f"If the wait does not end, check the script. {TOGETHER}"
+    "close and align, in the same order: give each the same number of batches, and use `with` "
+    "instead of close in `finally`"
 )
 
 
@@ -68,7 +59,6 @@ def rendezvous(ranks: list[int], group: Any) -> Members:
         prefix = _welcome(store, ranks[1:], timeout)
     else:
         prefix = _greet(store, ranks[0], timeout)
-    _roll_call(dist.PrefixStore(f"{prefix}/alive", store), ranks, min(timeout, ROLL_CALL_SECONDS))
     return Members(ranks, ranks.index(rank), dist.PrefixStore(prefix, store), timeout, name)
 
 
@@ -80,14 +70,15 @@ def _learner_id(store: dist.Store, ranks: list[int]) -> str:
     return store.compare_set(key, "", default_learner_id()).decode()
 
 
-def _welcome(store: dist.Store, missing: list[int], timeout: float) -> str:
+def _welcome(store: dist.Store, followers: list[int], timeout: float) -> str:
+    """Answer the greeting of each follower until it confirms; return the session's prefix."""
     prefix = uuid4().hex
-    for _ in turns(POLL_SECONDS, timeout, lambda: f"{named(missing)} to join"):
-        missing[:] = [rank for rank in missing if not store.check([f"{prefix}/here/{rank}"])]
+    for _ in turns(POLL_SECONDS, timeout, "the other ranks to join"):
+        missing = [rank for rank in followers if not store.check([f"{prefix}/here/{rank}"])]
         if not missing:
             break
         for rank in missing:
-            if store.check([f"greeting/{rank}"]):
+            if store.check([f"greeting/{rank}"]):  # it may still be that of an earlier process
                 store.set(store.get(f"greeting/{rank}").decode(), prefix)
         time.sleep(POLL_SECONDS)
     store.set(f"{prefix}/complete", "yes")
@@ -95,8 +86,10 @@ def _welcome(store: dist.Store, missing: list[int], timeout: float) -> str:
 
 
 def _greet(store: dist.Store, leader: int, timeout: float) -> str:
+    """Greet the leader, and wait for all ranks; return the session's prefix."""
+
     def wait_for(key: str, whom: str) -> str:
-        for _ in turns(POLL_SECONDS, timeout, lambda: f"{whom} to join"):
+        for _ in turns(POLL_SECONDS, timeout, f"{whom} to join"):
             if store.check([key]):
                 break
             time.sleep(POLL_SECONDS)
@@ -104,60 +97,34 @@ def _greet(store: dist.Store, leader: int, timeout: float) -> str:
 
     name, rank = uuid4().hex, dist.get_rank()
     store.set(f"greeting/{rank}", name)
-    prefix = wait_for(name, named([leader]))
+    prefix = wait_for(name, f"rank {leader}")
     store.set(f"{prefix}/here/{rank}", "yes")
     # Wait for all ranks here, because Ctrl-C cannot end gloo's own wait for them.
     wait_for(f"{prefix}/complete", "the other ranks")
     return prefix
 
 
-def _roll_call(store: dist.Store, ranks: list[int], timeout: float) -> None:
-    """Raise ``SessionClosed`` if a rank has ended while it waited. All ranks get one verdict."""
-    store.set(str(dist.get_rank()), "yes")
-    missing = ranks
-    for _ in range(max(round(timeout / POLL_SECONDS), 1)):
-        if not (missing := [rank for rank in missing if not store.check([str(rank)])]):
-            break
-        time.sleep(POLL_SECONDS)
-    absent = store.compare_set("absent", "", named(missing) if missing else "none").decode()
-    if absent != "none":
-        raise SessionClosed(
-            f"this session is closed: {absent} of this node ended or stalled while waiting for "
-            "the others to join; see the output there"
-        )
-
-
-def turns(seconds: float, timeout: float, awaited: Callable[[], str]) -> Iterator[None]:
+def turns(seconds: float, timeout: float, awaited: str) -> Iterator[None]:
     """Drive a polling loop. The caller must wait ``seconds`` in each turn of the loop.
 
     After ``HINT_SECONDS`` it logs a warning, and after ``timeout`` it raises ``TimeoutError``. Both
-    messages include ``awaited()``. It counts turns and reads no clock, so that a job does not time
+    messages include ``awaited``. It counts turns and reads no clock, so that a job does not time
     out when all its processes are suspended and resumed.
     """
     for turn in range(max(round(timeout / seconds), 1)):
         if turn == round(HINT_SECONDS / seconds):
-            hint = advice(BUSY)
-            logger.warning("this rank has waited %g s for %s. %s", HINT_SECONDS, awaited(), hint)
+            logger.warning(
+                "this rank has waited %g s for %s. That is normal while a rank loads, evaluates or "
+                "saves. %s",
+                HINT_SECONDS,
+                awaited,
+                TOGETHER,
+            )
         yield
-    hint = advice(f"If a rank needs that long for its own work, raise the timeout. {TOGETHER}")
-    raise TimeoutError(f"waited {timeout:g} s, the group's timeout, for {awaited()}. {hint}")
-
-
-def advice(usual: str = TOGETHER) -> str:
-    """What to do if the ranks' calls differ: ``usual``, unless a passing error may be why."""
-    fatal = None if threading.main_thread().is_alive() else getattr(sys, "last_exc", None)
-    if not isinstance(error := sys.exception() or fatal, Exception):
-        return usual
-    return (
-        f"The call was made while handling {in_words(error):.2000}. If only "
-        "one rank has failed, use `with` instead of close in `finally` or at exit: it leaves at "
-        f"once. {TOGETHER}"
+    raise TimeoutError(
+        f"waited {timeout:g} s, the group's timeout, for {awaited}. If a rank needs that long for "
+        f"its own work, raise the timeout. {TOGETHER}"
     )
-
-
-def named(ranks: list[int]) -> str:
-    """Format ranks like ``rank 1`` or ``ranks 1, 2``."""
-    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
 
 
 def _timeout_of(group: Any) -> float:

@@ -17,6 +17,7 @@ from itertools import count
 from typing import Any, cast
 
 from gradientmail.backend.base import Array, Parameters, Sums
+from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Event
 from gradientmail.ranks.layout import layout_of
@@ -54,22 +55,22 @@ class WholeParameters(Parameters):
 
     def bind_as_before(self) -> bool:
         """Switch all ranks to the tensors and names of version 0.1.0."""
-        changed = any(self._order(Part.bind_as_before))
+        changed = any(self._order(Part.call, ModuleParameters.bind_as_before))
         self._describe()
         return changed
 
     def average_only(self, names: frozenset[str]) -> None:
         """Average just the buffers ``names``, on all ranks."""
-        self._order(Part.average_only, names)
+        self._order(Part.call, ModuleParameters.average_only, names)
         self._describe()
 
     def check(self) -> None:
         """``ValueError`` if the model has changed on any rank."""
-        self._order(Part.check)
+        self._order(Part.call, ModuleParameters.check)
 
     def end_training(self) -> None:
         """Note on every rank that no step follows, so that the user may freeze the model."""
-        self._order(Part.end_training)
+        self._order(Part.call, ModuleParameters.end_training)
 
     def fingerprints(self) -> Mapping[str, str]:
         """The fingerprints of the leader's model. This needs no meeting."""
@@ -77,7 +78,8 @@ class WholeParameters(Parameters):
 
     def not_finite(self) -> list[str]:
         """Names of the parameters with a NaN or an infinity on any rank."""
-        return sorted({name for names in self._order(Part.not_finite) for name in names})
+        answers = self._order(Part.call, ModuleParameters.not_finite)
+        return sorted({name for names in answers for name in names})
 
     def announce(self, event: Event) -> None:
         """Call the callbacks on the training thread of every rank."""
@@ -159,7 +161,7 @@ class WholeParameters(Parameters):
             except Exception as error:  # raised below, when the followers have answered
                 result = error
             answers: list[Any] = [result, *channel.answers("the other ranks to answer")]
-        except Exception as error:  # such as a signal handler's: the ranks are out of step
+        except Exception as error:  # the ranks are out of step
             self._link.fail(error)
             raise
         for answer in answers:

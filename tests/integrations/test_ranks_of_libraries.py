@@ -1,0 +1,35 @@
+"""The ranks of Accelerate and Fabric commit what one process commits."""
+
+import os
+
+import pytest
+import torch.distributed as dist
+from tests.ranks.launch import on_ranks
+from tests.ranks.models import Training, lockstep, values
+from tests.ranks.test_equivalence import assert_as_one_process
+
+
+def wrapped(library, folder):
+    rank = str(dist.get_rank())
+    os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0", OMP_NUM_THREADS="1")
+    training = Training("plain")
+    training.share, training.shares, training.group = int(rank), 2, dist.group.WORLD
+    if library == "accelerate":
+        from accelerate import Accelerator
+
+        training.model = Accelerator(cpu=True).prepare(training.model)
+    else:
+        from lightning.fabric import Fabric
+
+        fabric = Fabric(accelerator="cpu", devices=2, strategy="ddp")
+        fabric.launch()
+        training.model = fabric.setup(training.model)
+    with training.session(folder) as session:
+        training.train(session, 13)
+    return values(training.model)
+
+
+@pytest.mark.parametrize("library", ["accelerate", "fabric"])
+def test_wrappers_of_libraries(library, tmp_path):
+    assert_as_one_process(on_ranks(2, wrapped, library, tmp_path / "ranks"), tmp_path, lockstep())
