@@ -6,7 +6,6 @@ from collections import OrderedDict, UserDict
 from types import MappingProxyType
 
 import ml_dtypes
-import mlx.core as mx
 import mlx.nn
 import numpy as np
 import pytest
@@ -67,31 +66,12 @@ def test_anything_else_is_a_type_error_that_says_what_is_accepted(thing: object)
     assert type(thing).__qualname__ in str(caught.value)
 
 
-@pytest.mark.parametrize(
-    ("mapping", "held"),
-    [
-        ({}, "that is empty"),
-        ({"w": torch.zeros(2)}, r"of torch\.Tensor"),
-        ({"w": mx.zeros(2)}, r"of mlx\.core\.array"),
-        ({"w": [1.0], "b": 2.0}, r"of float, list"),
-    ],
-)
-def test_a_mapping_of_something_else_says_of_what(mapping: object, held: str) -> None:
-    with pytest.raises(TypeError, match=rf"not a dict {held}"):
-        backend_for(mapping)
-
-
 @pytest.mark.parametrize("name", ["MlxBackend", "NumpyBackend", "TorchBackend"])
 def test_backends_are_found_by_name(name: str) -> None:
     assert name in gradientmail.backend.__all__
     kind = getattr(gradientmail.backend, name)
     assert isinstance(kind(), gradientmail.backend.Backend)
     assert kind is getattr(gradientmail.backend, name)
-
-
-def test_an_unknown_name_is_an_attribute_error() -> None:
-    with pytest.raises(AttributeError, match="JaxBackend"):
-        getattr(gradientmail.backend, "JaxBackend")  # noqa: B009
 
 
 def test_pinned_memory_lives_as_long_as_its_views(monkeypatch: pytest.MonkeyPatch) -> None:

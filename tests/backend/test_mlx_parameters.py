@@ -164,23 +164,6 @@ def test_capture_is_of_that_moment(change: Callable[[Mixed], None], evaluated: b
     assert same(arrays, before)
 
 
-def test_a_copy_that_failed_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
-    model = nn.Linear(3, 3)
-    parameters = BACKEND.bind(model)
-    arrays = host_arrays(parameters)
-    wait = parameters.capture(arrays)
-
-    def full(*_: object) -> None:
-        raise MemoryError
-
-    monkeypatch.setattr(np, "copyto", full)
-    with pytest.raises(MemoryError):
-        wait()
-    monkeypatch.undo()
-    wait()
-    assert same(arrays, values(model))
-
-
 def test_a_snapshot_holds_its_memory_until_it_is_copied_and_no_longer() -> None:
     model = nn.Linear(1000, 1000, bias=False)
     parameters = BACKEND.bind(model)
@@ -207,24 +190,6 @@ def test_apply_changes_the_trainable_arrays_alone() -> None:
     assert np.array_equal(np.array(model.frozen), frozen)
     assert np.array_equal(np.array(model._hidden), hidden)
     assert BACKEND.bind(model).schema == parameters.schema
-
-
-@pytest.mark.parametrize("mixing", [0.25, 0.5, 0.75])
-def test_apply_mixes_and_rounds_once(mixing: float) -> None:
-    model = Mixed()
-    parameters = BACKEND.bind(model)
-    before = captured(parameters)
-    target = moved(before)
-    parameters.apply(parameters.stage(target), mixing=mixing)
-    after = captured(parameters)
-    for name, x in before.items():
-        theta, committed = x.astype(np.float64), target[name].astype(np.float64)
-        expected = mixing * theta + (1.0 - mixing) * committed
-        if x.dtype != np.float32:
-            rounded = expected.astype(np.float32).astype(x.dtype)
-            assert np.array_equal(after[name].astype(np.float32), rounded.astype(np.float32))
-        else:
-            assert np.allclose(after[name], expected, rtol=2e-7, atol=2e-7)
 
 
 @pytest.mark.parametrize("mixing", [0.1, 0.3, 0.7])

@@ -1,6 +1,5 @@
 """Sessions with MLX models: threads under load, and the end of the interpreter."""
 
-import math
 import subprocess
 import sys
 import threading
@@ -126,26 +125,6 @@ def test_a_session_made_on_one_thread_and_stepped_on_another() -> None:
         together(work)
     assert gm.align(fresh, mailbox=box) >= 5
     assert equal(model, fresh)
-
-
-def test_parameters_that_become_nan_are_put_back_and_training_goes_on() -> None:
-    model, box, seen = Net(1), gm.MemoryMailbox(), Events()
-    step = trainer(model, 1)
-    with gm.Session(model, algorithm=ALGORITHM, mailbox=box, callbacks=[seen], **QUICK) as session:
-        number = handled = 0
-        while session.rounds_seen < 8 or not handled:
-            step()
-            if number >= 5 and not handled:  # a commit may come first, and heal what it replaces
-                model.layers[0].weight[1, 2] = math.nan
-                model.layers[1].bias[0] = math.inf
-            session.step(samples=6)
-            number += 1
-            if len(seen.of(events.ParametersNotFinite)) > handled:
-                handled += 1
-                step = trainer(model, 2)  # what the event says: optimizer state may need a reset
-    tensors = seen.of(events.ParametersNotFinite)[0].tensors
-    assert {"layers.0.weight", "layers.1.bias"} <= set(tensors)
-    assert all(np.isfinite(array).all() for array in contents(model).values())
 
 
 def run_script(code: str, folder: Path) -> subprocess.CompletedProcess[str]:

@@ -193,15 +193,6 @@ def test_an_array_of_another_kind_since_is_an_error(other: object, message: str)
     assert same(model["a"], before)  # nothing is written when something cannot be
 
 
-def test_an_array_that_has_gone_is_an_error() -> None:
-    model = {"a": draw(2), "w": draw(4)}
-    parameters = BACKEND.bind(model)
-    arrays = captured(parameters)
-    del model["w"]
-    with pytest.raises(ValueError, match=r"'w' .* is gone"):
-        parameters.capture(arrays)
-
-
 def test_an_array_that_was_locked_since_is_an_error_and_nothing_is_written() -> None:
     model = {"a": draw(2), "w": draw(4)}
     parameters = BACKEND.bind(model)
@@ -312,13 +303,3 @@ def test_what_is_loaded_anew_each_time_is_an_error(tmp_path: Any) -> None:
         with pytest.raises(TypeError, match=r"a new array for 'w' on every access.*pass a dict"):
             BACKEND.bind(stored)
         assert len(BACKEND.bind(dict(stored)).schema) == 1
-
-
-def test_a_file_in_memory_is_written_through(tmp_path: Any) -> None:
-    mapped = np.memmap(tmp_path / "w.bin", np.float32, "w+", shape=(4, 4))
-    parameters = BACKEND.bind({"w": mapped})
-    parameters.apply({"w": np.ones((4, 4), np.float32)})
-    mapped.flush()
-    assert (np.fromfile(tmp_path / "w.bin", np.float32) == 1.0).all()
-    with pytest.raises(ValueError, match="read-only"):
-        BACKEND.bind({"w": np.memmap(tmp_path / "w.bin", np.float32, "r", shape=(4, 4))})

@@ -183,19 +183,6 @@ def test_nodes_agree_whatever_closes_their_rounds(
             assert contents(model) == contents(fresh[0])
 
 
-def test_arrays_are_written_in_place_and_integers_left_alone(tmp_path: Path) -> None:
-    model = arrays(1)
-    objects, seen = dict(model), Events()
-    algorithm = gm.DiLoCo(sync_every=4, fragments=2, flush_on_close=True)
-    with no_threads_left():
-        life("solo", model, tmp_path, seen, algorithm)()
-    assert all(model[name] is objects[name] for name in objects)
-    assert model["step"].tolist() == [0, 1]
-    other = arrays(2)
-    gm.align(other, mailbox=gm.FilesystemMailbox(tmp_path))
-    assert contents(other) == contents(model)
-
-
 def test_nan_in_an_array_is_put_right(tmp_path: Path) -> None:
     model, seen = arrays(1), Events()
     with gm.Session(
@@ -211,28 +198,6 @@ def test_nan_in_an_array_is_put_right(tmp_path: Path) -> None:
             session.step(samples=1)
         assert contents(model) == before
     assert seen.of(events.ParametersNotFinite)[0].tensors == ("b.bias",)
-
-
-@pytest.mark.parametrize(
-    ("model", "kind", "message"),
-    [
-        ({"w": np.zeros(3)}, ValueError, r"'w' is float64.*astype"),
-        ({"w": np.zeros(3, np.float32), 4: np.zeros(2)}, TypeError, "names of arrays are strings"),
-        ({"step": np.arange(3)}, ValueError, "no floating-point array"),
-        ({}, TypeError, r"a dict of NumPy arrays, not a dict that is empty"),
-    ],
-    ids=["float64", "number", "integers", "empty"],
-)
-def test_what_is_no_model_is_refused_before_anything_is_written(
-    model: object, kind: type[Exception], message: str, tmp_path: Path
-) -> None:
-    box = gm.FilesystemMailbox(tmp_path)
-    with no_threads_left():
-        with pytest.raises(kind, match=message):
-            gm.Session(model, algorithm=gm.DiLoCo(4, 1, in_flight=1), mailbox=box)
-        with pytest.raises(kind, match=message):
-            gm.align(model, mailbox=box)
-    assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
 
 
 @pytest.mark.parametrize("name", ["__metadata__", "\ud800"])

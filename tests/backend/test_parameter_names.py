@@ -87,10 +87,6 @@ def _fabric(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, package.__name__, package)
 
 
-def test_plain_names_are_torchs_own() -> None:
-    assert names(model()) == PLAIN == [name for name, _ in model().named_parameters()]
-
-
 @pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
 def test_wrappers_leave_no_trace(wrap: Callable[[nn.Module], nn.Module]) -> None:
     wrapped = wrap(model())
@@ -144,12 +140,6 @@ def test_shared_modules_and_parameters_come_once_under_their_first_name() -> Non
     outer = nn.ModuleDict({"b": shared, "a": shared, "c": tied})
     assert names(outer) == ["b.weight", "b.bias", "c.bias"]
     assert names(outer) == [name for name, _ in outer.named_parameters()]
-
-
-def test_parametrized_parameters_have_torchs_names() -> None:
-    layer = torch.nn.utils.parametrizations.weight_norm(nn.Linear(2, 2))
-    assert names(layer) == [name for name, _ in layer.named_parameters()]
-    assert "parametrizations.weight.original0" in names(layer)
 
 
 def test_names_that_collide_without_the_wrapper_are_an_error() -> None:

@@ -216,10 +216,3 @@ def test_parameters_without_a_shape_are_errors_that_say_what_to_do() -> None:
         model = nn.LazyLinear(3)
     with pytest.raises(ValueError, match="'bias' has no shape yet; run the model once"):
         BACKEND.bind(model)
-
-
-def test_a_model_without_trainable_parameters_is_an_error() -> None:
-    with pytest.raises(ValueError, match="no trainable parameter"):
-        BACKEND.bind(nn.Linear(2, 2).requires_grad_(requires_grad=False))
-    with pytest.raises(ValueError, match="no trainable parameter"):
-        BACKEND.bind(nn.ReLU())

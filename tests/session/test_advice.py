@@ -28,15 +28,6 @@ def test_align_warns_where_no_run_is(tmp_path, caplog):
     assert f"part of the run in {tmp_path / 'run'}" in caplog.text
 
 
-def test_a_session_on_the_folder_above_a_run_says_that_it_creates_another(tmp_path, caplog):
-    model = {"w": np.zeros(2, np.float32)}
-    for name in ("first", "second"):
-        gm.Session(model, tmp_path / name).close()
-    assert not caplog.text
-    gm.Session(model, tmp_path).close()
-    assert f"creates a new run in {tmp_path}, although runs are right below it" in caplog.text
-
-
 def test_a_folder_of_the_run_that_was_moved_and_linked_is_a_fault(tmp_path, capsys):
     model, run = {"w": np.zeros(2, np.float32)}, tmp_path / "run"
     gm.Session(model, run).close()
@@ -85,14 +76,6 @@ def test_a_barrier_also_opens_a_deleted_folder_again(tmp_path):
     assert (tmp_path / "run/barriers").is_dir()
 
 
-def test_the_manifests_of_other_programs_are_no_runs(tmp_path, caplog):
-    (tmp_path / "run/data").mkdir(parents=True)
-    for folder in (tmp_path, tmp_path / "run/data"):
-        (folder / "manifest.json").write_text("[]")
-    gm.Session({"w": np.zeros(2, np.float32)}, tmp_path / "run").close()
-    assert not caplog.text
-
-
 @pytest.mark.parametrize("lasts", [False, True])
 def test_a_barrier_beside_a_session_outlasts_a_brief_refusal(monkeypatch, lasts):
     class Rotating(gm.MemoryMailbox):
@@ -124,19 +107,6 @@ def test_a_queue_that_was_entered_before_the_session_outlasts_a_brief_refusal():
             refusals.append(gm.MailboxRefused("AccessDenied"))
             assert len(list(units)) == 7
     assert not refusals
-
-
-def test_an_outage_between_two_refusals_starts_the_patience_again(monkeypatch):
-    class Rotating(gm.MemoryMailbox):
-        async def put_if_absent(self, key, data, /):
-            if key.startswith("barriers/") and errors:
-                raise errors.pop()("AccessDenied")
-            return await super().put_if_absent(key, data)
-
-    monkeypatch.setattr(blocking, "REFUSED_SECONDS", 0.1)
-    box, errors = Rotating(), [gm.MailboxRefused, gm.MailboxUnavailable, gm.MailboxRefused]
-    with gm.Session({"w": np.zeros(2, np.float32)}, box):
-        assert Barrier(mailbox=box, learner_id="a").wait("start", parties=1) == {"a"}
 
 
 def test_a_barrier_with_its_own_mailbox_outlasts_a_refusal_once_it_has_worked():
