@@ -144,3 +144,10 @@ def test_fingerprints_never_make_a_manifest_too_large(monkeypatch, frozen, compa
     for module in ("exchange.exchange", "node.node"):
         monkeypatch.setattr(f"gradientmail.{module}.MANIFEST_LIMIT", 10_000)
     assert len(differing(model(), model())[1]) == frozen * compared
+
+
+def test_lazy_tensors_that_are_not_exchanged_are_no_error():
+    model = nn.Linear(2, 2)
+    model.unused = nn.UninitializedParameter(requires_grad=False)
+    model.register_buffer("table", nn.UninitializedBuffer())
+    assert differing(model, model) == [[], []]

@@ -21,8 +21,8 @@ def fingerprints_of(model: object, exchanged: Collection[Tensor]) -> dict[str, s
             continue
         seen.add(id(tensor))
         entries[name] = ""  # ``export`` needs the name, even without the values
-        if not (is_sharded(tensor) or tensor.is_complex()):
-            with suppress(Exception):  # it may be lazy, sparse, offloaded, or of any subclass
+        with suppress(Exception):  # it may be lazy, sparse, offloaded, or of any subclass
+            if not (is_sharded(tensor) or tensor.is_complex()):
                 entries |= fingerprints(name, tensor.shape, _sample(tensor), tensor.dtype)
     return entries
 
@@ -42,7 +42,7 @@ def _constants(model: Any) -> Iterator[tuple[str, Tensor]]:
         for key, value in held.items():
             if isinstance(value, Tensor) and not value.requires_grad:
                 name = prefix + key
-                if name in parameters or (value.dim() and not is_spectral(name, parameters)):
+                if name in parameters or (value.ndim and not is_spectral(name, parameters)):
                     yield name, value
 
 
