@@ -14,8 +14,6 @@ from hypothesis import HealthCheck, settings
 from tests.ordering import ordered
 from tests.sizes import select
 
-from gradientmail.mailbox import typos
-
 # A shell without job control has what it starts in the background ignore Ctrl-C, and its children.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -98,12 +96,6 @@ def _propagating_loggers():
     for name, logger in list(logging.root.manager.loggerDict.items()):
         if name.startswith("torch") and "__" not in name and isinstance(logger, logging.Logger):
             logger.propagate = True
-
-
-@pytest.fixture(autouse=True)
-def _no_address_seen():
-    """A process warns of each typo once, so one test would silence the warning of another."""
-    typos._log.cache_clear()
 
 
 def pytest_sessionfinish():

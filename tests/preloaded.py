@@ -3,10 +3,6 @@
 import atexit
 import gc
 import importlib
-import os
-from unittest.mock import patch
-
-from tests.s3.servers import share_event_names
 
 MODULES = (
     "boto3",
@@ -27,19 +23,12 @@ MODULES = (
 
 
 def load_s3_descriptions():
-    """Make one client. With these credentials, boto3 looks for no others."""
-    from gradientmail.mailbox.s3.client import make_client
+    """Fill the loader that all mailboxes share."""
+    from gradientmail.mailbox.s3.client import _loader
 
-    share_event_names()
-    credentials = {"AWS_ACCESS_KEY_ID": "unused", "AWS_SECRET_ACCESS_KEY": "unused"}
-    with patch.dict(os.environ, credentials, clear=True, AWS_CONFIG_FILE=os.devnull):
-        make_client(
-            endpoint_url="http://127.0.0.1",
-            region="us-east-1",
-            connections=1,
-            addressing="path",
-            checksums="when_required",
-        )
+    for kind in ("service-2", "endpoint-rule-set-1"):
+        _loader().load_service_model("s3", kind)
+    _loader().load_data_with_path("endpoints")
 
 
 gc.disable()

@@ -19,7 +19,7 @@ from typing import Any
 
 from tests.mailbox.interleaving import SteppedOs
 
-from gradientmail.mailbox.filesystem import listing, placing, staging, store
+from gradientmail.mailbox.filesystem import listing, permissions, placing, staging, store
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 
 LARGE_BYTES = 8 * 2**20
@@ -28,8 +28,7 @@ CONTENT = b"whole" * 1000
 
 def open_mailbox(root: str, links: str) -> FilesystemMailbox:
     mailbox = FilesystemMailbox(root)
-    assert mailbox._links is True
-    mailbox._links = links == "links"
+    mailbox._staging.links = links == "links"
     return mailbox
 
 
@@ -112,7 +111,7 @@ def _put_until(last: int, root: str, links: str, key: str) -> None:
         taken += 1
 
     stepped: Any = SteppedOs(step, "", names=(*dir(os),))
-    store.os = listing.os = placing.os = staging.os = stepped
+    store.os = listing.os = permissions.os = placing.os = staging.os = stepped
     mailbox._put(key, CONTENT, threading.Event())
 
 

@@ -1,47 +1,50 @@
 """In a group's folder, new objects are open to that group and to no other."""
 
 import asyncio
+import errno
 import os
 import stat
-import subprocess
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unicodedata import normalize
 
 import pytest
+from tests.mailbox.folders import get, keys, put, refuse
 
-from gradientmail import FilesystemMailbox, MailboxUnavailable
-from gradientmail.mailbox.filesystem.os_errors import SHARE_RUN
+from gradientmail import FilesystemMailbox
 
-OWNER, EVERYBODY, TEAM = 4001, 100, 5000
+OWNER, OTHER, EVERYBODY, TEAM = 4001, 4002, 100, 5000
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 
 
 @pytest.fixture
-def root():
+def root(tmp_path):
+    put(FilesystemMailbox(tmp_path), "a")  # the other users may be unable to import
     before = os.umask(0o022)
-    with TemporaryDirectory() as folder:  # other users cannot enter pytest's folders
+    with TemporaryDirectory() as folder:  # they cannot enter pytest's folders
         yield Path(folder)
     os.umask(before)
 
 
+@pytest.fixture
+def shared(root):
+    os.chown(root, OWNER, TEAM)
+    root.chmod(0o2770)
+    return root
+
+
 @contextmanager
-def as_owner(*groups):
+def as_user(user, *groups):
     before = os.getgroups(), os.getegid()
     os.setgroups(groups)
     os.setegid(EVERYBODY)
-    os.seteuid(OWNER)
+    os.seteuid(user)
     try:
         yield
     finally:
         os.seteuid(0)
         os.setegid(before[1])
         os.setgroups(before[0])
-
-
-def put(box, key):
-    assert asyncio.run(box.put_if_absent(key, b"x"))
 
 
 def access(path):
@@ -54,108 +57,81 @@ def access(path):
     [
         (0o2775, [TEAM], (TEAM, 0o2775), (TEAM, 0o664)),
         (0o775, [TEAM], (TEAM, 0o775), (TEAM, 0o664)),
-        (0o2775, [], (TEAM, 0o2755), (TEAM, 0o644)),  # a chmod would clear the setgid bit
         (0o775, [], (EVERYBODY, 0o755), (EVERYBODY, 0o644)),
         (0o777, [], (EVERYBODY, 0o777), (EVERYBODY, 0o666)),
         (0o755, [TEAM], (EVERYBODY, 0o755), (EVERYBODY, 0o644)),
     ],
 )
-def test_only_the_roots_group_gets_its_permissions(root, mode, groups, folder, file):
-    put(FilesystemMailbox(root / "imports"), "a")  # the other user may be unable to import
-    os.chown(root, OWNER, TEAM)
-    root.chmod(mode)
-    with as_owner(*groups):
-        put(FilesystemMailbox(root), "a/b/c")
-    assert [access(root / name) for name in ("a", "a/b", "a/b/c")] == [folder, folder, file]
+def test_only_the_roots_group_gets_its_permissions(shared, mode, groups, folder, file):
+    shared.chmod(mode)
+    with as_user(OWNER, *groups):
+        put(FilesystemMailbox(shared), "a/b/c")
+    assert [access(shared / name) for name in ("a", "a/b", "a/b/c")] == [folder, folder, file]
 
 
-@as_root
-def test_a_new_root_keeps_the_group_of_a_folder_whose_owner_is_no_member(root):
-    put(FilesystemMailbox(root / "imports"), "a")
-    os.chown(root, OWNER, TEAM)
-    root.chmod(0o2775)
-    with as_owner():
-        put(FilesystemMailbox(root / "run"), "a/b")
-    assert access(root / "run/a") == (TEAM, 0o2755)
-
-
-def test_a_run_that_is_shared_while_it_is_open_stays_shared(root):
-    root.chmod(0o755)
+def test_a_running_node_follows_the_mode_of_the_root(root):
+    os.umask(0o077)
     box = FilesystemMailbox(root)
-    for mode, key, folder, file in ((0o775, "a", 0o775, 0o664), (0o755, "b", 0o755, 0o644)):
+    for mode, file in (0o770, 0o660), (0o700, 0o600):
         root.chmod(mode)
-        put(box, f"{key}/x")
-        assert (access(root / key)[1], access(root / key / "x")[1]) == (folder, file)
+        put(box, f"{mode}/x")
+        assert (access(root / f"{mode}")[1], access(root / f"{mode}/x")[1]) == (mode, file)
 
 
-def test_the_advised_commands_share_a_run_whose_root_is_a_link(root):
-    put(FilesystemMailbox(root / "real"), "a/b")
-    (root / "link").symlink_to("real")
-    group = TEAM if os.geteuid() == 0 else os.getegid()
-    commands = SHARE_RUN.replace("GROUP", str(group)).replace("RUN", "link")
-    subprocess.run(["sh", "-ec", commands], cwd=root, check=True)
-    assert access(root / "real/a") == (group, 0o2775)
-
-
-@as_root
-def test_sharing_goes_on_after_the_run_was_write_protected(root):
-    put(FilesystemMailbox(root / "imports"), "a")
-    os.chown(root, OWNER, TEAM)
-    root.chmod(0o2775)
-    with as_owner(TEAM):
-        box = FilesystemMailbox(root)
-        (root / ".tmp").chmod(0o2555)
-        for mode in (0o2555, 0o2775):  # chmod -R reaches the root first
-            root.chmod(mode)
-            with pytest.raises((PermissionError, MailboxUnavailable)):
-                put(box, "a/b")
-        (root / ".tmp").chmod(0o2775)
-        put(box, "a/b")
-    assert access(root / "a") == (TEAM, 0o2775)
+@pytest.mark.parametrize(("above", "mode"), [(0o2770, 0o775), (0o1777, 0o755)])
+def test_a_new_root_is_shared_only_in_a_groups_folder(root, above, mode):
+    root.chmod(above)
+    FilesystemMailbox(root / "runs/one")
+    assert access(root / "runs/one")[1] & 0o777 == mode
 
 
 @as_root
-@pytest.mark.parametrize(
-    ("mode", "groups", "warnings"), [(0o2775, [], 1), (0o2775, [TEAM], 0), (0o775, [], 0)]
-)
-def test_a_process_outside_the_group_says_that_it_cannot_share(
-    root, caplog, mode, groups, warnings
-):
-    put(FilesystemMailbox(root / "imports"), "a")
-    os.chown(root, OWNER, TEAM)
-    root.chmod(0o755)
-    with as_owner(*groups):
-        box = FilesystemMailbox(root)
-    root.chmod(mode)
-    with as_owner(*groups):
-        put(box, "a/b")
-        put(box, "a/c")
-    assert caplog.text.count(f"this process is not in group {TEAM}") == warnings
-
-
-@as_root
-@pytest.mark.parametrize(("there", "typed"), [("NFD", "NFC"), ("NFC", "NFD")])
-def test_another_unicode_form_is_found_in_a_folder_that_cannot_be_listed(root, there, typed):
-    put(FilesystemMailbox(root / normalize(there, "Läufe")), "a")
-    root.chmod(0o711)
-    with as_owner():
-        assert asyncio.run(FilesystemMailbox(root / normalize(typed, "Läufe")).get("a")) == b"x"
+@pytest.mark.parametrize("has_links", [True, False])
+def test_two_users_write_into_each_others_folders(shared, monkeypatch, has_links):
+    os.umask(0o077)
+    if not has_links:
+        monkeypatch.setattr(os, "link", refuse(errno.ENOSYS))
+    for user in OWNER, OTHER:
+        with as_user(user, TEAM):
+            box = FilesystemMailbox(shared / "run")
+            assert (put(box, f"a/b/{user}"), get(box, f"a/b/{OWNER}")) == (True, b"x")
 
 
 @as_root
 @pytest.mark.parametrize("mode", [0o755, 0o700])
-@pytest.mark.parametrize("below", ["runs", "runs/one/two"])
-def test_a_folder_that_another_user_is_about_to_share_is_waited_for(root, monkeypatch, below, mode):
+@pytest.mark.parametrize(("below", "key"), [("", "new/a"), ("new", "a"), ("new/one/two", "a")])
+def test_a_folder_that_is_about_to_be_shared_is_waited_for(shared, monkeypatch, below, key, mode):
     def share(_):
         os.seteuid(0)
-        (root / "runs").chmod(0o2775)
-        os.seteuid(OWNER)
+        (shared / "new").chmod(0o2770)
+        os.seteuid(OTHER)
 
-    put(FilesystemMailbox(root / "imports"), "a")
-    os.chown(root, 0, TEAM)
-    root.chmod(0o2775)
-    (root / "runs").mkdir(mode)
+    (shared / "new").mkdir(mode)
     monkeypatch.setattr("time.sleep", share)
-    with as_owner(TEAM):
-        put(FilesystemMailbox(root / below), "a")
-    assert access(root / below) == (TEAM, 0o2775)
+    with as_user(OTHER, TEAM):
+        assert put(FilesystemMailbox(shared / below), key)
+
+
+@as_root
+def test_a_folder_that_stays_closed_is_replaced_only_if_it_is_empty(shared, monkeypatch):
+    monkeypatch.setattr("time.sleep", lambda _: None)
+    for name in "claims", "rounds":
+        (shared / name).mkdir(0o755)
+    (shared / "rounds/0").touch()
+    with as_user(OTHER, TEAM):
+        box = FilesystemMailbox(shared)
+        assert put(box, "claims/1/a")
+        with pytest.raises(PermissionError, match="chgrp -R"):
+            put(box, "rounds/1")
+        assert [one.blocks_run for one in asyncio.run(box.cautions())] == [True]
+
+
+@as_root
+def test_a_stop_request_of_another_user_keeps_the_leases_listable(root):
+    os.chown(root, OWNER, EVERYBODY)
+    os.umask(0o077)
+    with as_user(OWNER):
+        put(box := FilesystemMailbox(root), "leases/a/1")
+    put(FilesystemMailbox(root), "leases/_stop/1")
+    with as_user(OWNER):
+        assert keys(box, "leases/") == ["leases/_stop/1", "leases/a/1"]

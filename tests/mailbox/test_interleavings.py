@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 from tests.mailbox.interleaving import Killed, Scheduler, SteppedOs
 
-from gradientmail.errors import MailboxUnavailable
-from gradientmail.mailbox.filesystem import listing, placing, staging, store
+from gradientmail.mailbox.filesystem import listing, permissions, placing, staging, store
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 
 KEY = "folder/deep/key"
@@ -22,7 +21,7 @@ class World:
     """A folder, mailboxes on it, and a seeded scheduler of their system calls."""
 
     def __init__(
-        self, root: Path, seed: int, monkeypatch: pytest.MonkeyPatch, *, links: bool | None
+        self, root: Path, seed: int, monkeypatch: pytest.MonkeyPatch, *, links: bool
     ) -> None:
         shutil.rmtree(root, ignore_errors=True)
         self.random = Random(seed)
@@ -30,19 +29,14 @@ class World:
         self.object = root / KEY
         self.root = root
         self.links = links
-        monkeypatch.setattr(placing, "TURN_SECONDS", float("inf"))
-        monkeypatch.setattr(placing, "TURN_POLLS", 50)
-        monkeypatch.setattr(placing, "TURN_POLL_SECONDS", 0)
         stepped = SteppedOs(self.scheduler.step, str(self.object))
-        for module in (store, listing, placing, staging):
+        for module in (store, listing, permissions, placing, staging):
             monkeypatch.setattr(module, "os", stepped)
 
     def open(self) -> FilesystemMailbox:
         mailbox = FilesystemMailbox(self.root)
-        mailbox._links = self.links
-        if self.links is None:  # writers with and without hard links share the folder
+        if not self.links:
             (self.root / ".tmp" / staging.NO_LINKS).mkdir(exist_ok=True)
-            mailbox._links = self.random.random() < 0.5
         return mailbox
 
     def put(self, data: bytes, key: str = KEY) -> Callable[[], bool]:
@@ -53,8 +47,6 @@ class World:
 
     def run(self, *works: Callable[[], Any]) -> list[Any]:
         outcomes = self.scheduler.run(works)
-        if self.links is None:  # a put whose object was deleted at once may not know its outcome
-            outcomes = [Killed() if type(one) is MailboxUnavailable else one for one in outcomes]
         for outcome in outcomes:
             assert isinstance(outcome, bool | Killed | None), self.explain(outcomes)
         return outcomes
@@ -63,17 +55,16 @@ class World:
         return "\n".join([*self.scheduler.trace, *map(repr, outcomes)])
 
 
-@pytest.fixture(params=[True, False, None], ids=["links", "renames", "mixed"])
+@pytest.fixture(params=[True, False], ids=["links", "renames"])
 def make_world(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Callable[[int], World]:
     return lambda seed: World(tmp_path / "run", seed, monkeypatch, links=request.param)
 
 
-@pytest.mark.parametrize("first_seed", [0, 1000])
-def test_one_of_three_writers_wins(make_world: Callable[[int], World], first_seed: int) -> None:
+def test_one_of_three_writers_wins(make_world: Callable[[int], World], sized) -> None:
     kills = 0
-    for seed in range(first_seed, first_seed + 60):
+    for seed in range(sized(60, 1000)):
         print("seed", seed)
         world = make_world(seed)
         outcomes = world.run(*(world.put(bytes([n]) * 3) for n in range(3)))
@@ -96,9 +87,9 @@ def test_one_of_three_writers_wins(make_world: Callable[[int], World], first_see
     assert kills > 0
 
 
-def test_deleting_between_writers(make_world: Callable[[int], World]) -> None:
+def test_deleting_between_writers(make_world: Callable[[int], World], sized) -> None:
     """Nothing is replaced (``SteppedOs`` looks), and what is there at the end was put."""
-    for seed in range(80):
+    for seed in range(sized(50, 1000)):
         print("seed", seed)
         world = make_world(seed)
         values = [b"one", b"two", b"three"]
@@ -113,9 +104,9 @@ def test_deleting_between_writers(make_world: Callable[[int], World]) -> None:
             assert outcome is True or isinstance(outcome, Killed), world.explain(outcomes)
 
 
-def test_folders_come_and_go(make_world: Callable[[int], World]) -> None:
+def test_folders_come_and_go(make_world: Callable[[int], World], sized) -> None:
     """Deleting the last object of a folder while another is put there."""
-    for seed in range(60):
+    for seed in range(sized(50, 1000)):
         print("seed", seed)
         world = make_world(seed)
         sibling = "folder/deep/sibling"
@@ -127,26 +118,17 @@ def test_folders_come_and_go(make_world: Callable[[int], World]) -> None:
             assert world.object.read_bytes() == [b"one", b"two"][outcomes.index(True) - 1]
 
 
-def test_the_check_finds_a_wrong_order(
-    make_world: Callable[[int], World], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Proof that these tests can fail: looking before the turn, not in it, replaces objects."""
+def test_the_check_finds_a_wrong_order(tmp_path, monkeypatch) -> None:
+    """Proof that these tests can fail: without a turn, a rename replaces objects."""
 
-    def looks_too_early(
-        source: str, target: str, turn: str, make_folder: Callable[[str], None], **_: object
-    ) -> bool:
-        del turn
+    def without_a_turn(source, target, _, make_parents, __):
         if placing.os.path.lexists(target):
             return False
-        make_folder(str(Path(target).parent))
+        make_parents(target)
         placing.os.rename(source, target)
         return True
 
-    monkeypatch.setattr(store, "rename_once", looks_too_early)
-    found = 0
-    for seed in range(60):
-        world = make_world(seed)
-        world.links = False
-        outcomes = world.scheduler.run([world.put(b"one"), world.put(b"two")])
-        found += any(isinstance(outcome, AssertionError) for outcome in outcomes)
-    assert found > 0
+    monkeypatch.setattr(staging, "rename_once", without_a_turn)
+    worlds = (World(tmp_path / "run", seed, monkeypatch, links=False) for seed in range(60))
+    runs = (world.scheduler.run([world.put(b"one"), world.put(b"two")]) for world in worlds)
+    assert any(isinstance(outcome, AssertionError) for outcomes in runs for outcome in outcomes)

@@ -1,24 +1,19 @@
-"""The servers, one of each a test process, and credentials for them."""
+"""The servers, one of each a test process, and a mailbox behind a proxy that injects faults."""
 
-from collections.abc import Generator
 from itertools import count
 
 import pytest
 from tests.s3 import servers
+from tests.s3.boxes import BUCKET, mailbox, put, wait_for
+from tests.s3.fault_proxy import FaultProxy
 
-from gradientmail.mailbox.s3 import probe
+from gradientmail.mailbox.s3 import bucket, parts, probe, store, transfers
 
-BUCKET = "tests"
 _prefixes = count()
 
 
-@pytest.fixture(autouse=True, scope="session")
-def _quick_clients() -> None:
-    servers.share_event_names()
-
-
 @pytest.fixture(scope="session")
-def seaweedfs(tmp_path_factory: pytest.TempPathFactory) -> Generator[str]:
+def seaweedfs(tmp_path_factory):
     """The endpoint of a SeaweedFS with the bucket ``tests``."""
     with servers.seaweedfs(tmp_path_factory.mktemp("seaweedfs")) as endpoint:
         servers.make_bucket(endpoint, BUCKET)
@@ -26,7 +21,7 @@ def seaweedfs(tmp_path_factory: pytest.TempPathFactory) -> Generator[str]:
 
 
 @pytest.fixture(scope="session")
-def moto() -> Generator[str]:
+def moto():
     """The endpoint of a moto server with the bucket ``tests``."""
     with servers.moto() as endpoint:
         servers.make_bucket(endpoint, BUCKET)
@@ -34,25 +29,53 @@ def moto() -> Generator[str]:
 
 
 @pytest.fixture(params=["seaweedfs", "moto"])
-def endpoint(request: pytest.FixtureRequest) -> str:
+def endpoint(request):
     """The endpoint of each server."""
     return request.getfixturevalue(request.param)
 
 
 @pytest.fixture
-def prefix() -> str:
+def prefix():
     """One that nothing is under."""
     return f"run-{next(_prefixes)}"
 
 
+@pytest.fixture
+def proxy(moto):
+    with FaultProxy(moto) as running:
+        yield running
+
+
+@pytest.fixture
+def box(proxy, prefix):
+    """A mailbox behind ``proxy`` that has written the object ``known``."""
+    opened = mailbox(proxy.endpoint, prefix)
+    assert put(opened, "known", b"x")
+    wait_for(proxy, "GET", "list-type=2")  # it tidies in the background, and that comes last
+    proxy.requests.clear()
+    proxy.answered.clear()
+    return opened
+
+
+@pytest.fixture
+def part_bytes(monkeypatch):
+    """Payloads over 1 MiB travel in parts of that size."""
+    for module in (store, transfers):
+        monkeypatch.setattr(module, "WHOLE_BYTES", 2**20)
+    monkeypatch.setattr(parts, "PART_BYTES", 2**20)
+    monkeypatch.setattr("moto.s3.models.S3_UPLOAD_PART_MIN_SIZE", 2**20)
+    return 2**20
+
+
 @pytest.fixture(autouse=True)
-def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These servers take more than one write a second of one key."""
+def _short_pauses(monkeypatch):
     monkeypatch.setattr(probe, "APART_SECONDS", 0.0)
+    monkeypatch.setattr(bucket, "RACE_SECONDS", 0.0)
+    monkeypatch.setattr(bucket, "PAUSES_SECONDS", (0.001,) * len(bucket.PAUSES_SECONDS))
 
 
 @pytest.fixture(autouse=True)
-def _credentials(monkeypatch: pytest.MonkeyPatch) -> None:
+def _credentials(monkeypatch):
     """What boto3 finds, and nothing of the machine's own."""
     for name in ("AWS_PROFILE", "AWS_SESSION_TOKEN", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
         monkeypatch.delenv(name, raising=False)

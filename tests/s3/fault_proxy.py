@@ -229,7 +229,9 @@ async def _send_back(writer: asyncio.StreamWriter, answer: Message, fault: Fault
             assert fault is not None
             await asyncio.sleep(fault.seconds)
         case "lie" if answer.status == 412:
-            answer = Message("HTTP/1.1 200 OK", ['ETag: "lie"', "Content-Length: 0"])
+            answer = Message(
+                "HTTP/1.1 200 OK", ['ETag: "lie"', "Content-Length: 0", "Connection: close"]
+            )
     writer.write(answer.encoded())
     await writer.drain()
     return True

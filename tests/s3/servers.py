@@ -185,18 +185,17 @@ def moto() -> Generator[str]:
         server.stop()
 
 
-@functools.cache
-def share_event_names() -> None:
-    """Let all boto3 clients share a table that otherwise takes half the time of making one."""
-    from botocore.hooks import EventAliaser
-
-    lookup = EventAliaser(None)._alias_event_name
-    EventAliaser._alias_event_name = staticmethod(lookup)
-
-
 def make_bucket(endpoint: str, bucket: str) -> None:
-    """Create a bucket there."""
-    client(endpoint).create_bucket(Bucket=bucket)
+    """Create a bucket, and wait until it takes writes.
+
+    From its first write until 15 s after its start, SeaweedFS 4.18 is "warming up". It holds one
+    writer back until then, and answers 500 to simultaneous ones.
+    """
+    s3 = client(endpoint)
+    s3.create_bucket(Bucket=bucket)
+    for _ in range(2):
+        s3.put_object(Bucket=bucket, Key="first", Body=b"write")
+    s3.delete_object(Bucket=bucket, Key="first")
 
 
 @functools.cache

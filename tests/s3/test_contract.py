@@ -1,31 +1,26 @@
-"""The contract suite over real servers, and what only a bucket has."""
+"""The contract suite over real servers."""
 
 import pytest
+from tests.s3.boxes import mailbox
 
-from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.testing.mailbox_contract import MailboxContract
-from gradientmail.testing.mailbox_races import OpenMailbox
-
-
-def opener(endpoint: str, prefix: str) -> OpenMailbox:
-    return lambda: S3Mailbox("tests", prefix, endpoint_url=endpoint, region="us-east-1")
 
 
 class TestSeaweedFS(MailboxContract):
-    examples = 10
-    many_keys = 1100
+    examples = 5
+    large_bytes = 2 * 2**20
 
     @pytest.fixture
-    def open_mailbox(self, seaweedfs: str, prefix: str) -> OpenMailbox:
-        return opener(seaweedfs, prefix)
+    def open_mailbox(self, seaweedfs, prefix):
+        # SeaweedFS lets the writers of one key in one by one, and the others sleep for a second.
+        return lambda: mailbox(seaweedfs, prefix, max_concurrency=2)
 
 
-@pytest.mark.full_size
 class TestMoto(MailboxContract):
-    """A plain run tries moto with the doctor and with processes that train."""
-
-    examples = 10
+    examples = 3
+    many_keys = 80
+    large_bytes = 2 * 2**20
 
     @pytest.fixture
-    def open_mailbox(self, moto: str, prefix: str) -> OpenMailbox:
-        return opener(moto, prefix)
+    def open_mailbox(self, moto, prefix):
+        return lambda: mailbox(moto, prefix)

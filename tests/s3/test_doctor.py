@@ -5,7 +5,7 @@ import socket
 
 import pytest
 from tests.s3 import servers
-from tests.s3.conftest import BUCKET
+from tests.s3.boxes import BUCKET
 
 import gradientmail as gm
 from gradientmail.commands import main

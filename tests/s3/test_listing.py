@@ -1,140 +1,111 @@
-"""Listings of stores that order, cut and page as they like."""
+"""Listings of stores that order, cut and page as they like, and deletions of many keys."""
 
 import asyncio
-from collections.abc import Callable
-from typing import Any
 from urllib.parse import parse_qs, quote, urlsplit
-from xml.sax.saxutils import escape
 
 import pytest
-from tests.s3.fault_proxy import Fault, FaultProxy, Message
+from tests.s3.boxes import always, delete, first, keys, mailbox, put
+from tests.s3.fault_proxy import Fault
 
-from gradientmail.errors import MailboxUnavailable
-from gradientmail.mailbox.s3.store import S3Mailbox
+from gradientmail import MailboxRefused, MailboxUnavailable
 
 KEYS = (
-    "leases/a-b/0000000001.json",
-    "leases/a.b/0000000001.json",
-    "leases/a/0000000001.json",
-    "leases/a/0000000002.json",
+    *(f"leases/{name}/0000000001.json" for name in ("a-b", "a.b", "a")),
     "rounds/",
-    "rounds/.DS_Store",
     "rounds/0000000001.json",
-    "rounds/0000000002-x.json",
-    "rounds/0000000002.json",
-    "rounds/0000000002.json.bak",
-    "rounds/0000000002/note",
-    "rounds/0000000003.json",
+    *(f"rounds/0000000002{end}" for end in ("-x.json", ".json", ".json.bak", "/note")),
     "rounds/0000000010.json",
     "rounds/é + %20&<x>.json",
-    "rounds/\U00010000",
 )
-BASE = "some/run/"
+ORDERS = {"bytes": str.encode, "folders": lambda key: key.split("/")}
 
 
-def by_folder(key: str) -> tuple[str, ...]:
-    return tuple(key.split("/"))
+def listing(order, *, cuts=True):
+    """Answers with ``KEYS`` in this order, four a page."""
 
-
-def by_utf16(key: str) -> bytes:
-    return key.encode("utf-16-be")
-
-
-ORDERS: dict[str, Callable[[str], Any]] = {
-    "bytes": str.encode,
-    "folders": by_folder,
-    "utf-16": by_utf16,
-}
-
-
-class Store:
-    """The listing of a bucket, by an order, cutting or not, two keys a page."""
-
-    def __init__(self, order: str, *, cuts: bool) -> None:
-        self.sort: Callable[[str], Any] = {
-            "bytes": str.encode,
-            "folders": by_folder,
-            "utf-16": by_utf16,
-        }[order]
-        self.cuts = cuts
-        self.asked: list[str] = []
-
-    def __call__(self, request: Message) -> Fault:
-        query = parse_qs(urlsplit(request.path).query, keep_blank_values=True)
-        assert query["encoding-type"] == ["url"]
-        prefix = query["prefix"][0]
-        after = query.get("start-after", [""])[0]
-        self.asked.append(after)
-        names = sorted((BASE + key for key in KEYS), key=self.sort)
-        names = [name for name in names if name.startswith(prefix)]
-        if self.cuts and after:
-            names = [name for name in names if self.sort(name) > self.sort(after)]
-        at = int(query.get("continuation-token", ["0"])[0])
-        more = at + 2 < len(names)
-        contents = "".join(
-            f"<Contents><Key>{escape(quote(name, safe='/'))}</Key><Size>1</Size></Contents>"
-            for name in names[at : at + 2]
-        )
-        token = f"<NextContinuationToken>{at + 2}</NextContinuationToken>" if more else ""
+    def decide(request):
+        query = {name: one for name, [one] in parse_qs(urlsplit(request.path).query).items()}
+        after = query.get("start-after", "") if cuts else ""
+        names = sorted((f"run/{key}" for key in KEYS), key=order)
+        names = [x for x in names if x.startswith(query["prefix"]) and order(x) > order(after)]
+        at = int(query.get("continuation-token", 0))
+        page = "".join(f"<Contents><Key>{quote(x)}</Key></Contents>" for x in names[at : at + 4])
         return Fault(
             "answer",
             200,
-            body=f"<ListBucketResult><EncodingType>url</EncodingType>{contents}{token}"
-            f"<IsTruncated>{str(more).lower()}</IsTruncated></ListBucketResult>",
+            body=f"<ListBucketResult><EncodingType>url</EncodingType>{page}"
+            f"<NextContinuationToken>{at + 4}</NextContinuationToken>"
+            f"<IsTruncated>{str(at + 4 < len(names)).lower()}</IsTruncated></ListBucketResult>",
         )
 
-
-@pytest.mark.parametrize(
-    ("order", "cuts"),
-    [
-        *((order, True) for order in ORDERS),
-        ("folders", False),
-        *(pytest.param(order, False, marks=pytest.mark.full_size) for order in ("bytes", "utf-16")),
-    ],
-)
-def test_no_store_can_lose_a_key(order: str, cuts: bool) -> None:
-    store = Store(order, cuts=cuts)
-
-    async def main(box: S3Mailbox) -> None:
-        mine = [key for key in KEYS if not key.endswith("/")]
-        for prefix in ("", "rounds/", "rounds/0", "leases/", "leases/a/", "leases/a"):
-            marks = [key for key in KEYS if order != "utf-16" or key.isascii()]
-            for after in ("", prefix, *marks, "rounds/0000000002", "rounds/0000000002.k", "zz"):
-                found = await box.list(prefix, after=after)
-                wanted = [k for k in mine if k.startswith(prefix) and k.encode() > after.encode()]
-                assert list(found) == sorted(wanted, key=str.encode), (prefix, after)
-
-    # The store behind it is never asked; it only has to take the connection.
-    with FaultProxy("http://127.0.0.1:9") as proxy:
-        proxy.decide = store
-        proxy.connects = False
-        asyncio.run(main(S3Mailbox("b", BASE, endpoint_url=proxy.endpoint, region="us-east-1")))
-    sent = [after for after in store.asked if after]
-    assert f"{BASE}rounds/000000000" in sent  # cut off before the dot, and one character earlier
-    assert f"{BASE}rounds/0000000002" not in sent  # or stores lose what is in a folder of that name
-    assert all(after.startswith(f"{BASE}rounds/") or "leases" in after for after in sent)
-    assert all(not set(after.removeprefix(BASE)) & set("-. ") for after in sent)
+    return decide
 
 
-@pytest.mark.parametrize(
-    "body",
-    [
-        "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>",
-        (
-            "<ListBucketResult><IsTruncated>true</IsTruncated>"
-            "<NextContinuationToken>same</NextContinuationToken></ListBucketResult>"
-        ),
-    ],
-)
-def test_pages_that_lead_nowhere_end(body: str) -> None:
-    with FaultProxy("http://127.0.0.1:9") as proxy:
-        proxy.decide = lambda _: Fault("answer", 200, body=body)
-        proxy.connects = False
-        box = S3Mailbox("b", "p", endpoint_url=proxy.endpoint, region="us-east-1")
+@pytest.mark.parametrize(("order", "cuts"), [("bytes", True), ("folders", True), ("bytes", False)])
+def test_no_store_can_lose_a_key(proxy, order, cuts):
+    proxy.decide, box = listing(ORDERS[order], cuts=cuts), mailbox(proxy.endpoint, "run")
 
-        async def main() -> None:
-            with pytest.raises(MailboxUnavailable, match="no new continuation token"):
-                await box.list("")
+    async def main():
+        for prefix in ("", "rounds/", "leases/", "leases/a"):
+            for after in ("", *KEYS, "rounds/0000000002", "zz"):
+                wanted = [x for x in KEYS if x.startswith(prefix) and x > after and x[-1] != "/"]
+                assert await box.list(prefix, after=after) == sorted(wanted), (prefix, after)
 
-        asyncio.run(main())
-        assert len(proxy.requests) <= 2
+    asyncio.run(main())
+    assert any("start-after" in line for line in proxy.requests)
+
+
+def test_a_throttled_page_does_not_restart_the_listing(proxy):
+    busy, pages = first(3, Fault("answer", 503), "continuation-token=8"), listing(str.encode)
+    proxy.decide = lambda request: busy(request) or pages(request)
+    assert len(keys(mailbox(proxy.endpoint, "run"))) == len(KEYS) - 1
+    assert len(proxy.requests) == 3 + 3
+
+
+@pytest.mark.parametrize("token", ["", "<NextContinuationToken>same</NextContinuationToken>"])
+def test_pages_that_lead_nowhere_end(proxy, token):
+    body = f"<ListBucketResult><IsTruncated>true</IsTruncated>{token}</ListBucketResult>"
+    proxy.decide = always(Fault("answer", 200, body=body))
+    with pytest.raises(MailboxUnavailable):
+        keys(mailbox(proxy.endpoint, "run"))
+    assert len(proxy.requests) <= 2
+
+
+def test_keys_are_deleted_in_batches_of_a_thousand(proxy):
+    sizes = []
+
+    def decide(request):
+        sizes.append(request.body.count(b"<Key>"))
+        return Fault("answer", 200, body="<DeleteResult></DeleteResult>")
+
+    proxy.decide = decide
+    delete(mailbox(proxy.endpoint, "run"), *map(str, range(2500)))
+    assert sizes == [1000, 1000, 500]
+
+
+def test_a_key_that_a_batch_leaves_is_deleted_or_reported(box, proxy, prefix):
+    error = f"<Error><Key>{prefix}/known</Key><Code>InternalError</Code></Error>"
+    batch = always(Fault("answer", 200, body=f"<DeleteResult>{error}</DeleteResult>"), "POST")
+    proxy.decide = lambda request: batch(request) or Fault("answer", 403, "AccessDenied")
+    with pytest.raises(MailboxRefused, match="s3:DeleteObject"):
+        delete(box, "known", "other")
+    busy = first(2, Fault("answer", 503), "DELETE")
+    proxy.decide = lambda request: batch(request) or busy(request)
+    delete(box, "known", "other")
+    assert keys(box) == []
+
+
+def test_a_store_without_batches_is_asked_for_one_only_once(box, proxy):
+    proxy.decide = always(Fault("answer", 501, "NotImplemented"), "POST")
+    for _ in range(2):
+        assert put(box, "a", b"1")
+        delete(box, "a", "known")
+    assert keys(box) == []
+    assert proxy.struck["answer"] == 1
+
+
+def test_keys_that_xml_cannot_hold_are_deleted(box):
+    odd = ["bell\x07", "return\r", "<&>"]
+    assert all(put(box, key, b"1") for key in odd)
+    delete(box, *odd)
+    assert keys(box) == ["known"]

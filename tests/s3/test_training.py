@@ -9,6 +9,7 @@ from random import Random
 import pytest
 import torch
 from tests.processes.fleet import Fleet, check_folder
+from tests.s3.boxes import mailbox
 from tests.s3.fault_proxy import TRANSIENT, Fault, FaultProxy, Message
 
 import gradientmail as gm
@@ -106,10 +107,6 @@ def _short_pauses(
         monkeypatch.setattr(retrying, "LAST_DELAY_SECONDS", 1.0)
 
 
-def mailbox(endpoint: str, prefix: str) -> gm.S3Mailbox:
-    return gm.S3Mailbox("tests", prefix, endpoint_url=endpoint, region="us-east-1")
-
-
 def run_two(
     proxy: FaultProxy, prefix: str, while_running: Callable[[list[Trainer]], None]
 ) -> list[Trainer]:
@@ -141,7 +138,7 @@ def check_run(upstream: str, prefix: str, folder: Path) -> int:
 
 
 def through_faults(
-    seaweedfs: str,
+    moto: str,
     prefix: str,
     folder: Path,
     *,
@@ -151,7 +148,7 @@ def through_faults(
     seconds: float = 0.0,
 ) -> None:
     print(f"seed {seed}")
-    with FaultProxy(seaweedfs) as proxy:
+    with FaultProxy(moto) as proxy:
         proxy.decide = broken_at_random(Random(seed), probability)
         ends = time.monotonic() + seconds
 
@@ -163,32 +160,32 @@ def through_faults(
                 trainer.until(lambda: set(proxy.struck) == {*BREAKS, "answer"})
 
         trainers = run_two(proxy, prefix, wait)
-    both = check_run(seaweedfs, prefix, folder)
+    both = check_run(moto, prefix, folder)
     assert both >= rounds // 2
     steps = [trainer.steps for trainer in trainers]
     print(f"{len(proxy.requests)} requests, {dict(proxy.struck)}; {both} rounds, {steps} steps")
 
 
-def test_two_nodes_lose_nothing(seaweedfs: str, prefix: str, tmp_path: Path) -> None:
-    through_faults(seaweedfs, prefix, tmp_path, seed=1, rounds=12, probability=0.15)
+def test_two_nodes_lose_nothing(moto: str, prefix: str, tmp_path: Path) -> None:
+    through_faults(moto, prefix, tmp_path, seed=1, rounds=12, probability=0.15)
 
 
 @pytest.mark.full_size
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_two_nodes_lose_nothing_for_longer(
-    seaweedfs: str, prefix: str, tmp_path: Path, fault_seconds: float
+    moto: str, prefix: str, tmp_path: Path, fault_seconds: float
 ) -> None:
     through_faults(
-        seaweedfs, prefix, tmp_path, seed=2, rounds=12, probability=0.3, seconds=fault_seconds
+        moto, prefix, tmp_path, seed=2, rounds=12, probability=0.3, seconds=fault_seconds
     )
 
 
 @pytest.mark.timeout(600)
 def test_a_store_that_goes_away_stops_nothing(
-    seaweedfs: str, prefix: str, tmp_path: Path, outage_seconds: float
+    moto: str, prefix: str, tmp_path: Path, outage_seconds: float
 ) -> None:
-    with FaultProxy(seaweedfs) as proxy:
+    with FaultProxy(moto) as proxy:
 
         def outage(trainers: list[Trainer]) -> None:
             for trainer in trainers:
@@ -221,14 +218,14 @@ def test_a_store_that_goes_away_stops_nothing(
                 )
 
         run_two(proxy, prefix, outage)
-    assert check_run(seaweedfs, prefix, tmp_path) >= 3
+    assert check_run(moto, prefix, tmp_path) >= 3
 
 
 def test_what_is_refused_in_the_middle_is_told_and_stops_nobody(
-    seaweedfs: str, prefix: str, tmp_path: Path
+    moto: str, prefix: str, tmp_path: Path
 ) -> None:
     """Rights that were taken away, say: words that say what to do, and on when they are back."""
-    with FaultProxy(seaweedfs) as proxy:
+    with FaultProxy(moto) as proxy:
 
         def refused(trainers: list[Trainer]) -> None:
             for trainer in trainers:
@@ -246,7 +243,7 @@ def test_what_is_refused_in_the_middle_is_told_and_stops_nobody(
                 trainer.until(lambda t=trainer: t.seen > seen)  # type: ignore[misc]
 
         run_two(proxy, prefix, refused)
-    assert check_run(seaweedfs, prefix, tmp_path) >= 3
+    assert check_run(moto, prefix, tmp_path) >= 3
 
 
 @pytest.mark.parametrize(
@@ -256,14 +253,12 @@ def test_what_is_refused_in_the_middle_is_told_and_stops_nobody(
         (Fault("answer", 404, "NoSuchBucket"), "create it"),
         (Fault("answer", 403, "AccessDenied"), "s3:ListBucket"),
         (Fault("answer", 403, "RequestTimeTooSkewed"), "clock is wrong"),
-        (Fault("answer", 400, "ExpiredToken"), "renew them"),
+        (Fault("answer", 400, "ExpiredToken"), "valid credentials"),
     ],
     ids=lambda value: value.code if isinstance(value, Fault) else "",
 )
-def test_who_cannot_join_is_told_at_once(
-    fault: Fault, words: str, seaweedfs: str, prefix: str
-) -> None:
-    with FaultProxy(seaweedfs) as proxy:
+def test_who_cannot_join_is_told_at_once(fault: Fault, words: str, moto: str, prefix: str) -> None:
+    with FaultProxy(moto) as proxy:
         proxy.decide = lambda _: fault
         with pytest.raises(gm.MailboxRefused, match=words):
             gm.Session(

@@ -84,7 +84,7 @@ MAX_KEY_BYTES = 1024
 """A key may have at most this many bytes in UTF-8. This is S3's limit."""
 
 MAYBE_DAMAGED = (
-    "if this object alone keeps failing, the store's copy may be damaged (docs/damaged-mailbox.md)"
+    "if this object alone keeps failing, the store's copy may be damaged: restore it from a backup"
 )
 """Advice for a failed read. A store that detects damage answers as it does in an outage."""
 

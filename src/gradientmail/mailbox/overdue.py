@@ -2,14 +2,13 @@
 
 import threading
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from gradientmail.clock import Clock
 from gradientmail.events.reporting import is_due
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, Operation, WrappedMailbox
-from gradientmail.runtime.signals import ignoring
 
 TICK_SECONDS = 15.0
 """Waiting calls are checked at intervals of this many seconds."""
@@ -31,7 +30,7 @@ def reported_if_overdue(on_overdue: Callable[[float], object]) -> Generator[None
 
     thread = threading.Thread(target=tick, name="gradientmail-opening", daemon=True)
     try:
-        with ignoring(RuntimeError):  # the interpreter exits, and starts no more threads
+        with suppress(RuntimeError):  # the interpreter exits, and starts no more threads
             thread.start()
         yield
     finally:

@@ -1,12 +1,9 @@
-"""Writes new objects to temporary files, and removes the files that dead writers left behind.
+"""Writes new objects to temporary files, publishes them, and removes what dead writers left.
 
 The files are in ``.tmp`` under the mailbox's root. Their names, ``{host}-{pid}-{random}``, show
 whether the writer is still running. Files with other names are never removed: the folder that a
 user names may have a ``.tmp`` of its own.
 """
-
-# This file avoids pathlib, which hides the individual system calls and their errno.
-# ruff: noqa: PTH116, PTH118
 
 import errno
 import hashlib
@@ -16,32 +13,26 @@ import secrets
 import socket
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from gradientmail.mailbox.base import RESERVED, Abandoned
-from gradientmail.mailbox.filesystem.os_errors import NO_FOLDER_FLUSH
-from gradientmail.mailbox.filesystem.permissions import Sharing, access_of, is_glusterfs, sharing_of
-from gradientmail.mailbox.filesystem.placing import discard
-from gradientmail.runtime.mounts import mount_of
+from gradientmail.mailbox.filesystem.os_errors import codes
+from gradientmail.mailbox.filesystem.permissions import Sharing, make_folder
+from gradientmail.mailbox.filesystem.placing import can_link, discard, link_once, rename_once
 
 OLD_SECONDS = 86_400.0
 """The age in seconds at which a file counts as abandoned, whichever host wrote it."""
-
 CHUNK_BYTES = 8 * 2**20
 """A write checks for cancellation each time it has written this many bytes."""
-
-TURN = "turn-"
-"""The name prefix of the folders that ``placing.rename_once`` uses as ``turn``."""
-
-OWN_NAME = re.compile(r"[\w.]*-\d+-[0-9a-f]{16}(\.[dl]|\W)*", re.ASCII)
-"""Matches the names of ``Staging.new_path``, with the endings that ``placing`` adds."""
-
-BOOT_ID = "/proc/sys/kernel/random/boot_id"
-"""The file in which Linux shows a random id of the running kernel."""
-
+OWN_NAME = re.compile(r"([\w.]*)-(\d+)-[0-9a-f]{16}(\.[dl]|\W)*", re.ASCII)
+"""Matches the names of temporary files, with the endings that ``placing`` adds."""
 NO_LINKS = "no-links"
-"""The name of an empty folder that marks a mailbox to which some writer cannot make hard links."""
+"""An empty folder of this name shows that some writer has no hard links. Its renames could replace
+another writer's link, so all writers then rename."""
+NO_FOLDER_FLUSH = codes("EINVAL EOPNOTSUPP ENOTSUP ENOSYS EBADF ENOTTY")
+"""Errors of ``fsync`` on a folder, from file systems that cannot flush one."""
 
 
 class Staging:
@@ -50,36 +41,17 @@ class Staging:
     def __init__(self, root: str) -> None:
         """Compute the folder's path without creating it."""
         self.folder = os.path.join(root, RESERVED)
-        self.no_links = os.path.join(self.folder, NO_LINKS)
-        self._host = _host()
-        self.sharing = Sharing()
-        self._root, self._access = root, (0, 0)
-        self._flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        self._checks_size = False
+        self.links: bool | None = None
+        """Whether this writer has hard links; None until ``open`` has succeeded."""
+        self._root, self._host = root, _host()
 
-    def guard_writes(self) -> None:
-        """Adapt to mounts that report a delayed write's error only once.
-
-        A child that is forked meanwhile may get that error when it closes the file. ``O_SYNC``
-        prevents the delay on GlusterFS, but not on sshfs.
-        """
-        if is_glusterfs(self._root):
-            self._flags |= os.O_SYNC
-        self._checks_size = mount_of(Path(self._root))[0] == "fuse.sshfs"
-
-    def measure_sharing(self, probe: str) -> None:
-        """Set ``sharing`` by a trial at the unused path ``probe``, unless that is refused."""
-        access = access_of(self._root)
-        if (sharing := sharing_of(self._root, probe)) is not None:
-            self.sharing, self._access = sharing, access
-
-    def new_path(self) -> str:
-        """An unused path in the folder, named for this process."""
-        return os.path.join(self.folder, f"{self._host}-{os.getpid()}-{secrets.token_hex(8)}")
-
-    def turn_path(self, key: str) -> str:
-        """The ``turn`` folder of ``placing.rename_once`` for ``key``; the same on every machine."""
-        return os.path.join(self.folder, TURN + hashlib.sha256(key.encode()).hexdigest())
+    def open(self) -> None:
+        """Make the folder, test whether hard links work there, and remove dead writers' files."""
+        make_folder(self.folder, Sharing.of(self._root))
+        if not (links := can_link(self._new_path())):
+            make_folder(os.path.join(self.folder, NO_LINKS), None)
+        self.links = links
+        self._clean(self.folder)
 
     def write(self, data: memoryview, abandoned: threading.Event) -> str:
         """Write ``data`` to a new file in the folder, flush it to disk, and return its path.
@@ -87,16 +59,15 @@ class Staging:
         If this raises, no file remains. If ``abandoned`` is set before the last byte is written, it
         raises ``Abandoned``, since a cancelled caller may already be overwriting ``data``.
         """
-        if access_of(self._root) != self._access:  # the run may be shared while it is open
-            self.measure_sharing(self.new_path())
-        path = self.new_path()
-        descriptor = os.open(path, self._flags, 0o666)
+        path = self._new_path()
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
         try:
             try:
-                self.sharing.apply(descriptor)
+                Sharing.of(self._root).apply(descriptor)
                 _write(descriptor, data, abandoned)
                 flush(descriptor)
-                if self._checks_size and os.fstat(descriptor).st_size < data.nbytes:
+                # A mount may report a delayed write's error only once, and to a forked child.
+                if os.fstat(descriptor).st_size < data.nbytes:
                     raise OSError(errno.EIO, os.strerror(errno.EIO), path)
             finally:
                 os.close(descriptor)  # NFS reports a full disk here
@@ -105,33 +76,41 @@ class Staging:
             raise
         return path
 
-    def clean(self) -> None:
+    def publish(
+        self, source: str, path: str, key: str, make_parents: Callable[[str], None]
+    ) -> bool:
+        """Move the file ``source`` to ``path``; if that exists, drop the file and return False."""
+        try:
+            if self.links and not os.path.lexists(os.path.join(self.folder, NO_LINKS)):
+                return link_once(source, path, make_parents)
+            turn = os.path.join(self.folder, f"turn-{hashlib.sha256(key.encode()).hexdigest()}")
+            return rename_once(source, path, turn, make_parents, Sharing.of(self._root))
+        finally:
+            discard(os.unlink, source)
+
+    def _new_path(self) -> str:
+        return os.path.join(self.folder, f"{self._host}-{os.getpid()}-{secrets.token_hex(8)}")
+
+    def _clean(self, folder: str) -> None:
         """Remove files whose writer on this host has died, and old files of any host."""
-        with suppress(OSError), os.scandir(self.folder) as entries:
+        with suppress(OSError), os.scandir(folder) as entries:
             for entry in entries:
-                dead = self._is_dead(entry)
-                is_turn = re.fullmatch(TURN + "[0-9a-f]{64}", entry.name)
-                if entry.is_dir(follow_symlinks=False) and (dead or is_turn):
-                    self._clean_folder(entry.path)
-                elif dead:
+                is_dead = self._is_dead(entry)
+                is_turn = re.fullmatch("turn-[0-9a-f]{64}", entry.name)
+                if entry.is_dir(follow_symlinks=False) and (is_dead or is_turn):
+                    self._clean(entry.path)
+                    discard(os.rmdir, entry.path)
+                elif is_dead:
                     discard(os.unlink, entry.path)
 
-    def _clean_folder(self, folder: str) -> None:
-        """Remove dead writers' files from a ``rename_once`` folder, then the folder if empty."""
-        with suppress(OSError), os.scandir(folder) as entries:
-            discard(os.unlink, *(entry.path for entry in entries if self._is_dead(entry)))
-        discard(os.rmdir, folder)
-
     def _is_dead(self, entry: os.DirEntry[str]) -> bool:
-        if not OWN_NAME.fullmatch(entry.name):
+        if (found := OWN_NAME.fullmatch(entry.name)) is None:
             return False
-        host, pid, _ = entry.name.split("-", 2)
-        if host == self._host and not _is_running(int(pid)):
+        if found[1] == self._host and not _is_running(int(found[2])):
             return True
-        try:
+        with suppress(OSError):
             return time.time() - entry.stat(follow_symlinks=False).st_mtime > OLD_SECONDS
-        except OSError:
-            return False
+        return False
 
 
 def flush(descriptor: int) -> None:
@@ -154,7 +133,7 @@ def flush(descriptor: int) -> None:
 
 def flush_folder(folder: str) -> None:
     """Flush the entries of ``folder`` to disk, if the file system supports that."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     except OSError as error:
@@ -191,7 +170,7 @@ def _host() -> str:
     with suppress(OSError):
         parts.append(str(os.stat("/proc/self/ns/pid").st_ino))
     with suppress(OSError):
-        parts.append(Path(BOOT_ID).read_bytes()[:8].decode("latin-1"))
+        parts.append(Path("/proc/sys/kernel/random/boot_id").read_bytes()[:8].decode("latin-1"))
     return re.sub(r"[^A-Za-z0-9.]", "_", ".".join(parts))
 
 

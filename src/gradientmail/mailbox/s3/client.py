@@ -1,106 +1,44 @@
-"""The boto3 client behind ``S3Mailbox``. No other file imports boto3 or botocore."""
+"""Makes one request through botocore. No other file imports boto3 or botocore."""
 
-import base64
-import difflib
-import hashlib
 import re
-from collections.abc import Mapping, Sequence
+import threading
+from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
-from pathlib import Path
 from typing import Any, Literal
-from urllib.parse import unquote, urlsplit
-from weakref import WeakKeyDictionary
 
-from gradientmail.errors import MailboxRefused, MissingExtra
-from gradientmail.mailbox.s3.answers import AnswerCheck, drop_error_namespace, keep_words
+from gradientmail.errors import MissingExtra
+from gradientmail.mailbox.s3.errors import ARGUMENTS, CREDENTIALS, FOREIGN, NETWORK, TLS, Failure
 
 CONNECT_SECONDS = 15.0
 """Seconds allowed for connecting, and for sending each chunk over a new connection."""
-READ_SECONDS = 30.0
-"""Seconds to wait for the next bytes of an answer before dropping the connection."""
+CONTINUE_BYTES = 2**20
+"""A body of at least this many bytes waits for "100 Continue", so a refused one is not sent."""
+
+PROOFS = {
+    **dict.fromkeys(("get_object", "put_object", "upload_part"), "ETag"),
+    "create_multipart_upload": "UploadId",
+    "complete_multipart_upload": "ETag",
+    "list_objects_v2": "IsTruncated",
+}
+"""By operation, a field that every successful answer of S3 has. A proxy's 200 lacks it."""
 
 type Addressing = Literal["auto", "path", "virtual"]
 type Checksums = Literal["when_supported", "when_required"]
 
-SIGNATURE = "gradientmail-s3v4"
-PROXY_HOST = r"([\w.~-]+|\[[^]]+\])(:\d*)?(/(?!/)\S*)?"
-"""Matches the end of a proxy's URL: its host, any port, and any path."""
 
-PARAMETERS = (
-    "RequestPayer",
-    "ExpectedBucketOwner",
-    "ServerSideEncryption",
-    "SSEKMSKeyId",
-    "SSEKMSEncryptionContext",
-    "SSECustomerAlgorithm",
-    "SSECustomerKey",
-    "StorageClass",
-    "ACL",
-)
-"""Parameters that a bucket may require with each request, by boto3's names."""
-SECRET_PARAMETERS = ("SSECustomerKey",)
-KEY_BYTES = 32
-"""The length of an ``SSECustomerKey`` in bytes."""
+@dataclass(frozen=True, slots=True)
+class Options:
+    """How to reach a store. ``S3Mailbox`` describes these."""
 
-_credentials: WeakKeyDictionary[Any, tuple[Any, object]] = WeakKeyDictionary()
-"""By client, its temporary credentials and the ``credentials_stamp`` from before their lookup."""
-
-
-def did_you_mean(name: object, known: Sequence[str]) -> str:
-    """The end of an error about an unknown name: the closest known name, then all of them."""
-    near = difflib.get_close_matches(str(name), known, n=1, cutoff=0.5)
-    return (f" (did you mean {near[0]}?)" if near else "") + f"; there are {', '.join(known)}"
-
-
-def check_parameters(parameters: Mapping[str, str | bytes]) -> dict[str, str | bytes]:
-    """Return a copy; ``ValueError`` for a name outside ``PARAMETERS`` or an unusable value."""
-    checked = dict(parameters)
-    for name, value in parameters.items():
-        if name not in PARAMETERS:
-            raise ValueError(f"unknown {name!r} in parameters{did_you_mean(name, PARAMETERS)}")
-        if name == "SSECustomerKey" and value and isinstance(value, str | bytes):
-            checked[name] = _customer_key(value)
-            checked.setdefault("SSECustomerAlgorithm", "AES256")  # the only one that S3 has
-        elif not isinstance(value, str) or not value:
-            raise ValueError(f"{name} in parameters must be a non-empty string")
-        elif "\n" in value or "\r" in value:
-            raise ValueError(
-                f"{name} in parameters contains a line break, which no header can carry: remove it"
-            )
-    return checked
-
-
-def _customer_key(given: str | bytes) -> bytes:
-    """Return the key's raw bytes, decoding base64 if needed. boto3 encodes them itself."""
-    with suppress(ValueError):
-        if len(key := base64.b64decode(given.strip(), validate=True)) == KEY_BYTES:
-            return key
-    return given.encode(errors="surrogateescape") if isinstance(given, str) else given
-
-
-def taken_by(client: Any, operation: str) -> frozenset[str]:
-    """The names of all parameters that an operation of ``client`` takes."""
-    meta = client.meta
-    model = meta.service_model.operation_model(meta.method_to_api_mapping[operation])
-    return frozenset(model.input_shape.members)
-
-
-def check_endpoint(value: str, name: str) -> str:
-    """Return ``value`` if it is a server's address, else raise ``ValueError`` about ``name``.
-
-    The address appears in logs, so it must not contain credentials.
-    """
-    if "@" in value:
-        raise ValueError(f"credentials do not belong in {name}; boto3 finds them itself")
-    with suppress(ValueError):  # an invalid host or port
-        parts = urlsplit(value)
-        is_whole = bool(parts.hostname) and parts.port != 0 and not re.search(r"[?#\s]", value)
-        if parts.scheme in ("http", "https") and is_whole:
-            return value
-    shown = re.sub(r"(?s)\?.+", "?...", value)  # a query may hold a token or a signature
-    raise ValueError(f"{name} must be like https://host or http://host:port, not {shown!r}")
+    endpoint_url: str | None
+    region: str | None
+    connections: int
+    addressing: Addressing
+    checksums: Checksums
+    parameters: Mapping[str, str | bytes]
 
 
 def require_boto3() -> None:
@@ -114,137 +52,82 @@ def require_boto3() -> None:
         raise MissingExtra("s3", "boto3", too_old=boto3.__version__)
 
 
-def credentials_stamp() -> object:
-    """A value that changes if one of boto3's files of credentials and profiles is rewritten."""
+class Client:
+    """Connections with the credentials that boto3 finds at the first request. Thread-safe."""
+
+    def __init__(self, options: Options) -> None:
+        self._options = options
+        self._lock = threading.Lock()
+        self._session: Any = None
+        self._clients: dict[float, Any] = {}  # botocore fixes the timeout for each client
+
+    def request(self, operation: str, timeout: float, params: Mapping[str, Any]) -> Any:
+        """Return the store's answer, or a ``Failure``. It waits ``timeout`` seconds for each byte.
+
+        Each operation also gets those of the options' ``parameters`` that it takes.
+        """
+        try:
+            client = self._signed_in(timeout)
+        except Exception as error:  # credentials come from files, programs and services
+            cause = _failure_of(error)
+            words = f"no valid credentials or configuration: {cause or error}"
+            return Failure(0, NETWORK if cause and cause.is_passing else CREDENTIALS, words)
+        name = client.meta.method_to_api_mapping[operation]
+        taken = client.meta.service_model.operation_model(name).input_shape.members
+        extra = {key: value for key, value in self._options.parameters.items() if key in taken}
+        try:
+            answer = getattr(client, operation)(**extra, **params)
+        except Exception as error:
+            if (failure := _failure_of(error)) is None:
+                raise
+            return failure
+        return _foreign(operation, answer) or answer
+
+    def _signed_in(self, timeout: float) -> Any:
+        """The client for ``timeout``. Fetching the keys here tells their errors from S3's."""
+        with self._lock:
+            self._session = self._session or _new_session(self._options.region)
+            if (credentials := self._session.get_credentials()) is None:
+                raise LookupError("boto3 has found none")
+            if timeout not in self._clients:
+                self._clients[timeout] = _new_client(self._session, self._options, timeout)
+        keys = credentials.get_frozen_credentials()
+        if not f"{keys.access_key}{keys.token}".isprintable():  # urllib3's error would quote them
+            raise ValueError("the access key or the session token contains a line break")
+        return self._clients[timeout]
+
+
+def _new_session(region: str | None) -> Any:
     import botocore.session
 
-    session, stamps = botocore.session.get_session(), list[object]()
-    for name in ("credentials_file", "config_file"):
-        with suppress(OSError, RuntimeError):  # there is no such file, or no home folder
-            status = Path(session.get_config_variable(name)).expanduser().stat()
-            stamps.append((status.st_ino, status.st_mtime_ns, status.st_size))
-    return stamps
-
-
-def renews_from_old_keys(client: Any) -> bool:
-    """Whether the client's temporary credentials are due for renewal, and their files have changed.
-
-    If a role's source key is revoked, botocore raises nothing for five minutes. It retries the
-    renewal with each request, and logs a traceback each time.
-    """
-    credentials, stamp = _credentials.get(client, (None, None))
-    return credentials is not None and credentials.refresh_needed() and stamp != credentials_stamp()
-
-
-def make_client(
-    *,
-    endpoint_url: str | None,
-    region: str | None,
-    connections: int,
-    addressing: Addressing,
-    checksums: Checksums,
-) -> Any:
-    """A client with credentials from boto3's default chain, looked up now. Safe from any thread.
-
-    boto3's retries are off: ``RetryingMailbox`` retries, and reports each failure to the user.
-    """
-    import boto3
-    import botocore.auth
-    import botocore.session
-    from botocore.config import Config
-    from botocore.credentials import RefreshableCredentials
-
-    botocore.auth.AUTH_TYPE_MAPS.setdefault(SIGNATURE, _signature())
-    session, stamp = botocore.session.get_session(), credentials_stamp()
+    session = botocore.session.get_session()
+    if region is not None:
+        session.set_config_variable("region", region)  # also for the service that issues keys
     session.register_component("data_loader", _loader())
     session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_time)
-    client = boto3.session.Session(botocore_session=session).client(
-        "s3",
-        endpoint_url=endpoint_url,
-        region_name=region,
-        config=Config(
-            max_pool_connections=connections,
-            connect_timeout=CONNECT_SECONDS,
-            read_timeout=READ_SECONDS,
-            tcp_keepalive=True,
-            retries={"total_max_attempts": 1, "mode": "standard"},
-            request_checksum_calculation=checksums,
-            response_checksum_validation="when_required",  # the reader checks the sha256
-            s3={"addressing_style": addressing},
-            user_agent_extra="gradientmail",
-        ),
+    return session
+
+
+def _new_client(session: Any, options: Options, timeout: float) -> Any:
+    from botocore.config import Config
+
+    # The signature needs the body's hash only if no checksum covers the body.
+    signs_bodies = options.checksums == "when_required"
+    config = Config(
+        max_pool_connections=options.connections,
+        connect_timeout=CONNECT_SECONDS,
+        read_timeout=timeout,
+        tcp_keepalive=True,
+        retries={"total_max_attempts": 1, "mode": "standard"},  # RetryingMailbox reports each try
+        request_checksum_calculation=options.checksums,
+        response_checksum_validation="when_required",  # the reader checks the sha256
+        s3={"addressing_style": options.addressing, "payload_signing_enabled": signs_bodies},
+        user_agent_extra="gradientmail",
     )
-    _check_proxy(client.meta.endpoint_url)
-    _register_hooks(client.meta.events, checksums)
-    with suppress(AttributeError):  # botocore has no public way to choose its connections
-        client._endpoint.http_session._pool_classes_by_scheme.update(_pools())  # noqa: SLF001
-    # ``get_credentials`` would search again if there are none, which can take seconds.
-    if isinstance(credentials := getattr(session, "_credentials", None), RefreshableCredentials):
-        _credentials[client] = credentials, stamp
+    client = session.create_client("s3", endpoint_url=options.endpoint_url, config=config)
+    client.meta.events.register("before-send.s3.PutObject", _send_small_body_at_once)
+    client.meta.events.register("response-received.s3.HeadBucket", _follow_only_regions)
     return client
-
-
-def _check_proxy(endpoint: str) -> None:
-    """Raise ``MailboxRefused`` if boto3 cannot use the environment's proxy for ``endpoint``.
-
-    boto3 would report a failed connection, and quote the proxy's password.
-    """
-    from botocore.utils import get_environ_proxies
-
-    scheme = urlsplit(endpoint).scheme
-    proxy = get_environ_proxies(endpoint).get(scheme)
-    if not proxy:
-        return
-    with suppress(ValueError):  # an invalid host or port
-        url = proxy if re.match(r"(\w+:)?//", proxy) else f"//{proxy}"
-        parts, (login, _, address) = urlsplit(url), url.partition("//")[2].rpartition("@")
-        is_http = not parts.scheme or proxy.startswith(("http:", "https:"))
-        is_plain = unquote(login).isascii() and not re.search(r"[/?#\\]", login)
-        is_whole = bool(parts.hostname) and parts.port != 0 and re.fullmatch(PROXY_HOST, address)
-        if is_http and is_plain and is_whole:
-            return
-    fault = (
-        "names a SOCKS proxy, which boto3 cannot use: name an HTTP proxy"
-        if proxy.lower().startswith("socks")
-        else "must be like http://host:port or http://user:password@host:port, without quotes, "
-        "spaces or a line break. User and password must be ASCII, with %23 for #, %2F for /, %3F "
-        "for ? and %5C for a backslash. Correct it"
-    )
-    raise MailboxRefused(
-        f"the variable {scheme.upper()}_PROXY (or {scheme}_proxy) {fault}, or add the store's host "
-        "to NO_PROXY"
-    )
-
-
-def _register_hooks(events: Any, checksums: Checksums) -> None:
-    """Change how a client signs and sends requests, and how it reads answers."""
-    for operation in ("PutObject", "UploadPart"):
-        events.register(f"choose-signer.s3.{operation}", _choose)
-    events.register_first("needs-retry.s3.HeadBucket", _follow_only_regions)
-    events.register("before-send.s3", _headers_as_text)
-    events.register("before-parse.s3", drop_error_namespace)
-    events.register("response-received.s3", AnswerCheck())
-    events.register("response-received.s3", keep_words)
-    if checksums == "when_required":
-        events.register_last("before-call.s3.DeleteObjects", _sum_by_md5)
-
-
-@cache
-def _pools() -> dict[str, type[Any]]:
-    """By scheme, a pool of connections that cope with early and late answers to an upload."""
-    from http.client import HTTPConnection
-
-    from botocore.awsrequest import AWSHTTPConnectionPool, AWSHTTPSConnectionPool
-
-    from gradientmail.mailbox.s3.connections import EarlyAnswers, LateAnswers
-
-    def adapted(pool: Any) -> type[Any]:
-        if not issubclass(pool.ConnectionCls, HTTPConnection):  # urllib3-future has its own
-            return pool
-        connection = type("Connection", (EarlyAnswers, LateAnswers, pool.ConnectionCls), {})
-        return type(pool.__name__, (pool,), {"ConnectionCls": connection})
-
-    return {"http": adapted(AWSHTTPConnectionPool), "https": adapted(AWSHTTPSConnectionPool)}
 
 
 @cache
@@ -265,49 +148,63 @@ def _time(value: Any) -> datetime:
     return parse_timestamp(value)
 
 
-def _signature() -> type[Any]:
-    """An S3 signer that uses a body's precomputed hash (``Body.sha256``)."""
-    from botocore.auth import UNSIGNED_PAYLOAD, S3SigV4Auth
+def _send_small_body_at_once(request: Any, **_: Any) -> None:
+    """Save a round trip: botocore waits for "100 Continue" only if the header's value is bytes.
 
-    class KnownHash(S3SigV4Auth):
-        def payload(self, request: Any) -> str:
-            """The body's hash for the store to check, or the marker for an unsigned body."""
-            body = request.body
-            if hasattr(body, "sha256"):
-                return body.sha256 or UNSIGNED_PAYLOAD
-            return super().payload(request)
-
-    return KnownHash
-
-
-def _choose(signature_version: str, **_: Any) -> str | None:
-    return SIGNATURE if signature_version in ("v4", "s3v4") else None
-
-
-def _follow_only_regions(request_dict: Any, response: Any, **_: Any) -> None:
-    """Stop botocore from following a redirect of ``HeadBucket`` that names no region.
-
-    After a redirect without a region, botocore sends a ``HeadBucket`` to find the region. If that
-    request were redirected in the same way, botocore would recurse without end.
+    The header stays, since MinIO would otherwise drop the connection after a 412.
     """
-    if response is not None and "x-amz-bucket-region" not in response[0].headers:
-        request_dict["context"].setdefault("s3_redirect", {})["redirected"] = True
+    if "Expect" in request.headers and int(request.headers["Content-Length"]) < CONTINUE_BYTES:
+        request.headers["Expect"] = "100-continue"
 
 
-def _headers_as_text(request: Any, **_: Any) -> None:
-    """Decode the header values that botocore has encoded. The same bytes are sent.
+def _follow_only_regions(response_dict: Any, **_: Any) -> None:
+    """After a redirect, botocore asks for the region. It would recurse if that is redirected."""
+    if response_dict is not None and "x-amz-bucket-region" not in response_dict["headers"]:
+        status, target = response_dict["status_code"], response_dict["headers"].get("location", "")
+        if 300 <= status < 400:
+            target = re.sub(r"(?<=//)[^/]*@|[?#].*", "", target)  # these parts may be secret
+            raise Failure(status, FOREIGN, f"the answer is a redirect to {target!r}")
 
-    After a 303, urllib3 copies the request's headers. It fails on bytes, and the answer is lost.
-    """
-    for name, value in list(request.headers.items()):
-        if isinstance(value, bytes):
-            request.headers[name] = value.decode("latin-1")
+
+def _foreign(operation: str, answer: Any) -> Failure | None:
+    """A failure if a successful answer is not the store's, such as a proxy's maintenance page."""
+    status, headers = (answer["ResponseMetadata"][one] for one in ("HTTPStatusCode", "HTTPHeaders"))
+    has_id = "x-amz-request-id" in headers or "x-amzn-requestid" in headers
+    is_page = "text/html" in headers.get("content-type", "") and not has_id
+    if operation not in PROOFS or (PROOFS[operation] in answer and not is_page):
+        return None
+    if "Body" in answer:
+        answer["Body"].close()
+    flaw = "is a web page" if is_page else f"has no {PROOFS[operation]}"
+    return Failure(status, FOREIGN, f"the answer with status {status} {flaw}")
 
 
-def _sum_by_md5(params: Any, **_: Any) -> None:
-    """Give a batch deletion its required checksum as MD5, which every store supports."""
-    params["context"].pop("checksum", None)
-    for name in [name for name in params["headers"] if name.lower().startswith("x-amz-checksum")]:
-        del params["headers"][name]
-    digest = hashlib.md5(params["body"], usedforsecurity=False).digest()
-    params["headers"]["Content-MD5"] = base64.b64encode(digest).decode()
+def _failure_of(error: Exception) -> Failure | None:
+    """Describe an error of botocore; None for any other. The result refers to no frames."""
+    from botocore import exceptions as boto
+    from botocore.parsers import ResponseParserError
+
+    words = re.sub(r"//\S*@", "//...@", f"{type(error).__name__}: {error}")  # a proxy's password
+    match error:
+        case Failure():
+            return Failure(error.status, error.code, str(error))
+        case boto.ClientError():
+            return _refusal(error.response)
+        case boto.SSLError() if "EOF" not in words:
+            return Failure(0, TLS, words)
+        case boto.ConnectionError() | boto.HTTPClientError() | ResponseParserError():
+            return Failure(0, NETWORK, words)
+        case boto.BotoCoreError():
+            return Failure(0, ARGUMENTS, words)
+        case _:
+            return None
+
+
+def _refusal(answer: Any) -> Failure:
+    """Describe an answer with an error status."""
+    status, said = answer["ResponseMetadata"]["HTTPStatusCode"], answer.get("Error", {})
+    code = str(said.get("Code") or "").removeprefix(str(status))  # botocore's default is the status
+    message = " ".join(str(said[one]) for one in ("Message", "Details") if said.get(one))
+    words = " ".join(filter(None, [f"the answer is {status}", code, message and f"({message})"]))
+    may_be_proxy = not code and status in (303, 308, 401, 403, 404, 407)
+    return Failure(status, FOREIGN if may_be_proxy else code, words)

@@ -1,5 +1,6 @@
 """Cuts large objects into parts, and streams an upload's body without copying it."""
 
+import hashlib
 import re
 import threading
 from io import SEEK_CUR, SEEK_END, SEEK_SET
@@ -47,22 +48,28 @@ def cut(nbytes: int, width: int) -> list[tuple[int, int]]:
 
 
 class Body:
-    """A file-like request body that owns a memoryview. Reads copy only the last chunk.
+    """A file-like request body over a memoryview. Reads copy only the last chunk.
 
     A cancelled caller may overwrite its buffer, and those bytes must never reach an object. If
     ``abandoned`` is set before the last chunk is read, reading raises ``Abandoned``: the store gets
     a short body and creates nothing. If it is set later, all bytes have already left the buffer.
     """
 
-    def __init__(self, view: memoryview, abandoned: threading.Event, sha256: str | None) -> None:
-        """``sha256``, if given, goes into the request's signature for the store to check."""
-        self.sha256 = sha256
+    def __init__(
+        self, view: memoryview, abandoned: threading.Event, named_hash: str | None = None
+    ) -> None:
+        """``named_hash`` is the sha256 in the key, if ``view`` is a whole payload."""
+        self.named_hash = named_hash
         self._view = view
         self._abandoned = abandoned
         self._at = 0
 
     def __len__(self) -> int:
         return self._view.nbytes
+
+    def sha256(self) -> bytes:
+        """The hash of all bytes. A payload is not hashed again."""
+        return bytes.fromhex(self.named_hash or hashlib.sha256(self._view).hexdigest())
 
     def read(self, size: int = -1) -> bytes | memoryview:
         """Return the next chunk. ``size`` is ignored, because its usual 16 KiB is too small."""
@@ -73,9 +80,12 @@ class Body:
             chunk: bytes | memoryview = self._view[start:stop]
         else:
             chunk = bytes(self._view[start:stop])
-        if self._abandoned.is_set():
+        if not self._abandoned.is_set():
+            return chunk
+        if start:
             raise Abandoned
-        return chunk
+        self._at = 1  # if no byte of a body came, SeaweedFS 4.18 would store an empty object
+        return b"\0"
 
     def seek(self, offset: int, whence: int = SEEK_SET) -> int:
         """Move the read position and return it."""
@@ -86,7 +96,3 @@ class Body:
     def tell(self) -> int:
         """The read position."""
         return self._at
-
-    def release(self) -> None:
-        """Release the memory, even if something still refers to this object."""
-        self._view.release()

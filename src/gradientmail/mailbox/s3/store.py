@@ -4,24 +4,20 @@ Create-once is S3's conditional write (``If-None-Match: *``). A store that ignor
 would let two nodes commit one round, so a mailbox tests the condition before its first put.
 
 A record takes one request. A payload is sent without a copy and fetched into pooled memory. Large
-payloads are transferred in parallel parts. A payload that is sent whole is not hashed again: the
-request carries the sha256 from its key, and the store checks the bytes against it.
+payloads are transferred in parallel parts.
 """
 
-import asyncio
-import hashlib
 import os
 import re
 import threading
-from collections.abc import Buffer, Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Buffer, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import batched
 from multiprocessing.context import get_spawning_popen
-from typing import Any, Self, get_args
+from typing import Any, Self
 
-from gradientmail.errors import MailboxRefused, MailboxUnavailable
+from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.base import (
     MAX_KEY_BYTES,
     POOLED_BYTES,
@@ -34,38 +30,18 @@ from gradientmail.mailbox.base import (
     size_limit,
 )
 from gradientmail.mailbox.download import current_download
-from gradientmail.mailbox.s3.advice import LOST_ANSWER_ADVICE
-from gradientmail.mailbox.s3.client import (
-    Addressing,
-    Checksums,
-    check_endpoint,
-    check_parameters,
-    require_boto3,
-)
-from gradientmail.mailbox.s3.errors import denies_part, may_hide_answer
+from gradientmail.mailbox.s3.arguments import check_options, check_place, checked_parameters
+from gradientmail.mailbox.s3.bucket import Bucket, persist
+from gradientmail.mailbox.s3.cautions import bucket_cautions
+from gradientmail.mailbox.s3.client import Addressing, Checksums, Options, require_boto3
 from gradientmail.mailbox.s3.parts import MAX_WHOLE_BYTES, WHOLE_BYTES, Body, named_hash
 from gradientmail.mailbox.s3.probe import broken_condition, tidy
-from gradientmail.mailbox.s3.requests import COMPLETION_PAUSES_SECONDS, Damaged, Requests
-from gradientmail.mailbox.s3.transfers import Changed, fetch, send, side_by_side
-from gradientmail.mailbox.s3.versions import (
-    class_cautions,
-    expiration_cautions,
-    log_expiration,
-    version_cautions,
-)
-from gradientmail.mailbox.typos import typos_in_bucket, warn_of
+from gradientmail.mailbox.s3.transfers import Changed, fetch, send_parts, side_by_side
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.lanes import Lanes
 
 BATCH = 1000
 """S3 deletes at most this many keys in one request."""
-MOST_CONNECTIONS = 1000
-"""The limit on ``max_concurrency``, since the connection pool allocates all its slots up front."""
-LOOKS = 3
-"""If a large object is replaced during its download, ``get`` makes up to this many tries in all."""
-
-NOT_IN_XML = re.compile("[\x00-\x1f\x7f-\x9f\ufffe\uffff]")
-"""Characters that some stores do not accept in a batch deletion."""
 BELOW_SLASH = re.compile(r"[\x00-\x2e]")
 """Matches characters that sort before ``/``. Stores order keys that contain them differently."""
 
@@ -88,13 +64,13 @@ class S3Mailbox:
         prefix: the run's folder in the bucket; empty for the whole bucket.
         endpoint_url: the address of a store other than AWS: ``"https://…"``.
         region: the bucket's region, if boto3's configuration does not name it.
-        max_concurrency: the maximum number of parallel requests and open connections.
+        max_concurrency: the maximum number of parallel requests, each with its own connection.
         parameters: parameters that the bucket requires in each request, by boto3's names:
             ``{"RequestPayer": "requester"}``, ``{"ServerSideEncryption": "aws:kms"}``.
             ``SSECustomerKey`` is 32 bytes, or their base64 text.
         request_checksums: ``"when_required"`` omits optional checksum headers. Cloudflare R2,
-            Hugging Face and older stores do not accept them. If an object is sent in one request,
-            the signature covers its sha256 either way.
+            Hugging Face and older stores do not accept them. The signature then covers the
+            sha256 of each body instead.
         addressing: ``"path"`` (the bucket in the URL's path), ``"virtual"`` (in the host's name),
             or ``"auto"``: virtual at AWS, path elsewhere.
         allow_overwrites: accept a store that ignores ``If-None-Match``. Two nodes may then both
@@ -116,38 +92,24 @@ class S3Mailbox:
         parameters: Mapping[str, str | bytes] | None = None,
     ) -> None:
         """Validate the arguments without connecting. Raises ``MissingExtra`` without boto3."""
-        self.bucket = _checked_bucket(bucket)
-        self.prefix = _checked_prefix(prefix)
-        if not isinstance(endpoint_url, str | None):
-            raise TypeError(f"endpoint_url must be a string or None, not {endpoint_url!r}")
-        if endpoint_url is not None:
-            check_endpoint(endpoint_url, "endpoint_url")
-        self.endpoint_url = endpoint_url
-        if not isinstance(region, str | None) or region == "":
-            raise ValueError(f"region must be the name of a region or None, not {region!r}")
-        warn_of(typos_in_bucket(self.prefix, region, endpoint_url))
-        if isinstance(max_concurrency, bool) or not isinstance(max_concurrency, int):
-            raise TypeError(f"max_concurrency must be an integer, not {max_concurrency!r}")
-        if not 1 <= max_concurrency <= MOST_CONNECTIONS:
-            raise ValueError(
-                f"max_concurrency must be from 1 to {MOST_CONNECTIONS}, not {max_concurrency}"
-            )
-        _check_choice("request_checksums", request_checksums, get_args(Checksums.__value__))
-        _check_choice("addressing", addressing, get_args(Addressing.__value__))
-        if not isinstance(allow_overwrites, bool):
-            raise TypeError(f"allow_overwrites must be True or False, not {allow_overwrites!r}")
+        check_place(bucket, prefix, endpoint_url, region)
+        check_options(
+            max_concurrency,
+            request_checksums=request_checksums,
+            addressing=addressing,
+            allow_overwrites=allow_overwrites,
+        )
         require_boto3()
-        self._width = max_concurrency
+        self.bucket, self.prefix, self.endpoint_url = bucket, prefix.strip("/"), endpoint_url
+        self._base = f"{self.prefix}/" if self.prefix else ""
         self._allow_overwrites = allow_overwrites
-        self._take = HOST.take
-        self._base = self.prefix + "/" if self.prefix else ""
         self._options: dict[str, Any] = {
-            "endpoint_url": self.endpoint_url,
+            "endpoint_url": endpoint_url,
             "region": region,
             "connections": max_concurrency,
             "addressing": addressing,
             "checksums": request_checksums,
-            "parameters": check_parameters(parameters or {}),
+            "parameters": checked_parameters(parameters or {}),
         }
         self._process = self._begin()
 
@@ -169,144 +131,99 @@ class S3Mailbox:
                 "an S3Mailbox with SSECustomerKey is pickled only for a child process that is "
                 "being started, so that the key reaches no file. In a pool, make it in the worker"
             )
-        return {name: one for name, one in vars(self).items() if name not in ("_process", "_take")}
+        return {name: one for name, one in vars(self).items() if name != "_process"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Begin with new threads and connections."""
         vars(self).update(state)
-        self._take, self._process = HOST.take, self._begin()
+        self._process = self._begin()
 
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         """Create ``key`` with ``data``, and wait until it is stored. Return False if it exists.
 
-        A multipart upload of a payload is unconditional, because every writer of this key writes
-        the same bytes. If a payload's upload is cut off and the payload exists, this returns False,
-        even if that upload has created it.
+        If a payload's upload is cut off and the payload exists, this returns False, even if that
+        upload has created it. If the store refuses a payload in parts, it is sent whole.
         """
-        name, here = self._name(key), self._here()
-        if not here.proved:
-            await here.lanes.run(self._prove, here)
+        name, here = self._name(key), await self._proved()
         with flat(data) as view:
             if view.nbytes < POOLED_BYTES:
-                return await here.lanes.run(here.put, name, bytes(view))
-            digest = named_hash(key)
-            if view.nbytes <= (WHOLE_BYTES if digest and here.takes_parts else MAX_WHOLE_BYTES):
-                return await here.send_whole(name, view, digest)
+                return await here.lanes.run(here.create, name, bytes(view))
+            whole_bytes = WHOLE_BYTES if here.takes_parts else MAX_WHOLE_BYTES
+            if view.nbytes <= whole_bytes or not named_hash(name):
+                return await here.send_whole(name, view)
             try:
-                return await here.send_parts(name, view, digest)
-            except MailboxRefused as error:
-                if view.nbytes > MAX_WHOLE_BYTES or not denies_part(error):
+                return await send_parts(here.lanes, here.bucket, name, view)
+            except MailboxRefused:  # a policy may demand headers that parts cannot carry
+                if view.nbytes > MAX_WHOLE_BYTES:
                     raise
-            made = await here.send_whole(name, view, digest)
+            is_created = await here.send_whole(name, view)
             here.takes_parts = False
-            return made
+            return is_created
 
     async def get(self, key: str, /) -> Buffer | None:
         """The object, read-only. A large object's buffer is reused after its last view is gone."""
         name, here = self._name(key), self._here()
-        bulk, limit = named_hash(key) is not None, size_limit.get()
-        memory = current_download().take or self._take
+        memory, limit = current_download().take or HOST.take, size_limit.get()
 
         def take(nbytes: int) -> memoryview:
-            return memory(check_size(key, nbytes, limit))
+            return memory(check_size(key, nbytes, limit)) if nbytes else memoryview(b"")
 
-        for _ in range(LOOKS):
-            with suppress(Changed):
-                found = await fetch(here.lanes, here.requests, name, take, bulk=bulk)
-                if found is None:
-                    return None
-                return found.toreadonly() if found.nbytes >= POOLED_BYTES else bytes(found)
-        raise MailboxUnavailable(
-            f"{name!r} in {here.requests.where} was replaced during every attempt to read it; try "
-            "again"
-        )
+        attempt = partial(fetch, here.lanes, here.bucket, name, take, bulk=bool(named_hash(name)))
+        try:
+            found = await attempt()
+        except Changed:
+            found = await attempt()
+        if found is None:
+            return None
+        return found.toreadonly() if found.nbytes >= POOLED_BYTES else bytes(found)
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         """The keys that start with ``prefix`` and are greater than ``after``.
 
         Objects whose names are not valid keys are skipped.
         """
-        here = self._here()
         if not self._may_begin_a_key(prefix):
             return ()
+        here, start = self._here(), self._base + prefix
         names = await here.lanes.run(
-            here.requests.list_names, self._base + prefix, self._start_after(prefix, after)
+            here.bucket.list_names, start, self._start_after(prefix, after)
         )
-        cut = len(self._base)
-        keys = (name[cut:] for name in names if name.startswith(self._base + prefix))
+        keys = (name.removeprefix(self._base) for name in names if name.startswith(start))
         return sorted(key for key in keys if key > after and is_key(key))
 
     async def delete(self, keys: Iterable[str], /) -> None:
-        """Validate all ``keys``, then delete them in batches of up to 1,000.
-
-        If the store fails after some keys are deleted, the rest is retried here. The caller's retry
-        would start from the first key, and might never reach the last one on a throttled store.
-        """
-        left, pauses = dict.fromkeys(self._name(key) for key in keys), iter(())
-        while before := len(left):
-            try:
-                await self._delete(left)
-            except MailboxUnavailable:
-                if len(left) < before:
-                    pauses = iter(COMPLETION_PAUSES_SECONDS)
-                if (pause := next(pauses, None)) is None:
-                    raise
-                await asyncio.sleep(pause)
-
-    async def _delete(self, left: dict[str, None]) -> None:
-        """Delete the objects named in ``left``, and remove each name once its object is gone."""
+        """Validate all ``keys``, then delete them in batches of up to 1,000."""
         here = self._here()
-        for batch in batched([name for name in left if not NOT_IN_XML.search(name)], BATCH):
-            if len(batch) == 1 or not here.batches:
-                break
-            if not await here.lanes.run(here.requests.delete_batch, batch):
-                here.batches = False
-                break
-            for name in batch:
-                del left[name]
-
-        async def delete_one(name: str) -> None:
-            await here.lanes.run(here.requests.delete_one, name)
-            del left[name]
-
-        await side_by_side(delete_one, tuple(left), self._width)
+        for names in batched(dict.fromkeys(map(self._name, keys)), BATCH):
+            await here.delete(names)
 
     async def cautions(self) -> Sequence[Caution]:
         """Warnings if the bucket would bill deleted objects, or delete a run's objects itself."""
-        here = self._here()
-        if not here.proved:
-            await here.lanes.run(self._prove, here)
-        kept = await here.lanes.run(version_cautions, here.requests, self._base)
-        billed = class_cautions(self._options["parameters"].get("StorageClass"))
-        here.requests.on_expiration = log_expiration  # a rule may cover only the payloads
-        return (*kept, *billed, *expiration_cautions(here.requests.expiration))
-
-    async def ask_store(self, doing: str, operation: str, /, **parameters: object) -> Any:
-        """Call one of boto3's operations on this bucket and return the raw answer, for diagnosis.
-
-        ``doing`` describes the call in errors. Keys must include the mailbox's prefix.
-        """
-        here = self._here()
-        return await here.lanes.run(partial(here.requests.call, doing, operation, **parameters))
+        here = await self._proved()
+        return await here.lanes.run(bucket_cautions, here.bucket, self._base)
 
     def limit_ranges(self, most: int) -> None:
         """In this process, transfer no more than ``most`` parts of payloads at a time."""
         lanes = self._here().lanes
         lanes.bulk_width = min(lanes.bulk_width, most)
 
-    # This process's threads and connections
-
     def _begin(self) -> "_Process":
-        lanes = Lanes(self._width, f"gradientmail-s3-{self.bucket}")
-        return _Process(os.getpid(), lanes, Requests(self.bucket, **self._options))
+        options = Options(**self._options)
+        lanes = Lanes(options.connections, f"gradientmail-s3-{self.bucket}")
+        return _Process(os.getpid(), lanes, Bucket(self.bucket, options))
 
     def _here(self) -> "_Process":
-        """Return this process's threads and connections. A forked child gets new ones."""
+        """This process's threads and connections. A forked child gets new ones."""
         if self._process.pid != os.getpid():
             self._process = self._begin()
         return self._process
 
-    # Names
+    async def _proved(self) -> "_Process":
+        """Like ``_here``, once the store's create-once has been tested."""
+        here = self._here()
+        if here.has_conditions is None:
+            await here.lanes.run(here.prove, self._base, self._allow_overwrites)
+        return here
 
     def _name(self, key: str) -> str:
         """The name of a key's object in the bucket; ``ValueError`` for an invalid key."""
@@ -345,126 +262,67 @@ class S3Mailbox:
         rest = BELOW_SLASH.split(rest, maxsplit=1)[0][:-1]
         return self._base + prefix + rest if rest else ""
 
-    def _prove(self, here: "_Process") -> None:
-        """Test create-once on the store, once per process. Blocking."""
-        with here.lock:
-            if here.proved:
-                return
-            folder = f"{self._base}{RESERVED}/"
-            reason = broken_condition(here.requests, folder)
-            if reason is not None and not self._allow_overwrites:
-                raise MailboxRefused(reason)
-            here.conditions = reason is None
-            here.proved = True
-        here.lanes.submit(tidy, here.requests, self._base, folder)
-
 
 @dataclass(slots=True)
 class _Process:
-    """The connections and threads of a mailbox in one process."""
+    """The threads and connections of a mailbox in one process, and what it knows of the store."""
 
     pid: int
     lanes: Lanes
-    requests: Requests
+    bucket: Bucket
     lock: threading.Lock = field(default_factory=threading.Lock)
-    proved: bool = False
-    """Whether ``conditions`` is known."""
-    conditions: bool = True
-    """Whether the store honours ``If-None-Match``."""
+    has_conditions: bool | None = None
+    """Whether the store honours ``If-None-Match``; None until that is tested."""
     takes_parts: bool = True
-    """False once the store has denied a payload's parts, and has accepted it whole."""
-    batches: bool = True
-    """False once the store has rejected a batch deletion as unsupported."""
+    """False once the store has refused a payload in parts, and has accepted it whole."""
+    takes_batches: bool = True
+    """False once the store has refused a batch of deletions, and has accepted them one by one."""
 
-    def put(self, name: str, body: bytes | Body) -> bool:
-        """Create an object in one request. Without conditional writes, check for it first."""
-        if not self.conditions and self.requests.exists(name):
-            return False
-        try:
-            return self.requests.put(name, body, condition=self.conditions)
-        except MailboxUnavailable as error:
-            if self.requests.lost_race(name, error):
-                return False
-            raise
-
-    async def send_whole(self, name: str, view: memoryview, digest: str | None) -> bool:
-        """Create an object with one request."""
-        with _abandoning() as abandoned:
-            return await self.lanes.run(self.put_view, name, view[:], digest, abandoned, bulk=True)
-
-    async def send_parts(self, name: str, view: memoryview, digest: str | None) -> bool:
-        """Create an object in parts."""
-        condition = self.conditions and digest is None
-        with _abandoning() as abandoned:
-            return await send(self.lanes, self.requests, name, view, abandoned, condition=condition)
-
-    def put_view(
-        self, name: str, view: memoryview, digest: str | None, abandoned: threading.Event
-    ) -> bool:
-        """Like ``put``, but without a copy.
-
-        It sends ``digest``, the hash in the key, as the body's sha256. It hashes ``view`` only if
-        there is no ``digest`` or the store rejects it.
-        """
-        body = Body(view, abandoned, digest or hashlib.sha256(view).hexdigest())
-        try:
-            try:
-                return self.put(name, body)
-            except Damaged:
-                actual = hashlib.sha256(view).hexdigest()
-                if actual == body.sha256:
-                    raise
-            body.sha256 = actual  # the key only looks like a payload's
-            return self.put(name, body)
-        except MailboxUnavailable as error:
-            if digest is None or abandoned.is_set() or not may_hide_answer(error):
-                raise
-            self._confirm_payload(name, error)
-            return False
-        finally:
-            body.release()
-
-    def _confirm_payload(self, name: str, error: MailboxUnavailable) -> None:
-        """After ``error`` has cut off a payload's upload, raise unless the payload exists."""
-        try:
-            if self.requests.exists(name):
+    def prove(self, base: str, allow_overwrites: bool) -> None:
+        """Test create-once, unless another thread has. Blocking."""
+        with self.lock:
+            if self.has_conditions is not None:
                 return
-            advice = f"; {LOST_ANSWER_ADVICE}"
-        except MailboxUnavailable:
-            advice = ""
-        raise MailboxUnavailable(f"{error}{advice}") from error.__cause__
+            fault = broken_condition(self.bucket, base)
+            if fault and not allow_overwrites:
+                raise MailboxRefused(
+                    f"{self.bucket.where} {fault}, so two nodes could commit one round, and work "
+                    "would be lost. Use a store with conditional writes, or a shared folder; to "
+                    "take the risk, pass S3Mailbox(..., allow_overwrites=True)"
+                )
+            self.has_conditions = not fault
+        self.lanes.submit(tidy, self.bucket, base)
 
+    def create(self, name: str, body: bytes | Body) -> bool:
+        """Create an object in one request. Without conditions, look for it first. Blocking."""
+        if self.has_conditions:
+            return self.bucket.create(name, body)
+        return not self.bucket.exists(name) and self.bucket.put(name, body, condition=False)
 
-@contextmanager
-def _abandoning() -> Generator[threading.Event]:
-    """An event that is set when the block ends, so that no request reads the buffer after that."""
-    abandoned = threading.Event()
-    try:
-        yield abandoned
-    finally:
-        abandoned.set()
+    async def send_whole(self, name: str, view: memoryview) -> bool:
+        """Like ``create``, without a copy. ``view`` may change once this call has ended."""
+        abandoned = threading.Event()
 
+        def send(own: memoryview) -> bool:
+            with own:
+                return self.create(name, Body(own, abandoned, named_hash(name)))
 
-def _checked_bucket(bucket: str) -> str:
-    if not isinstance(bucket, str):
-        raise TypeError(f"bucket must be a string, not {bucket!r}")
-    if not bucket or ("/" in bucket and not bucket.startswith("arn:")):
-        raise ValueError(
-            f"bucket must be the name of a bucket, not {bucket!r}; what follows it goes into prefix"
-        )
-    return bucket
+        try:
+            return await self.lanes.run(send, view[:], bulk=True)
+        finally:
+            abandoned.set()
 
+    async def delete(self, names: Sequence[str]) -> None:
+        """Delete objects in one request. Those that stay are deleted one by one."""
+        if len(names) == 1:
+            await self.lanes.run(self.bucket.delete, names[0])
+            return
+        is_batch = self.takes_batches and all(map(str.isprintable, names))  # as XML demands
+        left = await self.lanes.run(self.bucket.delete_batch, names) if is_batch else names
 
-def _checked_prefix(prefix: str) -> str:
-    if not isinstance(prefix, str):
-        raise TypeError(f"prefix must be a string, not {prefix!r}")
-    plain = prefix.strip("/")
-    try:
-        return check_key(plain) if plain else ""
-    except ValueError as error:
-        raise ValueError(f"prefix {prefix!r} cannot begin a key: {error}") from None
+        async def delete_one(name: str) -> None:
+            await self.lanes.run(persist, partial(self.bucket.delete, name))
 
-
-def _check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
-    if not isinstance(value, str) or value not in choices:
-        raise ValueError(f"{name} must be {' or '.join(map(repr, choices))}, not {value!r}")
+        await side_by_side(delete_one, names if left is None else left, self.lanes.bulk_width)
+        if left is None:
+            self.takes_batches = False

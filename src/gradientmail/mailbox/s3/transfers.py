@@ -7,99 +7,53 @@ transfer queues no more parts than there are bulk threads, so that two transfers
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from concurrent.futures import Future, wait
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.download import Download, current_download
-from gradientmail.mailbox.s3.errors import Meaning
+from gradientmail.mailbox.s3.bucket import Bucket
 from gradientmail.mailbox.s3.parts import WHOLE_BYTES, cut
-from gradientmail.mailbox.s3.requests import Requests
 from gradientmail.runtime.lanes import Lanes
-
-CLEANUP_SECONDS = 60.0
-"""Seconds to wait for the running parts of a cancelled upload before aborting it."""
-ABORT_PAUSES_SECONDS = (1.0, 4.0, 15.0, 60.0)
-"""Seconds between tries to abort an upload, whose parts are billed until then."""
 
 type Take = Callable[[int], memoryview]
 
 
-async def send(
-    lanes: Lanes,
-    requests: Requests,
-    name: str,
-    view: memoryview,
-    abandoned: threading.Event,
-    *,
-    condition: bool,
-) -> bool:
-    """Create an object in parts; False when it exists.
+class Changed(MailboxUnavailable):
+    """The object was deleted or replaced during its download."""
 
-    After a failure or a cancellation the upload is aborted, if the store can be reached. Without
-    ``condition``, the later of two simultaneous writers replaces the object.
+
+async def send_parts(lanes: Lanes, bucket: Bucket, name: str, view: memoryview) -> bool:
+    """Create a payload in parts; return False if it exists.
+
+    The upload is unconditional, because every writer of this name writes the same bytes. After a
+    failure or a cancellation, it is aborted in the background.
     """
-    if await lanes.run(requests.exists, name):
+    if await lanes.run(bucket.exists, name):
         return False
-    pieces = cut(view.nbytes, lanes.bulk_width)
-    parts: list[Any] = [None] * len(pieces)
-    upload = await lanes.run(requests.begin, name)
-    running: set[Future[Any]] = set()
+    pieces, abandoned = cut(view.nbytes, lanes.bulk_width), threading.Event()
+    parts: list[object] = [None] * len(pieces)
+    upload = await lanes.run(bucket.begin, name)
 
-    async def one(index: int) -> None:
-        start, stop = pieces[index]
-        future = lanes.submit(
-            requests.put_part, name, upload, index + 1, view[start:stop], abandoned, bulk=True
+    async def send(index: int) -> None:
+        piece = view[slice(*pieces[index])]
+        parts[index] = await lanes.run(
+            bucket.put_part, name, upload, index + 1, piece, abandoned, bulk=True
         )
-        running.add(future)
-        try:
-            parts[index] = await asyncio.wrap_future(future)
-        finally:
-            if future.done():  # a failed part's error refers to the payload
-                running.discard(future)
-            del future
 
     try:
-        await side_by_side(one, range(len(pieces)), lanes.bulk_width)
-        complete = partial(requests.complete, condition=condition)
-        made = await lanes.run(complete, name, upload, parts, abandoned)
+        await side_by_side(send, range(len(pieces)), lanes.bulk_width)
+        await lanes.run(bucket.complete, name, upload, parts, abandoned)
     except BaseException:
         abandoned.set()
-        lanes.submit(_give_up, lanes, requests, name, upload, running)
+        lanes.submit(bucket.abort, name, upload, bulk=True)
         raise
-    if not made:
-        lanes.submit(_give_up, lanes, requests, name, upload, running)
-    return made
-
-
-def _give_up(
-    lanes: Lanes, requests: Requests, name: str, upload: str, running: set[Future[Any]]
-) -> None:
-    """Abort an upload after its running parts end: a part that landed later would stay forever."""
-    wait([part for part in tuple(running) if part.running()], CLEANUP_SECONDS)
-    _abort(lanes, partial(requests.abort, name, upload), ABORT_PAUSES_SECONDS)
-
-
-def _abort(lanes: Lanes, attempt: Callable[[], bool], pauses: Sequence[float]) -> None:
-    """Call ``attempt``, and retry it after each of ``pauses`` until it returns True.
-
-    The pauses run on a daemon timer, so that they delay neither other calls nor the process's exit.
-    """
-    if not attempt() and pauses:
-        timer = threading.Timer(pauses[0], lanes.submit, (_abort, lanes, attempt, pauses[1:]))
-        timer.daemon = True
-        timer.start()
-
-
-class Changed(Exception):
-    """The object was deleted or replaced during a download."""
+    return True
 
 
 async def fetch(
-    lanes: Lanes, requests: Requests, name: str, take: Take, *, bulk: bool
+    lanes: Lanes, bucket: Bucket, name: str, take: Take, *, bulk: bool
 ) -> memoryview | None:
     """Download an object into a buffer from ``take``; None if it is missing.
 
@@ -107,28 +61,34 @@ async def fetch(
     ranges are fetched in parallel with it, straight into the buffer. A later attempt at the same
     download requests only the missing ranges. Raises ``Changed`` if the caller must start over.
     """
-    download = current_download()
-    if download.buffer is not None:
-        buffer = download.buffer
-        await _fetch_missing(lanes, requests, name, buffer, download, with_first=True)
+    download, loop = current_download(), asyncio.get_running_loop()
+    if (buffer := download.buffer) is not None:
+        await _fetch_ranges(lanes, bucket, name, buffer, download, with_first=True)
         return buffer
-    loop = asyncio.get_running_loop()
-    announced: asyncio.Future[tuple[memoryview, str | None]] = loop.create_future()
+    announced: asyncio.Future[tuple[memoryview, str]] = loop.create_future()
 
-    def announce(buffer: memoryview, etag: str | None) -> None:
-        with suppress(RuntimeError):  # the loop is closed, so nobody waits
-            loop.call_soon_threadsafe(announced.set_result, (buffer, etag))
+    def fetch_first() -> memoryview | None:
+        if (found := bucket.open(name, 0, WHOLE_BYTES)) is None:
+            return None
+        try:
+            whole = take(found.total)
+        except BaseException:  # for example, the object exceeds the caller's size limit
+            found.body.close()
+            raise
+        if found.stop < found.total:
+            with suppress(RuntimeError):  # the loop is closed, so nobody waits
+                loop.call_soon_threadsafe(announced.set_result, (whole, found.etag))
+        bucket.fill(name, found, whole[: found.stop])
+        return whole
 
-    first = asyncio.ensure_future(
-        lanes.run(_fetch_first, requests, name, take, announce, bulk=bulk)
-    )
+    first = asyncio.ensure_future(lanes.run(fetch_first, bulk=bulk))
     try:
         await asyncio.wait((first, announced), return_when=asyncio.FIRST_COMPLETED)
         if announced.done():
             buffer, download.etag = announced.result()
             download.buffer, download.parts = buffer, dict[int, int]()
             first.add_done_callback(partial(_note_first, download.parts))
-            await _fetch_missing(lanes, requests, name, buffer, download, with_first=False)
+            await _fetch_ranges(lanes, bucket, name, buffer, download, with_first=False)
         return await first
     except MailboxUnavailable:
         await asyncio.wait([first])  # the first range may still arrive, for the next attempt
@@ -143,51 +103,38 @@ def _note_first(parts: dict[int, int], first: asyncio.Future[memoryview | None])
         parts[0] = WHOLE_BYTES
 
 
-async def _fetch_missing(
+async def _fetch_ranges(
     lanes: Lanes,
-    requests: Requests,
+    bucket: Bucket,
     name: str,
     buffer: memoryview,
     download: Download,
     *,
     with_first: bool,
 ) -> None:
-    get_range = partial(requests.get_range, total=buffer.nbytes, etag=download.etag)
+    """Fetch the ranges that ``download`` lacks."""
+    etag = download.etag
 
-    async def one(piece: tuple[int, int]) -> None:
-        start, stop = piece
-        if not await lanes.run(get_range, name, buffer[start:stop], start, bulk=True):
+    def read(start: int, stop: int) -> bool:
+        if (found := bucket.open(name, start, stop)) is None:
+            return False
+        if (found.etag, found.stop, found.total) != (etag, stop, buffer.nbytes):
+            found.body.close()
+            return False
+        bucket.fill(name, found, buffer[start:stop])
+        return True
+
+    async def receive(piece: tuple[int, int]) -> None:
+        if not await lanes.run(read, *piece, bulk=True):
             download.buffer = None
-            raise Changed
-        download.parts[start] = stop - start
+            raise Changed(f"{name!r} in {bucket.where} was replaced while it was read")
+        download.parts[piece[0]] = piece[1] - piece[0]
 
     pieces = [(0, WHOLE_BYTES)] if with_first else []
     for start, stop in cut(buffer.nbytes - WHOLE_BYTES, lanes.bulk_width):
         pieces.append((WHOLE_BYTES + start, WHOLE_BYTES + stop))
     missing = [piece for piece in pieces if piece[0] not in download.parts]
-    await side_by_side(one, missing, lanes.bulk_width)
-
-
-def _fetch_first(
-    requests: Requests,
-    name: str,
-    take: Take,
-    announce: Callable[[memoryview, str | None], None],
-) -> memoryview | None:
-    found = requests.open(name, WHOLE_BYTES)
-    if found is Meaning.EMPTY:
-        return memoryview(b"")
-    if isinstance(found, Meaning):
-        return None
-    try:
-        buffer = take(found.total)
-    except BaseException:  # for example, the object exceeds the caller's size limit
-        found.body.close()
-        raise
-    if found.stop < found.total:
-        announce(buffer, found.etag)
-    requests.fill(name, found, buffer[: found.stop])
-    return buffer
+    await side_by_side(receive, missing, lanes.bulk_width)
 
 
 async def side_by_side[T](

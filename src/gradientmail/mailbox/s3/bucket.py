@@ -1,0 +1,295 @@
+"""The blocking requests to one bucket."""
+
+import base64
+import hashlib
+import math
+import random
+import re
+import threading
+import time
+import zlib
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from io import BytesIO
+from typing import Any
+
+from gradientmail.errors import MailboxUnavailable
+from gradientmail.mailbox.base import MAYBE_DAMAGED, Unreadable
+from gradientmail.mailbox.s3.client import Client, Options
+from gradientmail.mailbox.s3.errors import CREDENTIALS, Failure, status_of, translate
+from gradientmail.mailbox.s3.parts import Body
+
+PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0, 8.0)
+"""Seconds, before jitter, between the tries of ``persist``."""
+RACE_SECONDS = 0.4
+"""Seconds that the loser of a race leaves the winner to finish its write."""
+RENEW_SECONDS = 5.0
+"""Credentials are looked up again at most this often, since that drops all connections."""
+TIMEOUTS_SECONDS = (30.0, 120.0, 480.0, 1800.0)
+"""Seconds to wait for an answer. Only slow uploads get more than the first."""
+FILL_BYTES = 2**18
+"""Bytes read from a connection at a time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Content:
+    """An unread answer: the bytes up to ``stop`` of an object of ``total`` bytes."""
+
+    body: Any
+    stop: int
+    total: int
+    etag: str = ""
+
+
+def persist[T](attempt: Callable[[], T], abandoned: threading.Event | None = None) -> T:
+    """Retry a request in the middle of a call, since the caller's retry would start over.
+
+    Setting ``abandoned`` ends the pauses.
+    """
+    for pause in PAUSES_SECONDS:
+        try:
+            return attempt()
+        except MailboxUnavailable:
+            if (abandoned or threading.Event()).wait(pause * random.uniform(0.5, 1.0)):
+                raise
+    return attempt()
+
+
+class Bucket:
+    """Safe from any thread. Raises ``MailboxUnavailable`` or ``MailboxRefused``."""
+
+    def __init__(self, name: str, options: Options) -> None:
+        self.options = options
+        at = f" at {options.endpoint_url}" if options.endpoint_url else ""
+        self.where = f"bucket {name!r}{at}"
+        self.last_put: Mapping[str, Any] = {}
+        """The answer to the last put that created an object."""
+        self._name = name
+        self._sends_checksums = options.checksums == "when_supported"
+        self._lock = threading.Lock()
+        self._client, self._renewed_at = Client(options), -math.inf
+        self._upload_seconds: dict[int, float] = {}
+        self._answered = False
+
+    # Writing
+
+    def put(self, name: str, body: bytes | Body, *, condition: bool = True) -> bool:
+        """Write an object in one request. With ``condition``, return False if it exists."""
+        params: dict[str, Any] = {"IfNoneMatch": "*"} if condition else {}
+        if self._sends_checksums:
+            # Some stores ignore a checksum unless its algorithm is named.
+            sha256 = body.sha256() if isinstance(body, Body) else hashlib.sha256(body).digest()
+            params |= {"ChecksumAlgorithm": "SHA256", "ChecksumSHA256": _base64(sha256)}
+        doing = f"putting {name!r}"
+        answer = self.call(doing, "put_object", (304, 412), Key=name, Body=body, **params)
+        if isinstance(answer, Failure):
+            return False
+        self.last_put = answer
+        return True
+
+    def create(self, name: str, body: bytes | Body, *, again: bool = True) -> bool:
+        """Like ``put`` with the condition, for stores that do not always say 412 to a loser.
+
+        AWS answers 409 during a race, and Cloudflare R2 429. A store may also cut off the upload
+        of a payload that it has. In each case a read tells whether the object exists.
+        """
+        try:
+            return self.put(name, body)
+        except MailboxUnavailable as error:
+            if is_race := status_of(error) in (409, 429):
+                time.sleep(RACE_SECONDS)
+            if (is_race or (isinstance(body, Body) and body.named_hash)) and self.exists(name):
+                return False
+            if not (is_race and again):
+                raise
+        return self.create(name, body, again=False)
+
+    def begin(self, name: str) -> str:
+        """Begin an upload in parts, and return its id."""
+        params = {"ChecksumAlgorithm": "CRC32"} if self._sends_checksums else {}
+        ask = partial(self.call, f"putting {name!r}", "create_multipart_upload", Key=name, **params)
+        return persist(ask)["UploadId"]
+
+    def put_part(
+        self, name: str, upload: str, number: int, view: memoryview, abandoned: threading.Event
+    ) -> dict[str, Any]:
+        """Send one part; return its entry for ``complete``."""
+        part: dict[str, Any] = {"PartNumber": number}
+        params = {"Key": name, "UploadId": upload}
+        if self._sends_checksums:
+            part["ChecksumCRC32"] = _base64(zlib.crc32(view).to_bytes(4))
+            params["ChecksumAlgorithm"] = "CRC32"
+        with view:
+            body, doing = Body(view, abandoned), f"putting a part of {name!r}"
+            ask = partial(self.call, doing, "upload_part", Body=body, **params, **part)
+            return {**part, "ETag": persist(ask, abandoned)["ETag"]}
+
+    def complete(
+        self, name: str, upload: str, parts: Sequence[object], abandoned: threading.Event
+    ) -> None:
+        """Join the parts into an object."""
+        doing = f"putting {name!r}"
+        params = {"Key": name, "UploadId": upload, "MultipartUpload": {"Parts": parts}}
+        ask = partial(self.call, doing, "complete_multipart_upload", (404,), **params)
+        answer = persist(ask, abandoned)
+        # The upload is unknown also if an earlier try has completed it, and lost its answer.
+        if isinstance(answer, Failure) and not persist(partial(self.exists, name), abandoned):
+            raise self._error(doing, answer) from answer
+
+    def abort(self, name: str, upload: str) -> None:
+        """Remove the parts of an upload."""
+        params = {"Key": name, "UploadId": upload}
+        persist(
+            partial(self.call, f"aborting {name!r}", "abort_multipart_upload", (404,), **params)
+        )
+
+    # Reading
+
+    def open(self, name: str, start: int, stop: int) -> Content | None:
+        """Request a range of an object, for ``fill``; None if the object is missing.
+
+        A store that ignores ranges sends the whole object. Past its end, ``total`` is 0.
+        """
+        doing, span = f"getting {name!r}", f"bytes={start}-{stop - 1}"
+        answer = self.call(doing, "get_object", (404, 416), Key=name, Range=span)
+        if isinstance(answer, Failure):
+            if answer.status == 416:
+                return Content(BytesIO(), 0, 0)
+            self._confirm_missing(doing, name, answer)
+            return None
+        first, end, total = _range_of(answer)
+        if first == start and min(stop, total) <= end <= total:
+            return Content(answer["Body"], end, total, answer["ETag"])
+        answer["Body"].close()
+        raise MailboxUnavailable(
+            f"{doing} in {self.where}: the answer does not hold {span}. Bypass any proxy or cache "
+            "that changes ranges"
+        )
+
+    def fill(self, name: str, found: Content, view: memoryview) -> None:
+        """Read an answer's body into ``view``, which has the same length."""
+        done = 0
+        try:
+            while done < view.nbytes:
+                if not (count := found.body.readinto(view[done : done + FILL_BYTES])):
+                    raise EOFError
+                done += count
+        except Exception as error:  # botocore translates only some of urllib3's errors here
+            found.body.close()
+            raise Unreadable(
+                f"getting {name!r} in {self.where}: only {done} of {view.nbytes} bytes arrived "
+                f"({type(error).__name__}); {MAYBE_DAMAGED}"
+            ) from error
+
+    def exists(self, name: str) -> bool:
+        """Whether the object exists. It reads one byte, as the errors of a HEAD have no code."""
+        found = self.open(name, 0, 1)
+        if found is not None and found.stop > 1:
+            found.body.close()
+        elif found is not None:
+            self.fill(name, found, memoryview(bytearray(found.stop)))  # keeps the connection
+        return found is not None
+
+    def _confirm_missing(self, doing: str, name: str, failure: Failure) -> None:
+        """A 404 without S3's code may come from a proxy, or concern the bucket. A listing tells."""
+        if failure.code != "NoSuchKey" and name in self.list_names(name):
+            said = f"{doing} in {self.where}: {failure}, but a listing shows the object"
+            raise MailboxUnavailable(said) from failure
+
+    def list_names(self, prefix: str, start_after: str = "") -> list[str]:
+        """The names with ``prefix``, in the store's order. A store may ignore ``start_after``."""
+        params = {"Prefix": prefix} | ({"StartAfter": start_after} if start_after else {})
+        ask = partial(self.call, f"listing {prefix!r}", "list_objects_v2", **params)
+        page, names, tokens = ask(), list[str](), {None, ""}
+        while True:
+            names += (one["Key"] for one in page.get("Contents", ()))
+            if not page["IsTruncated"]:
+                return names
+            if (token := page.get("NextContinuationToken")) in tokens:
+                raise MailboxUnavailable(f"listing {prefix!r} in {self.where}: its pages never end")
+            tokens.add(token)
+            page = persist(partial(ask, ContinuationToken=token))
+
+    # Deleting
+
+    def delete(self, name: str) -> None:
+        """Remove an object, if it exists."""
+        doing = f"deleting {name!r}"
+        if isinstance(answer := self.call(doing, "delete_object", (404,), Key=name), Failure):
+            self._confirm_missing(doing, name, answer)
+
+    def delete_batch(self, names: Sequence[str]) -> Sequence[str] | None:
+        """Remove up to 1,000 objects, and return those that stay. None if the store refuses."""
+        batch = {"Objects": [{"Key": name} for name in names], "Quiet": True}
+        doing = f"deleting {len(names)} objects"
+        answer = self.call(doing, "delete_objects", (400, 403, 405, 501), Delete=batch)
+        if isinstance(answer, Failure):
+            return None
+        return [error["Key"] for error in answer.get("Errors", ())]
+
+    # One request
+
+    def call(
+        self, doing: str, operation: str, expected: Container[int] = (), /, **params: Any
+    ) -> Any:
+        """Return the answer to one of boto3's operations, or a ``Failure`` that is ``expected``.
+
+        If the credentials may be to blame, it looks them up again and repeats the request.
+        """
+        client = self._client
+        answer = self._request(client, operation, params)
+        if isinstance(answer, Failure) and self._renew(client, answer):
+            answer = self._request(self._client, operation, params)
+        if not isinstance(answer, Failure) or answer.code == "NoSuchKey":
+            self._answered = True
+        if not isinstance(answer, Failure) or answer.status in expected:
+            return answer
+        if operation == "get_object" and (answer.status == 500 or answer.code == "SlowDownRead"):
+            raise Unreadable(f"{self._error(doing, answer)}; {MAYBE_DAMAGED}") from answer
+        raise self._error(doing, answer) from answer
+
+    def _request(self, client: Client, operation: str, params: Mapping[str, Any]) -> Any:
+        """Make a request. An upload may wait twice as long as the last one of its size has taken.
+
+        A proxy may take a body at once, and pass it on over a slow link. With a fixed timeout,
+        every try would fail.
+        """
+        params = {"Bucket": self._name, **params}
+        if not isinstance(body := params.get("Body"), Body):
+            return client.request(operation, TIMEOUTS_SECONDS[0], params)
+        size, began = len(body).bit_length(), time.monotonic()
+        needed = 2 * self._upload_seconds.get(size, 0.0)
+        timeout = next((one for one in TIMEOUTS_SECONDS if one > needed), TIMEOUTS_SECONDS[-1])
+        body.seek(0)
+        answer = client.request(operation, timeout, params)
+        self._upload_seconds[size] = time.monotonic() - began
+        return answer
+
+    def _renew(self, client: Client, failure: Failure) -> bool:
+        """Replace ``client`` if other credentials may help. Return whether there is a new one."""
+        if failure.status not in (400, 401, 403) and failure.code != CREDENTIALS:
+            return False
+        with self._lock:
+            if self._client is client and time.monotonic() - self._renewed_at >= RENEW_SECONDS:
+                self._client, self._renewed_at = Client(self.options), time.monotonic()
+            return self._client is not client
+
+    def _error(self, doing: str, failure: Failure) -> Exception:
+        return translate(failure, f"{doing} in {self.where}", answered=self._answered)
+
+
+def _range_of(answer: Mapping[str, Any]) -> tuple[int, int, int]:
+    """Where an answer's bytes start and stop, and the object's size. All are -1 if unknown."""
+    length = answer.get("ContentLength")
+    if found := re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", answer.get("ContentRange", "")):
+        start, last, total = map(int, found.groups())
+        if length in (None, last + 1 - start):
+            return start, last + 1, total
+    if length == 0 or (length and answer["ResponseMetadata"]["HTTPStatusCode"] == 200):
+        return 0, length, length
+    return -1, -1, -1
+
+
+def _base64(digest: bytes) -> str:
+    return base64.b64encode(digest).decode()
