@@ -48,29 +48,6 @@ def test_new_and_rare_warnings_are_always_logged(caplog):
     assert len(caplog.records) == 9
 
 
-@pytest.mark.parametrize("name", ["$run_dir", "a/$SLURM_JOB_ID", "a-${x}", "{args.run}", "a-%j"])
-def test_an_unexpanded_variable_is_reported_once(name, tmp_path, caplog):
-    for each in (name, name, "5$ R&D 100% lr=1"):
-        assert gm.open_mailbox(tmp_path / each).path == str(tmp_path / each)
-    (message,) = caplog.messages
-    assert "expand the variable" in message
-
-
-def test_an_option_in_the_prefix_is_reported(caplog):
-    assert gm.open_mailbox("s3://b/r&region=x?endpoint=http://127.0.0.1:9").prefix == "r&region=x"
-    assert "put ? before" in caplog.text
-    with pytest.raises(ValueError, match=r"put \? before"):
-        gm.open_mailbox("s3://b/r&endpoint=http://127.0.0.1:9")
-
-
-@pytest.mark.parametrize(
-    "prefix", ["r\u200b", "r\\", "r'", "r --region x", "r/*", "r/manifest.json", "<run>", "a\u0308"]
-)
-def test_traces_of_pasting_are_reported(prefix, caplog):
-    assert gm.S3Mailbox("b", prefix, endpoint_url="http://127.0.0.1:9").prefix == prefix
-    assert "is taken literally" in caplog.text
-
-
 def test_an_unreadable_folder_is_named_unless_it_is_hidden(tmp_path, monkeypatch):
     def scandir(path, real=os.scandir):
         if str(path).endswith("private/"):

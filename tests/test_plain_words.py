@@ -10,8 +10,6 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.mailbox.filesystem.synchronized import synchronized_by
-from gradientmail.mailbox.s3.addresses import mailbox_url
 
 
 def model(name="w"):
@@ -36,28 +34,6 @@ def test_verify_needs_only_the_runs_own_folders(folder, status, tmp_path, monkey
     assert main(["verify", str(tmp_path), "--backend", "numpy"]) == status
     out, err = capsys.readouterr()
     assert ("Permission denied" in err) if status else (": 1 round in" in out)
-
-
-@pytest.mark.parametrize("name", ["iCloudDrive", "iCloud Drive"])
-def test_icloud_for_windows_is_recognized(name, tmp_path):
-    assert synchronized_by(f"{tmp_path}/{name}/runs") == "iCloud"
-    assert synchronized_by(f"{tmp_path}/{name} (Archive)/runs") is None
-
-
-@pytest.mark.parametrize(
-    ("resource", "prefix"),
-    [("runs/*", "runs"), ("runs*", "runs"), ("runs/*/blobs/*", "runs"), ("*", "runs/example")],
-)
-def test_the_wildcard_of_a_policy_is_no_part_of_the_prefix(resource, prefix):
-    assert mailbox_url(f"arn:aws:s3:::bucket/{resource}") == f"s3://bucket/{prefix}"
-
-
-@pytest.mark.parametrize(
-    ("host", "prefix"),
-    [("b.s3.eu-west-1.amazonaws.com", "my%20c%2B"), ("storage.cloud.google.com/b", "my%2Bc%2B")],
-)
-def test_a_plus_is_a_space_only_in_an_address_of_aws(host, prefix):
-    assert mailbox_url(f"https://{host}/my+c%2B/manifest.json").startswith(f"s3://b/{prefix}?")
 
 
 def test_doctor_removes_a_folder_that_was_named_by_a_detour(tmp_path):

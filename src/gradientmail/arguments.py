@@ -18,7 +18,6 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.listing import located
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.overdue import reported_if_overdue
-from gradientmail.mailbox.typos import typos_in, warn_of
 from gradientmail.mailbox.urls import open_mailbox, path_of
 from gradientmail.memory.budget import Where
 from gradientmail.node.node import Settings
@@ -128,7 +127,6 @@ def scratch_of(scratch: object) -> Where:
         raise ValueError(f"scratch must be None without quotes to use no folder, not {name!r}")
     if name.startswith("$"):
         raise ValueError(f"scratch must be a path without variables: os.path.expandvars({name!r})")
-    warn_of(typos_in(name))
     return "auto" if scratch == "auto" else Path(name).expanduser().absolute()
 
 

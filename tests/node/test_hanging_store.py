@@ -61,16 +61,16 @@ def test_align_reports_a_hanging_call_too(monkeypatch, caplog):
 
 @pytest.mark.parametrize("use", [lambda *both: gm.Session(*both).close(), gm.align])
 def test_a_mount_that_hangs_when_it_is_opened_is_reported(use, tmp_path, monkeypatch, caplog):
-    said, lexists = "the mailbox has not answered the call that opens it", os.path.lexists
+    said, stat = "the mailbox has not answered the call that opens it", os.stat
     waits = iter(range(500))
 
-    def hanging(path):
+    def hanging(path, **options):
         while said not in caplog.text and next(waits, None) is not None:
             time.sleep(0.01)
-        return lexists(path)
+        return stat(path, **options)
 
     monkeypatch.setattr("gradientmail.mailbox.overdue.TICK_SECONDS", 0.001)
-    monkeypatch.setattr(os.path, "lexists", hanging)
+    monkeypatch.setattr(os, "stat", hanging)
     use({"w": np.zeros(2, "f")}, tmp_path)
     assert said in caplog.text
 

@@ -10,7 +10,6 @@ from tests.session.models import QUICK
 
 import gradientmail as gm
 from gradientmail.arguments import scratch_of
-from gradientmail.mailbox.urls import path_of
 
 
 @pytest.mark.parametrize("flush", [False, True])
@@ -31,24 +30,6 @@ def test_the_default_number_of_fragments_follows_sync_every():
         gm.DiLoCo.from_json({"sync_every": 9, "fragments": None})
 
 
-@pytest.mark.parametrize(
-    "text",
-    ["$S3_BUCKET/r", "${S3_URL}", "s3//b/r", "gcs:b/r", "remote:b/r", "fly.storage.tigris.dev/b/r"],
-)
-def test_a_remote_address_is_a_folder_only_after_a_dot(text):
-    with pytest.raises(ValueError, match="s3://bucket/prefix"):
-        path_of(text)
-    assert path_of(f"./{text}") == f"./{text}"
-
-
-def test_a_time_is_no_host_and_acceleration_no_region():
-    assert path_of("llama@2025-01-01T12:30") == "llama@2025-01-01T12:30"
-    with pytest.raises(ValueError, match="region=REGION"):
-        path_of("https://b.s3-accelerate.amazonaws.com/r")
-    with pytest.raises(ValueError, match="region=REGION"):
-        path_of("https://b.s3-external-1.amazonaws.com/r")
-
-
 @pytest.mark.parametrize("text", ["none", "None", "$SCRATCH/s"])
 def test_a_scratch_folder_is_not_made_of_a_word_or_a_variable(text):
     with pytest.raises(ValueError, match="scratch must be"):
@@ -63,11 +44,6 @@ def test_a_report_to_standard_output_is_appended_to_a_log(tmp_path):
         command = ["-m", "gradientmail", "report", tmp_path / "run", "-o", "/dev/stdout"]
         subprocess.run([sys.executable, *command], stdout=output, check=True)
     assert log.read_bytes().startswith(b"earlier<")
-
-
-def test_a_port_is_no_prefix():
-    with pytest.raises(ValueError, match=r"s3://b/r\?"):
-        path_of("https://b.s3.amazonaws.com:443/r")
 
 
 @pytest.mark.parametrize("option", ["algorithm", "poll_interval", "compression", "learner_id"])

@@ -125,7 +125,7 @@ def test_a_command_slows_down_for_a_throttled_store_and_gives_up_on_a_dead_one(c
             raise gm.MailboxUnavailable("503 SlowDown")
         served.append(now)
 
-    box = retrying(Store(twenty_a_second, older=200), retries=3, while_others_succeed=True)
+    box = retrying(Store(twenty_a_second, older=200), retries=3)
     with pytest.raises(gm.MailboxUnavailable) if down_from else contextlib.nullcontext():
         run_virtual(lambda: command(box), limit_seconds=60)
 

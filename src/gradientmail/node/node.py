@@ -47,7 +47,7 @@ from gradientmail.handoff import Handoff, Version
 from gradientmail.mailbox.base import Cautious, Mailbox
 from gradientmail.mailbox.download import Download
 from gradientmail.mailbox.overdue import OverdueMailbox
-from gradientmail.mailbox.retrying import ResumingMailbox, RetryingMailbox
+from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.memory.budget import Budget, Where, plan_memory
 from gradientmail.memory.mapped_files import MappedFiles
 from gradientmail.memory.scratch import PATIENCE_SECONDS, Scratch
@@ -159,7 +159,7 @@ class Node:
             slow_prefixes=(layout.BLOBS,),
             on_overdue=lambda call, wait: announce(StoreOverdue(operation=call, seconds=wait)),
         )
-        return ResumingMailbox(
+        return RetryingMailbox(
             watched,
             clock=clock,
             random=random,
