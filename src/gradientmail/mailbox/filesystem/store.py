@@ -253,7 +253,7 @@ class FilesystemMailbox:
         for folder in filter(os.path.islink, self._folders(path)[1:]):
             raise ValueError(
                 f"{folder} is a symbolic link, and keys must not leave the root: keep all folders "
-                "of the run in one place"
+                "of the run in one place; its root may be a link or a mount"
             )
 
     def _make_parents(self, path: str) -> None:
