@@ -23,7 +23,7 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.node import Settings
+from gradientmail.syncer.settings import Settings
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode, Training
 

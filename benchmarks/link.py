@@ -39,7 +39,7 @@ from link_report import Result, plot, read, table
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
-from tests.s3 import servers  # noqa: E402
+from tests.mailbox.s3 import servers  # noqa: E402
 
 ENVIRONMENTS = {"torchft": "rivals", "hivemind": "rivals", "published": "published"}
 """The methods that need another Python, and the option that names it."""
@@ -61,7 +61,7 @@ NO_NETWORK = 77
 MAKE_BUCKET = """
 import pathlib, sys, time
 from botocore.exceptions import BotoCoreError, ClientError
-from tests.s3 import servers
+from tests.mailbox.s3 import servers
 while True:
     try:
         servers.client(sys.argv[1]).put_object(Bucket=sys.argv[2], Key="first", Body=b"write")

@@ -23,7 +23,7 @@ import torch
 
 import gradientmail as gm
 from gradientmail.exchange.sealing import Payload
-from gradientmail.memory.mapped_files import is_mapped
+from gradientmail.syncer.scratch.mapped_files import is_mapped
 
 GIB = 2**30
 KINDS = ("model", "anchors", "outer state", "on its way", "peak", "estimate", "in files")
@@ -79,12 +79,11 @@ def node(options: argparse.Namespace, billions: float, folder: str, rank: int) -
             began = time.perf_counter()
             session.step(samples=1)
             waited += time.perf_counter() - began
-        anchors = [one.payload for one in session._host.learner.versions]  # noqa: SLF001
-        held = tuple(session._host.node.syncer._holding._held.values())  # noqa: SLF001
-        outer = [one.outer for one in held if one.outer]
+        anchors = [one.payload for one in session._member.handoff.anchors]  # noqa: SLF001
+        outer = list(session._member.node.closer._holding._outers.values())  # noqa: SLF001
         kept = {"anchors": size(anchors, mapped=False), "outer state": size(outer, mapped=False)}
         in_files = size(anchors + outer, mapped=True)
-        del anchors, held, outer
+        del anchors, outer
     commits = [one.sync_seconds for one in events if isinstance(one, gm.events.RoundCommitted)]
     plan = next(one for one in events if isinstance(one, gm.events.MemoryPlanned))
     peak = max(samples) - samples[0]

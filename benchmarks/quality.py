@@ -34,11 +34,10 @@ from gradientmail.algorithm.precision import decode_tensors, encode_difference, 
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend.base import Array
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.node.node import planned
-from gradientmail.run import Fragment, arrays_over
+from gradientmail.learner.due import Standing, due_at
+from gradientmail.learner.learner import LATE_SHARE
+from gradientmail.run import Fragment, arrays_over, planned
 from gradientmail.runtime.buffers import HOST
-from gradientmail.training.due import Standing, due_at
-from gradientmail.training.learner import LATE_SHARE
 
 sys.path.append(str(Path(__file__).parents[1] / "examples"))
 import byte_lm

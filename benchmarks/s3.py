@@ -34,7 +34,7 @@ import gradientmail as gm
 MIB = 2**20
 ROOT = Path(__file__).parents[1]
 BUCKET = "bench"
-KEY, SECRET = "testing", "testing-secret"  # as tests/s3/servers.py has them
+KEY, SECRET = "testing", "testing-secret"  # as tests/mailbox/s3/servers.py has them
 
 
 def main() -> None:
@@ -75,7 +75,7 @@ def main() -> None:
 @contextlib.contextmanager
 def _server(folder: str | None) -> Generator[str]:
     sys.path.insert(0, str(ROOT))
-    from tests.s3 import servers
+    from tests.mailbox.s3 import servers
 
     with (
         tempfile.TemporaryDirectory(dir=folder) as name,

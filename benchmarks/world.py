@@ -17,7 +17,7 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Event
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.node.node import Settings
+from gradientmail.syncer.settings import Settings
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.vector import Vector
 from gradientmail.testing.virtual_time import run_virtual

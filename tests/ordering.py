@@ -6,10 +6,10 @@ servers and imports, and ends with quick ones.
 """
 
 LANES = (
-    ("processes/", "test_examples", "benchmarks/test_link", "s3/test_processes"),
-    ("s3/", "commands/"),
-    ("ranks/", "backend/test_choosing", "backend/test_broken", "mailbox/", "patterns/", "memory/"),
-    ("benchmarks/", "node/test_kills", "session/", "simulation/"),
+    ("processes/", "test_examples", "benchmarks/test_link", "mailbox/s3/test_processes"),
+    ("mailbox/s3/", "commands/"),
+    ("session/ranks/", "backend/", "mailbox/", "patterns/", "docs/"),
+    ("benchmarks/", "syncer/test_kills", "session/", "simulation/"),
 )
 """The files and folders that each of four workers begins with. The first match counts."""
 

@@ -16,8 +16,8 @@ MODULES = (
     "torch._functorch.partitioners",
     "torch.distributed.tensor.experimental",
     "tests.processes.chaos_node",
-    "tests.ranks.launch",
-    "tests.ranks.models",
+    "tests.session.ranks.launch",
+    "tests.session.ranks.models",
     "tests.session.models",
 )
 

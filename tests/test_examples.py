@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from tests.forked import Forked, script
-from tests.ranks.launch import until
+from tests.session.ranks.launch import until
 
 import gradientmail as gm
 

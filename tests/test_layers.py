@@ -4,7 +4,7 @@ import ast
 import re
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from pathlib import Path
 
@@ -14,25 +14,23 @@ PACKAGE = Path(__file__).parents[1] / "src" / "gradientmail"
 
 # Imports point to a smaller number; folders of one number never import each other.
 LAYERS = {
-    "clock": -1,
-    **dict.fromkeys(("errors", "schema", "runtime"), 0),
-    "events": 1,
-    **dict.fromkeys(("mailbox", "backend", "health"), 2),
-    **dict.fromkeys(("exchange", "algorithm"), 3),
-    "run": 4,
-    **dict.fromkeys(("handoff", "watching", "memory"), 5),
-    "context": 6,
-    **dict.fromkeys(("training", "closing"), 7),
-    "node": 8,
-    "arguments": 9,
-    **dict.fromkeys(("ranks", "host"), 10),
-    **dict.fromkeys(("session", "alignment", "patterns", "verification"), 11),
-    **dict.fromkeys(("testing", "__init__"), 12),
-    **dict.fromkeys(("commands", "integrations"), 13),
-    "__main__": 14,
+    **dict.fromkeys(("errors", "schema", "clock"), 0),
+    "runtime": 1,
+    "events": 2,
+    **dict.fromkeys(("mailbox", "backend", "health"), 3),
+    **dict.fromkeys(("exchange", "algorithm"), 4),
+    "run": 5,
+    "learner": 6,
+    "syncer": 7,
+    "diagnostics": 8,
+    "session": 9,
+    **dict.fromkeys(("patterns", "verification"), 10),
+    **dict.fromkeys(("testing", "__init__"), 11),
+    **dict.fromkeys(("commands", "integrations"), 12),
+    "__main__": 13,
 }
 # Beyond the numbers: tensors and stores never meet, and the training thread knows no store.
-APART = {("exchange", "backend"), ("algorithm", "mailbox"), ("training", "mailbox")}
+APART = {("exchange", "backend"), ("algorithm", "mailbox"), ("learner", "mailbox")}
 BACKEND_CONTRACT = {
     f"testing/backend_{part}.py"
     for part in ("arithmetic", "formats", "parameters", "range", "sums", "values")
@@ -52,7 +50,7 @@ THIRD_PARTY = {
 FOLDERS = {
     "testing": {"hypothesis", "pytest"},
     "commands": {"rich"},
-    "ranks": {"torch"},
+    "session/ranks": {"torch"},
     "integrations": {
         "accelerate",
         "lightning",
@@ -69,7 +67,6 @@ MAX_FILE_LINES = 600
 MAX_FUNCTION_LINES = 50
 
 FILES = sorted(PACKAGE.rglob("*.py"))
-every_file = pytest.mark.parametrize("path", FILES, ids=lambda p: p.relative_to(PACKAGE).as_posix())
 
 
 def part_of(path: Path) -> str:
@@ -108,9 +105,11 @@ def faults_of_import(path: Path, name: str) -> Iterator[str]:
         there = rest[0] if rest and rest[0] in LAYERS else "__init__"
         if there != here and LAYERS[there] >= LAYERS[here]:
             yield f"{here} imports {there}, which is not below it"
+        if there == "diagnostics" and here not in ("session", "diagnostics"):
+            yield f"{here} imports diagnostics, which only session may"
         if (here, there) in APART:
             yield f"{here} imports {there}: they are to know nothing of each other"
-    elif top in FOLDERS.get(here, ()):
+    elif any(top in FOLDERS[one] for one in FOLDERS if path.is_relative_to(PACKAGE / one)):
         return
     elif top in THIRD_PARTY:
         if path.relative_to(PACKAGE).as_posix() not in THIRD_PARTY[top]:
@@ -119,16 +118,23 @@ def faults_of_import(path: Path, name: str) -> Iterator[str]:
         yield f"imports {top}, which is not a dependency"
     if name in ("os.environ", "os.environb", "os.getenv"):
         yield f"imports {name}: no module reads the environment"
-    if here == "training" and top in ("asyncio", "threading", "socket"):
+    if here == "learner" and top in ("asyncio", "threading", "socket"):
         yield f"imports {top}: the training half does no I/O and knows no event loop"
 
 
-@every_file
-def test_imports_point_down(path: Path) -> None:
-    assert part_of(path) in LAYERS, f"give {part_of(path)} its place in LAYERS"
-    assert [
-        f for name in imported_names(nodes_of(path)) for f in faults_of_import(path, name)
-    ] == []
+def in_all_files(find: Callable[[Path], Iterable[object]]) -> list[str]:
+    """What ``find`` yields for each file of the package, with the file's name."""
+    return [f"{path.relative_to(PACKAGE)}: {found}" for path in FILES for found in find(path)]
+
+
+def test_imports_point_down() -> None:
+    assert {part_of(path) for path in FILES} == LAYERS.keys()
+
+    def faults(path: Path) -> Iterator[str]:
+        for name in imported_names(nodes_of(path)):
+            yield from faults_of_import(path, name)
+
+    assert in_all_files(faults) == []
 
 
 @pytest.mark.parametrize(
@@ -137,14 +143,14 @@ def test_imports_point_down(path: Path) -> None:
         ("exchange/records.py", "from gradientmail.algorithm import merge", "not below it"),
         ("exchange/records.py", "from gradientmail import algorithm", "not below it"),
         ("exchange/records.py", "import gradientmail.backend.base", "nothing of each other"),
-        ("training/learner.py", "from gradientmail.closing.syncer import Syncer", "not below it"),
-        ("closing/syncer.py", "from gradientmail.training import learner", "not below it"),
+        ("learner/learner.py", "from gradientmail.syncer.node import Node", "not below it"),
+        ("commands/status.py", "from gradientmail import diagnostics", "only session"),
         ("mailbox/memory.py", "import gradientmail", "not below it"),
         ("algorithm/merge.py", "def f():\n    import torch", "only backend/torch/chunks.py"),
         ("backend/__init__.py", "import_module('torch')", "only backend/torch/chunks.py"),
-        ("session.py", "import requests", "not a dependency"),
-        ("session.py", "from os import environ", "environment"),
-        ("training/learner.py", "import asyncio", "no event loop"),
+        ("run.py", "import requests", "not a dependency"),
+        ("run.py", "from os import environ", "environment"),
+        ("learner/learner.py", "import asyncio", "no event loop"),
     ],
 )
 def test_the_rules_find_what_they_forbid(here: str, code: str, fault: str) -> None:
@@ -154,37 +160,50 @@ def test_the_rules_find_what_they_forbid(here: str, code: str, fault: str) -> No
     assert fault in found[0]
 
 
-@every_file
-def test_no_module_reads_the_environment(path: Path) -> None:
-    reads = [
-        node.lineno
+def attributes(*names: str) -> Callable[[Path], list[str]]:
+    """Finds the uses of attributes with these names."""
+    return lambda path: [
+        node.attr
         for node in nodes_of(path)
-        if isinstance(node, ast.Attribute) and node.attr in ("environ", "environb", "getenv")
+        if isinstance(node, ast.Attribute) and node.attr in names
     ]
-    # The commands take a secret from there, since an argument would show in ``ps``.
-    assert len(reads) == (path.parts[-2:] == ("commands", "base.py")), f"lines {reads}"
 
 
-@every_file
-def test_names_say_what_a_thing_is(path: Path) -> None:
-    kinds = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-    names = [path.stem] + [node.name for node in nodes_of(path) if isinstance(node, kinds)]
-    pieces = {name: set(re.findall(r"[A-Z]?[a-z]+", name)) for name in names}
-    assert [name for name in names if VAGUE & {piece.lower() for piece in pieces[name]}] == []
-
-
-@every_file
-def test_files_and_functions_are_small(path: Path) -> None:
-    source = path.read_text("utf-8")
-    assert len(source.splitlines()) <= MAX_FILE_LINES
-    long = [
-        f"{node.name}: {node.end_lineno - node.lineno + 1} lines"
-        for node in nodes_of(path)
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and node.end_lineno is not None
-        and node.end_lineno - node.lineno >= MAX_FUNCTION_LINES
+def test_only_the_commands_read_the_environment() -> None:
+    """They take a secret from there, since an argument would show in ``ps``."""
+    assert in_all_files(attributes("environ", "environb", "getenv")) == [
+        "commands/base.py: environ"
     ]
-    assert long == []
+
+
+def test_the_interpreter_is_left_alone() -> None:
+    hooks = ("monitoring", "get_objects", "meta_path", "unraisablehook", "settrace")
+    frames = ("_getframe", "_current_frames", "currentframe", "tb_frame", "f_locals")
+    found = in_all_files(attributes(*hooks, *frames))
+    found += in_all_files(lambda path: {"dis"}.intersection(imported_names(nodes_of(path))))
+    allowed = ("testing/", "integrations/callers.py")
+    assert [one for one in found if not one.startswith(allowed)] == []
+
+
+def test_names_say_what_a_thing_is() -> None:
+    def vague(path: Path) -> list[str]:
+        kinds = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
+        names = [path.stem] + [node.name for node in nodes_of(path) if isinstance(node, kinds)]
+        return [x for x in names if VAGUE & {y.lower() for y in re.findall(r"[A-Z]?[a-z]+", x)}]
+
+    assert in_all_files(vague) == []
+
+
+def test_files_and_functions_are_small() -> None:
+    def large(path: Path) -> Iterator[str]:
+        if len(path.read_text("utf-8").splitlines()) > MAX_FILE_LINES:
+            yield "the file"
+        for node in nodes_of(path):
+            is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+            if is_function and node.end_lineno - node.lineno >= MAX_FUNCTION_LINES:
+                yield node.name
+
+    assert in_all_files(large) == []
 
 
 def test_import_loads_no_framework() -> None:

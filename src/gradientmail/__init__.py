@@ -7,7 +7,6 @@ training loop and call ``session.step(samples=...)`` after every optimizer step.
 
 from gradientmail import events
 from gradientmail.algorithm.diloco import ByBytes, DiLoCo, Rda, Strided, WeightedMean
-from gradientmail.alignment import align
 from gradientmail.errors import (
     GradientMailError,
     LearnerReplaced,
@@ -25,7 +24,8 @@ from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.urls import open_mailbox
-from gradientmail.session import Session
+from gradientmail.session.align import align
+from gradientmail.session.session import Session
 
 __all__ = [
     "ByBytes",

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from gradientmail.algorithm.diloco import DiLoCo, has_exact_buffers, with_fragments
+from gradientmail.algorithm.diloco import DiLoCo, has_exact_buffers, with_fragments, with_warmups
+from gradientmail.algorithm.partition import partition
 from gradientmail.algorithm.precision import (
     QUANTIZED,
     ExactSpec,
@@ -75,18 +76,29 @@ class Run:
             if sum(spec.count for spec in one.specs) <= 1
             or any(spec.name in self.averaged for spec in one.specs)
         )
-        """The fragments whose deltas may point in the same direction even if the learners train on
-        different data. Such a fragment has at most one element, or contains a buffer."""
+        """The fragments of one element or with a buffer, whose deltas agree on any data."""
         self.schedule = Schedule(
             algorithm.sync_every, len(self.fragments), algorithm.sync_warmup or 0
         )
+
+    def carry(self, wanted: float) -> float:
+        """The share of its unmerged steps that a learner keeps, if its ``carry`` is ``wanted``.
+
+        With ``overlap_steps=0`` there are none, and ``mixing`` already keeps a share of all steps.
+        """
+        return 0.0 if self.algorithm.mixing or self.algorithm.overlap_steps == 0 else wanted
+
+
+def planned(schema: Schema, algorithm: DiLoCo) -> tuple[Fragment, ...]:
+    """The fragments that a new run with this schema and these options would have."""
+    plan = partition(schema, algorithm.partition, algorithm.fragments)
+    return fragments_of(schema, plan, algorithm)
 
 
 def read_run(manifest: Manifest) -> Run:
     """The run of a manifest; ``ProtocolError`` when its options or its plan cannot be used."""
     try:
-        # In the copy, the warmups count as chosen: they yield to no other run's.
-        return Run(manifest, replace(DiLoCo.from_json(manifest.algorithm, strict=True)))
+        return Run(manifest, with_warmups(DiLoCo.from_json(manifest.algorithm, strict=True)))
     except ValueError as error:
         raise ProtocolError(
             f"the run's manifest has options this version cannot use: {error}"

@@ -46,7 +46,7 @@ NO_FRACTIONS: list[Any] = [
     1j,
 ]
 BAD: dict[str, list[Any]] = {
-    "sync_every": [*NO_COUNTS, None],
+    "sync_every": NO_COUNTS,
     "fragments": [*NO_COUNTS, 101],
     "in_flight": [*NO_COUNTS, 9],
     "overlap_steps": [x for x in NO_COUNTS if x is False or x != 0],
@@ -362,8 +362,7 @@ def test_differences_name_each_option_with_both_values() -> None:
 @pytest.mark.parametrize("of_run", [0, 60])
 def test_options_that_went_through_json_adopt_the_runs_warmup_like_the_defaults(of_run):
     run = DiLoCo(4, 2, momentum_warmup=of_run, sync_warmup=0)
-    for row in (DiLoCo(4, 2).to_json(), {"sync_every": 4, "fragments": 2}):
-        assert DiLoCo.from_json(row).differences(run) == []
+    assert DiLoCo.from_json(DiLoCo(4, 2).to_json()).differences(run) == []
     chosen = DiLoCo.from_json(DiLoCo(4, 2, momentum_warmup=7).to_json())
     assert chosen.differences(run) == [f"momentum_warmup: 7 here, {of_run} in the run"]
 
@@ -384,3 +383,14 @@ def test_options_from_json_hold_plain_values_that_fit_any_checkpoint():
 def test_every_listed_attribute_can_be_read():
     for options in (DiLoCo(), pickle.loads(pickle.dumps(DiLoCo()))):
         assert [name for name in dir(options) if not hasattr(options, name)] == []
+
+
+def test_defaults_make_room_for_given_options():
+    assert DiLoCo(in_flight=10) == DiLoCo(100, 10, 10)
+    assert DiLoCo(fragments=128) == DiLoCo(128, 128, 2)
+    with pytest.raises(ValueError, match="in_flight=5 must be at most sync_every=3"):
+        DiLoCo(3, in_flight=5)
+    assert type(DiLoCo().sync_every) is int
+    with pytest.raises(ValueError, match="in_flight=None"):
+        replace(DiLoCo(), fragments=1)
+    assert replace(DiLoCo(), fragments=1, in_flight=None) == DiLoCo(fragments=1)

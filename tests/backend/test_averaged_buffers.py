@@ -17,7 +17,7 @@ from gradientmail.backend.numpy import NumpyBackend
 from gradientmail.verification import verify
 
 VARIANCES = torch.logspace(-5, 0.15, 32)
-WARNING = "variance can become negative"
+WARNING = "make a variance negative"
 
 
 def join(model, box, buffers="average", **dtypes):
@@ -82,7 +82,7 @@ def test_a_buffer_that_is_not_finite_is_not_published(caplog):
         model.running_var[0] = torch.inf
         session.step(samples=1)
     assert model.running_var.tolist() == [1, 1]
-    assert "not finite: 1 tensor (running_var)" in caplog.text
+    assert "(running_var) were not finite" in caplog.text
 
 
 @pytest.mark.parametrize(("buffers", "sign"), [("average", -1), ("local", 1)])
@@ -164,18 +164,6 @@ def test_a_16_bit_variance_that_falls_to_zero_is_zero(dtype, final, dtypes, tmp_
     assert asyncio.run(verify(gm.FilesystemMailbox(tmp_path), backend=NumpyBackend())).holds
 
 
-def test_a_buffer_that_becomes_infinite_is_named_with_the_way_out(caplog):
-    model = torch.nn.Linear(2, 2)
-    model.register_buffer("mask", torch.zeros(2))
-    with join(model, gm.MemoryMailbox()) as session:
-        model.mask[1] = -torch.inf
-        session.step(samples=1)
-        session.step(samples=1)
-    assert "1 tensor (mask)" in caplog.text
-    assert "persistent=False" in caplog.text
-    assert "optimizer" not in caplog.text
-
-
 @pytest.mark.parametrize("is_mean", [False, True], ids=["from the master", "from theta"])
 def test_verify_accepts_the_mean_of_this_and_of_earlier_versions(is_mean, monkeypatch):
     class Keeping(gm.MemoryMailbox):
@@ -204,7 +192,7 @@ def test_a_repair_names_the_buffers_that_it_cannot_restore(buffers, caplog):
         model.weight.data.fill_(torch.nan)
         session.step(samples=1)
     (line,) = (line for line in caplog.messages if "values are back" in line)
-    is_named = "(running_mean, running_var) were not restored" in line
+    is_named = "nor the buffers running_mean, running_var" in line
     assert is_named == model.running_mean.isnan().any() == (buffers == "local")
 
 

@@ -141,8 +141,8 @@ UNCLOSED = """
 import sys
 import mlx.core as mx, mlx.nn as nn
 import gradientmail as gm
-import gradientmail.host
-gradientmail.host.ABANDON_SECONDS = 60.0  # the machine may be busy
+import gradientmail.session.host
+gradientmail.session.host.ABANDON_SECONDS = 60.0  # the machine may be busy
 model = nn.Linear(1500, 1500)
 session = gm.Session(
     model, algorithm=gm.DiLoCo(2, 2), mailbox=gm.FilesystemMailbox(sys.argv[1]),

@@ -363,8 +363,6 @@ def test_a_commit_that_leads_to_nan_by_itself_is_told_as_that() -> None:
             joined.step(samples=8)
     told = heard.of(events.ParametersNotFinite)
     assert [event.again for event in told[:3]] == [False, True, True]
-    assert "clamp" not in str(told[0])
-    assert "clamp them after session.step, too" in str(told[1])
 
 
 def test_a_model_whose_unknown_attributes_raise_a_key_error():

@@ -10,8 +10,8 @@ from types import ModuleType
 import pytest
 import torch
 
-from gradientmail.arguments import options_for
-from gradientmail.node.node import Settings
+from gradientmail.session.arguments import options_for
+from gradientmail.syncer.settings import Settings
 
 ROOT = Path(__file__).parents[2]
 

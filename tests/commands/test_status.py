@@ -6,8 +6,8 @@ import sys
 
 import pytest
 from tests.commands.histories import history, lease, plant
-from tests.node.worlds import World
 from tests.promises.test_recorded_programs import RECORDED
+from tests.syncer.worlds import World
 
 import gradientmail as gm
 from gradientmail.commands.base import find_run

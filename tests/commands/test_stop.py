@@ -6,8 +6,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from tests.commands.histories import history
-from tests.node.worlds import World, drift
 from tests.session.models import QUICK
+from tests.syncer.worlds import World, drift
 
 import gradientmail as gm
 from gradientmail.commands.base import find_run
@@ -50,7 +50,7 @@ def test_all_end_at_one_round(when, latency):
     said, learners = run_virtual(run, limit_seconds=6000)
     (last,) = {one.rounds_seen for one in learners}
     if "at_samples" in when:
-        assert 2000 <= 8 * sum(one.local_step for one in learners) < 3000
+        assert 2000 <= 8 * sum(one.counts.step for one in learners) < 3000
     else:
         assert said.endswith(f"after round {last}")
 

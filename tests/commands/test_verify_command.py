@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from tests.commands.histories import plant
 from tests.exchange.wire import GOLDEN, RUNS
-from tests.node.worlds import World
+from tests.syncer.worlds import World
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend

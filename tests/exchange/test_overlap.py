@@ -23,7 +23,6 @@ from gradientmail.algorithm.outer import OuterStep
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.clock import inline
-from gradientmail.closing.committing import all_ended
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.events import Event, TaskFailed
 from gradientmail.exchange import layout
@@ -34,6 +33,7 @@ from gradientmail.exchange.sealing import Payload, Sealing
 from gradientmail.runtime.daemon_calls import PendingCall
 from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.schema import TensorSpec
+from gradientmail.syncer.closing.committing import all_ended
 from gradientmail.verification import verify
 
 LAYOUT = PayloadLayout([TensorSpec("w", "F32", (8,)), TensorSpec("a", "BF16", (4,))])

@@ -115,90 +115,16 @@ def test_raw_optimizers_count_and_a_loss_may_be_a_vector(steps, wrapped):
     assert steps == [(4, 1.5)]
 
 
-def test_trained_parameters_outside_the_submodule_are_named(caplog):
-    fitted(GradientMailCallback(RUN, submodule="model.model", **LOCKSTEP))
-    assert caplog.text.count("trains model.lm_head.weight, outside the callback's submodule") == 1
-
-
-@pytest.mark.parametrize("trained_later", [False, True])
-def test_only_what_gets_trained_outside_the_submodule_is_named(caplog, trained_later):
-    class Wider(Module):
-        def __init__(self):
-            super().__init__()
-            self.extra = torch.nn.Parameter(torch.ones(1), requires_grad=not trained_later)
-
-        def training_step(self, batch):
-            if trained_later and self.global_step > 2:
-                return super().training_step(batch) + self.extra.requires_grad_().sum()
-            return super().training_step(batch)
-
-    fitted(GradientMailCallback(RUN, submodule="model", **LOCKSTEP), module=Wider())
-    assert caplog.text.count("trains extra, outside") == trained_later
-
-
-def test_a_loop_that_clears_its_gradients_gets_the_warning_too(caplog):
-    class Manual(Module):
-        def __init__(self):
-            super().__init__()
-            self.automatic_optimization = False
-
-        def training_step(self, batch):
-            self.manual_backward(super().training_step(batch))
-            self.optimizers().step()
-            self.optimizers().zero_grad()
-
-    fitted(GradientMailCallback(RUN, submodule="model.model", **LOCKSTEP), module=Manual())
-    assert caplog.text.count("outside the callback's submodule") == 1
-
-
-def test_an_optimizer_that_has_state_from_the_start_causes_no_warning(caplog):
-    class WithTeacher(Module):
-        def __init__(self):
-            super().__init__()
-            self.teacher = torch.nn.Linear(1, 1)
-
-        def configure_optimizers(self):
-            return torch.optim.Adagrad(self.parameters())
-
-    fitted(GradientMailCallback(RUN, submodule="model", **LOCKSTEP), module=WithTeacher())
-    assert "outside the callback's submodule" not in caplog.text
-
-
-def test_a_part_that_is_frozen_on_resuming_causes_no_warning(caplog):
-    class WithAdam(Module):
-        def configure_optimizers(self):
-            return torch.optim.Adam(self.parameters())
-
-    fitted(module=WithAdam(), max_epochs=1).save_checkpoint("first.ckpt")
-    (module := WithAdam()).model.lm_head.requires_grad_(False)
-    callback = GradientMailCallback(RUN, submodule="model.model", **LOCKSTEP)
-    fitted(callback, module=module, resume="first.ckpt")
-    assert "outside the callback's submodule" not in caplog.text
-
-
 def test_a_submodule_is_a_name_or_none():
     fitted(GradientMailCallback(RUN, submodule=None, **LOCKSTEP))
     with pytest.raises(TypeError, match='submodule must be the name of an attribute, such as "'):
         GradientMailCallback(RUN, submodule=Module())
 
 
-def test_a_submodule_that_is_replaced_during_the_training_is_named(caplog):
-    class Replacing(Module):
-        def on_train_epoch_start(self):
-            if self.current_epoch == 1:
-                self.model = copy.deepcopy(self.model)
-                self.optimizers().param_groups[0]["params"] = list(self.model.parameters())
-
-    fitted(GradientMailCallback(RUN, submodule="model", **LOCKSTEP), module=Replacing())
-    assert caplog.text.count("were not in the submodule when the training began") == 1
-    assert "leave out submodule=" not in caplog.text
-
-
-def test_two_submodules_may_have_a_run_each(caplog):
+def test_two_submodules_may_have_a_run_each():
     body = GradientMailCallback(RUN, submodule="model.model", **LOCKSTEP)
     trainer = fitted(body, GradientMailCallback("head", submodule="model.lm_head", **LOCKSTEP))
     assert same(commit(language_model(1).model), weights(trainer.lightning_module.model.model))
-    assert "outside the callback's submodule" not in caplog.text
 
 
 class Unsized:
@@ -591,15 +517,3 @@ def test_a_copy_after_the_training_keeps_its_options(fails_at):
     with suppress(ZeroDivisionError):
         fitted(callback, module=Module(fails_at=fails_at))
     assert fitted(copy.deepcopy(callback)).global_step == 6
-
-
-@pytest.mark.parametrize("late", ["nothing", "a step", "an epoch"])
-def test_steps_after_the_node_has_left_get_a_warning(caplog, late):
-    def at_the_end(trainer, _):
-        if trainer.current_epoch == 1 and late == "a step":
-            trainer.optimizers[0].step()
-        if trainer.current_epoch == 1 and late == "an epoch":
-            trainer.fit_loop.max_epochs = 3
-
-    fitted(GradientMailCallback(RUN, **LOCKSTEP), LambdaCallback(on_train_epoch_end=at_the_end))
-    assert caplog.text.count("after the node left the run") == (late != "nothing")

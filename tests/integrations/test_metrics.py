@@ -5,8 +5,8 @@ import math
 from pathlib import Path
 
 import pytest
+from tests.events.test_events import SENTENCES
 from tests.integrations import kit
-from tests.test_events import SENTENCES
 from torch.utils.tensorboard import SummaryWriter
 
 from gradientmail import events

@@ -4,9 +4,9 @@ import os
 
 import pytest
 import torch.distributed as dist
-from tests.ranks.launch import on_ranks
-from tests.ranks.models import Training, lockstep, values
-from tests.ranks.test_equivalence import assert_as_one_process
+from tests.session.ranks.launch import on_ranks
+from tests.session.ranks.models import Training, lockstep, values
+from tests.session.ranks.test_equivalence import assert_as_one_process
 
 
 def wrapped(library, folder):

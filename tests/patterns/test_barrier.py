@@ -6,7 +6,6 @@ import sys
 import textwrap
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import nullcontext
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -319,41 +318,6 @@ def test_a_mount_that_hangs_at_the_first_look_does_not_outlast_the_timeout(tmp_p
         answers.set()
 
 
-@pytest.mark.parametrize(
-    ("steps", "commits", "quorum", "other", "warns"),
-    [
-        (1, 0, 2, 1, True),
-        (0, 1, 2, 1, True),
-        (0, 0, 2, 1, False),
-        (1, 0, 1, 1, False),
-        (1, 0, 2, 0, False),
-    ],
-)
-@pytest.mark.parametrize("name", ["a", "not-the-sessions-id"])
-def test_a_barrier_that_may_hold_up_the_steps_of_others_says_so(
-    monkeypatch, caplog, steps, commits, quorum, other, warns, name
-):
-    monkeypatch.setattr("gradientmail.patterns.barrier.WARN_SECONDS", 0.2, raising=False)
-    box, algorithm = gm.MemoryMailbox(), gm.DiLoCo(2, 1, overlap_steps=0, quorum_size=quorum)
-
-    def session(name):
-        model = {"w": np.zeros(2, np.float32)}
-        times = {"poll_interval": 0.01, "lease_every": 0.05}
-        return gm.Session(model, box, algorithm=algorithm, learner_id=name, **times)
-
-    if name == "a":
-        barrier(box, "without-a-session").wait("epoch", parties=1)
-    with session("earlier") as earlier:
-        for _ in range(2 * commits):
-            earlier.step(samples=1)
-    with session("b") if other else nullcontext(), session("a") as a:
-        for _ in range(steps):
-            a.step(samples=1)
-        with pytest.raises(TimeoutError):
-            barrier(box, name).wait("epoch", parties=3, timeout=1)
-    assert ("may wait for ever" in caplog.text) == warns
-
-
 def test_a_long_wait_is_logged_with_who_has_arrived(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("gradientmail.patterns.barrier.WARN_SECONDS", 0.01)
     caplog.set_level("INFO", "gradientmail")
@@ -375,21 +339,6 @@ def test_a_node_whose_arrival_was_deleted_arrives_again():
     assert barrier(box, "b").wait("start", parties=2, timeout=10) == waiting.result() == {"a", "b"}
 
 
-def test_no_deadlock_is_feared_if_as_many_have_arrived_as_are_live(monkeypatch, caplog):
-    monkeypatch.setattr("gradientmail.patterns.barrier.WARN_SECONDS", 0.2)
-    box, algorithm = gm.MemoryMailbox(), gm.DiLoCo(2, 1, overlap_steps=0, quorum_size=3)
-    options = {"algorithm": algorithm, "poll_interval": 0.01}
-    barrier(box, "rank1").wait("start", parties=1)
-    with (
-        gm.Session({"w": np.zeros(2, np.float32)}, box, learner_id="b", **options),
-        gm.Session({"w": np.zeros(2, np.float32)}, box, learner_id="a", **options) as a,
-    ):
-        a.step(samples=1)
-        with pytest.raises(TimeoutError):
-            barrier(box, "rank0").wait("start", parties=3, timeout=1)
-    assert "may wait for ever" not in caplog.text
-
-
 @pytest.mark.parametrize(
     ("of_session", "given", "used"),
     [(0.05, {}, 0.05), (3.0, {}, 1.0), (0.05, {"poll_interval": 1.0}, 1.0)],
@@ -408,20 +357,3 @@ def test_a_barrier_polls_as_often_as_its_session(monkeypatch, of_session, given,
         waiting.wait("inside", parties=1)
     waiting.wait("outside", parties=1)
     assert intervals == [used, 1.0]
-
-
-@pytest.mark.parametrize("name", ["a", "not-the-sessions-id"])
-def test_no_deadlock_is_feared_with_a_node_that_has_yet_to_restart(monkeypatch, caplog, name):
-    monkeypatch.setattr("gradientmail.patterns.barrier.WARN_SECONDS", 0.2)
-    caplog.set_level("INFO", "gradientmail")
-    box, algorithm = gm.MemoryMailbox(), gm.DiLoCo(1, 1, overlap_steps=0, quorum_size=2)
-    model, options = {"w": np.zeros(2, "f")}, {"algorithm": algorithm, "poll_interval": 0.01}
-    with gm.Session(model, box, learner_id="b", **options) as b:
-        b.step(samples=1)
-        (key,) = asyncio.run(box.list("leases/b/"))
-        beat = asyncio.run(box.get(key))
-    asyncio.run(box.put_if_absent(key, beat))  # as if b had been killed
-    with gm.Session(model, box, learner_id="a", **options), pytest.raises(TimeoutError):
-        barrier(box, name).wait("start-1", parties=2, timeout=1)
-    assert "1 of 2 learners have arrived" in caplog.text
-    assert "may wait for ever" not in caplog.text

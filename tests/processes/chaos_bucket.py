@@ -6,7 +6,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Self
 
-from tests.s3 import servers
+from tests.mailbox.s3 import servers
 
 BUCKET, PREFIX = "chaos", "run"
 

@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 import gradientmail as gm
 from gradientmail.events import Event, RoundCommitted, TaskFailed
-from gradientmail.watching.watch import Watch
+from gradientmail.syncer import timing
 
 LEAVE_AFTER, BACK_AFTER, LAST = 7, 10, 17
 """Rounds: PyTorch's node leaves after the first, joins again after the second; then the end."""
@@ -150,12 +150,6 @@ def wait_for(reached: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
-def never_for_silence(watch: Watch) -> float:
-    """Instead of ``Watch.takeover_seconds``."""
-    del watch
-    return 100.0
-
-
 def main(framework: str, folders: list[Path]) -> None:
     """Take part in one run after the other."""
     for folder in folders:
@@ -173,5 +167,5 @@ def main(framework: str, folders: list[Path]) -> None:
 
 
 if __name__ == "__main__":
-    with patch.object(Watch, "takeover_seconds", never_for_silence):
+    with patch.object(timing, "takeover", return_value=100.0):  # nobody takes over for silence
         main(sys.argv[1], [Path(name) for name in sys.argv[2:]])

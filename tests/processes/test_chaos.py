@@ -10,9 +10,9 @@ import time
 from pathlib import Path
 
 import pytest
+from tests.mailbox.s3 import servers
 from tests.processes.chaos import LEARNERS, Chaos, Folder, Store
 from tests.processes.chaos_bucket import Bucket
-from tests.s3 import servers
 
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.commands.verify import check

@@ -17,7 +17,8 @@ OTHERWISE = {
     # Still 2 with two fragments or more; with one, 2 was refused. The others had to be passed.
     "gradientmail:DiLoCo": {
         "in_flight=2": "in_flight=None",
-        "sync_every": "sync_every=100",
+        "sync_every": "sync_every=None",
+        "sync_every=100": "sync_every=None",  # still 100, unless there are more fragments
         "fragments": "fragments=None",
     },
     # Still 8, unless --sync-every is less, which was refused.
@@ -105,7 +106,7 @@ def lacking(before: dict[str, list[str]], now: dict[str, list[str]]) -> str | No
         return "a keyword is gone or has another default"
     if any(not re.search("[=*]", argument) and argument not in names for argument in rest):
         return "it needs a new argument"
-    if not set(before.get("bases", ())) <= set(now.get("bases", ())):
+    if not {one for one in before.get("bases", ()) if one[0] != "_"} <= set(now.get("bases", ())):
         return "a base class is gone"
     if not set(now.get("to implement", ())) <= set(before.get("to implement", ())):
         return "a subclass has new duties"

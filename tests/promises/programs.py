@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from tests.ranks.launch import on_ranks
+from tests.session.ranks.launch import on_ranks
 from torch import nn
 
 import gradientmail as gm

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradientmail import host
+from gradientmail.session import host
 
 
 @pytest.fixture(autouse=True)

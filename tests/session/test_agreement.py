@@ -25,7 +25,6 @@ from tests.session.models import (
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.watching.watch import Watch
 
 
 def node(
@@ -175,11 +174,7 @@ PRECISIONS = [
 @pytest.fixture
 def one_closer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who closes rounds keeps the role while it lives, however slow the machine is."""
-
-    def long(watch: Watch) -> float:
-        return 100.0
-
-    monkeypatch.setattr(Watch, "takeover_seconds", long)
+    monkeypatch.setattr("gradientmail.syncer.timing.takeover", lambda _: 100.0)
 
 
 @pytest.mark.each_value

@@ -21,7 +21,7 @@ def test_a_step_that_was_interrupted_can_be_followed_by_others(
     session = gm.Session(
         model, algorithm=algorithm, mailbox=gm.MemoryMailbox(), callbacks=[], **QUICK
     )
-    whole, left = getattr(session._host.parameters, where), [3]
+    whole, left = getattr(session._member.parameters, where), [3]
 
     def interrupted(*args: Any, **kwargs: Any) -> Any:
         done = whole(*args, **kwargs)
@@ -30,7 +30,7 @@ def test_a_step_that_was_interrupted_can_be_followed_by_others(
             raise KeyboardInterrupt
         return done
 
-    monkeypatch.setattr(session._host.parameters, where, interrupted)
+    monkeypatch.setattr(session._member.parameters, where, interrupted)
     interrupts: list[int] = []
 
     def train() -> None:

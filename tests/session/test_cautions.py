@@ -7,7 +7,7 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.mailbox.base import Caution
-from gradientmail.node import node
+from gradientmail.syncer import node
 
 
 @pytest.mark.parametrize(("delay", "patience", "told"), [(0.2, 10, 1), (3600, 0.01, 0)])

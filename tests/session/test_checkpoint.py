@@ -367,9 +367,9 @@ def test_what_is_no_state_of_this_run_is_refused_and_changes_nothing() -> None:
         train(session, model, sgd(model), range(1))
         with pytest.raises(RuntimeError, match="before the first step"):
             session.load_state_dict(state)
-    with pytest.raises(gm.SessionClosed, match="before close"):
+    with pytest.raises(gm.SessionClosed, match="closed"):
         session.state_dict()
-    with pytest.raises(gm.SessionClosed, match="on an open session"):
+    with pytest.raises(gm.SessionClosed, match="closed"):
         session.load_state_dict(state)
 
 

@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from tests.node.bench import Bench
+from tests.learner.bench import Bench
 from tests.session.models import ALGORITHM, QUICK, net
 
 import gradientmail as gm
 from gradientmail.backend import backend_for
 from gradientmail.backend.torch.model import TWO_PASSES_FROM
-from gradientmail.node import courier
 from gradientmail.runtime import loop_thread
+from gradientmail.syncer import publishing
 
 
 def session_of(algorithm=ALGORITHM):
@@ -35,8 +35,8 @@ def test_the_loop_sleeps_until_the_step_has_copied(steps):
 @pytest.mark.parametrize(("copies", "waited"), [(0, 0), (0.03, 0.03), (60, 0.1)])
 def test_heavy_work_waits_for_the_step_but_not_for_long(monkeypatch, kind, copies, waited):
     with session_of() as session, monkeypatch.context() as patch:
-        thread, handoff, clock = session._host.thread, session._host.handoff, threading.local()
-        thread.call(session._host.node.courier.blanks.prepare(-1))
+        thread, handoff, clock = session._member.thread, session._member.handoff, threading.local()
+        thread.call(session._member.node.fetcher._blanks.prepare())
 
         def now():
             return getattr(clock, "seconds", 0)
@@ -52,14 +52,14 @@ def test_heavy_work_waits_for_the_step_but_not_for_long(monkeypatch, kind, copie
 
 
 def test_the_next_buffer_is_warm_before_the_delta_is_computed(monkeypatch):
-    found, computed, make_delta = [], threading.Event(), courier.make_delta
+    found, computed, make_delta = [], threading.Event(), publishing.make_delta
 
     def noting(*args, **options):
-        found.append(list(session._host.handoff.blanks))
+        found.append(list(session._member.handoff.blanks))
         computed.set()
         return make_delta(*args, **options)
 
-    monkeypatch.setattr(courier, "make_delta", noting)
+    monkeypatch.setattr(publishing, "make_delta", noting)
     with session_of() as session:
         session.step(samples=1)
         session.step(samples=1)  # round 0 is due

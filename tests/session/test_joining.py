@@ -585,4 +585,4 @@ def test_the_default_id_is_host_and_process() -> None:
 
 def test_beats_come_at_half_the_lease_timeout_at_least() -> None:
     with session(MemoryMailbox(), lease_every=60.0, lease_timeout=4.0) as one:
-        assert one._host._settings.lease_every == 2.0
+        assert one._member.node.settings.lease_every == 2.0

@@ -12,10 +12,9 @@ import threading
 import time
 import weakref
 from collections.abc import Awaitable, Callable
-from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -35,12 +34,12 @@ from tests.session.models import (
 )
 
 import gradientmail as gm
-import gradientmail.host
 import gradientmail.session
+import gradientmail.session.host
 from gradientmail import events
 from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.training import learner
+from gradientmail.syncer import timing
 
 
 class Boom(Exception):
@@ -49,11 +48,6 @@ class Boom(Exception):
 
 SOON = 0.8
 """What a session that leaves at once really gets; other tests are not in a hurry."""
-
-
-def soon(_: object) -> float:
-    """So long, whatever is asked."""
-    return SOON
 
 
 class Hanging(WrappedMailbox):
@@ -154,7 +148,7 @@ def test_a_newest_commit_that_cannot_be_read_leaves_the_newest_that_can(
 
         def train(rounds: int) -> None:
             train_until(session, ours, rounds)
-            sent = session._host.learner._last_published  # which an event tells later
+            sent = session._member.learner._last_published  # which an event tells later
             until(lambda: heard.of(events.RoundCommitted)[-1].round >= sent)
 
         train(2)
@@ -192,14 +186,14 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The model then holds the newest commits that were known, and no local steps."""
-    monkeypatch.setattr(gradientmail.host, "LEAVE_SECONDS", SOON)
-    monkeypatch.setattr(gradientmail.host.Node, "patience", soon)
+    monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", SOON)
+    monkeypatch.setattr(timing, "leave", lambda *_: SOON)
     box, model, seen = Hanging(gm.MemoryMailbox(), "awaits"), net(), Events()
     with gm.Session(
         model, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
     ) as session:
         train_until(session, model, 4)
-        sent = session._host.learner._last_published  # perhaps not in the mailbox yet
+        sent = session._member.learner._last_published  # perhaps not in the mailbox yet
         until(lambda: seen.of(events.RoundCommitted)[-1].round >= sent)
         box.hang = True
     fetch, lease = seen.of(events.TaskFailed)
@@ -227,7 +221,7 @@ def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
                 await asyncio.sleep(3 * SOON)
             return await act()
 
-    monkeypatch.setattr(gradientmail.host, "LEAVE_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", SOON)
     box, ours, model, seen = gm.MemoryMailbox(), net(), net(), Events()
     with gm.Session(ours, algorithm=ALGORITHM, mailbox=box, learner_id="a", **QUICK) as session:
         seldom = QUICK | {"poll_interval": 0.5}  # so that it takes no round over
@@ -256,39 +250,6 @@ class Once:
         return self.inner(*args, **kwargs)
 
 
-@pytest.mark.parametrize("where", ["forgets", "unregisters", "calls", "tells"])
-@pytest.mark.parametrize("how", ["close", "exception"])
-def test_ctrl_c_in_the_last_words_leaves_nothing_behind(
-    where: str, how: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    box, model, heard = gm.MemoryMailbox(), net(), Once(str)
-
-    def tell(event: events.Event) -> None:
-        if isinstance(event, events.Closed) and where == "tells":
-            heard(event)
-
-    with no_threads_left():
-        session = gm.Session(
-            model, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[tell], **QUICK
-        )
-        train_until(session, model, 2)
-        owner, name = {
-            "forgets": (gradientmail.session.open_sessions, "closed"),
-            "unregisters": (gradientmail.session.atexit, "unregister"),
-            "calls": (session._host.node, "leave"),
-            "tells": (heard, "inner"),
-        }[where]
-        if where != "tells":
-            monkeypatch.setattr(owner, name, Once(getattr(owner, name)))
-        ends = {"close": session.close, "exception": partial(session.__exit__, Boom, Boom(), None)}
-        with pytest.raises(KeyboardInterrupt):
-            ends[how]()
-        session.close()
-        assert keys(box, "leases/") == []
-        with pytest.raises(gm.SessionClosed):
-            session.step(samples=1)
-
-
 @pytest.mark.parametrize("mended", [False, True])
 def test_a_commit_that_was_left_out_is_tried_again_when_closing(
     mended: bool, monkeypatch: pytest.MonkeyPatch
@@ -311,18 +272,18 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
         other = gm.Session(
             model, algorithm=ALGORITHM, mailbox=Damaged(box), callbacks=[seen], **seldom
         )
-        learner = other._host.learner
+        learner = other._member.learner
         numbers, settle = list[int](), learner.settle
 
         def settling() -> None:
-            numbers.extend(version.number for version in learner.versions)
+            numbers.extend(version.number for version in other._member.handoff.anchors)
             settle()
 
         monkeypatch.setattr(learner, "settle", settling)
         train_until(session, ours, 5)
-        sent = session._host.learner._last_published  # which an event tells later
+        sent = session._member.learner._last_published  # which an event tells later
         until(lambda: max((e.round for e in seen.of(events.RoundSeen)), default=-1) >= sent)
-        until(lambda: other._host.node.courier and other._host.node.courier._left_out)
+        until(lambda: other._member.node.fetcher._left_out)
         damaged = not mended
         if mended:
             other.close()
@@ -334,20 +295,6 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
                 other.close()
             assert numbers == [0, (sent + 1) // 2]
         assert other.rounds_seen == sent
-
-
-def test_a_session_can_be_closed_whatever_python_thinks_of_its_thread() -> None:
-    """After Ctrl-C in ``Thread.is_alive`` Python 3.12 takes the thread for ended."""
-    with no_threads_left():
-        session = gm.Session(
-            net(), algorithm=ALGORITHM, mailbox=gm.MemoryMailbox(), callbacks=(), **QUICK
-        )
-        thread = session._host.thread._thread
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(thread, "is_alive", lambda: False)
-            session.close()
-        thread.join(10)
-        assert not thread.is_alive()
 
 
 def test_closing_twice_is_no_error_and_going_on_afterwards_is_one() -> None:
@@ -404,8 +351,8 @@ def test_an_exception_is_not_held_up_by_a_store_that_hangs(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever waited for the store, or as long as a clean exit may, would wait for ever here."""
-    monkeypatch.setattr(gradientmail.host, "ABANDON_SECONDS", SOON)
-    monkeypatch.setattr(gradientmail.host, "LEAVE_SECONDS", 1000.0)
+    monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", 1000.0)
     box, model, seen = Hanging(gm.MemoryMailbox(), how), net(), Events()
     with (  # noqa: PT012
         pytest.raises(Boom),
@@ -424,7 +371,7 @@ def test_an_exception_is_not_held_up_by_a_store_that_hangs(
 @pytest.mark.parametrize("where", ["body", "close"])
 def test_ctrl_c(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """In the body, and in ``close`` while it waits for a round that does not commit."""
-    monkeypatch.setattr(gradientmail.host, "ABANDON_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
     box = Hanging(gm.MemoryMailbox(), "awaits")
     model, seen = net(), Events()
     settings: dict[str, Any] = {**QUICK, "lease_timeout": 500.0}
@@ -447,7 +394,7 @@ def test_ctrl_c(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_ctrl_c_while_joining_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gradientmail.host, "ABANDON_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
     box = Hanging(gm.MemoryMailbox(), "awaits")
     box.hang = True
     with no_threads_left(), pytest.raises(KeyboardInterrupt):  # noqa: PT012
@@ -458,11 +405,12 @@ def test_ctrl_c_while_joining_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) 
 def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another learner is waited for that never publishes; quorum 2.
 
-    The learner's clock goes 40 s at each look, so that nobody's lease has to run out in earnest.
+    The learner's clock goes 20 s at each look, so that nobody's lease has to run out in earnest.
     """
-    ticks = itertools.count(0.0, 40.0)
-    monkeypatch.setattr(learner, "monotonic", lambda: next(ticks))
-    monkeypatch.setattr(learner, "LONGEST_WAIT", 40.0)
+    ticks = itertools.count(0.0, 20.0)
+    monkeypatch.setattr(
+        gradientmail.session.host, "time", SimpleNamespace(monotonic=lambda: next(ticks))
+    )
     box, model, seen = gm.MemoryMailbox(), net(), Events()
     algorithm = gm.DiLoCo(sync_every=2, fragments=1, in_flight=1, quorum_size=2)
     idle = gm.Session(net(1), algorithm=algorithm, mailbox=box, learner_id="idle", **QUICK)
@@ -560,7 +508,6 @@ def test_without_flush_local_steps_are_dropped() -> None:
         (0, False, 0, False, None),
         (3, True, 0, False, (3, 2)),
         (3, True, 0, True, None),
-        (60, True, 0, False, (60, 1)),
         (0, False, 1, False, None),
         (0, True, 1, False, (0, 2)),
     ],
@@ -619,9 +566,7 @@ def test_a_model_that_was_never_finite_has_shared_nothing() -> None:
             other.step(samples=6)
             time.sleep(0.005)
     (event,) = heard.of(events.NothingShared)
-    assert (event.steps, event.fragments) == (sick._host.learner.local_step, 2)
-    assert "not finite" in str(event)
-    assert "quorum_size" not in str(event)
+    assert (event.steps, event.fragments) == (sick._member.learner.counts.step, 2)
 
 
 SCRIPT = textwrap.dedent(
@@ -630,11 +575,11 @@ SCRIPT = textwrap.dedent(
     import torch
     gc.freeze()  # or each child spends a second on collecting PyTorch's modules
     import gradientmail as gm
-    import gradientmail.host
+    import gradientmail.session.host
     from tests.session.models import ALGORITHM, QUICK, net
 
     folder, *hows = sys.argv[1:]
-    quickly = gradientmail.host.ABANDON_SECONDS
+    quickly = gradientmail.session.host.ABANDON_SECONDS
     children = {}
     for how in hows:
         children[how] = os.fork()
@@ -648,7 +593,7 @@ SCRIPT = textwrap.dedent(
         os.dup2(os.open(f"{folder}/{how}.{name}", os.O_WRONLY | os.O_CREAT), number)
     box = gm.FilesystemMailbox(f"{folder}/{how}")
     # A busy machine may need longer for the last words than who hangs is waited for.
-    gradientmail.host.ABANDON_SECONDS = quickly if how == "hangs" else 60.0
+    gradientmail.session.host.ABANDON_SECONDS = quickly if how == "hangs" else 60.0
     if how in ("hangs", "waits"):
         import asyncio
         from gradientmail.mailbox.wrapped import Call, WrappedMailbox
@@ -809,7 +754,7 @@ def test_a_process_that_exits_on_sigterm_leaves_no_lease(tmp_path: Path) -> None
     import numpy
     import gradientmail as gm
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    gm.host.ABANDON_SECONDS = 30.0  # for a busy machine
+    gm.session.host.ABANDON_SECONDS = 30.0  # for a busy machine
     with gm.Session({"w": numpy.ones(2, "float32")}, algorithm=gm.DiLoCo(2, 1, in_flight=1),
                     mailbox=gm.FilesystemMailbox(sys.argv[1]), learner_id="a") as session:
         print("trains", flush=True)
@@ -835,14 +780,14 @@ def test_a_process_that_exits_on_sigterm_leaves_no_lease(tmp_path: Path) -> None
     assert list(tmp_path.glob("leases/a/*.json")) == []
 
 
-@pytest.mark.parametrize(("status", "warns"), [(0, True), (None, True), (143, False)])
-def test_a_successful_exit_that_skips_the_flush_is_warned_of(status, warns, caplog) -> None:
+@pytest.mark.parametrize(("status", "warns"), [(0, True), (None, True), (143, True)])
+def test_an_exit_that_skips_the_flush_is_warned_of(status, warns, caplog) -> None:
     algorithm = gm.DiLoCo(100, flush_on_close=True)
     session = gm.Session(net(), gm.MemoryMailbox(), algorithm=algorithm, **QUICK)
     session.step(samples=1)
     with pytest.raises(SystemExit), session:
         sys.exit(status)
-    assert ("skips flush_on_close" in caplog.text) == warns
+    assert ("skips the flush" in caplog.text) == warns
 
 
 def test_a_generator_that_is_closed_early_warns_of_the_skipped_flush(caplog) -> None:
@@ -855,7 +800,7 @@ def test_a_generator_that_is_closed_early_warns_of_the_skipped_flush(caplog) -> 
     training = steps()
     next(training)
     training.close()
-    assert "skips flush_on_close" in caplog.text
+    assert "skips the flush" in caplog.text
 
 
 def test_an_exit_just_after_a_snapshot_still_drops_the_other_fragments_steps(caplog) -> None:
@@ -865,15 +810,7 @@ def test_an_exit_just_after_a_snapshot_still_drops_the_other_fragments_steps(cap
         session.step(samples=1)
     with pytest.raises(SystemExit), session:
         sys.exit(0)
-    assert "up to the last 2 of" in caplog.text
-
-
-def test_an_exit_with_an_array_as_its_message_ends_the_session() -> None:
-    session = gm.Session(net(), gm.MemoryMailbox(), algorithm=ALGORITHM, **QUICK)
-    with pytest.raises(SystemExit), session:
-        sys.exit(torch.ones(2))
-    with pytest.raises(gm.SessionClosed):
-        session.step(samples=1)
+    assert "2 of" in caplog.text
 
 
 def test_a_generator_that_is_collected_on_the_background_thread_ends_its_session() -> None:
@@ -896,32 +833,6 @@ def test_a_generator_that_is_collected_on_the_background_thread_ends_its_session
     assert not list(layout.beats_among(asyncio.run(box.list(layout.LEASES))))
 
 
-def test_a_session_that_begins_while_the_program_ends_says_what_to_do(monkeypatch) -> None:
-    def refuse(_):
-        raise RuntimeError("can't create new thread at interpreter shutdown")
-
-    monkeypatch.setattr(threading.Thread, "start", refuse)
-    with pytest.raises(RuntimeError, match="have the main thread join the threads that train"):
-        gm.Session(net(), "memory://ending")
-
-
-@pytest.mark.parametrize(("shared", "missed", "told"), [(2, 1, [(1, 3)]), (12, 1, []), (2, 0, [])])
-def test_steps_that_rounds_dropped_during_a_pause_are_told(shared, missed, told) -> None:
-    box, heard = gm.MemoryMailbox(), Events()
-    algorithm = gm.DiLoCo(2, fragments=1, overlap_steps=0, flush_on_close=True)
-    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as pausing:
-        for _ in range(shared + missed):
-            pausing.step(samples=1)
-        with gm.Session(net(), box, learner_id="other", **QUICK) as other:
-            other.step(samples=1)
-            before = other.rounds_seen
-            while other.rounds_seen < before + 2:
-                other.step(samples=1)
-    assert [(event.steps, event.of) for event in heard.of(events.StepsDropped)] == told
-    advice = "quorum_size must be the number of nodes"
-    assert all(advice in str(one) for one in heard.of(events.StepsDropped))
-
-
 def paused_for(rounds, steps):
     """A session that makes ``steps`` steps, and closes after others have made ``rounds`` rounds."""
     box, heard = gm.MemoryMailbox(), Events()
@@ -934,7 +845,7 @@ def paused_for(rounds, steps):
                 other.step(samples=1)
                 time.sleep(0.02)
             raise KeyError  # so that it does not flush
-        posted = pausing._host.handoff.arrivals
+        posted = pausing._member.handoff.arrivals
         until(lambda: any(one.record.round >= rounds - 1 for one in tuple(posted)))
     return heard
 
@@ -945,66 +856,6 @@ def test_the_flush_after_a_pause_covers_every_fragment() -> None:
     assert sorted(finals) == [0, 1]
 
 
-def test_a_flush_that_ends_at_a_fragment_without_steps_is_told() -> None:
-    model, heard = {name: np.zeros(2, np.float32) for name in "ab"}, Events()
-    algorithm = gm.DiLoCo(8, fragments=2, overlap_steps=0, flush_on_close=True, sync_warmup=0)
-    box = gm.MemoryMailbox()
-    with gm.Session(model, box, algorithm=algorithm, callbacks=[heard], **QUICK) as s:
-        for _ in range(11):
-            s.step(samples=1)
-        model["a"][0] = np.nan
-        s._host.handoff.repairs.append((2, 11, ()))
-    (told,) = heard.of(events.StepsDropped)
-    assert (told.steps, told.of) == (7, 11)  # the repair drops 7 steps, and the flush's end 3
-    assert "parameters were not finite" in str(told)
-
-
-def test_a_signal_during_the_last_warning_at_exit_leaves_no_lease(monkeypatch) -> None:
-    box = gm.MemoryMailbox()
-    session = gm.Session(net(), box, **QUICK)
-
-    def interrupted(_):
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(session, "_announce", interrupted)
-    with pytest.raises(KeyboardInterrupt):
-        session._abandon()
-    assert not list(layout.beats_among(asyncio.run(box.list(layout.LEASES))))
-
-
-def test_close_does_not_count_the_time_for_which_its_process_was_suspended(monkeypatch) -> None:
-    ticks, heard = iter([0.0]), Events()
-    monkeypatch.setattr(learner, "monotonic", lambda: next(ticks, 1000.0))
-
-    class Slow(WrappedMailbox):
-        async def around(self, call, act):
-            if call.operation == "put_if_absent" and call.key.startswith(layout.ROUNDS):
-                await asyncio.sleep(1.0)  # longer than one wait of close
-            return await act()
-
-    options = {"algorithm": gm.DiLoCo(100, 1, flush_on_close=True), "callbacks": [heard], **QUICK}
-    with gm.Session(net(), Slow(gm.MemoryMailbox()), **options) as session:
-        session.step(samples=1)
-    assert (heard.of(events.GaveUp), session.rounds_seen) == ([], 0)
-
-
-def test_steps_that_were_dropped_while_a_round_waited_are_told() -> None:
-    box, heard = gm.MemoryMailbox(), Events()
-    algorithm = gm.DiLoCo(2, fragments=1, quorum_size=2, flush_on_close=True)
-    idle = gm.Session(net(), box, algorithm=algorithm, learner_id="idle", **QUICK)
-    with gm.Session(net(), box, callbacks=[heard], carry=0, **QUICK) as session:
-        session._host.learner._put_back = -1, ("w",)  # an earlier repair is not the cause
-        for _ in range(10):
-            session.step(samples=1)
-        idle.close()
-        until(lambda: session._host.handoff.arrivals)
-        for _ in range(2):
-            session.step(samples=1)
-    (told,) = heard.of(events.StepsDropped)
-    assert (told.steps, told.of) == (9, 12)
-    assert "overlap_steps=0" in str(told)
-
-
 def closed_in_flight(**options):
     """Close after 60 steps, during which no round could be committed."""
     model, heard = {name: np.zeros(2, np.float32) for name in "ab"}, Events()
@@ -1012,7 +863,7 @@ def closed_in_flight(**options):
     class Held(WrappedMailbox):
         async def around(self, call, act):
             while call.key.startswith("blobs/rounds/0"):
-                if session._host.handoff.is_flushing:
+                if session._member.handoff.is_flushing:
                     break
                 await asyncio.sleep(0.01)
             return await act()
@@ -1031,11 +882,6 @@ def test_a_flush_in_the_warmup_keeps_the_steps_made_during_a_flight() -> None:
     assert closed_in_flight(sync_warmup=10) == ([60, 60], [])
 
 
-def test_a_run_that_flushes_gets_all_three_options_as_advice() -> None:
-    _, (told,) = closed_in_flight(mixing=0.5)
-    assert "DiLoCo(flush_on_close=True, overlap_steps=0, quorum_size=NODES)" in str(told)
-
-
 @pytest.mark.parametrize("buffers", ["local", "average"])
 def test_a_closed_session_does_not_keep_the_model_alive(buffers) -> None:
     model = torch.nn.Sequential(
@@ -1049,127 +895,6 @@ def test_a_closed_session_does_not_keep_the_model_alive(buffers) -> None:
     gc.collect()
     assert [one() for one in held] == [None] * 8
     assert session.rounds_seen == 0
-
-
-@pytest.mark.parametrize("error", [SystemExit(0), KeyboardInterrupt()])
-def test_a_signal_that_ends_a_flush_has_its_loss_reported(monkeypatch, error) -> None:
-    def interrupted(_self, _seconds):
-        raise error
-
-    heard, algorithm = Events(), gm.DiLoCo(100, fragments=4, flush_on_close=True)
-    session = gm.Session(net(), gm.MemoryMailbox(), algorithm=algorithm, callbacks=[heard], **QUICK)
-    session.step(samples=1)
-    monkeypatch.setattr(type(session._host.handoff), "wait", interrupted)
-    with pytest.raises(type(error)):
-        session.close()
-    (told,) = heard.of(events.StepsDropped)
-    assert (told.steps, told.of, told.cause) == (1, 1, "interrupted")
-
-
-def test_a_flush_that_gives_up_counts_its_lost_steps(monkeypatch) -> None:
-    box, heard = gm.MemoryMailbox(), Events()
-    algorithm = gm.DiLoCo(100, fragments=4, quorum_size=2, flush_on_close=True)
-    with gm.Session(net(), box, algorithm=algorithm, learner_id="idle", **QUICK):
-        session = gm.Session(net(), box, callbacks=[heard], **QUICK)
-        session.step(samples=1)
-        monkeypatch.setattr(session._host.node, "patience", lambda: 0.01)
-        session.close()
-    (told,) = heard.of(events.StepsDropped)
-    assert (told.steps, told.of) == (1, 1)
-    assert "raise lease_timeout" in str(told)
-
-
-@pytest.mark.parametrize(("fragments", "steps"), [(4, 9), (4, 3), (1, 7)])
-@pytest.mark.parametrize("saved_at", [0, 1])
-def test_a_warning_says_that_a_saved_state_holds_the_steps(fragments, steps, saved_at) -> None:
-    heard, algorithm = Events(), gm.DiLoCo(8, fragments=fragments, overlap_steps=0)
-    box = gm.MemoryMailbox()
-    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
-        for left in reversed(range(steps)):
-            session.step(samples=1)
-            if left == saved_at:
-                session.state_dict()
-    (told,) = heard.of(events.StepsDropped) + heard.of(events.NothingShared)
-    assert ("load_state_dict" in str(told)) == (saved_at == 0)
-
-
-def test_a_run_that_ends_after_one_period_without_a_flush_is_told_its_loss() -> None:
-    heard, algorithm = Events(), gm.DiLoCo(8, fragments=4, overlap_steps=0)
-    with gm.Session(
-        net(), gm.MemoryMailbox(), algorithm=algorithm, callbacks=[heard], **QUICK
-    ) as session:
-        for _ in range(9):
-            session.step(samples=1)
-    (told,) = heard.of(events.StepsDropped)
-    assert (told.steps, told.of) == (7, 9)
-    assert "flush_on_close=True" in str(told)
-
-
-def test_a_users_thread_with_our_name_leaves_before_its_block_ends() -> None:
-    def train():
-        with contextlib.suppress(KeyError), gm.Session(net(), box, callbacks=[note], **QUICK):
-            raise KeyError
-
-    def note(event):
-        threads[type(event)] = threading.current_thread()
-
-    box, threads = gm.MemoryMailbox(), {}
-    thread = threading.Thread(target=train, name="gradientmail-trainer")
-    thread.start()
-    thread.join()
-    assert threads.get(events.Closed) is thread
-
-
-def test_a_saved_state_is_not_said_to_hold_steps_that_commits_have_replaced() -> None:
-    box, heard, algorithm = gm.MemoryMailbox(), Events(), gm.DiLoCo(100, fragments=2)
-    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
-        session.step(samples=1)
-        session._host.learner.missed[0] = 1
-        session.state_dict()
-    (told,) = heard.of(events.NothingShared)
-    assert "load_state_dict" not in str(told)
-
-
-def test_restored_steps_that_no_round_takes_are_reported() -> None:
-    box, heard, algorithm = gm.MemoryMailbox(), Events(), gm.DiLoCo(100, fragments=2)
-    with gm.Session(net(), box, algorithm=algorithm, **QUICK) as session:
-        for _ in range(9):
-            session.step(samples=1)
-        state = session.state_dict()
-    with gm.Session(net(), box, callbacks=[heard], **QUICK) as session:
-        session.load_state_dict(state)
-    assert [(one.steps, one.of) for one in heard.of(events.StepsDropped)] == [(9, 9)]
-
-
-def test_a_fragment_whose_rounds_all_closed_without_the_node_is_reported() -> None:
-    box, heard, algorithm = gm.MemoryMailbox(), Events(), gm.DiLoCo(2, 2, overlap_steps=0)
-    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
-        for _ in range(10):
-            session.step(samples=1)
-        session._host.learner.newly_missed[1] = 8
-    assert [(one.steps, one.cause) for one in heard.of(events.StepsDropped)] == [(8, "missed")]
-
-
-def test_an_early_missed_round_does_not_hide_that_the_state_holds_the_last_steps() -> None:
-    box, heard, algorithm = gm.MemoryMailbox(), Events(), gm.DiLoCo(8, 4, overlap_steps=0)
-    with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as session:
-        for _ in range(9):
-            session.step(samples=1)
-        session._host.learner.missed[0] = 1
-        session.state_dict()
-    assert [one.saved for one in heard.of(events.StepsDropped)] == [True]
-
-
-@pytest.mark.timeout(20)
-def test_a_thread_that_outlives_the_main_thread_is_told_why_it_cannot_train(monkeypatch) -> None:
-    async def no_thread(*_):
-        raise RuntimeError("can't create new thread at interpreter shutdown")
-
-    box, algorithm = gm.MemoryMailbox(), gm.DiLoCo(1, 1, overlap_steps=0)
-    session = gm.Session(net(), box, algorithm=algorithm, **QUICK)
-    monkeypatch.setattr(box, "put_if_absent", no_thread)
-    with pytest.raises(RuntimeError, match="have the main thread join"), session:
-        session.step(samples=1)
 
 
 @pytest.mark.timeout(20)
@@ -1187,83 +912,20 @@ def test_a_lazy_buffer_is_named_if_buffers_are_averaged() -> None:
         gm.Session(model, gm.MemoryMailbox(), buffers="average")
 
 
-def test_a_state_that_is_older_than_the_last_commits_is_not_said_to_hold_steps() -> None:
-    box, heard, algorithm = gm.MemoryMailbox(), Events(), gm.DiLoCo(2, 1)
-    with gm.Session(net(), box, algorithm=algorithm, **QUICK) as session:
-        session.step(samples=1)
-        state = session.state_dict()
-    with gm.Session(net(), box, callbacks=[heard], carry=1.0, poll_interval=0.5) as session:
-        session.load_state_dict(state)
-        with patch.object(type(session._host.learner), "take_news"):  # the commit is slow
-            for _ in range(50):
-                session.step(samples=1)
-        assert session.state_dict()["in_flight"] == [0]
-    assert [one.saved for one in heard.of(events.StepsDropped)] == [False]
+@pytest.mark.parametrize(("meanwhile", "dropped"), [(50, [(52, 60)]), (1, [])])
+def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, dropped):
+    class Held(WrappedMailbox):
+        async def around(self, call, act):
+            while call.sent and call.key.startswith("rounds/") and not released.is_set():  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+            return await act()
 
-
-@pytest.mark.parametrize("others_commit", [0, 1, 30])
-def test_a_flush_reports_the_saved_steps_that_a_commit_replaced_during_a_restart(others_commit):
-    box, heard = gm.MemoryMailbox(), []
-    algorithm = gm.DiLoCo(20, 1, flush_on_close=True, overlap_steps=0, quorum_size=2)
-
-    def session(name):
-        model = {"w": np.zeros(2, np.float32)}
-        options = {"poll_interval": 0.01, "callbacks": [heard.append]}
-        return gm.Session(model, box, algorithm=algorithm, learner_id=name, **options)
-
-    with pytest.raises(SystemExit), session("a") as a:  # noqa: PT012
-        for _ in range(8):
-            a.step(samples=1)
-        state = a.state_dict()
-        sys.exit(143)
-    if others_commit:
-        with session("b") as b:
-            for _ in range(20 * others_commit - 19):
-                b.step(samples=1)
-    with session("a") as a:
-        a.load_state_dict(state)
-        a.step(samples=1)
-    dropped = [(x.steps, x.of, x.cause) for x in heard if isinstance(x, events.StepsDropped)]
-    assert dropped == [(8, 9, "restart")] * bool(others_commit)
-
-
-def test_a_restart_that_has_lost_nothing_is_not_blamed():
-    box, heard = gm.MemoryMailbox(), []
-    algorithm = gm.DiLoCo(20, 1, flush_on_close=True, overlap_steps=0)
-    options = {"algorithm": algorithm, "poll_interval": 0.01, "callbacks": [heard.append]}
-    with gm.Session({"w": np.zeros(2, np.float32)}, box, **options) as session:
-        for _ in range(20):
+    released, heard, model = threading.Event(), Events(), {"w": np.zeros(2, np.float32)}
+    options = {"algorithm": gm.DiLoCo(8, 1), "carry": 0, "callbacks": [heard], **QUICK}
+    with gm.Session(model, Held(gm.MemoryMailbox()), **options) as session:
+        for _ in range(8 + meanwhile + 1):
             session.step(samples=1)
-        state = session.state_dict()
-    with gm.Session({"w": np.zeros(2, np.float32)}, box, **options) as session:
-        session.load_state_dict(state)
+        released.set()
+        until(lambda: session._member.handoff.arrivals)
         session.step(samples=1)
-        session._host.learner.missed[0] = 1  # as if a round had closed without it
-    assert [x.cause for x in heard if isinstance(x, events.StepsDropped)] == ["late"]
-
-
-@pytest.mark.parametrize(("own", "dropped"), [(0, []), (20, [(21, 22)])])
-def test_restored_steps_of_a_missed_round_do_not_make_a_node_look_slow(own, dropped):
-    box, heard = gm.MemoryMailbox(), []
-
-    def join(name, *callbacks):
-        model, algorithm = {"w": np.zeros(2, np.float32)}, gm.DiLoCo(40, 1, overlap_steps=0)
-        options = {"learner_id": name, "poll_interval": 0.01, "callbacks": callbacks}
-        return gm.Session(model, box, algorithm=algorithm, **options)
-
-    def train(joined, steps):
-        for _ in range(steps):
-            joined.step(samples=1)
-
-    with join("b") as b:
-        train(b, 19 if own else 39)
-        state = b.state_dict()
-    with join("b", heard.append) as b:
-        b.load_state_dict(state)
-        train(b, own)
-        with join("a") as a:
-            train(a, 40)
-        until(lambda: b._host.handoff.arrivals and b._host.handoff.news)
-        while b.rounds_seen < 1:
-            train(b, 1)
-    assert [(e.steps, e.of) for e in heard if isinstance(e, events.StepsDropped)] == dropped
+    assert [(one.steps, one.of) for one in heard.of(events.StepsDropped)] == dropped

@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Awaitable, Buffer, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, cast, override
+from typing import Any, override
 
 import numpy as np
 import pytest
@@ -19,20 +19,19 @@ from gradientmail.algorithm.precision import encode_tensors
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.clock import MonotonicClock, inline
-from gradientmail.closing.collecting import Collector
-from gradientmail.closing.round_buffers import RoundBuffers
-from gradientmail.context import Context
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Manifest, Ref, SnapshotRecord
 from gradientmail.exchange.sealing import Payload, Sealing
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.node import planned
-from gradientmail.run import arrays_over, read_run
+from gradientmail.run import arrays_over, planned, read_run
 from gradientmail.runtime.buffers import HOST, BufferPool
+from gradientmail.syncer.closing.collecting import Collector
+from gradientmail.syncer.closing.round_buffers import RoundBuffers
+from gradientmail.syncer.context import Context
+from gradientmail.syncer.settings import Settings
 from gradientmail.verification import verify
-from gradientmail.watching.watch import Watch
 
 BACKEND = NumpyBackend()
 SHAPE = (400, 400)
@@ -122,10 +121,12 @@ class Round:
             )
         )
         self.node = Context(
-            learner="me",
+            settings=Settings("me"),
             run=self.run,
             exchange=self.exchange,
-            watch=cast("Watch", None),  # a collector looks at what it is given
+            # A collector looks at what it is given.
+            **dict.fromkeys(("watch", "identity", "pacing", "versions", "observe", "failures")),
+            scratch=None,
             backend=BACKEND,
             clock=MonotonicClock(),
             offload=inline,
@@ -333,7 +334,7 @@ def test_a_session_that_has_ended_holds_no_buffer_though_its_name_lives(
         return Pooled()
 
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("gradientmail.session.backend_for", backend)
+        patched.setattr("gradientmail.session.host.backend_for", backend)
         session = gm.Session(
             model,
             algorithm=gm.DiLoCo(sync_every=4, fragments=2),
@@ -411,7 +412,7 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
     assert len(set(peaks)) == 1
 
 
-def test_what_the_cancelled_courier_has_held_is_released(monkeypatch) -> None:
+def test_what_the_cancelled_publisher_has_held_is_released(monkeypatch) -> None:
     class Held:
         """Stands for the payload in the frame of the cancelled call."""
 
@@ -421,7 +422,7 @@ def test_what_the_cancelled_courier_has_held_is_released(monkeypatch) -> None:
         await asyncio.Event().wait()
 
     alive = []
-    monkeypatch.setattr("gradientmail.node.courier.Courier.run", run)
+    monkeypatch.setattr("gradientmail.syncer.publishing.Publisher.run", run)
     session = gm.Session(net(), gm.MemoryMailbox(), algorithm=gm.DiLoCo(2, 2), **QUICK)
     while not alive:
         time.sleep(0.002)

@@ -65,7 +65,7 @@ def test_a_step_that_copies_while_another_thread_takes_the_model_over_ends_as_ev
     """What it still needs is not let go under its hands."""
     box, model, later = gm.MemoryMailbox(), net(), list[gm.Session]()
     first = session(box, model, learner_id="a")
-    capture = first._host.parameters.capture
+    capture = first._member.parameters.capture
 
     def capturing(arrays: Any) -> Callable[[], None]:
         if not later:
@@ -76,7 +76,7 @@ def test_a_step_that_copies_while_another_thread_takes_the_model_over_ends_as_ev
             taking.join(60)
         return capture(arrays)
 
-    monkeypatch.setattr(first._host.parameters, "capture", capturing)
+    monkeypatch.setattr(first._member.parameters, "capture", capturing)
     while not later:
         first.step(samples=1)
     with pytest.raises(gm.SessionClosed, match="another Session was made with its model"):
@@ -134,7 +134,7 @@ def test_another_model_under_the_same_id_replaces_the_old_session_at_once() -> N
             train(first, model, 10**6)
         assert len(heard.of(events.LeaseLost)) == 1
         ends = time.monotonic() + 90
-        while not all(task.done() for task in first._host.node._tasks):  # a commit may be under way
+        while not first._member.node._finishing[0][0].done():  # a commit may be under way
             assert time.monotonic() < ends, "it does not leave its work"
             time.sleep(0.01)
         before = box.calls

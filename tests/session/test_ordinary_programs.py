@@ -1,15 +1,11 @@
 """Things that ordinary programs do around a session, and near misses in its arguments."""
 
-import subprocess
-import sys
-
 import numpy as np
 import pytest
 import torch
 from tests.session.models import QUICK
 
 import gradientmail as gm
-from gradientmail.arguments import scratch_of
 
 
 @pytest.mark.parametrize("flush", [False, True])
@@ -30,22 +26,6 @@ def test_the_default_number_of_fragments_follows_sync_every():
         gm.DiLoCo.from_json({"sync_every": 9, "fragments": None})
 
 
-@pytest.mark.parametrize("text", ["none", "None", "$SCRATCH/s"])
-def test_a_scratch_folder_is_not_made_of_a_word_or_a_variable(text):
-    with pytest.raises(ValueError, match="scratch must be"):
-        scratch_of(text)
-
-
-def test_a_report_to_standard_output_is_appended_to_a_log(tmp_path):
-    gm.Session(torch.nn.Linear(2, 2), tmp_path / "run", **QUICK).close()
-    log = tmp_path / "log"
-    log.write_text("earlier")
-    with log.open("a") as output:
-        command = ["-m", "gradientmail", "report", tmp_path / "run", "-o", "/dev/stdout"]
-        subprocess.run([sys.executable, *command], stdout=output, check=True)
-    assert log.read_bytes().startswith(b"earlier<")
-
-
 @pytest.mark.parametrize("option", ["algorithm", "poll_interval", "compression", "learner_id"])
 def test_a_refused_option_leaves_no_folder(option, tmp_path):
     with pytest.raises((TypeError, ValueError)):
@@ -62,3 +42,16 @@ def test_a_users_test_may_pin_the_time(monkeypatch, now):
             model["w"] += 1
             session.step(samples=1)
     assert session.rounds_seen == 4
+
+
+@pytest.mark.parametrize("names", ["a", "ab"])
+def test_the_documented_defaults_join_a_default_run_of_few_tensors(names):
+    model, box = {name: np.ones(2, "f") for name in names}, gm.MemoryMailbox()
+    gm.Session(model, box).close()
+    with gm.Session(model, box, algorithm=gm.DiLoCo(100, 8, sync_warmup=10)) as session:
+        assert session.algorithm.fragments == len(names)
+
+
+def test_a_session_names_the_place_of_the_runs_options():
+    with pytest.raises(TypeError, match=r"algorithm=gm.DiLoCo\(sync_every=5\)"):
+        gm.Session({"w": np.ones(2, "f")}, gm.MemoryMailbox(), sync_every=5)

@@ -48,7 +48,7 @@ def wait(sessions: tuple[gm.Session, ...], number: int) -> None:
     while any(session.rounds_seen < number for session in sessions):
         assert time.monotonic() < ends
         for session in sessions:
-            session._host.learner.take_news()
+            session._member.learner.take_news()
         time.sleep(0.01)
 
 
@@ -60,9 +60,11 @@ def test_a_commit_that_is_there_is_not_dropped_for_one_that_cannot_be_read() -> 
                 model["w"] += 1
                 a.step(samples=1)
             wait((a,), number)
-            a._host.learner._act_at = 0
+            a._member.learner._act_at = 0
             ends = time.monotonic() + 60
-            while [one.record.round for one in b._host.handoff.arrivals] != list(range(number + 1)):
+            while [one.record.round for one in b._member.handoff.arrivals] != list(
+                range(number + 1)
+            ):
                 assert time.monotonic() < ends
                 time.sleep(0.01)
         assert model["w"][0] == 8.0
@@ -91,7 +93,7 @@ def test_no_step_counts_twice_after_a_round_that_was_passed_over(mixing: float) 
                 a.step(samples=1)
                 b.step(samples=1)
             wait((a, b), number)
-            a._host.learner._act_at = b._host.learner._act_at = 0
-            left.append(b._host.learner.counts().steps[0])
+            a._member.learner._act_at = b._member.learner._act_at = 0
+            left.append(b._member.learner.counts.unmerged(0)[0])
         # The four of round 0 are in it, though b cannot read it; of the others mixing keeps half.
         assert left == [0, int(4 * mixing)]

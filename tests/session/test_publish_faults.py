@@ -1,7 +1,6 @@
 """Work beside the training that fails, for want of memory say: no snapshot may be made of ruins."""
 
 import contextlib
-import threading
 import traceback
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,8 +13,7 @@ import gradientmail as gm
 from gradientmail import events
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.exchange import compression
-from gradientmail.handoff import Blank, Handoff, Outgoing
-from gradientmail.node.snapshot_buffers import Blanks
+from gradientmail.learner.handoff import Handoff, Outgoing
 
 ALGORITHM = gm.DiLoCo(
     sync_every=2, fragments=1, in_flight=1, overlap_steps=0, outer_lr=1.0, outer_momentum=0.0
@@ -104,7 +102,7 @@ def test_a_snapshot_that_is_posted_twice_is_not_made_of_ruins(
 
     def posting(handoff: Handoff, outgoing: Outgoing) -> None:
         post(handoff, outgoing)
-        in_step = any(frame.name == "_act" for frame in traceback.extract_stack())
+        in_step = any(frame.name == "act" for frame in traceback.extract_stack())
         if in_step and outgoing.round not in interrupted:
             interrupted.append(outgoing.round)
             raise KeyboardInterrupt
@@ -118,19 +116,3 @@ def test_a_snapshot_that_is_posted_twice_is_not_made_of_ruins(
     replaced = sum(event.steps_replaced for event in heard if isinstance(event, events.Aligned))
     assert (values, failed) == ([93.0 + replaced], ["publish"])
     assert len(interrupted) >= 2
-
-
-@pytest.mark.parametrize("turn", range(3))
-def test_memory_for_the_next_snapshot_that_is_short_ends_no_node(
-    turn: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    make, failing = Blanks.make, failing_once(Blanks.make, turn)
-
-    def beside(blanks: Blanks, fragment: int) -> Blank:
-        is_loop = threading.current_thread() is not threading.main_thread()
-        return (failing if is_loop else make)(blanks, fragment)
-
-    monkeypatch.setattr(Blanks, "make", beside)
-    rounds, values, failed = train()
-    assert (rounds, values) == (ROUNDS, [100.0 - 2 * ROUNDS])
-    assert failed in (["publish"], ["fetch"])

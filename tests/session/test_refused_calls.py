@@ -16,10 +16,10 @@ import pytest
 
 import gradientmail as gm
 from gradientmail import events
-from gradientmail.closing.committing import all_ended
 from gradientmail.mailbox.s3.transfers import side_by_side
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.daemon_calls import uncancelled
+from gradientmail.syncer.closing.committing import all_ended
 
 REFUSALS = {
     "full": OSError(errno.ENOSPC, "no space left on device"),

@@ -38,7 +38,7 @@ def test_the_next_rounds_buffer_is_warm_before_the_upload_ends() -> None:
                 break
             time.sleep(0.01)
         assert box.uploading
-        assert list(session._host.handoff.blanks) == [1]
+        assert list(session._member.handoff.blanks) == [1]
     finally:
         session.__exit__(KeyboardInterrupt, None, None)
 
@@ -54,14 +54,13 @@ def test_no_buffer_is_made_for_the_snapshot_that_is_being_copied(
     with gm.Session(
         model, algorithm=ALGORITHM, mailbox=gm.MemoryMailbox(), callbacks=(), **QUICK
     ) as session:
-        parameters, courier = session._host.parameters, session._host.node.courier
+        parameters, blanks = session._member.parameters, session._member.node.fetcher._blanks
         found: list[list[int]] = []
-        assert courier is not None
         capture = parameters.capture
 
         def capture_meanwhile(arrays: Any) -> Callable[[], None]:
-            session._host.thread.call(courier.blanks.prepare(courier._newest_posted()))
-            found.append(list(session._host.handoff.blanks))
+            session._member.thread.call(blanks.prepare())
+            found.append(list(session._member.handoff.blanks))
             return capture(arrays)
 
         monkeypatch.setattr(parameters, "capture", capture_meanwhile)

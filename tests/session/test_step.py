@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from tests.node.bench import Bench
+from tests.learner.bench import Bench
 from tests.session.models import QUICK, net
 
 import gradientmail as gm
@@ -48,20 +48,19 @@ def calls_of(step: Callable[[], object], times: int) -> dict[str, int]:
 
 
 def just_counts(bench: Bench, steps: int) -> bool:
-    """Whether so many steps call nothing but the clock, and count."""
-    expected, woken = bench.learner.local_step + steps, bench.woken
-    bench.learner._now = time.perf_counter
+    """Whether so many steps call nothing, and count."""
+    expected, woken = bench.learner.counts.step + steps, bench.woken
     calls = calls_of(lambda: bench.learner.step(4), steps)
-    assert bench.learner.local_step == expected
+    assert bench.learner.counts.step == expected
     assert bench.woken == woken
-    return calls == {"Learner.step": steps, "perf_counter": steps}
+    return calls == {"Learner.step": steps}
 
 
 def test_a_step_with_nothing_due_does_no_more_than_count() -> None:
     """Before a round is due, while commits are awaited, and after one has come."""
     bench = Bench(gm.DiLoCo(sync_every=200, fragments=2, in_flight=2))
-    bench.steps(3)  # the learner needs three steps to measure its step time
-    assert just_counts(bench, 96)
+    bench.steps(4)  # the learner times its first steps
+    assert just_counts(bench, 95)
     bench.steps(1)
     assert [row[:2] for row in bench.sent()] == [(0, 100)]
     assert just_counts(bench, 99)
@@ -91,15 +90,15 @@ def test_a_sessions_step_with_nothing_due_does_no_more_than_count() -> None:
     with gm.Session(net(), algorithm=algorithm, mailbox=mailbox, callbacks=(), **QUICK) as session:
         for _ in range(9000):
             session.step(samples=1)
-            if session._host.handoff.others == (0, 0):
+            if session._member.handoff.others == (0, 0):
                 break
             time.sleep(0.01)
-        assert session._host.handoff.others == (0, 0)
-        session._host.thread.call(_nothing())  # it has raised the flag by now
-        for _ in range(2):
+        assert session._member.handoff.others == (0, 0)
+        session._member.thread.call(_nothing())  # it has raised the flag by now
+        for _ in range(4):
             session.step(samples=1)
         calls = calls_of(lambda: session.step(samples=1), 1000)
-    assert calls == {"Session.step": 1000, "Learner.step": 1000, "perf_counter": 1000}
+    assert calls == {"Session.step": 1000, "Learner.step": 1000}
 
 
 class Threads:
@@ -156,12 +155,12 @@ def test_the_training_thread_waits_for_no_copy(monkeypatch: pytest.MonkeyPatch) 
     mailbox = gm.MemoryMailbox()
     with gm.Session(model, algorithm=algorithm, mailbox=mailbox, callbacks=(), **QUICK) as session:
         with monkeypatch.context() as patched:  # joining and leaving may do both
-            threads = Threads(session._host.parameters, patched)
+            threads = Threads(session._member.parameters, patched)
             while session.rounds_seen < 6:
                 for array in model.values():
                     np.multiply(array, 0.99, out=array)
                 session.step(samples=1)
-        busy = {threading.get_ident(), session._host.thread._thread.ident}
+        busy = {threading.get_ident(), session._member.thread._thread.ident}
         assert len(threads.waited) >= 7
         assert busy.isdisjoint(threads.waited)
         assert busy.isdisjoint(threads.staged)

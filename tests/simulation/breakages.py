@@ -13,13 +13,6 @@ import pytest
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge import Fold
-from gradientmail.closing import collecting, syncer
-from gradientmail.closing.collecting import Collector
-from gradientmail.closing.committing import Committer
-from gradientmail.closing.election import Election
-from gradientmail.closing.outer_state import Held, Holding
-from gradientmail.closing.syncer import Syncer
-from gradientmail.context import Context
 from gradientmail.errors import LearnerReplaced
 from gradientmail.exchange import exchange as exchange_module
 from gradientmail.exchange import layout
@@ -28,15 +21,21 @@ from gradientmail.exchange.lease import Lease
 from gradientmail.exchange.lease_book import LeaseBook
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.handoff import Outgoing
+from gradientmail.learner.handoff import Outgoing
+from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.node import deltas
-from gradientmail.node.courier import Courier
-from gradientmail.testing.plans import Fault, NodePlan, Plan
+from gradientmail.syncer import deltas
+from gradientmail.syncer.closing import closer, collecting, sweeping
+from gradientmail.syncer.closing.collecting import Collector
+from gradientmail.syncer.closing.election import Election
+from gradientmail.syncer.closing.outer_state import Holding
+from gradientmail.syncer.closing.sweeping import Sweeper
+from gradientmail.syncer.context import Context
+from gradientmail.syncer.publishing import Publisher
+from gradientmail.syncer.watch import roster
+from gradientmail.syncer.watch.roster import Roster
+from gradientmail.testing.plans import Fault, NodePlan, Plan, Strike
 from gradientmail.testing.simulated import Connection
-from gradientmail.training.learner import Learner
-from gradientmail.watching import roster
-from gradientmail.watching.roster import Roster
 
 type Patch = Callable[[pytest.MonkeyPatch], None]
 
@@ -77,65 +76,34 @@ def commits_over_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def sweeps_a_round_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = syncer.sweep_thoroughly
-
-    async def early(exchange: Exchange, number: int, *rest: int) -> None:
-        await whole(exchange, number + 1, *rest)
-
-    monkeypatch.setattr(syncer, "sweep_thoroughly", early)
+    whole = sweeping.stale
+    monkeypatch.setattr(sweeping, "stale", lambda key, number, p: whole(key, number + 1, p))
 
 
 def sweeps_the_version_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    known = syncer.known_keys
+    whole = Sweeper._known_keys
 
-    def more(number: int, *, expired: RoundRecord | None, **rest: Any) -> list[str]:
-        keys = known(number, expired=expired, **rest)
-        if expired is not None:
-            keys += [layout.round_blob_key(number - 2, "0" * 64, ".safetensors")]
-        return keys
+    async def known(self: Sweeper, closing: Any) -> list[str]:
+        before = self._node.watch.progress.history.get(closing.collector.number - self._fragments)
+        return [
+            *await whole(self, closing),
+            *(ref.key for ref in (before.payloads if before else ())),
+        ]
 
-    monkeypatch.setattr(syncer, "known_keys", more)
-    monkeypatch.setattr(
-        syncer.Syncer,
-        "_sweep",
-        _sweep_with_history(syncer.Syncer._sweep),
-    )
+    monkeypatch.setattr(Sweeper, "_known_keys", known)
 
 
-def _sweep_with_history(whole: Any) -> Any:
-    async def sweep(self: Syncer, closing: Any) -> None:
-        number = closing.collector.number
-        before = self._node.watch.progress.history.get(number - len(self._node.run.fragments))
-        if before is not None:
-            await self._node.exchange.delete([ref.key for ref in before.payloads])
-        await whole(self, closing)
-
-    return sweep
-
-
-def sweeps_too_wide(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def everything(exchange: Exchange, *_: int) -> None:
-        await exchange.delete(await exchange.keys(layout.SNAPSHOTS))
-
-    monkeypatch.setattr(syncer, "sweep_thoroughly", everything)
+async def _nothing(*_: object) -> None:
+    """Leave it all."""
 
 
 def never_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def nothing(self: Syncer, closing: Any) -> None:
-        """Leave it all."""
-
-    async def not_thoroughly(exchange: Exchange, *_: int) -> None:
-        """Leave it all."""
-
-    monkeypatch.setattr(Syncer, "_sweep", nothing)
-    monkeypatch.setattr(syncer, "sweep_thoroughly", not_thoroughly)
+    monkeypatch.setattr(Sweeper, "_sweep", _nothing)
+    never_sweeps_thoroughly(monkeypatch)
 
 
 def never_sweeps_thoroughly(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def not_thoroughly(exchange: Exchange, *_: int) -> None:
-        """Leave what a crash left."""
-
-    monkeypatch.setattr(syncer, "sweep_thoroughly", not_thoroughly)
+    monkeypatch.setattr(Sweeper, "_sweep_thoroughly", _nothing)
 
 
 def _accepts(reason: str) -> Patch:
@@ -162,18 +130,18 @@ def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Committer.make
+    whole = closer.make_commit
 
-    async def make(self: Committer, closing: Any, *rest: Any, **named: Any) -> Any:
+    async def make(node: Context, closing: Any, *rest: Any) -> Any:
         collector = closing.collector
-        for number, learner in await self._node.exchange.snapshots():
+        for number, learner in await node.exchange.snapshots():
             if number == collector.number and learner not in collector.accepted:
-                raw = await self._node.exchange.snapshot(number, learner)
+                raw = await node.exchange.snapshot(number, learner)
                 if raw is not None:
                     collector.accepted[learner] = collecting.SnapshotRecord.from_bytes(raw)
-        return await whole(self, closing, *rest, **named)
+        return await whole(node, closing, *rest)
 
-    monkeypatch.setattr(Committer, "make", make)
+    monkeypatch.setattr(closer, "make_commit", make)
 
 
 def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -220,55 +188,33 @@ def folds_its_own_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def drops_momentum_on_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Holding._read
+    async def outer(self: Holding, record: RoundRecord, _: Any) -> Payload | None:
+        return self._outers.get(record.fragment)
 
-    async def read(self: Holding, *what: Any) -> Held:
-        held = await whole(self, *what)
-        return Held(held.version, held.theta, None)
-
-    monkeypatch.setattr(Holding, "_read", read)
+    monkeypatch.setattr(Holding, "_outer", outer)
 
 
 def keeps_its_state_while_others_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Holding.read
+    whole = Holding._outer
 
-    async def read(self: Holding, number: int) -> bool:
-        fragment = self._node.run.schedule.fragment(number)
-        old = self._held.get(fragment)
-        read_it = await whole(self, number)
-        if old is not None and old.outer is not None:
-            self._held[fragment] = old
-        return read_it
+    async def outer(self: Holding, record: RoundRecord, fragment: Any) -> Payload | None:
+        return self._outers.get(record.fragment) or await whole(self, record, fragment)
 
-    def clear(self: Holding) -> None:
-        """Keep it."""
-
-    monkeypatch.setattr(Holding, "read", read)
-    monkeypatch.setattr(Holding, "clear", clear)
+    monkeypatch.setattr(Holding, "_outer", outer)
+    monkeypatch.setattr(Holding, "clear", lambda _: None)
 
 
 def adopts_without_comparing(monkeypatch: pytest.MonkeyPatch) -> None:
-    def keys(record: RoundRecord) -> tuple[str, ...]:
-        del record
-        return ()
-
-    monkeypatch.setattr(syncer, "_payload_keys", keys)
+    monkeypatch.setattr(closer, "_payload_keys", lambda _: set())
 
 
 def trusts_stale_leases(monkeypatch: pytest.MonkeyPatch) -> None:
-    def live(self: LeaseBook, now: float) -> frozenset[str]:
-        del now
-        return self.listed()
-
-    monkeypatch.setattr(LeaseBook, "live", live)
+    monkeypatch.setattr(LeaseBook, "live", lambda book: dict.fromkeys(book._seen, 1e300))
 
 
 def trusts_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    def live(self: LeaseBook, now: float) -> frozenset[str]:
-        del self, now
-        return frozenset()
-
-    monkeypatch.setattr(LeaseBook, "live", live)
+    whole = LeaseBook.live
+    monkeypatch.setattr(LeaseBook, "live", lambda book: whole(book) if book._now < 10 else {})
 
 
 def reuses_a_beat(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -297,7 +243,7 @@ def sweeps_leases_without_a_note(monkeypatch: pytest.MonkeyPatch) -> None:
     async def sweep(mailbox: Mailbox, beats: Sequence[str]) -> None:
         await mailbox.delete(beats)
 
-    monkeypatch.setattr(syncer, "sweep_beats", sweep)
+    monkeypatch.setattr(sweeping, "sweep_beats", sweep)
 
 
 def never_sweeps_leases(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -369,9 +315,9 @@ def counts_steps_again(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = Learner._align
 
     def align(self: Learner, arrival: Any) -> None:
-        steps, tokens = list(self._base_steps), list(self._base_tokens)
         whole(self, arrival)
-        self._base_steps, self._base_tokens = steps, tokens
+        own = self.counts.fragments[arrival.record.fragment]
+        own.base_steps = own.base_tokens = 0
 
     monkeypatch.setattr(Learner, "_align", align)
 
@@ -381,7 +327,7 @@ def measures_from_its_own_parameters(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def align(self: Learner, arrival: Any) -> None:
         whole(self, arrival)
-        for name, row in self.versions[arrival.record.fragment].arrays.items():
+        for name, row in self._handoff.anchors[arrival.record.fragment].arrays.items():
             row[0] += 1.0
             del name
 
@@ -400,13 +346,13 @@ def publishes_nan(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def makes_the_delta_of_a_snapshot_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """It was written over the copy of the parameters, so that the second one is these."""
-    whole = Courier._make_delta
+    whole = Publisher._make_delta
 
-    def make(self: Courier, outgoing: Outgoing) -> deltas.Delta:
+    def make(self: Publisher, outgoing: Outgoing) -> deltas.Delta:
         whole(self, outgoing)
         return whole(self, outgoing)
 
-    monkeypatch.setattr(Courier, "_make_delta", make)
+    monkeypatch.setattr(Publisher, "_make_delta", make)
 
 
 def stays_where_it_is_when_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -476,6 +422,12 @@ RACE = plan(
     *(at(10.0 + 30 * n, "pause", n % 3, 25.0) for n in range(4)),
     seconds=140.0,
 )
+STRUCK = plan(
+    FAST,
+    3,
+    strikes=tuple(Strike(0, call, "pause after") for call in range(40, 400, 23)),
+    seconds=120.0,
+)
 TURNS = plan(FAST, 2, *(at(10.0 + 35 * n, "pause", n % 2, 25.0) for n in range(5)), seconds=180.0)
 TAKEOVER = plan(FAST, 2, at(13.3, "crash", 0, 5.0), at(30.0, "crash", 1, 5.0), seconds=60.0)
 LONG = Plan(
@@ -493,8 +445,7 @@ BREAKAGES = [
     Breakage("commits without put-if-absent", commits_over_a_record, "told", RACE),
     Breakage("sweeps one round too early", sweeps_a_round_early, "deletes", TAKEOVER),
     Breakage("sweeps the version before", sweeps_the_version_before, "deletes", plan()),
-    Breakage("sweeps by too wide a prefix", sweeps_too_wide, "deletes", plan(TWO, seconds=60.0)),
-    Breakage("never sweeps", never_sweeps, "leftovers", plan()),
+    Breakage("never sweeps", never_sweeps, "leftovers", plan(seconds=80.0)),
     Breakage("never sweeps thoroughly", never_sweeps_thoroughly, "tidy", TAKEOVER),
     Breakage("skips the base version", _accepts("stale"), "bases", plan(TWO, 2, *VANDALS)),
     Breakage("skips the schema", _accepts("schema"), "bases", plan(TWO, 2, *VANDALS)),
@@ -506,7 +457,7 @@ BREAKAGES = [
     Breakage("folds its own delta twice", folds_its_own_twice, "commits", plan(TWO)),
     Breakage("drops momentum on takeover", drops_momentum_on_takeover, "commits", TAKEOVER),
     Breakage("keeps state from before", keeps_its_state_while_others_commit, "commits", TURNS),
-    Breakage("adopts without comparing", adopts_without_comparing, "told", RACE),
+    Breakage("adopts without comparing", adopts_without_comparing, "told", STRUCK),
     Breakage("trusts a stale lease for ever", trusts_stale_leases, "progress", GONE),
     Breakage("trusts nobody", trusts_nobody, "lives", plan()),
     Breakage("reuses a beat", reuses_a_beat, "lives", plan()),

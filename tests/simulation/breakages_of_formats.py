@@ -11,13 +11,12 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.outer import FragmentState, OuterStep
 from gradientmail.algorithm.precision import encode_difference
 from gradientmail.backend.base import Backend
-from gradientmail.closing import collecting, committing
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.sealing import Payload, Sealed
-from gradientmail.handoff import Version
-from gradientmail.node import deltas, versions
-from gradientmail.node.node import Node
+from gradientmail.syncer import deltas, versions
+from gradientmail.syncer.closing import collecting, committing
+from gradientmail.syncer.node import Node
 from gradientmail.testing.plans import Fault, Formats
 from gradientmail.testing.vector import VectorBackend
 from gradientmail.verification import arithmetic
@@ -136,17 +135,14 @@ def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def rebuilds_on_any_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def theta(self: versions.Versions, record: Any) -> Payload | None:
-        fragment = self._node.run.fragments[record.fragment]
-        base: Version = self._newest[record.fragment]
-        assert fragment.update is not None
-        update = await self._node.exchange.fetch(record.update.payload, fragment.update)
+    async def rebuilt(self: versions.Versions, fragment: Any, record: Any) -> Payload | None:
+        update = await self._exchange.fetch(record.update.payload, fragment.update)
         if update is None:
             return None
-        buffer = self._add_update(fragment, base, update)
-        return self._node.exchange.hold(record.theta, buffer, fragment.theta)
+        buffer = self._sum(fragment, self.held(fragment.index), update)
+        return self._exchange.hold(record.theta, buffer, fragment.theta)
 
-    monkeypatch.setattr(versions.Versions, "theta", theta)
+    monkeypatch.setattr(versions.Versions, "_rebuilt", rebuilt)
 
 
 def names_the_digest_of_what_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -201,8 +197,8 @@ def gives_buffers_momentum(monkeypatch: pytest.MonkeyPatch) -> None:
 def creates_a_run_without_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = Node.create
 
-    async def create(self: Node, schema: Any, algorithm: DiLoCo, buffers: Any, _: Any) -> Any:
-        return await whole(self, schema, algorithm, buffers)
+    async def create(self: Node, draft: Any) -> Any:
+        return await whole(self, replace(draft, averaged=frozenset()))
 
     monkeypatch.setattr(Node, "create", create)
 

@@ -16,8 +16,7 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Manifest, SnapshotRecord
 from gradientmail.exchange.sealing import Payload, Sealing
-from gradientmail.node.node import planned
-from gradientmail.run import arrays_over
+from gradientmail.run import arrays_over, planned
 from gradientmail.schema import TensorSpec, schema_digest
 from gradientmail.testing.recording import RecordingMailbox
 from gradientmail.verification.reading import memory

@@ -5,7 +5,7 @@ import re
 from functools import cache
 from typing import Any
 
-from tests.node.worlds import World
+from tests.syncer.worlds import World
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.schedule import Schedule

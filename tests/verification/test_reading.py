@@ -17,10 +17,10 @@ from gradientmail.commands.verify import check
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.syncer.watch.progress import Progress
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
 from gradientmail.verification import verify
 from gradientmail.verification.reading import AT_ONCE, FrozenMailbox, reading_exchange
-from gradientmail.watching.progress import Progress
 
 NEWEST = 59
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from tests.exchange.wire import RUNS, recorded
-from tests.node.worlds import World
+from tests.syncer.worlds import World
 
 from gradientmail.algorithm import merge
 from gradientmail.algorithm.diloco import DiLoCo

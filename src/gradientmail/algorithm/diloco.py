@@ -14,7 +14,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from numbers import Real
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from gradientmail.runtime.pickles import set_fields
 
@@ -22,7 +22,7 @@ LARGEST_COUNT = 2**53
 """An integer option may be at most this large, so that every JSON reader keeps it exact."""
 
 MOMENTUM_WARMUP = 60
-"""The ``momentum_warmup`` of new runs, in commits of a fragment: see docs/quality.md."""
+"""The ``momentum_warmup`` of new runs, in commits of a fragment."""
 
 LARGEST_SYNC_WARMUP = 1000
 """``sync_warmup`` may be at most this large, since every node keeps a list of warmup periods."""
@@ -34,7 +34,6 @@ With ``None``, deltas use each parameter's own dtype, and commits carry only the
 an update.
 """
 
-_SYNC_EVERY = 100
 _UNSET = cast("int", None)  # ``__post_init__`` replaces it
 
 if TYPE_CHECKING:  # the attribute is always a number
@@ -93,48 +92,8 @@ class Strided:
             )
 
 
-class _Yielding:
-    """Remembers which options the user did not choose. That is no field, and is not copied.
-
-    ``_yielding`` names the warmups that yield to a run's. ``_has_period`` tells whether
-    ``sync_every`` was passed: configuration libraries would refuse a sentinel as its default.
-    ``_filled`` holds the defaults that were filled in, by name.
-    """
-
-    __slots__ = ("_filled", "_has_period", "_yielding")
-
-    def __new__(cls, *values: object, **named: object) -> Self:
-        options = super().__new__(cls)
-        object.__setattr__(options, "_has_period", bool(values) or "sync_every" in named)
-        return options
-
-    def __init_subclass__(cls, **named: object) -> None:
-        """Let the ``__post_init__`` of a subclass of DiLoCo read the defaults as numbers."""
-        super().__init_subclass__(**named)
-        owner = next(one for one in cls.__mro__ if "__post_init__" in vars(one))
-        own = vars(owner)["__post_init__"]
-
-        def post_init(self: "DiLoCo", *values: object) -> None:
-            inherited = {option.name for option in {*fields(self)} & {*fields(DiLoCo)}}
-            filled = dict[str, int](getattr(self, "_filled", ()))
-            for name, usual in ("fragments", 8), ("in_flight", 2):
-                if name in inherited and getattr(self, name, usual) is None:
-                    object.__setattr__(self, name, usual)
-                    filled[name] = usual
-            object.__setattr__(self, "_filled", filled)
-            own(self, *values)
-            self._fill_defaults()
-
-        if _Yielding not in cls.__bases__ and (owner is cls or not issubclass(owner, _Yielding)):
-            cls.__post_init__ = post_init  # type: ignore[attr-defined]
-
-    def __dir__(self) -> list[str]:
-        """Leave the slots out: they may be unset, and programs log options by walking ``dir``."""
-        return [name for name in super().__dir__() if name not in _Yielding.__slots__]
-
-
 @dataclass(frozen=True, slots=True)
-class DiLoCo(_Yielding):
+class DiLoCo:
     """The algorithm's options, equal on all nodes of a run. A bad value raises ``ValueError``.
 
     Defaults adapt to the given options, so that ``in_flight <= fragments <= sync_every``.
@@ -165,7 +124,7 @@ class DiLoCo(_Yielding):
     flush_on_close: whether a clean close first publishes the steps made since the last snapshot.
     """
 
-    sync_every: int = _SYNC_EVERY
+    sync_every: _Adapting = _UNSET
     fragments: _Adapting = _UNSET
     in_flight: _Adapting = _UNSET
     overlap_steps: int | None = None
@@ -211,18 +170,13 @@ class DiLoCo(_Yielding):
         return hash(repr(self.to_json()))
 
     def _fill_defaults(self) -> None:
-        for name, value in getattr(self, "_filled", {}).items():
-            if getattr(self, name) == value:  # adapt again: a subclass may have changed others
-                object.__setattr__(self, name, None)
-        unset = [name for name in ("fragments", "in_flight") if getattr(self, name) is None]
         fragments = self.fragments or max(8, self.in_flight or 0)
-        if self.sync_every == _SYNC_EVERY and not getattr(self, "_has_period", True):
-            object.__setattr__(self, "sync_every", max(self.sync_every, fragments))
+        if self.sync_every is None:
+            object.__setattr__(self, "sync_every", max(100, fragments))
         if self.fragments is None:
             object.__setattr__(self, "fragments", min(fragments, self.sync_every))
         if self.in_flight is None:
             object.__setattr__(self, "in_flight", min(2, self.fragments))
-        object.__setattr__(self, "_filled", {name: getattr(self, name) for name in unset})
 
     def _check_together(self) -> None:
         if self.fragments > self.sync_every:
@@ -249,9 +203,8 @@ class DiLoCo(_Yielding):
 
     def _of_new_run(self, name: str) -> int:
         """The value that the warmup option ``name`` has in a new run: as given, or its default."""
-        default = MOMENTUM_WARMUP if name == "momentum_warmup" else 0
         value = getattr(self, name)
-        return default if value is None else value
+        return _DEFAULT_WARMUPS[name] if value is None else value
 
     def to_json(self, *, has_buffers: bool = False) -> dict[str, Any]:
         """The options as the manifest of a new run holds them; ``from_json`` reads them back.
@@ -261,7 +214,7 @@ class DiLoCo(_Yielding):
         ``delta_dtype`` or ``commit_dtype`` is also written as an object. That object keeps the
         buffers in F32: see ``has_exact_buffers``.
         """
-        row = {option.name: getattr(self, option.name) for option in fields(self)}
+        row = {option.name: getattr(self, option.name) for option in fields(DiLoCo)}
         for name, warmup in _WARMUPS.items():
             del row[warmup]
             if (steps := self._of_new_run(warmup)) and row[name]:
@@ -307,35 +260,34 @@ class DiLoCo(_Yielding):
             if isinstance(value := known.get(name), Mapping) and value.get("buffers") == "F32":
                 _check_known(value, {"parameters", "buffers"}, f"{name}.")
                 known[name] = value.get("parameters", value)
-        options = cls(**known)
-        # A manifest does not tell whether its warmups were chosen.
-        usual = {warmup for warmup, default in _USUAL_WARMUPS if known[warmup] == default}
-        object.__setattr__(options, "_yielding", usual - row.keys())
-        return options
+        # Stored options do not tell whether a default was chosen, so it yields to a run's value.
+        for warmup, default in _DEFAULT_WARMUPS.items():
+            if known[warmup] == default and warmup not in row:
+                known[warmup] = None
+        return cls(**known)
 
     def differences(self, other: "DiLoCo") -> list[str]:
         """Return one line for each option whose value differs in ``other``, the run's options."""
         free = {warmup for warmup in _WARMUPS.values() if getattr(self, warmup) is None}
-        free.update(getattr(self, "_yielding", ()))
         free |= set() if self.outer_momentum else {"momentum_warmup"}
         return [
             f"{name}: {ours!r} here, {theirs!r} in the run"
             for name in (option.name for option in fields(DiLoCo) if option.name not in free)
-            if (ours := getattr(self, name)) != (theirs := getattr(other, name))
+            if (ours := getattr(self, name)) != (theirs := getattr(with_warmups(other), name))
         ]
 
 
 def with_fragments(options: DiLoCo, fragments: int) -> DiLoCo:
-    """Return ``options`` with fewer fragments. Warmups that yield to a run's still do."""
-    yielding: dict[str, Any] = dict.fromkeys(getattr(options, "_yielding", ()))
-    in_flight = min(options.in_flight, fragments)
-    return replace(options, fragments=fragments, in_flight=in_flight, **yielding)
+    """Return ``options`` with fewer fragments."""
+    return replace(options, fragments=fragments, in_flight=min(options.in_flight, fragments))
 
 
-def for_manifest(options: DiLoCo, *, has_buffers: bool) -> dict[str, Any]:
-    """The ``algorithm`` of a new manifest. It lacks the fields that a subclass has added."""
-    plain = DiLoCo(**{option.name: getattr(options, option.name) for option in fields(DiLoCo)})
-    return plain.to_json(has_buffers=has_buffers)
+def with_warmups(options: DiLoCo) -> DiLoCo:
+    """Return ``options`` with the warmups that a run created from them has."""
+    unset: dict[str, Any] = {
+        k: v for k, v in _DEFAULT_WARMUPS.items() if getattr(options, k) is None
+    }
+    return replace(options, **unset)
 
 
 def has_exact_buffers(row: Mapping[str, Any]) -> bool:
@@ -349,7 +301,7 @@ def has_exact_buffers(row: Mapping[str, Any]) -> bool:
 _DTYPES = ("delta_dtype", "commit_dtype")
 
 _COUNTS = {
-    "sync_every": (1, False),
+    "sync_every": (1, True),
     "fragments": (1, True),
     "in_flight": (1, True),
     "quorum_size": (1, False),
@@ -370,8 +322,7 @@ _FRACTIONS = {
 _WARMUPS = {"outer_momentum": "momentum_warmup", "sync_every": "sync_warmup"}
 """Maps each option that has a warmup to the option that sets the warmup's length."""
 
-_USUAL_WARMUPS = (("momentum_warmup", MOMENTUM_WARMUP), ("momentum_warmup", 0), ("sync_warmup", 0))
-"""The warmups that a release has by default. Read from JSON, they yield to those of a run."""
+_DEFAULT_WARMUPS = {"momentum_warmup": MOMENTUM_WARMUP, "sync_warmup": 0}
 
 _CHOICES: dict[str, dict[str, type]] = {
     "merge": {"rda": Rda, "weighted_mean": WeightedMean},

@@ -27,6 +27,7 @@ from typing import NamedTuple
 from gradientmail.algorithm.diloco import Rda, WeightedMean
 from gradientmail.algorithm.precision import Take, fp32_array
 from gradientmail.backend.base import Array, Backend, Combination
+from gradientmail.runtime.exiting import until_stopped
 from gradientmail.schema import TensorSpec
 
 EPSILON = 1e-12
@@ -164,7 +165,7 @@ class Fold:
 
         ``squares`` are the sums of squares by name, if they are known already.
         """
-        names, backend = [spec.name for spec in self._specs], self._backend
+        names, backend = until_stopped(spec.name for spec in self._specs), self._backend
         if not (self._kept and self.keeps_next):
             if squares is None:
                 squares = {name: backend.sum_of_squares(arrays[name]) for name in names}
@@ -177,11 +178,6 @@ class Fold:
         else:
             dots = {name: backend.dot(first[name], arrays[name]) for name in names}
         return Measured(squares, dots)
-
-    def directed_norms(self, measured: Measured) -> dict[str, float]:
-        """A contribution's norms, for those tensors that are merged by RDA."""
-        squares = measured.squares
-        return {name: math.sqrt(squares[name]) for name, mean in self._direct.items() if not mean}
 
     @property
     def keeps_next(self) -> bool:
@@ -302,7 +298,7 @@ class _Sums:
         keep = self._reference / reference
         self._reference, share = reference, new.weight / reference
         length = new.length
-        for name, norm in new.norms.items():
+        for name, norm in until_stopped(new.norms.items()):
             unit = max(norm, EPSILON)
             self._radii[name] = self._radii[name] * keep + share * norm
             self._most[name] = self._most[name] * keep + share * (norm / unit)

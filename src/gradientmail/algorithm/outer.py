@@ -25,6 +25,7 @@ from gradientmail.algorithm.precision import (
     theta_is_master,
 )
 from gradientmail.backend.base import Array, Backend, Combination
+from gradientmail.runtime.exiting import until_stopped
 from gradientmail.schema import TensorSpec
 
 
@@ -284,7 +285,7 @@ def apply_update(
 
     Every node gets the same bytes.
     """
-    for spec in specs:
+    for spec in until_stopped(specs):
         old, data, new = theta[spec.name], update[spec.name], out[spec.name]
         if (form := format_of(spec, commit_dtype)) in QUANTIZED:
             scale, blank = update[scale_name(spec.name)], partial(fp32_array, backend, spec, take)

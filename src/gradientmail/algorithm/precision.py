@@ -9,6 +9,7 @@ from functools import partial
 
 from gradientmail.backend.base import Array, Backend
 from gradientmail.runtime.buffers import Take
+from gradientmail.runtime.exiting import until_stopped
 from gradientmail.schema import BLOCK, TensorSpec
 
 QUANTIZED = ("F8_E4M3", "F4")
@@ -112,7 +113,7 @@ def encode_difference(
     output is undefined.
     """
     bad = []
-    for spec in specs:
+    for spec in until_stopped(specs):
         x, y, data = left[spec.name], right[spec.name], out[spec.name]
         if dtype not in QUANTIZED:
             backend.subtract(x, y, data)
@@ -143,7 +144,7 @@ def decode_tensors(
     if dtype not in QUANTIZED:
         return {spec.name: arrays[spec.name] for spec in specs}
     decoded = {}
-    for spec in specs:
+    for spec in until_stopped(specs):
         decoded[spec.name] = blank(spec)
         if isinstance(spec, ExactSpec):
             backend.encode(arrays[spec.name], "F32", decoded[spec.name], None)

@@ -13,8 +13,8 @@ from pathlib import Path
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.urls import open_to_read
-from gradientmail.node.joining import find_manifest
 from gradientmail.run import Run, read_run
+from gradientmail.syncer.joining import find_manifest
 from gradientmail.verification.reading import AT_ONCE, reading_exchange
 
 type Subcommands = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001 - no other

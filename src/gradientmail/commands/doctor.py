@@ -13,7 +13,6 @@ from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
-from gradientmail.arguments import scratch_of
 from gradientmail.commands.base import (
     FAULTY,
     FINE,
@@ -38,10 +37,11 @@ from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted
 from gradientmail.mailbox.base import RESERVED, Mailbox
 from gradientmail.mailbox.urls import open_with_key, path_of
-from gradientmail.memory.budget import Budget, default_folder, estimate
-from gradientmail.memory.machine import IN_MEMORY, available_memory, file_system
-from gradientmail.memory.mapped_files import MappedFiles
 from gradientmail.schema import PARAMETER_DTYPES
+from gradientmail.session.arguments import scratch_of
+from gradientmail.syncer.scratch.budget import Budget, default_folder, estimate
+from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, file_system
+from gradientmail.syncer.scratch.mapped_files import MappedFiles
 
 OPEN_SECONDS = 10.0
 """Opening a store may take this many seconds, or the time limit of the checks if that is longer."""

@@ -79,17 +79,13 @@ class BuffersStayLocal(Event):
     """True if ``buffers="average"`` was given, but they are infinite or not in the run."""
 
     def __str__(self) -> str:
-        are, them = ("buffer is", "it") if len(self.buffers) == 1 else ("buffers are", "them")
-        advice = (
-            "a run averages only the buffers that its creator's model had, and that were finite "
-            f"there. If training changes {them}, begin with finite values, and in every model give "
-            "each layer its own buffer"
-            if self.infinite
-            else f"if training changes {them}, as with batch norm, only a node's own checkpoint "
-            f'holds {them}. In a new run, give every node buffers="average" (PyTorch only)'
+        fix = 'give every node of a new run buffers="average" (PyTorch only)'
+        if self.infinite:
+            fix = "begin a new run in which they exist and are finite"
+        return (
+            f"not exchanged: {counted(len(self.buffers), 'floating-point buffer')} "
+            f"({shown_names(self.buffers)}). If training changes them, as with batch norm, {fix}"
         )
-        names = shown_names(self.buffers)
-        return f"{len(self.buffers)} floating-point {are} not exchanged ({names}); {advice}"
 
 
 @event_class(INFO)
@@ -140,12 +136,10 @@ class TookOver(Event):
 
     def __str__(self) -> str:
         who = f" instead of {self.previous}" if self.previous else ""
-        why = "which is no longer in the run" if self.previous else "as no other node does"
+        why = "its lease is gone or stale"
         if self.reason != "lease":
-            when = "during a long evaluation or save" if self.round else "for the first round"
-            why = f"as no commit has come for {self.after_seconds:.0f} s"
-            why += f" (this can be normal {when})"
-        return f"round {self.round}: this node closes rounds from now on{who}, {why}"
+            why = f"no commit has come for {self.after_seconds:.0f} s"
+        return f"round {self.round}: this node closes it{who}: {why}"
 
 
 @event_class(WARNING)
@@ -324,12 +318,9 @@ class LeasesLeftOver(Event):
     learners: tuple[str, ...]
 
     def __str__(self) -> str:
-        whose = f"{len(self.learners):,} old leases belong to learners that are"
-        if len(self.learners) == 1:
-            whose = "an old lease belongs to a learner that is"
         return (
-            f"{whose} in none of the last rounds ({shown_names(self.learners)}); a learner counts "
-            "again once it renews"
+            f"{counted(len(self.learners), 'old lease')} ({shown_names(self.learners)}) of "
+            "learners that are in none of the last rounds; each counts again once it is renewed"
         )
 
 
@@ -370,15 +361,9 @@ class ClosingWaits(Event):
     """Whether the first of the rounds is committed, but this node fails to read the commit."""
 
     def __str__(self) -> str:
-        if self.unreadable:
-            return (
-                f"before it leaves, this node tries to read the commit of round {self.rounds[0]}; "
-                "the error of the failed fetch says why it cannot. It gives up after "
-                f"{self.at_most_seconds:.0f} s; Ctrl-C leaves now"
-            )
+        what = "to be readable" if self.unreadable else "to be committed"
         return (
-            f"before it leaves, this node waits for {_rounds(self.rounds)} to be committed. That "
-            "is normal while a node evaluates, saves or has yet to catch up. This one gives up if "
+            f"before it leaves, this node waits for {_rounds(self.rounds)} {what}. It gives up if "
             f"no commit comes for {self.at_most_seconds:.0f} s; Ctrl-C leaves now"
         )
 
@@ -398,15 +383,9 @@ class GaveUp(Event):
     """Whether the first of the rounds is committed, but this node fails to read the commit."""
 
     def __str__(self) -> str:
-        if self.unreadable:
-            return (
-                f"the run has committed round {self.rounds[0]}, but this node could not read its "
-                f"commits for {self.waited_seconds:.0f} s, and leaves"
-            )
-        return (
-            f"nothing was committed for {self.waited_seconds:.0f} s; "
-            f"this node leaves without {_rounds(self.rounds)}"
-        )
+        what = "no commit could be read" if self.unreadable else "nothing was committed"
+        rounds = _rounds(self.rounds)
+        return f"{what} for {self.waited_seconds:.0f} s; this node leaves without {rounds}"
 
 
 @event_class(WARNING)
@@ -417,10 +396,8 @@ class NeverClosed(Event):
 
     def __str__(self) -> str:
         return (
-            f"the program ends and nobody has closed the session of {self.learner}: its model was "
-            "not set to the newest commit, and the steps since its last snapshot are in no round. "
-            "Put `with` around the training loop, or call close(). With a trainer's callback, "
-            "this only means that the training has ended in an error"
+            f"the program ends with the session of {self.learner} still open, so its last steps "
+            "are in no round. Put `with` around the training loop, or call close()"
         )
 
 

@@ -33,42 +33,14 @@ class ParametersNotFinite(Event):
     """The ``tensors`` that are averaged buffers."""
 
     def __str__(self) -> str:
-        sick = tuple(name for name in self.tensors if name not in self.beyond)
-        parts = [f"not finite: {_shown(sick)}"] if sick else []
-        if self.beyond:
-            delta = f"the delta of {_shown(self.beyond)} was not finite"
-            parts.append(f"{delta}, or beyond the range of delta_dtype")
-        restored = (
-            f"round {self.round}: {'; '.join(parts)}; the snapshot counts no steps, and "
-            "the last committed values are back"
+        what = (
+            "were not finite" if self.beyond != self.tensors else "moved beyond delta_dtype's range"
         )
-        if sick and self.averaged == self.tensors:
-            return (
-                f"{restored}. These are averaged buffers, and their fragments cannot train while "
-                "they hold NaN or infinity. If a single batch overflowed, nothing more is needed. "
-                "If the model sets such values on purpose, as in a mask, register the buffers with "
-                "persistent=False and start a new run"
-            )
-        buffers = ""
-        if self.beyond and not sick:
-            buffers = ". If such a tensor is a constant, such as a mask, freeze it in a new run"
-        if self.local_buffers and sick:
-            buffers = (
-                f". Local buffers ({shown_names(self.local_buffers)}) were not restored, and may "
-                "keep their NaN; for batch norm, call reset_running_stats() (in MLX, assign zeros "
-                "to running_mean and ones to running_var)"
-            )
+        local = f", nor the buffers {shown_names(self.local_buffers)}" if self.local_buffers else ""
         return (
-            f"{restored}; optimizer state may hold NaN too and need a reset"
-            f"{buffers}{_LEADS_THERE if self.again else ''}"
+            f"round {self.round}: {_shown(self.tensors)} {what}, and the last committed values are "
+            f"back. The optimizer's state was not restored{local}: reset it if it holds NaN"
         )
-
-
-_LEADS_THERE = (
-    ". It has happened before. If the optimizer's state is finite, the committed values themselves "
-    "may cause it. If the loop keeps parameters within bounds, clamp them after session.step, too, "
-    "and before the first forward pass: a commit may lie outside the bounds"
-)
 
 
 @event_class(ERROR)
@@ -113,59 +85,40 @@ class UntrainedPartsDiffer(Event):
     def __str__(self) -> str:
         return (
             f"the run does not exchange {_shown(self.parts)}, and the values here differ from "
-            f"those of {self.created_by}, which created the run. If these are constants that the "
-            "model computes with, the nodes train different models: load them from one file on "
-            "every node, or draw them with one seed. A difference is harmless in caches and stored "
-            "results. It is also harmless in a teacher network, if you copy the model into it "
-            "after joining or load it from a checkpoint of this run. For buffers that training "
-            "changes, a new run can have "
-            'buffers="average" (PyTorch only)'
+            f"those of {self.created_by}, which created it. If the model computes with them, load "
+            "them from one file on every node, or draw them with one seed"
         )
 
 
 @event_class(WARNING)
 class RanksDiffer(Event):
-    """Frozen parameters or buffers differ between the ranks of this node."""
+    """No longer raised. The class stays for programs that name it."""
 
     parts: tuple[str, ...]
     """Names of frozen parameters, buffers and other attributes."""
 
     def __str__(self) -> str:
-        return (
-            f"the ranks of this node have different values in {_shown(self.parts)}, which the run "
-            "does not exchange. If these are constants that the model computes with, the ranks "
-            "train different models: build the model with one seed on all ranks. A difference is "
-            "harmless in statistics, caches and tensors that are meant for one rank"
-        )
+        return f"the ranks of this node have different values in {_shown(self.parts)}"
 
 
 @event_class(WARNING)
 class ParametersStayLocal(Event):
-    """The model has gained trainable parameters since the session began."""
+    """No longer raised. The class stays for programs that name it."""
 
     tensors: tuple[str, ...]
 
     def __str__(self) -> str:
-        return (
-            f"not exchanged: {_shown(self.tensors)}, added or unfrozen since the session began. "
-            "Change the model before the session, or close it and begin another run"
-        )
+        return f"not exchanged: {_shown(self.tensors)}, added or unfrozen since the session began"
 
 
 @event_class(WARNING)
 class StatisticsStayLocal(Event):
-    """A session ends, and its training has changed saved tensors that the run does not exchange."""
+    """No longer raised. The class stays for programs that name it."""
 
     tensors: tuple[str, ...]
 
     def __str__(self) -> str:
-        return (
-            f"training has changed {_shown(self.tensors)}, which the run does not exchange: each "
-            "node has its own values, and align does not load them. If inference needs them, save "
-            "this model's weights. To exchange them in a new run, make them floating-point "
-            'buffers that exist before the session, and pass buffers="average" (PyTorch only; '
-            "not for tied buffers or scripted modules)"
-        )
+        return f"training has changed {_shown(self.tensors)}, which the run does not exchange"
 
 
 @event_class(ERROR)
@@ -196,17 +149,14 @@ class DeltasParallel(Event):
     def __str__(self) -> str:
         return (
             f"rounds {self.rounds[0]} to {self.rounds[-1]}: the learners' deltas are parallel "
-            f"(cosine {self.cosine:.3f} or more), so together they learn no more than one learner "
-            "would; probably all of them train on the same data in the same order: give each its "
-            "own shard, or a seed of its own. A trainable mask of huge values has the same effect: "
-            "freeze it. Harmless causes are early training with large batches, and weights that "
-            "rest on the bounds of a clamp"
+            f"(cosine {self.cosine:.3f} or more), so together they learn no more than one would. "
+            "If they read the same data in the same order, give each its own shard or seed"
         )
 
 
 @event_class(WARNING)
 class DeltasUnequal(Event):
-    """Some learners hardly move a tensor that others train, but RDA gives them a full vote."""
+    """No longer raised. The class stays for programs that name it."""
 
     round: int
     tensors: tuple[str, ...]
@@ -214,14 +164,8 @@ class DeltasUnequal(Event):
     """The learners that hardly move one of them."""
 
     def __str__(self) -> str:
-        return (
-            f"round {self.round}: some learners ({shown_learners(self.learners)}) hardly move "
-            f"{_shown(self.tensors)} that others train. The merge, Rda, gives such tiny "
-            "deltas a full vote on the direction, so mere weight decay can shrink a tensor to "
-            "zero. On each node, skip all tensors that it does not train (in PyTorch, set .grad to "
-            "None before the optimizer's step), or turn off their weight decay. Or create a new "
-            "run with merge=WeightedMean(): see docs/options.md"
-        )
+        who = shown_learners(self.learners)
+        return f"round {self.round}: {who} hardly move {_shown(self.tensors)} that others train"
 
 
 @event_class(WARNING)
@@ -234,11 +178,9 @@ class ParametersStandStill(Event):
 
     def __str__(self) -> str:
         return (
-            f"the last {self.rounds} deltas of {self.learner} were the same as those before them: "
-            "its parameters do not change from step to step, and it adds nothing to the run. Does "
-            "the optimizer train the very model that the session was given? If the loop skips "
-            "steps whose gradients are not finite, see docs/errors.md. A test loop that adds a "
-            "constant at each step also gets this warning"
+            f"the last {self.rounds} deltas of {self.learner} were the same as those before them, "
+            "so it adds nothing to the run. Check that the optimizer trains the very model that "
+            "the session was given"
         )
 
 
@@ -253,7 +195,7 @@ class LearnerMissing(OfLearner):
     rejected: tuple[str, ...]
     """Why its snapshots were rejected in those rounds, each reason once; empty when none was."""
     why: str
-    """The probable cause, and what to do."""
+    """What is known of the cause, and what to do."""
 
     def __str__(self) -> str:
         rounds = f"in none of the last {self.missed} rounds, up to round {self.rounds[-1]}"
@@ -277,8 +219,7 @@ class TrainsAlone(Event):
         here = f": here it is {self.mailbox}" if self.mailbox else ""
         return (
             f"{self.learner} has been alone in all {self.rounds} rounds of the run. If others "
-            f"should take part, give them the same mailbox address{here}. Another address is "
-            "another run"
+            f"should take part, give them the same mailbox address{here}"
         )
 
 
@@ -296,34 +237,25 @@ class RoundWaits(Event):
     quorum_size: int
 
     def __str__(self) -> str:
-        def listed(learners: tuple[str, ...]) -> str:
-            return shown_learners(learners) or "nobody"
-
-        missing = (
-            f"; nothing yet from {listed(self.missing)}. That is normal while a node "
-            "evaluates, saves or starts. A dead learner is left out when its lease runs out; a "
-            "live one must call session.step, or leave the run"
+        accepted, rejected, missing = (
+            shown_learners(learners) or "nobody"
+            for learners in (self.accepted, self.rejected, self.missing)
         )
         return (
-            f"round {self.round} has waited {self.seconds:.0f} s: accepted "
-            f"{listed(self.accepted)}, of {self.quorum_size} needed; rejected "
-            f"{listed(self.rejected)}{missing if self.missing else ''}"
+            f"round {self.round} has waited {self.seconds:.0f} s for {self.quorum_size} snapshots: "
+            f"accepted {accepted}; rejected {rejected}; nothing yet from {missing}. A live node "
+            "must call session.step or leave; a dead one is left out when its lease runs out"
         )
 
 
 @event_class(WARNING)
 class AdaptersMerged(Event):
-    """A commit was written into adapters that are merged into frozen weights."""
+    """No longer raised. The class stays for programs that name it."""
 
     modules: tuple[str, ...]
 
     def __str__(self) -> str:
-        return (
-            f"the adapters in {counted(len(self.modules), 'module')} ({self.modules[0]}"
-            f"{', ...' if self.modules[1:] else ''}) are merged into the frozen weights, so the "
-            "model does not use the committed values. Reload the model, and merge only after "
-            "the session or gm.align"
-        )
+        return f"the adapters in {shown_names(self.modules)} are merged into the frozen weights"
 
 
 @event_class(WARNING)
@@ -334,29 +266,27 @@ class BuffersQuantized(Event):
 
     def __str__(self) -> str:
         return (
-            f"the run rounds averaged buffers to 8 or 4 bits: {_shown(self.buffers)}. A small "
-            "running variance can become negative, and evaluation then gives NaN. An older "
-            "version created this run; a new run exchanges buffers in F32"
+            f"the run rounds averaged buffers to 8 or 4 bits, which can make a variance negative: "
+            f"{_shown(self.buffers)}. A new run exchanges buffers in F32"
         )
 
 
 @event_class(WARNING)
 class LayersNotInitialized(Event):
-    """Layers received trained values, but their local flags still mark them as uninitialized."""
+    """No longer raised. The class stays for programs that name it."""
 
     flags: tuple[str, ...]
 
     def __str__(self) -> str:
-        return (
-            "some layers are still flagged as not initialized, because their flags are not "
-            f"exchanged: {_shown(self.flags)}. The next forward pass may overwrite the trained "
-            "values. Set each flag first, with model.get_buffer(name).fill_(1)"
-        )
+        return f"some layers are still flagged as not initialized: {_shown(self.flags)}"
+
+
+_FLUSH = "For a short run, give DiLoCo flush_on_close=True"
 
 
 @event_class(WARNING)
 class NothingShared(Event):
-    """A session ends without contributing to some fragments. Its work on them is lost."""
+    """A session ends, and no commit holds any of its steps."""
 
     learner: str
     steps: int
@@ -370,76 +300,19 @@ class NothingShared(Event):
     flushes: bool = False
     """Whether the session has ``flush_on_close``."""
     repaired: bool = False
-    """Whether the session has restored parameters that were not finite."""
+    """No longer set."""
     saved: bool = False
-    """Whether ``state_dict`` was called after the last step, and so holds the steps."""
+    """No longer set."""
 
     def __str__(self) -> str:
-        if self.saved and self.steps:
-            return _only_saved(self.learner, self.steps, self.steps)
         if not self.steps:
             return (
-                f"{self.learner} never called session.step, but its model was changed: the changes "
-                "are dropped, and the model holds the run's parameters. Call session.step after "
-                "every optimizer step"
+                f"{self.learner} never called session.step, so the changes to its model are "
+                "dropped. Call session.step after every optimizer step"
             )
-        some = "" if self.fragments == self.of else f"for {self.fragments} of {self.of} fragments, "
-        return (
-            f"{some}no round includes the {counted(self.steps, 'step')} of {self.learner}: that "
-            f"training is dropped, and the model is reset to the run's parameters. {self._cause()}"
-        )
-
-    def _cause(self) -> str:
-        if self.repaired:
-            flush = ". That also ends a flush for all later fragments" * self.flushes
-            return f"Parameters were not finite, and had to be restored{flush}"
-        late = "If its snapshots came too late for the rounds, raise quorum_size"
-        if self.flushes:
-            return late
-        return (
-            f"A round exchanges one fragment, is due within {counted(self.every, 'step')} and "
-            "takes some tenths of a second; train longer, or pass flush_on_close=True to DiLoCo. "
-            f"{late}. Rounds also pause for a while if the node that closes them dies, "
-            "unless it restarts with the same learner_id"
-        )
-
-
-def _only_saved(learner: str, steps: int, of: int) -> str:
-    return (
-        f"up to {steps} of {learner}'s {of} steps are in no round yet, and the model is reset to "
-        "the run's parameters. A later session can pass the state of the last step to "
-        "load_state_dict, which keeps them in the fragments that have had no commit since. To "
-        "publish them at the end instead, give DiLoCo flush_on_close=True"
-    )
-
-
-_WHY_DROPPED = {
-    "rounds": "rounds closed without it, or it trained on while commits were under way. That is "
-    "normal if it paused for long to evaluate or save. To lose none, create the run with "
-    "DiLoCo(flush_on_close=True, overlap_steps=0, quorum_size=NODES)",
-    "quick": "it made them while commits were under way, or after its last round. Its steps may be "
-    "quick compared with a round, or the nodes' speeds may differ widely: raise sync_every or "
-    "carry, lower poll_interval, or give DiLoCo overlap_steps=0 to wait for rounds. Commits also "
-    "pause for a while if the node that closes rounds dies, unless it restarts with the same "
-    "learner_id",
-    "late": "rounds closed without it. To lose none, quorum_size must be the number of nodes, "
-    "they must wait at a Barrier before their first step, and none may restart",
-    "restart": "commits were made after its state was saved, and replace the steps in that state. "
-    "Rounds do not wait for a node that has left: to keep its steps, close its session before it "
-    "ends. If a process with another id has already gone on from that state, they are not lost",
-    "missed": "many rounds of a fragment closed without it. That is normal if it paused for long "
-    "to evaluate or save. Otherwise its steps or its link are too slow, or its calls to the "
-    "mailbox have failed. To lose fewer, raise quorum_size or sync_every in the next run",
-    "repair": "parameters were not finite. That drops a fragment's steps since its last commit, "
-    "and ends a flush for all later fragments. docs/errors.md shows how to reset the optimizer",
-    "timeout": "close has given up waiting for a round. The mailbox may have failed or been slow, "
-    "or another node may have paused. To wait longer, raise lease_timeout. Its published steps "
-    "still count if another node closes their rounds; gm.align then loads them",
-    "interrupted": "a signal has ended close during its flush. To let the flush finish, have the "
-    "signal's handler only set a flag",
-    "unflushed": "each fragment loses the steps since its last round. For a short run, give DiLoCo "
-    "flush_on_close=True",
-}
+        fix = "Raise quorum_size, so that rounds wait for it" if self.flushes else _FLUSH
+        steps = counted(self.steps, "step")
+        return f"no round includes the {steps} of {self.learner}, so they are dropped. {fix}"
 
 
 @event_class(WARNING)
@@ -448,33 +321,21 @@ class StepsDropped(Event):
 
     learner: str
     steps: int
-    """The steps after the last snapshot; with ``exited`` or ``cause``, the most of any fragment."""
+    """The steps that are in no commit, as a mean over the fragments."""
     of: int
     """How often ``step`` was called."""
     exited: bool = False
-    """Whether ``sys.exit(0)`` or a generator's ``close`` has skipped the flush."""
+    """Whether ``sys.exit`` or a generator's ``close`` has skipped the flush."""
     cause: str = ""
-    """One of ``rounds``, ``quick``, ``late``, ``restart``, ``missed``, ``repair``, ``timeout``,
-    ``interrupted`` and ``unflushed``."""
+    """No longer set."""
     saved: bool = False
-    """Whether ``state_dict`` was called after the last step, and so holds the steps."""
+    """No longer set."""
 
     def __str__(self) -> str:
-        if self.saved:
-            return _only_saved(self.learner, self.steps, self.of)
-        if why := _WHY_DROPPED.get(self.cause):
-            return f"up to {self.steps} of {self.learner}'s {self.of} steps are dropped: {why}"
-        dropped = f"the last {self.steps} of {self.learner}'s {self.of} steps are dropped"
+        fix = f"{_FLUSH}; for quick steps or a slow link, raise sync_every"
         if self.exited:
-            return (
-                f"up to {dropped}: an exception skips flush_on_close, and so do sys.exit and the "
-                "early end of a generator. Leave the `with` block first, or call session.close()"
-            )
-        return (
-            f"{dropped}: the loop ended before a round could take them. For a short run, give "
-            "DiLoCo flush_on_close=True to publish the last steps, and overlap_steps=0 to wait for "
-            "rounds"
-        )
+            fix = "An exit skips the flush: leave the `with` block first, or call session.close()"
+        return f"{self.steps} of {self.learner}'s {self.of} steps are in no commit. {fix}"
 
 
 @event_class(INFO)

@@ -36,10 +36,7 @@ from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.download import Download, downloading
 from gradientmail.runtime.buffers import Take, show
 
-REPAIR = (
-    "Put the object back from a copy of the mailbox, or see docs/damaged-mailbox.md for what to "
-    "do without one"
-)
+REPAIR = "Put the object back from a copy of the mailbox; gradientmail verify lists all damage"
 """Error messages end with this advice when an object of the run cannot be read."""
 LISTED_ROUNDS = 32
 """Frequent listings begin this many rounds back. A bucket with versions keeps a marker for each
@@ -284,8 +281,7 @@ class Exchange:
                 return (
                     f"the records from {layout.round_key(number)} on are missing, although the "
                     f"mailbox holds the parameters of round {newest}. If it is a copy, finish the "
-                    "copy. After going back on purpose, or if this run has replaced a deleted one "
-                    "(docs/damaged-mailbox.md), do nothing"
+                    "copy"
                 )
         except ProtocolError as error:
             return str(error)
@@ -374,10 +370,6 @@ class Exchange:
             return True
         data = await self._small(key)
         return data is not None and _learner_of(data) == learner
-
-    async def has_claim(self, number: int, attempt: int) -> bool:
-        """Whether this claim on round ``number`` exists."""
-        return await self._small(layout.claim_key(number, attempt)) is not None
 
     async def last_claim(self, number: int | None, known: int = 1) -> tuple[int, str | None] | None:
         """Return the newest claim's number (from 1) and learner, or None if there is no claim.

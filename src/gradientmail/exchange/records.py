@@ -220,7 +220,7 @@ class Beat(_Record):
     None if an earlier version of the library wrote the beat.
     """
     at: _WallTime = None
-    """Seconds since 1970 by the learner's clock. It limits the extension of an old lease."""
+    """Seconds since 1970 by the learner's clock, for ``gradientmail status``."""
     every: _WallTime = None
     """Seconds until the next beat; None if unknown."""
     since: _WallTime = None
@@ -294,7 +294,7 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class Estimates:
-    """Moving averages in seconds, None while unknown."""
+    """Usual durations in seconds, None while unknown."""
 
     step: _Seconds
     """The duration of one optimizer step."""
@@ -341,6 +341,10 @@ class RoundRecord(_Record):
             raise ValueError("rejected is not sorted, or an entry is there twice")
         for ref in self.payloads:
             _check_place(ref, "round", self.round)
+
+    def part_of(self, learner: str) -> Participant | None:
+        """What the commit holds of ``learner``; None if it is not in it."""
+        return next((part for part in self.participants if part.learner == learner), None)
 
     @property
     def payloads(self) -> tuple[Ref, ...]:

@@ -1,9 +1,7 @@
 """A trainer's part in a run, whatever the framework: joining, counting, state, metrics, leaving."""
 
 import inspect
-import signal
 import threading
-import traceback
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,9 +18,10 @@ from gradientmail.errors import RunConfigMismatch
 from gradientmail.events import Event, log_events
 from gradientmail.events.metrics import ROUND, metrics_of
 from gradientmail.events.reporting import checked, logger
+from gradientmail.integrations.callers import is_handling_signal
 from gradientmail.integrations.counting import Count, counter_for
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.session import Session
+from gradientmail.session.session import Session
 
 NO_DEEPSPEED = (
     "GradientMailCallback does not work with DeepSpeed, whose optimizer would write its own copy "
@@ -132,7 +131,7 @@ class Membership:
         It is also empty if several ranks save in a signal handler, as Lightning does on Slurm. The
         signal reaches each rank at another point, so they cannot call the session together.
         """
-        if self.session is None or (self._ranks > 1 and _is_handling_signal()):
+        if self.session is None or (self._ranks > 1 and is_handling_signal()):
             return {}
         return self.session.state_dict()
 
@@ -178,17 +177,5 @@ class Membership:
 
 
 def _leave_at_exit(member: weakref.ref[Membership]) -> None:
-    if (alive := member()) is not None and alive.session is not None:
-        alive.session._leave_before_child_exits()  # noqa: SLF001 - it is not for users
-
-
-def _is_handling_signal() -> bool:
-    """Whether an installed signal handler is among the callers."""
-    installed = filter(callable, map(signal.getsignal, signal.valid_signals()))
-    handlers = [getattr(one, "func", one) for one in installed]  # inside a ``partial``
-    codes = [getattr(one, "__code__", None) or _code_of_call(one) for one in handlers]
-    return any(frame.f_code in codes for frame, _ in traceback.walk_stack(inspect.currentframe()))
-
-
-def _code_of_call(handler: Any) -> object:
-    return getattr(type(handler).__call__, "__code__", None)
+    if (alive := member()) is not None:
+        alive.abandon()

@@ -5,7 +5,6 @@ from. ``Trainer`` also calls its own loggers before a user's callbacks. So this 
 trainer that calls it, and wraps four of the trainer's methods during training.
 """
 
-import inspect
 import math
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -14,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail.errors import MissingExtra
-from gradientmail.runtime.signals import is_from_signal
 
 try:
     import torch
@@ -27,10 +25,11 @@ except ModuleNotFoundError as error:
     raise MissingExtra("transformers", _package) from error
 
 from gradientmail.events.reporting import logger
+from gradientmail.integrations.callers import calling_trainer
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.membership import NO_DEEPSPEED, Membership
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.session import Session
+from gradientmail.session.session import Session
 
 __all__ = ["GradientMailCallback"]
 
@@ -77,7 +76,7 @@ class GradientMailCallback(TrainerCallback):
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Join the run. The trainer has loaded its checkpoint by now."""
         self._detach()  # an earlier training may have ended by an exception
-        trainer, checkpoint = _calling_trainer()
+        trainer, checkpoint = calling_trainer(Trainer)
         if trainer.is_deepspeed_enabled:
             raise ValueError(NO_DEEPSPEED)
         if state.is_hyper_param_search:
@@ -219,20 +218,6 @@ class GradientMailCallback(TrainerCallback):
         return result
 
 
-def _calling_trainer() -> tuple[Any, str | None]:
-    """The nearest trainer on the call stack, and the checkpoint that it resumes from."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        names = frame.f_locals
-        if isinstance(names.get("self"), Trainer) and "resume_from_checkpoint" in names:
-            return names["self"], names["resume_from_checkpoint"]
-        frame = frame.f_back
-    raise RuntimeError(
-        "GradientMailCallback needs the training loop of transformers' Trainer; in another loop, "
-        "use gradientmail.Session"
-    )
-
-
 def _write(path: Path, state: Mapping[str, Any] | None) -> None:
     path.unlink(missing_ok=True)  # an earlier training may have used the folder
     if state:
@@ -248,7 +233,5 @@ def _read(path: Path) -> dict[str, Any] | None:
     except FileNotFoundError:
         return None
     except Exception as error:  # a damaged file may raise anything; only uncommitted steps are lost
-        if is_from_signal(error):
-            raise
         logger.warning("%s cannot be read (%s); training goes on from the commit", path, error)
         return None

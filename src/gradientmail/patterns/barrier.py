@@ -10,14 +10,6 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from gradientmail.arguments import (
-    MOST_SECONDS,
-    count_of,
-    reopened,
-    seconds_of,
-    store_at,
-    store_in_use,
-)
 from gradientmail.clock import Clock
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import called, logger
@@ -26,6 +18,14 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
 from gradientmail.patterns.spelling import if_storable
 from gradientmail.runtime import open_sessions
+from gradientmail.session.arguments import (
+    MOST_SECONDS,
+    count_of,
+    reopened,
+    seconds_of,
+    store_at,
+    store_in_use,
+)
 
 POLL_SECONDS = 1.0
 GRACE_SECONDS = 1.0
@@ -34,12 +34,6 @@ WARN_SECONDS = 30.0
 WAITING = (
     "barrier %r%s has waited %g s; %d of %d learners have arrived (%s). Each needs the same "
     "mailbox address and an id of its own"
-)
-DEADLOCK = (
-    "barrier %r has waited %g s, and may wait for ever: this run has overlap_steps and a "
-    "quorum_size above 1, so another node may be waiting in session.step or close for this node's "
-    "steps. With these options, use a barrier only outside sessions, or at a start that all nodes "
-    "make together. At such a start, this wait is normal"
 )
 
 
@@ -135,7 +129,7 @@ class Barrier:
         store = Store(self._mailbox, f"gradientmail-barrier-{self._learner}")
         interval = self._poll_interval
         if self._follows_sessions:
-            interval = min([interval, *open_sessions.poll_intervals()])
+            interval = min([interval, *(one.poll_interval for one in open_sessions.all_open())])
         meeting = Meeting(store.mailbox, store.clock, name, self._learner, wanted, interval)
         ends = store.clock.now() + seconds
         try:
@@ -167,8 +161,6 @@ def _report(meeting: Meeting, where: str, seconds: float) -> None:
     """Log a long wait, and do so again when it has doubled. The loop's end stops that."""
     who, here = shown_names(sorted(meeting.arrived)) or "nobody", f" in {where}" if where else ""
     logger.info(WAITING, meeting.name, here, seconds, len(meeting.arrived), meeting.parties, who)
-    if open_sessions.holds_up_steps(meeting.learner, meeting.arrived):
-        logger.warning(DEADLOCK, meeting.name, seconds)
     asyncio.get_running_loop().call_later(seconds, _report, meeting, where, 2 * seconds)
 
 

@@ -5,6 +5,7 @@ removed, so a node that restarts with the same id gets its units again.
 """
 
 import asyncio
+import atexit
 import os
 import queue
 import sys
@@ -14,21 +15,19 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import NoReturn, Self, override
 
-from gradientmail.arguments import count_of, reopened, store_at, store_in_use
 from gradientmail.clock import Clock
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.blocking import STOP_SECONDS, Store
 from gradientmail.patterns.spelling import if_storable
-from gradientmail.runtime.exiting import abandon, until_exit
-from gradientmail.runtime.idle_threads import wait_at_exit
+from gradientmail.runtime import exiting
 from gradientmail.runtime.loop_thread import WAKE_SECONDS
+from gradientmail.session.arguments import count_of, reopened, store_at, store_in_use
 
 CLOSE_SECONDS = 5.0
 """A clean exit waits this many seconds for a running ``load``, then abandons its thread."""
@@ -191,7 +190,12 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
             target=self._fill, args=(self._store,), name=f"{name}-load", daemon=True
         )
         self._thread.start()
+        atexit.register(self._end_at_exit)
         return self
+
+    def _end_at_exit(self) -> None:
+        """A generator may keep the queue open, and its loader running, until the program ends."""
+        self.__exit__(SystemExit, None, None)
 
     @override
     def __exit__(
@@ -205,6 +209,7 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
             return
         if self._store is None or self._thread is None or self._process != os.getpid():
             return
+        atexit.unregister(self._end_at_exit)
         with self._lock:
             self._closed = True
             if self._claiming is not None:
@@ -215,8 +220,7 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
             self._store.stop()
             self._thread.join(CLOSE_SECONDS if kind is None else STOP_SECONDS)
         finally:
-            if self._thread.is_alive():
-                abandon(self._thread)
+            exiting.stop(self._thread)
 
     @override
     def __next__(self) -> T:
@@ -257,7 +261,6 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
     # The background thread
 
     def _fill(self, store: Store) -> None:
-        wait_at_exit()
         error: BaseException | None = None
         try:
             for item in self._items(store):
@@ -278,4 +281,4 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
                 work = claim_next(store.mailbox, store.clock, pending, self._learner)
                 self._claiming = store.submit(work)
             if (unit := self._claiming.result()) is not None:
-                yield until_exit(partial(self._load, self._units[unit]))
+                yield self._load(self._units[unit])

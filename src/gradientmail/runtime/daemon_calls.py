@@ -6,7 +6,7 @@ alive. Daemon threads are not joined: an abandoned call dies with the process.
 
 import asyncio
 import threading
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable
 from concurrent.futures import Future
 from functools import partial
 
@@ -58,6 +58,18 @@ async def uncancelled[T](work: Awaitable[T]) -> T:
             f"a call of the mailbox or a callback ended in {error!r}, but this node cancelled "
             "nothing. To have a call retried, raise MailboxUnavailable"
         ) from None
+
+
+async def all_ended[T](works: Iterable[Awaitable[T]]) -> list[T]:
+    """Wait for all ``works`` to end; then return their results or raise the first failure."""
+    results = await asyncio.gather(*works, return_exceptions=True)
+    failure = next((result for result in results if isinstance(result, BaseException)), None)
+    try:
+        if failure is not None:
+            raise failure
+        return [result for result in results if not isinstance(result, BaseException)]
+    finally:
+        del results, failure  # break the cycle from error to frame, which keeps payloads alive
 
 
 def _is_meant(error: BaseException) -> bool:

@@ -46,7 +46,8 @@ class Lanes(ThreadPoolExecutor):
         self._bulk: deque[PendingCall[Any]] = deque()
         self._bulk_running = 0
         self._started: set[threading.Thread] = set()
-        self._ending: tuple[threading.Thread, ...] = ()
+        self.ending: tuple[threading.Thread, ...] = ()
+        """The threads that were there at ``shutdown``."""
         self._idle = 0
 
     async def run[T](self, work: Callable[..., T], /, *args: Any, bulk: bool = False) -> T:
@@ -68,12 +69,12 @@ class Lanes(ThreadPoolExecutor):
         """Let the threads end once no call is queued. Does not wait for them."""
         del wait, cancel_futures
         with self._lock:
-            self._idle_seconds, self._ending = 0.0, tuple(self._started)
+            self._idle_seconds, self.ending = 0.0, tuple(self._started)
             self._changed.notify_all()
 
     def join(self, ends: float) -> None:
         """After ``shutdown``, wait for the threads until ``time.monotonic`` reaches ``ends``."""
-        for thread in self._ending:
+        for thread in self.ending:
             thread.join(max(ends - time.monotonic(), 0.0))
 
     def _start(self) -> None:

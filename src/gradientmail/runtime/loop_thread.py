@@ -7,17 +7,15 @@ import os
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import closing, suppress
 from functools import partial
 from sys import is_finalizing
 from typing import Any
 
+from gradientmail.runtime import exiting
 from gradientmail.runtime.buffers import is_inside_take
-from gradientmail.runtime.exiting import until_exit
-from gradientmail.runtime.idle_threads import wait_at_exit
 from gradientmail.runtime.lanes import Lanes
-from gradientmail.runtime.signals import ignoring, is_from_signal
 
 logger = logging.getLogger("gradientmail")
 
@@ -41,26 +39,12 @@ def is_background_thread() -> bool:
     return thread.daemon and thread.name.startswith("gradientmail-")
 
 
-ENDING = (
-    "the program is ending, so Python starts no more background threads. Do this work before the "
-    "exit: keep it out of atexit, and have the main thread join the threads that train"
-)
-
-
-class _Loop(asyncio.SelectorEventLoop):
-    def _write_to_self(self) -> None:
-        """Wake the loop. asyncio's own method would ignore a signal handler's ``TimeoutError``."""
-        if (bell := vars(self)["_csock"]) is not None:
-            with ignoring(OSError):  # the socket is full or closed
-                bell.send(b"\0")
-
-
 class LoopThread:
     """A running event loop on a daemon thread."""
 
     def __init__(self, name: str) -> None:
         """Start the thread. The loop accepts work as soon as this returns."""
-        self.loop = _Loop()
+        self.loop = asyncio.SelectorEventLoop()
         self._blocking = Lanes(16, f"{name}-store", lasting=True)
         # One thread for tensors: their operations are short, so two threads would contend for the
         # GIL and be slower than one. A hash is one long call that releases the GIL.
@@ -72,19 +56,9 @@ class LoopThread:
         self._process = os.getpid()
         self._made_on = threading.get_ident()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-        try:
-            self._thread.start()
-        except BaseException as error:
-            if is_from_signal(error) or not isinstance(error, RuntimeError):  # the thread may run
-                self.notify(self.loop.stop)
-                raise
-            self.loop.close()
-            if "interpreter shutdown" in str(error):
-                raise RuntimeError(ENDING) from None
-            raise
+        self._thread.start()
 
     def _run(self) -> None:
-        wait_at_exit()
         asyncio.set_event_loop(self.loop)
         with closing(self.loop):
             while True:
@@ -105,19 +79,17 @@ class LoopThread:
         return await self._hashes.run(self._after_training, partial(work, *args, **kwargs))
 
     def _after_training[T](self, work: Callable[[], T]) -> T:
-        wait_at_exit()
         ends = time.monotonic() + GIVE_WAY_SECONDS
         while self.gives_way() and time.monotonic() < ends:
             time.sleep(0.002)
-        return until_exit(work)
+        return work()
 
     def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Begin ``work`` on the loop; cancelling the future cancels it."""
         try:
             return asyncio.run_coroutine_threadsafe(work, self.loop)
-        except RuntimeError:
-            if self.loop.is_closed():  # otherwise a signal handler has raised it
-                work.close()
+        except RuntimeError:  # the loop is closed
+            work.close()
             raise
 
     def call[T](self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
@@ -126,21 +98,13 @@ class LoopThread:
         ends = math.inf if timeout is None else time.monotonic() + timeout
         try:
             while not future.done() and (left := ends - time.monotonic()) > 0:
-                with ignoring(TimeoutError):
-                    future.exception(min(left, WAKE_SECONDS))
+                wait([future], min(left, WAKE_SECONDS))
             return future.result(0)
         except BaseException:
             future.cancel()
             raise
         finally:
             del future  # its error refers to this frame, which would make a cycle
-
-    def call_until(self, ends: float, work: Callable[[], None]) -> None:
-        """Have the loop call ``work``; wait for that until ``time.monotonic`` reaches ``ends``."""
-        done = threading.Event()
-        self.notify(work)
-        self.notify(done.set)
-        done.wait(max(ends - time.monotonic(), 0.0))
 
     def is_here(self) -> bool:
         """Whether the loop's thread belongs to this process. In a forked child it does not.
@@ -174,7 +138,7 @@ class LoopThread:
 
     def notify(self, callback: Callable[[], object]) -> None:
         """Have the loop call ``callback`` soon. If the loop has ended, do nothing."""
-        with ignoring(RuntimeError):  # the loop is closed
+        with suppress(RuntimeError):  # the loop is closed
             self.loop.call_soon_threadsafe(callback)
 
     def stop(self, patience: float) -> None:
@@ -186,6 +150,7 @@ class LoopThread:
         executors = (self._tensors, self._hashes, self._blocking)
         for executor in executors:
             executor.shutdown()
+        exiting.stop(self._thread, *self._tensors.ending, *self._hashes.ending)
         ends = time.monotonic() + LAST_CALLS_SECONDS
         for executor in executors:
             executor.join(ends)

@@ -10,7 +10,7 @@ from itertools import cycle
 from gradientmail.errors import LearnerReplaced
 from gradientmail.events import Event, LearnerLost, RoundCommitted, TaskFailed, TookOver
 from gradientmail.exchange.lease_book import kept_seconds
-from gradientmail.node.node import Settings
+from gradientmail.syncer.settings import Settings
 from gradientmail.testing.plans import PLAIN, Formats, NodePlan, Plan
 from gradientmail.testing.recording import RecordingMailbox, Witness
 from gradientmail.testing.simulated import SimulatedMailbox, SimulatedStore
@@ -267,7 +267,7 @@ class Life:
         assert isinstance(model, Vector)
         if missed:
             return
-        for version in node.learner.versions:
+        for version in node.handoff.anchors:
             for name, committed in version.arrays.items():
                 if model.values[name].tolist() != committed.tolist():
                     self.recording.tell(
@@ -278,7 +278,7 @@ class Life:
         """Check that the node's anchors equal committed payloads, byte for byte."""
         run, records = self.recording.run, self.recording.records
         assert run is not None
-        for fragment, version in enumerate(node.learner.versions):
+        for fragment, version in enumerate(node.handoff.anchors):
             if version.number == 0:
                 ref = run.manifest.init[fragment]
             else:
@@ -308,14 +308,12 @@ class Life:
                         self.own.name,
                         f"reported a commit of round {number} that is not recorded",
                     )
-                elif node.node.syncer is not None:
-                    held = node.node.syncer._holding._held[event.fragment]
-                    if held.theta.ref.key != record.theta.key:
-                        self.recording.tell(
-                            "told",
-                            self.own.name,
-                            f"reported a commit of round {number}, but holds other parameters",
-                        )
+                elif node.node.context.versions.held(event.fragment).ref != record.theta:
+                    self.recording.tell(
+                        "told",
+                        self.own.name,
+                        f"reported a commit of round {number}, but holds other parameters",
+                    )
             case LearnerLost(learner=learner) if self.fault_free and self._beats_in_time():
                 self.recording.tell(
                     "lives", learner, f"was wrongly reported lost by {self.own.name}"

@@ -9,12 +9,12 @@ from functools import partial
 
 from gradientmail.algorithm.precision import decode_tensors, encode_tensors, fp32_array
 from gradientmail.backend.base import Array, Backend
-from gradientmail.closing.outer_state import Held
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.handoff import Outgoing
+from gradientmail.learner.handoff import Outgoing
 from gradientmail.run import Fragment, Run, arrays_over, payload_arrays
+from gradientmail.syncer.closing.outer_state import Held
 from gradientmail.verification.reading import memory
 
 LENGTHENING = {"F8_E4M3": 1.0 + 2.0**-4, "F4": 1.2}

@@ -12,9 +12,6 @@ from types import MappingProxyType
 from typing import override
 
 from gradientmail.backend.base import Backend
-from gradientmail.closing.collecting import judge
-from gradientmail.closing.outer_state import Held
-from gradientmail.closing.sweeping import stale
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
@@ -22,10 +19,13 @@ from gradientmail.exchange.layout import BlobKey
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.handoff import Outgoing
+from gradientmail.learner.handoff import Outgoing
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.run import Run, read_run
+from gradientmail.syncer.closing.collecting import judge
+from gradientmail.syncer.closing.outer_state import Held
+from gradientmail.syncer.closing.sweeping import stale
 from gradientmail.testing.recomputing import buffer_faults, delta_fault, delta_sha256
 from gradientmail.testing.virtual_time import at_once
 from gradientmail.verification import INVARIANTS, Violation

@@ -226,9 +226,8 @@ class Simulation:
         """Check that a long-running closer has swept the beats of long-dead learners."""
         newest = len(self.recording.records) - 1
         for life in self.lives:
-            syncer = life.node.node.syncer if life.node is not None else None
-            closed = syncer._committed if syncer is not None else None
-            if closed is None or closed[0] != newest or life.healthy_since is None:
+            closer = life.node.node.closer if life.node is not None else None
+            if closer is None or closer.claim != (newest + 1, 1) or life.healthy_since is None:
                 continue
             # Allow for the closer's clock rate, and for the time between its listings.
             long = self._now() - 1.5 * kept_seconds(self.plan.lease_timeout)

@@ -1,14 +1,15 @@
 """Runs many nodes in one thread, under virtual time, over one simulated store.
 
-Each node runs the real learner and the real code of the loop thread (courier, syncer, watch,
-lease). Only the threads and the training are simulated: a step sleeps on the node's clock, then
-changes a small model. The same seed gives the same sequence of writes and deletes.
+Each node runs the real learner and the real code of the loop thread. Only the threads and the
+training are simulated: a step sleeps on the node's clock, then changes a small model. The same seed
+gives the same sequence of writes and deletes.
 """
 
 import asyncio
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import override
 
@@ -17,14 +18,17 @@ from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.clock import Offload, Signal, inline, wait_or_sleep
 from gradientmail.events import Event
-from gradientmail.handoff import Handoff, Outgoing
+from gradientmail.learner.handoff import Blank, Handoff, Outgoing
+from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.node.node import Node, Settings, planned
-from gradientmail.run import arrays_over
+from gradientmail.run import Run, matching_run, planned
 from gradientmail.runtime.buffers import BufferPool
+from gradientmail.syncer.creating import Draft
+from gradientmail.syncer.facts import Observe
+from gradientmail.syncer.node import Node
+from gradientmail.syncer.settings import Settings
 from gradientmail.testing.vector import Vector, VectorBackend
 from gradientmail.testing.virtual_time import VirtualClock
-from gradientmail.training.learner import Learner
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +50,8 @@ class Training:
     """Whether to average buffers, like a session's ``buffers="average"``."""
 
 
-def _nothing(_: Outgoing) -> None:
-    """The default for ``posted``: ignore the snapshot."""
+def _nothing(_: object) -> None:
+    """Ignore a snapshot or a fact."""
 
 
 class _NoticingHandoff(Handoff):
@@ -86,6 +90,8 @@ class SimulatedNode:
     """Called with every event. If it is None, the events are collected in ``events``."""
     posted: Callable[[Outgoing], object] = _nothing
     """Called with every snapshot, before its delta overwrites the copied parameters."""
+    observer: Callable[["SimulatedNode", Run], Observe] = lambda _node, _run: _nothing
+    """Makes the function that gets the node's facts."""
     node: Node = field(init=False)
     handoff: Handoff = field(init=False)
     learner: Learner = field(init=False)
@@ -95,13 +101,12 @@ class SimulatedNode:
     async def join(self) -> None:
         """Join the run as ``Session()`` does, with the same errors."""
         backend, parameters = self._bind()
-        pool, averaged = BufferPool(), parameters.averaged
-        self.handoff = handoff = _NoticingHandoff(wake=self._wake)
-        handoff.noticed, handoff.posted = self._news, self.posted
-        self.node = Node(
+        pool, self.handoff = BufferPool(), _NoticingHandoff(wake=self._wake)
+        self.handoff.noticed, self.handoff.posted = self._news, self.posted
+        self.node = node = Node(
             self.mailbox,
             self.settings,
-            handoff,
+            self.handoff,
             clock=self.clock,
             random=Random(self.seed),
             offload=self.offload,
@@ -109,36 +114,32 @@ class SimulatedNode:
             take=pool.take,
             announce=self.announce or self.events.append,
         )
-        schema = parameters.schema
+        make_blank = partial(Blank.of, backend=backend, take=pool.take)
+        schema, averaged = parameters.schema, parameters.averaged
         fragments = planned(schema, self.algorithm)
-        manifest = await self.node.look(schema, self.algorithm, averaged)
-        if manifest is None:
-            manifest = await self.node.find(max(one.theta.nbytes for one in fragments))
-        if manifest is None:
-            buffers = [one.theta.blank(pool.take) for one in fragments]
-            for one, buffer in zip(fragments, buffers, strict=True):
-                parameters.capture(arrays_over(backend, buffer, one.theta))()
-            manifest = await self.node.create(schema, self.algorithm, buffers, averaged)
-        run, versions = await self.node.enter(manifest, schema, self.algorithm, backend, averaged)
-        await self.node.hold_lease()
-        for version in versions:
+        largest = max(one.theta.nbytes for one in fragments)
+        if (manifest := await node.exchange.manifest() or await node.find(largest)) is None:
+            blanks = [make_blank(one) for one in fragments]
+            for blank in blanks:
+                parameters.capture(blank.arrays)()
+            buffers = [blank.buffer for blank in blanks]
+            manifest = await node.create(Draft(schema, self.algorithm, buffers, averaged))
+        run = matching_run(manifest, schema, self.algorithm, averaged)
+        await node.enter(run, backend, self.observer(self, run))
+        await node.hold_lease()
+        for version in self.handoff.anchors:
             parameters.apply(parameters.stage(version.arrays))
-        courier = await self.node.start(
-            run, versions, parameters=parameters, backend=backend, merging=backend
-        )
+        await node.start(parameters, backend)
         self.learner = Learner(
             parameters,
-            versions,
-            learner=self.settings.learner,
-            rounds_seen=self.node.rounds_seen,
-            # A waiting learner would block the only thread, so ``train`` waits instead.
-            algorithm=replace(self.algorithm, overlap_steps=None),
-            schedule=run.schedule,
-            handoff=self.handoff,
-            make_blank=courier.blanks.make,
-            carry=self.node.carry(self.algorithm),
+            run,
+            self.handoff,
+            name=self.settings.learner,
+            make_blank=make_blank,
+            carry=self.settings.carry,
             poll_interval=self.settings.poll_interval,
             now=lambda: self._stepped_at,
+            blocks=False,  # that would block the only thread, so ``train`` waits instead
         )
 
     def _bind(self) -> tuple[Backend, Parameters]:
@@ -162,7 +163,7 @@ class SimulatedNode:
                 self._stepped_at = (
                     self.clock.now() if not left else began + (count - left) * seconds
                 )
-                self.training.change(self.training.model, learner.local_step)
+                self.training.change(self.training.model, learner.counts.step)
                 learner.step(self.training.samples)
             steps -= count
             await self._wait_for_overlap()
@@ -184,34 +185,25 @@ class SimulatedNode:
 
     async def _wait_for_overlap(self) -> None:
         """If the algorithm has ``overlap_steps``, wait as the real learner does in ``step``."""
-        overlap, waited = self.algorithm.overlap_steps, False
-        while overlap is not None and self.learner.is_ahead(overlap):
-            waited = True
+        while self.learner.is_ahead():
+            began = self.clock.now()
             if not self.handoff.news:
                 await self._news.next.wait()
+            self.learner.note_wait(self.clock.now() - began)
             self.learner.take_news()
-        if waited:
-            self.handoff.news = True  # so that the next step checks again whether a round is due
 
     async def close(self, *, patience: float = 600.0) -> tuple[int, ...]:
         """Leave cleanly; return the rounds in flight that were not committed in time."""
-        ends = self.clock.now() + patience
-        learner = self.learner
-        left = len(learner.versions) if self.algorithm.flush_on_close else 0
-        while self.clock.now() < ends:
-            while left and learner.local_step >= learner._final_due():
-                learner._publish(final=True)
-                left -= 1
-            if not learner.in_flight():
-                break
-            await self.clock.sleep(self.settings.poll_interval)
+        learner, ends, failed = self.learner, self.clock.now() + patience, None
+        learner.begin_to_leave()
+        while (missed := learner.publish_last()) and (left := ends - self.clock.now()) > 0:
+            if not self.handoff.news:
+                await wait_or_sleep(self.clock, max(left, 1e-6), self._news.next)
             learner.take_news()
-        missed, failed = self.learner.in_flight(), None
-        assert self.node.courier is not None
         if not missed:
-            failed = await self.node.courier.bring_newest()
-            self.learner.take_news()
-        self.learner.settle()
+            failed = await self.node.fetcher.bring_newest()
+            learner.take_news()
+        learner.settle()
         if failed is not None:
             raise failed
         await self.node.leave(patience=30.0, finish=True)
@@ -222,8 +214,7 @@ class SimulatedNode:
         await self.node.abandon()
 
     def _wake(self) -> None:
-        if self.node.courier is not None:
-            self.node.courier.woken.set()
+        self.node.woken.set()
 
 
 async def train_together(nodes: list[SimulatedNode], steps: int) -> None:

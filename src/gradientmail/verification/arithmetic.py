@@ -29,12 +29,12 @@ from gradientmail.algorithm.precision import (
     update_specs,
 )
 from gradientmail.backend.base import Array, Backend
-from gradientmail.closing.outer_state import Held
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.exchange.records import SnapshotRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, Run, arrays_over, payload_arrays
 from gradientmail.schema import TensorSpec
+from gradientmail.syncer.closing.outer_state import Held
 from gradientmail.verification.reading import memory
 
 ROUNDING = 2.0**-21

@@ -5,14 +5,14 @@ from collections.abc import Callable, Container, Iterable
 
 from gradientmail.algorithm.merge import Fold
 from gradientmail.backend.base import Backend
-from gradientmail.closing.collecting import judge
-from gradientmail.closing.outer_state import Held
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Participant, Ref, RoundRecord, SnapshotRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, Run
+from gradientmail.syncer.closing.collecting import judge
+from gradientmail.syncer.closing.outer_state import Held
 from gradientmail.verification.arithmetic import COSINE, Arithmetic
 from gradientmail.verification.reading import read_snapshot
 from gradientmail.verification.report import Violation

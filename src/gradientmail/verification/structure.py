@@ -5,10 +5,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from gradientmail.algorithm.merge import contribution_weight
-from gradientmail.closing.sweeping import round_of, stale
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
+from gradientmail.syncer.closing.sweeping import round_of, stale
 from gradientmail.verification.report import Violation
 
 MOST_BEATS = 8

@@ -7,12 +7,12 @@ from collections.abc import AsyncGenerator, Buffer, Callable, Container, Mapping
 from contextlib import aclosing
 
 from gradientmail.backend.base import Backend
-from gradientmail.closing.sweeping import stale
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord, expect_key
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import Run, read_run
+from gradientmail.syncer.closing.sweeping import stale
 from gradientmail.verification.commits import Commits
 from gradientmail.verification.reading import (
     FrozenMailbox,

@@ -10,7 +10,7 @@ from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Run
 from gradientmail.schema import TensorSpec, is_spectral
-from gradientmail.watching.progress import Progress
+from gradientmail.syncer.watch.progress import Progress
 
 
 class Commits:

@@ -9,9 +9,9 @@ from gradientmail.commands.base import shown_seconds
 from gradientmail.commands.runs.bill import EGRESS, GB, MONTH_SECONDS, Plan, Prices, monthly_dollars
 from gradientmail.commands.runs.records import mean_metrics
 from gradientmail.events.base import counted, shown_bytes
+from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
-from gradientmail.watching.pace import LOSS, mean_loss, samples_per_second
 
 MOST_METRICS = 8
 """Up to this many metrics besides the loss get a chart. The most often reported are chosen."""

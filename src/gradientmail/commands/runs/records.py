@@ -5,12 +5,12 @@ from collections.abc import Iterable, Sequence
 
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
+from gradientmail.exchange.curves import LOSS
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
+from gradientmail.syncer.watch.progress import Progress
 from gradientmail.verification.reading import sound_round
-from gradientmail.watching.pace import LOSS
-from gradientmail.watching.progress import Progress
 
 LONGEST_GAP = 100
 """An invalid record after more than this many missing ones is a stray object, not the run's end."""

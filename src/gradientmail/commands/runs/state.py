@@ -8,11 +8,11 @@ from itertools import pairwise
 from gradientmail.commands.runs.learners import LearnerStatus, learners_of, read_beats
 from gradientmail.commands.runs.records import mean_metrics, newest_round, read_records
 from gradientmail.exchange import layout
+from gradientmail.exchange.curves import mean_loss
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
 from gradientmail.verification.reading import sound_round
-from gradientmail.watching.pace import mean_loss
 
 RECENT = 24
 """The number of newest rounds that are read."""

@@ -13,7 +13,7 @@ from gradientmail.commands.stores.checks import Fault
 from gradientmail.commands.stores.trial import Trial
 from gradientmail.errors import GradientMailError, ProtocolError
 from gradientmail.mailbox.base import Cautious, Mailbox
-from gradientmail.node.joining import find_manifest
+from gradientmail.syncer.joining import find_manifest
 from gradientmail.verification.reading import reading_exchange
 
 SILENT_SECONDS = 20.0

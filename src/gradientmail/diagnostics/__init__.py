@@ -1,0 +1,39 @@
+"""Observers: facts in, events out. They only warn and report, and never change a run."""
+
+from collections.abc import Callable
+
+from gradientmail.clock import Clock
+from gradientmail.diagnostics.attendance import Attendance, Solitude, Waiting
+from gradientmail.diagnostics.model import Agreement, Movement
+from gradientmail.diagnostics.progress import Summary
+from gradientmail.events import Callback
+from gradientmail.run import Run
+from gradientmail.syncer.facts import Fact, Observe
+from gradientmail.syncer.settings import Settings
+
+
+def observer(
+    run: Run,
+    settings: Settings,
+    clock: Clock,
+    announce: Callback,
+    *,
+    mailbox: str = "",
+    exchange_share: Callable[[], float] = float,
+) -> Observe:
+    """A function that passes each fact to all observers, and announces their events."""
+    observers = (
+        Attendance(settings.learner, clock),
+        Solitude(settings.learner, mailbox),
+        Waiting(run.algorithm.quorum_size, settings.poll_interval, clock),
+        Agreement(run),
+        Movement(len(run.fragments)),
+        Summary(len(run.fragments), clock, exchange_share),
+    )
+
+    def observe(fact: Fact) -> None:
+        for one in observers:
+            for event in one.observe(fact):
+                announce(event)
+
+    return observe

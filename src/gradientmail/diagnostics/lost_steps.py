@@ -1,0 +1,44 @@
+"""Tells a leaving learner if few of its steps have reached a commit."""
+
+from collections.abc import Iterator
+
+from gradientmail.events import NothingShared, StepsDropped
+from gradientmail.learner.counts import Counts
+from gradientmail.run import Run
+
+LOW_SHARE = 0.5
+"""A session warns if less than this share of its steps were merged."""
+
+
+def lost_steps(
+    learner: str, run: Run, counts: Counts, *, moved_unseen: bool
+) -> NothingShared | StepsDropped | None:
+    """The warning for a session that has closed; None if enough of its steps were merged.
+
+    ``moved_unseen`` means that the model has changed although ``step`` was never called.
+    """
+    made, merged = counts.made(), [one.merged for one in counts.fragments]
+    fragments = len(made)
+    if counts.step == counts.resumed_at and not moved_unseen:
+        return None
+    if not any(merged):
+        return NothingShared(
+            learner=learner,
+            steps=max(made),
+            every=-(-run.algorithm.sync_every // fragments),
+            fragments=fragments,
+            of=fragments,
+            flushes=run.algorithm.flush_on_close,
+        )
+    if sum(merged) < LOW_SHARE * sum(made):
+        of = round(sum(made) / fragments)
+        return StepsDropped(learner=learner, steps=of - sum(merged) // fragments, of=of)
+    return None
+
+
+def skipped_flush(learner: str, run: Run, counts: Counts) -> Iterator[StepsDropped]:
+    """The warning for a session whose flush was skipped by ``sys.exit`` or a closed generator."""
+    steps = max(counts.made())
+    last = max(counts.unmerged(fragment.index)[0] for fragment in run.fragments)
+    if run.algorithm.flush_on_close and last:
+        yield StepsDropped(learner=learner, steps=last, of=steps, exited=True)

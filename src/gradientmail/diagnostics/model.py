@@ -1,0 +1,78 @@
+"""Reports models that differ from the run's, stand still, or all move alike."""
+
+from collections import deque
+from collections.abc import Iterator
+
+from gradientmail.algorithm.precision import QUANTIZED
+from gradientmail.backend.base import Parameters
+from gradientmail.backend.fingerprints import differing
+from gradientmail.events import (
+    BuffersQuantized,
+    BuffersStayLocal,
+    DeltasParallel,
+    Event,
+    ParametersStandStill,
+    UntrainedPartsDiffer,
+)
+from gradientmail.events.reporting import is_due
+from gradientmail.run import Run
+from gradientmail.syncer.facts import DeltaSent, Fact, RoundRead
+
+ALIKE = 3
+"""Parallel or unchanged deltas are reported after this many in a row, then twice as many."""
+PARALLEL = 0.99
+"""The mean cosine above which deltas count as parallel."""
+
+
+def model_warnings(parameters: Parameters, run: Run, buffers: str) -> Iterator[Event]:
+    """The reasons why a model that loads a commit may not compute what the run has trained."""
+    if local := parameters.local_buffers:
+        yield BuffersStayLocal(buffers=local, infinite=buffers == "average")
+    rounded = run.averaged - run.exact
+    if rounded and {run.algorithm.delta_dtype, run.algorithm.commit_dtype} & set(QUANTIZED):
+        yield BuffersQuantized(buffers=tuple(sorted(rounded)))
+    if parts := differing(parameters.fingerprints(), dict(run.manifest.untrained)):
+        yield UntrainedPartsDiffer(parts=parts, created_by=run.manifest.created_by)
+
+
+class Agreement:
+    """Finds rounds in a row whose deltas are parallel, as those from the same data are."""
+
+    def __init__(self, run: Run) -> None:
+        self._ignored = run.always_parallel
+        self._count = 0
+        self._last = deque[tuple[int, float]](maxlen=ALIKE)
+
+    def observe(self, fact: Fact) -> Iterator[Event]:
+        """Yield the warning if ``fact`` makes it due."""
+        if not isinstance(fact, RoundRead) or fact.record.fragment in self._ignored:
+            return
+        if (cosine := fact.record.cosine) is not None:
+            self._count = self._count + 1 if cosine > PARALLEL else 0
+            self._last.append((fact.record.round, cosine))
+            if is_due(self._count, ALIKE):
+                rounds, cosines = zip(*self._last, strict=True)
+                yield DeltasParallel(rounds=rounds, cosine=min(cosines))
+
+
+class Movement:
+    """Finds deltas that never change, such as those of a model that is not being trained.
+
+    Any change resets the count, so a model is not reported if only some fragments stand still.
+    """
+
+    def __init__(self, fragments: int) -> None:
+        self._fragments = fragments
+        self._hashes: dict[int, str] = {}
+        self._unchanged = 0
+
+    def observe(self, fact: Fact) -> Iterator[Event]:
+        """Yield the warning if ``fact`` makes it due."""
+        if not isinstance(fact, DeltaSent):
+            return
+        record, fragment = fact.record, fact.record.round % self._fragments
+        is_same = self._hashes.get(fragment) == record.payload.sha256
+        self._hashes[fragment] = record.payload.sha256
+        self._unchanged = self._unchanged + 1 if is_same and record.steps and not fact.length else 0
+        if is_due(self._unchanged, max(self._fragments, ALIKE)):
+            yield ParametersStandStill(learner=record.learner, rounds=self._unchanged)

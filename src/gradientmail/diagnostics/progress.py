@@ -1,0 +1,40 @@
+"""Reports the run's loss and speed at growing intervals."""
+
+from collections import deque
+from collections.abc import Callable, Iterator
+
+from gradientmail.clock import Clock
+from gradientmail.events import Event, TrainingProgress
+from gradientmail.exchange.curves import mean_loss, mean_speed
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.syncer.facts import Fact, RoundRead
+
+FIRST_SECONDS, LONGEST_SECONDS = 5.0, 60.0
+"""The first and the longest interval between reports."""
+SAMPLED = 32
+"""A report is computed from this many learners at most."""
+
+
+class Summary:
+    """Sums up the last two periods, when a round is committed and a report is due."""
+
+    def __init__(self, fragments: int, clock: Clock, exchange_share: Callable[[], float]) -> None:
+        self._fragments, self._clock, self._exchange_share = fragments, clock, exchange_share
+        self._records = deque[RoundRecord](maxlen=2 * fragments + 1)
+        self._told_at, self._pause = clock.now(), FIRST_SECONDS
+
+    def observe(self, fact: Fact) -> Iterator[Event]:
+        """Yield a report if ``fact`` makes one due."""
+        if not isinstance(fact, RoundRead):
+            return
+        self._records.append(fact.record)
+        if (now := self._clock.now()) >= self._told_at + self._pause:
+            self._told_at, self._pause = now, min(2 * self._pause, LONGEST_SECONDS)
+            records = list(self._records)
+            yield TrainingProgress(
+                round=fact.record.round,
+                learners=len(fact.live),
+                loss=mean_loss(records[-self._fragments :], SAMPLED),
+                samples_per_second=mean_speed(records, SAMPLED),
+                exchange_share=min(self._exchange_share(), 1.0),
+            )

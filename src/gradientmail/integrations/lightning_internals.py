@@ -1,0 +1,107 @@
+"""All that the callback needs of Lightning's private parts.
+
+Lightning has no public way to ask whether a batch is the last, or to have ``ModelCheckpoint`` save
+once more after the commit has arrived.
+"""
+
+from typing import Any
+
+
+def has_step_hooks(optimizer: Any) -> bool:
+    """Whether ``register_step_post_hook`` works. Wrappers often skip ``Optimizer.__init__``."""
+    return hasattr(optimizer, "_optimizer_step_post_hooks")
+
+
+def savers(trainer: Any) -> list[Any]:
+    """The trainer's ``ModelCheckpoint`` callbacks."""
+    return [one for one in trainer.checkpoint_callbacks if hasattr(one, "_last_global_step_saved")]
+
+
+def has_saved(trainer: Any, saver: Any) -> bool:
+    """Whether ``saver`` has saved the current step."""
+    return saver._last_global_step_saved == trainer.global_step
+
+
+def logging_step(trainer: Any) -> int:
+    """The step that loggers use. ``global_step`` adds up the steps of all optimizers instead."""
+    return trainer.fit_loop.epoch_loop._batches_that_stepped
+
+
+def is_last_batch(trainer: Any) -> bool:
+    """Whether ``fit`` trains no batch after this one."""
+    last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+    return _has_stopped(trainer) or (
+        last_epoch and trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+    )
+
+
+def is_inside_epoch(trainer: Any) -> bool:
+    """Whether the training has stopped before the last batch of its epoch."""
+    return _has_stopped(trainer) and not trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+
+
+def has_stopped_by_skipping(trainer: Any) -> bool:
+    """Whether the training has stopped at a batch for which ``on_train_batch_start`` gave -1."""
+    batches = trainer.fit_loop.epoch_loop.batch_progress.current
+    return _has_stopped(trainer) and batches.started < batches.ready
+
+
+def _has_stopped(trainer: Any) -> bool:
+    is_asked = trainer.should_stop and trainer.fit_loop._can_stop_early
+    return is_asked or 0 <= trainer.max_steps <= trainer.global_step
+
+
+def saves_inside_epochs(trainer: Any, saver: Any) -> bool:
+    """Whether ``saver`` saves by steps, by time or after validations, not at the ends of epochs."""
+    return not (saver.every_n_epochs and saver._should_save_on_train_epoch_end(trainer))
+
+
+def save_last(trainer: Any, saver: Any, *, before_epoch: bool) -> None:
+    """Save the latest checkpoints again. Those kept for their monitored metric are left alone.
+
+    By now Lightning has counted a broken-off epoch as complete, so a resume would skip its batches.
+    The file of a ``saver`` by steps therefore gets other counters.
+    A ``saver`` that saves at the ends of epochs keeps Lightning's counters, as its own files do.
+    With ``before_epoch``, its file resumes at the start of the current epoch instead.
+    """
+    loop = trainer.fit_loop.epoch_loop
+    progresses = trainer.fit_loop.epoch_progress, loop.batch_progress
+    states, logged = [one.state_dict() for one in progresses], loop._batches_that_stepped
+    try:
+        if saves_inside_epochs(trainer, saver):
+            _point_at_next_batch(trainer)
+        elif before_epoch:
+            _point_at_epoch_start(trainer)
+        metrics = saver._monitor_candidates(trainer)
+        if saver.monitor is None and saver.save_top_k != 0:
+            saver._save_none_monitor_checkpoint(trainer, metrics)
+        saver._save_last_checkpoint(trainer, metrics)
+    finally:
+        loop._batches_that_stepped = logged
+        for one, state in zip(progresses, states, strict=True):
+            one.load_state_dict(state)
+
+
+def _point_at_epoch_start(trainer: Any) -> None:
+    """Set the loop's counters so that a resumed ``fit`` begins the broken-off epoch again."""
+    epochs = trainer.fit_loop.epoch_progress
+    for counts in (epochs.total, epochs.current):
+        done = max(counts.processed - 1, 0)
+        counts.ready = counts.started = counts.processed = counts.completed = done
+    trainer.fit_loop.epoch_loop.batch_progress.reset_on_run()
+
+
+def _point_at_next_batch(trainer: Any) -> None:
+    """Set the loop's counters so that a resumed ``fit`` begins with the next batch."""
+    epochs, is_inside = trainer.fit_loop.epoch_progress, is_inside_epoch(trainer)
+    for counts in (epochs.total, epochs.current):
+        counts.ready = counts.started = counts.processed  # some resumes leave these too low
+        counts.processed = counts.completed = max(counts.processed - is_inside, 0)
+    loop = trainer.fit_loop.epoch_loop
+    if not is_inside:
+        loop.batch_progress.reset_on_run()
+    elif loop.batch_progress.current.completed and hasattr(loop, "restarted_on_train_batch_end"):
+        # Count as ``on_train_batch_end`` does. Otherwise Lightning 2.5 repeats the batch's end.
+        loop.batch_progress.total.completed -= 1
+        loop.batch_progress.current.completed -= 1
+        loop._batches_that_stepped -= not loop._should_accumulate()

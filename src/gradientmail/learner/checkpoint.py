@@ -1,0 +1,259 @@
+"""``Session.state_dict`` and ``load_state_dict``: a restarted node resumes as if it had paused.
+
+The state holds the node's counters, its locally trained parameters, and the number of the version
+that each fragment started from. On loading, a fragment without a newer commit keeps its local
+steps. Any other fragment gets the newest commit, mixed with the saved parameters if ``mixing`` is
+set. ``carry`` does not apply on loading: it needs the last snapshot, and the state has none.
+"""
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from gradientmail.backend.base import Array, Backend, Parameters
+from gradientmail.events import StateRestored
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.learner.handoff import Version
+from gradientmail.learner.learner import Learner
+from gradientmail.run import Fragment, Run, arrays_over
+
+COUNTS_BELOW = 2**62
+
+FORMAT = 1
+"""The format version of a saved state. Later releases must still read older formats."""
+
+_FRAGMENT = {"version": int, "anchor": str, "steps": int, "tokens": int, "trained": int}
+_STATE = {
+    "format": int,
+    "run": str,
+    "learner": str,
+    "local_step": int,
+    "since_published": int,
+    "step_seconds": float,
+    "in_flight": list,
+    "fragments": list,
+    "parameters": dict,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """Saves and restores one node's state. Used on the training thread, between steps."""
+
+    run: Run
+    learner: Learner
+    anchors: list[Version]
+    parameters: Parameters
+    backend: Backend
+
+    # Saving
+
+    def save(self) -> dict[str, Any]:
+        """The state: text, numbers, lists, dicts, and arrays of the model's framework, on the host.
+
+        The arrays are copies. Together they are at most as large as the model.
+        """
+        learner, counts = self.learner, self.learner.counts
+        arrays: dict[str, Array] = {}
+        rows: list[dict[str, Any]] = []
+        for fragment, version in zip(self.run.fragments, self.anchors, strict=True):
+            trained = counts.step - counts.fragments[fragment.index].overwritten_at
+            row = version.number, version.payload.ref.sha256, *counts.unmerged(fragment.index)
+            rows.append(dict(zip(_FRAGMENT, (*row, trained), strict=True)))
+            if trained or learner.keeps_steps():
+                arrays.update(self._copied(fragment)[1])
+        return {
+            "format": FORMAT,
+            "run": self._run_id(),
+            "learner": learner.name,
+            "local_step": counts.step,
+            "since_published": counts.step - learner.published_at,
+            "step_seconds": learner.step_seconds,
+            "in_flight": list(learner.in_flight()),
+            "fragments": rows,
+            "parameters": arrays,
+        }
+
+    def _copied(self, fragment: Fragment) -> tuple[memoryview, dict[str, Array]]:
+        """Copy a fragment's current parameters; return the buffer and the arrays over it."""
+        buffer = memoryview(bytearray(fragment.theta.nbytes))  # not pooled: the user may keep it
+        arrays = arrays_over(self.backend, buffer, fragment.theta)
+        self.parameters.capture(arrays)()
+        return buffer, arrays
+
+    def _run_id(self) -> str:
+        refs = "".join(ref.sha256 for ref in self.run.manifest.init)
+        return hashlib.sha256(refs.encode()).hexdigest()
+
+    def has_moved_unseen(self) -> bool:
+        """Whether the model's parameters have changed although ``step`` was never called."""
+        return not self.learner.counts.step and any(map(self._has_moved, self.run.fragments))
+
+    def _has_moved(self, fragment: Fragment) -> bool:
+        """Whether parameters differ from the commit that they were aligned with."""
+        buffer, _ = self._copied(fragment)
+        committed = self.anchors[fragment.index].payload
+        return any(
+            buffer[slot.start : slot.stop] != committed.data(name)
+            for name, slot in fragment.theta.slots.items()
+            if name not in self.run.averaged
+        )
+
+    # Restoring
+
+    def replacing(self, state: Mapping[str, Any]) -> list[int]:
+        """The rounds that may have merged steps of ``state``: the next one of each fragment.
+
+        Raises ``ValueError`` or ``TypeError`` if the state is malformed or from another run.
+        """
+        if self.learner.counts.step:
+            raise RuntimeError(
+                "call load_state_dict before the first step: make the session, load its state, "
+                "then train"
+            )
+        rows = self._checked(state)
+        numbers = (row["version"] * len(rows) + p for p, row in enumerate(rows) if row["steps"])
+        return [number for number in numbers if number <= self.learner.rounds_seen]
+
+    def restore(
+        self, state: Mapping[str, Any], history: Mapping[int, RoundRecord]
+    ) -> StateRestored:
+        """Put ``state`` into the model and the learner.
+
+        ``history`` holds the records of ``replacing(state)``. A ``ValueError`` or ``TypeError``
+        comes before anything is changed.
+        """
+        rows = state["fragments"]
+        saved = [self._saved(p, state["parameters"]) for p in range(len(rows))]
+        counts: list[tuple[int, int, int]] = []
+        replaced: dict[int, int] = {}  # by fragment, the local steps that a commit replaces
+        for p, (row, version) in enumerate(zip(rows, self.anchors, strict=True)):
+            share = 1.0  # the weight of the saved parameters
+            if self._is_kept(p, row, state):
+                counts.append((row["steps"], row["tokens"], row["trained"]))
+            else:
+                share = self.run.algorithm.mixing if row["version"] != version.number else 0.0
+                record = history.get(row["version"] * len(rows) + p)
+                replaced[p], tokens = _unmerged(row, record, state["learner"])
+                counts.append((int(share * replaced[p]), int(share * tokens), 0))
+            # Write the commit again first: the user may have loaded a checkpoint into the model.
+            self.parameters.apply(self.parameters.stage(version.arrays))
+            if saved[p] and share:
+                self.parameters.apply(self.parameters.stage(saved[p]), mixing=1.0 - share)
+        step = state["local_step"]
+        self.learner.step_time.seconds = state["step_seconds"]
+        self.learner.resume(step, step - state["since_published"], counts)
+        return StateRestored(
+            local_step=step,
+            kept=tuple(p for p in range(len(rows)) if p not in replaced),
+            moved=tuple(replaced),
+            steps_replaced=max(replaced.values(), default=0),
+        )
+
+    def _checked(self, state: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """Check that ``save`` wrote the state in this run; return its entry for each fragment."""
+        _check("state", state, _STATE)
+        if state["format"] != FORMAT:
+            raise ValueError(f"the state has format {state['format']}; this version reads {FORMAT}")
+        if not all(type(number) is int for number in state["in_flight"]):
+            raise ValueError(
+                "the state is not what state_dict() returned: its 'in_flight' is "
+                f"{state['in_flight']!r:.80}"
+            )
+        rows: list[dict[str, Any]] = state["fragments"]
+        if state["run"] != self._run_id() or len(rows) != len(self.run.fragments):
+            raise ValueError(_ANOTHER_RUN)
+        for p, (row, version) in enumerate(zip(rows, self.anchors, strict=True)):
+            _check(f"state's fragment {p}", row, _FRAGMENT)
+            if row["version"] > version.number:
+                raise ValueError(
+                    f"the state was saved at version {row['version']} of fragment {p}, and the "
+                    f"mailbox has version {version.number}: the mailbox was rolled back, or is a "
+                    "different copy of the run, or holds a new run from the same initial weights. "
+                    "Train on without load_state_dict"
+                )
+            same = row["version"] == version.number
+            if same and row["anchor"] != version.payload.ref.sha256:
+                raise ValueError(_ANOTHER_RUN)
+        self._check_names(rows, state["parameters"])
+        return rows
+
+    def _check_names(self, rows: list[dict[str, Any]], arrays: Mapping[str, Array]) -> None:
+        names = [{spec.name for spec in fragment.specs} for fragment in self.run.fragments]
+        saved = [own for own, row in zip(names, rows, strict=True) if row["trained"]]
+        for found, what in (
+            (arrays.keys() - set().union(*names), "has parameters that the run does not have"),
+            (
+                set().union(*saved) - arrays.keys(),
+                "lacks parameters that had local steps when it was saved",
+            ),
+        ):
+            if found:
+                listed = ", ".join(sorted(map(repr, found))[:5]) + ", ..." * (len(found) > 5)
+                raise ValueError(
+                    f"the state {what}: {listed}; pass what state_dict() returned, unchanged. Save "
+                    "it whole, as torch.save does: torch.distributed.checkpoint loads only a part"
+                )
+
+    def _is_kept(self, p: int, row: Mapping[str, Any], state: Mapping[str, Any]) -> bool:
+        """Whether the fragment keeps its local steps.
+
+        It loses them if it has a newer commit. It also loses them if the learner id has changed
+        while the fragment has a snapshot in flight. The run may still merge that snapshot under the
+        old id, and the steps would count twice.
+        """
+        if row["version"] != self.anchors[p].number:
+            return False
+        pending = (number for number in state["in_flight"] if number > self.learner.rounds_seen)
+        sent = any(self.run.schedule.fragment(number) == p for number in pending)
+        return state["learner"] == self.learner.name or not sent
+
+    def _saved(self, p: int, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
+        found = {}
+        for spec in self.run.fragments[p].specs:
+            if spec.name not in arrays:
+                continue
+            array, own = arrays[spec.name], self.anchors[p].arrays[spec.name]
+            if not isinstance(array, type(own)):
+                raise TypeError(
+                    f"the state's {spec.name!r} is a {type(array).__module__}."
+                    f"{type(array).__qualname__}, and state_dict() gave a {type(own).__module__}."
+                    f"{type(own).__qualname__}"
+                )
+            array = self.backend.on_host(array)
+            if (array.shape, array.dtype) != (own.shape, own.dtype):
+                raise ValueError(
+                    f"the state's {spec.name!r} is {array.dtype} of shape {tuple(array.shape)}, "
+                    f"and the model's is {spec}"
+                )
+            found[spec.name] = array
+        return found
+
+
+_ANOTHER_RUN = (
+    "the state was saved in another run than the one under this mailbox; train on without "
+    "load_state_dict, or open the mailbox that it belongs to. If this session has just created "
+    "the run, it has done so from the weights that the model held"
+)
+
+
+def _unmerged(row: Mapping[str, int], record: RoundRecord | None, learner: str) -> tuple[int, int]:
+    """The steps and tokens of a saved fragment that the commit ``record`` does not hold."""
+    if record is None or (part := record.part_of(learner)) is None:
+        return row["steps"], row["tokens"]
+    return max(row["steps"] - part.steps, 0), max(row["tokens"] - part.tokens, 0)
+
+
+def _check(what: str, value: object, kinds: Mapping[str, type]) -> None:
+    """Raise ``TypeError`` unless ``value`` is a mapping, and ``ValueError`` for a bad member."""
+    if not isinstance(value, Mapping):
+        raise TypeError(f"the {what} must be what state_dict() returned, not {value!r:.80}")
+    for name, kind in kinds.items():
+        member = value.get(name)
+        good = isinstance(member, kind) and not isinstance(member, bool)
+        if not good or (isinstance(member, int | float) and not 0 <= member < COUNTS_BELOW):
+            raise ValueError(
+                f"the {what} is not what state_dict() returned: its {name!r} is {member!r:.80}. "
+                "Pass the result of session.state_dict(), not the model's or a whole checkpoint"
+            )

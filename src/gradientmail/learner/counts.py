@@ -1,0 +1,62 @@
+"""How many steps and samples each fragment holds that no commit has merged yet."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+
+@dataclass(slots=True)
+class FragmentCounts:
+    """One fragment's counters, as readings of the learner's totals. So a step changes none."""
+
+    base_steps: int = 0
+    base_tokens: int = 0
+    overwritten_at: int = 0
+    """The step at which a commit was last written. Kept steps make ``base_steps`` lower."""
+    merged: int = 0
+    """The steps that commits have merged in this session."""
+
+
+class Counts:
+    """A learner's totals, and each fragment's share of them."""
+
+    def __init__(self, fragments: int) -> None:
+        self.step = self.tokens = 0
+        """The learner's totals. ``step`` goes on after a restart; ``tokens`` only counts up."""
+        self.fragments = [FragmentCounts() for _ in range(fragments)]
+        self.resumed_at = 0
+        self.restored = (0,) * fragments
+        """By fragment, the unmerged steps that a checkpoint brought into this session."""
+
+    def unmerged(self, fragment: int) -> tuple[int, int]:
+        """The steps and samples in the fragment's delta."""
+        own = self.fragments[fragment]
+        return self.step - own.base_steps, self.tokens - own.base_tokens
+
+    def restart(self, fragment: int, *, taken: tuple[int, int] = (0, 0), kept: float = 0.0) -> int:
+        """Count a write of a commit that has merged ``taken`` steps and samples.
+
+        The fragment keeps the share ``kept`` of the other steps, at the same samples per step.
+        Returns the number of those other steps.
+        """
+        own, (steps, tokens) = self.fragments[fragment], self.unmerged(fragment)
+        steps, tokens = max(steps - taken[0], 0), max(tokens - taken[1], 0)
+        kept_steps = math.floor(kept * steps)
+        own.base_steps = self.step - kept_steps
+        own.base_tokens = self.tokens - tokens * kept_steps // max(steps, 1)
+        own.overwritten_at = self.step
+        return steps
+
+    def resume(self, step: int, rows: Sequence[tuple[int, int, int]]) -> None:
+        """Go on from a checkpoint: each fragment's steps, samples, and steps since its commit."""
+        self.tokens = max(tokens for _, tokens, _ in rows)
+        self.fragments = [
+            FragmentCounts(step - steps, self.tokens - tokens, step - trained)
+            for steps, tokens, trained in rows
+        ]
+        self.restored = tuple(steps for steps, _, _ in rows)
+        self.step = self.resumed_at = step
+
+    def made(self) -> list[int]:
+        """By fragment, the steps that this session could have got merged."""
+        return [self.step - self.resumed_at + restored for restored in self.restored]

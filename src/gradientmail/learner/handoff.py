@@ -1,0 +1,240 @@
+"""The only state that the training thread and the loop's thread share.
+
+The training thread posts snapshots and takes arrivals (fetched commits); the loop does the reverse.
+Most fields have one writer. The rest change only by atomic operations. The loop adds to
+``repairs``, ``blanks`` and ``arrivals``, and the training thread removes from them. The loop also
+removes a blank that is no longer needed, and an arrival that a newer commit supersedes.
+
+The loop sets ``news`` after each change, and the training thread clears it before reading. So the
+training thread may read a change twice, but never misses one.
+"""
+
+import contextlib
+import queue
+from collections import deque
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, Self
+
+from gradientmail.backend.base import Array, Backend
+from gradientmail.events import Event
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.sealing import Payload
+from gradientmail.run import Fragment, arrays_over
+from gradientmail.runtime.buffers import Take
+from gradientmail.runtime.pages import touch
+
+
+@dataclass(frozen=True, slots=True)
+class Blank:
+    """A payload buffer for one fragment's parameters, and arrays that view it.
+
+    Its pages are already mapped, so a copy into it causes no page faults.
+    """
+
+    buffer: memoryview
+    arrays: Mapping[str, Array]
+
+    @classmethod
+    def of(cls, fragment: Fragment, backend: Backend, take: Take) -> Self:
+        """Allocate a blank, and touch all its pages. Safe on any thread."""
+
+        def warm(nbytes: int) -> memoryview:
+            buffer = take(nbytes)
+            touch(buffer)
+            return buffer
+
+        buffer = fragment.theta.blank(warm)
+        return cls(buffer, arrays_over(backend, buffer, fragment.theta))
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """One committed version of a fragment, held on the host. Its values are never modified."""
+
+    number: int
+    """0 for the initial parameters."""
+    payload: Payload
+    arrays: dict[str, Array]
+    """Host arrays over ``payload``. If the payload moves to a file, the loop replaces them."""
+
+
+def rounds_held(versions: Sequence[Version]) -> int:
+    """The newest round such that ``versions``, one of each fragment, hold all commits up to it."""
+    return min(one.number * len(versions) + p for p, one in enumerate(versions)) - 1
+
+
+@dataclass(frozen=True, slots=True)
+class Outgoing:
+    """A snapshot on its way out: the parameters' copy and the learner's counts at that moment."""
+
+    round: int
+    fragment: int
+    local_step: int
+    steps: int
+    tokens: int
+    rounds_seen: int
+    step_seconds: float
+    final: bool
+    anchor: Version
+    blank: Blank
+    ready: Callable[[], None]
+    """Blocks until the copy in ``blank`` is complete. Safe on any thread."""
+    started: float
+    """``time.perf_counter`` at the copy."""
+    metrics: Mapping[str, tuple[Any, int]] = field(default_factory=dict)
+    """Each metric's sum and count since the last snapshot.
+
+    Any thread may convert such a sum with ``float``.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The parameters and counts at the start of the steps that no commit has merged yet."""
+
+    anchor: Version
+    """The origin is valid only while the learner is aligned with this version."""
+    staged: Mapping[str, Array]
+    """The parameters at the snapshot that was merged, or those of ``anchor`` if none was."""
+    steps: int
+    """The number of steps from ``anchor`` to ``staged``. A commit has merged these steps."""
+    tokens: int
+
+
+@dataclass(slots=True, eq=False)
+class Arrival:
+    """A commit on its way in: a record, its version, and the arrays staged for the model."""
+
+    record: RoundRecord
+    version: Version | None
+    """None if the commit's parameters cannot be read. The round then counts as seen, and the
+    fragment stays unchanged."""
+    staged: Mapping[str, Array]
+    origin: Origin | None = None
+    """None if ``carry`` does not apply to this commit."""
+    merged: int = 0
+    """The learner's steps in earlier commits of the fragment, which this one has superseded."""
+
+
+class Repair(NamedTuple):
+    """A snapshot that the learner must take again."""
+
+    round: int
+    local_step: int
+    not_finite: tuple[str, ...]
+    """The tensors that were not finite. It is empty if the delta could not be computed."""
+
+
+class Plan(NamedTuple):
+    """When the learner means to publish next. Others' snapshots can make that sooner."""
+
+    round: int | None = None
+    """None while the learner waits for a commit."""
+    due_seconds: float = 0.0
+    """Seconds until the round is due, counted from when the learner made this plan."""
+    step_seconds: float = 0.0
+
+
+@dataclass(slots=True)
+class Handoff:
+    """Queues and flags between the two threads of a node."""
+
+    wake: Callable[[], None]
+    """Notifies the loop that ``outbox``, ``events`` or ``plan`` changed."""
+    tell_here: Callable[[Event], None] | None = None
+    """Runs the event callbacks on the calling thread."""
+
+    # From the learner
+
+    anchors: list[Version] = field(default_factory=list)
+    """For each fragment, the commit last written into the model. The loop fills it at joining."""
+    outbox: deque[Outgoing] = field(default_factory=deque)
+    events: deque[Event] = field(default_factory=deque)
+    plan: Plan = field(default_factory=Plan)
+    exchange_share: float = 0.0
+    """The share of the learner's time that ``step`` spends on the exchange."""
+    publishing: int = -1
+    """The round of the snapshot that the learner is copying, or of the last one that it copied."""
+    is_flushing: bool = False
+    """Whether the learner is leaving with ``flush_on_close``, and so wants to keep every step."""
+    is_copying: bool = False
+    """Whether ``step`` is reading or writing a fragment of the model."""
+
+    # From the loop
+
+    news: bool = False
+    arrivals: deque[Arrival] = field(default_factory=deque)
+    repairs: deque[Repair] = field(default_factory=deque)
+    blanks: dict[int, Blank] = field(default_factory=dict)
+    """The prepared snapshot buffers, by fragment."""
+    others: tuple[int, int] = (-1, 0)
+    """A round's number, and how many other learners have published a snapshot for that round."""
+    live: int = 1
+    """The number of live learners, including this one."""
+    patience: float = 0.0
+    """The seconds that a leaving learner waits for the next commit."""
+    unreadable: int = -1
+    """While fetching fails, the newest committed round; otherwise −1."""
+    stop_round: int | None = None
+    """The round after which the run stops; None unless a stop was requested."""
+    failure: BaseException | None = None
+    """Why this node cannot go on; ``step`` raises it."""
+
+    _bell: queue.SimpleQueue[None] = field(default_factory=queue.SimpleQueue)
+    """Wakes a waiting learner. It is a queue because Ctrl-C could leave a lock held, which would
+    hang the loop."""
+
+    def let_go(self) -> None:
+        """Release the queued buffers. Call it after the loop has ended."""
+        for queued in (self.outbox, self.arrivals, self.blanks):
+            queued.clear()
+
+    # The loop's side
+
+    def tell(self) -> None:
+        """Set ``news`` and wake a waiting learner."""
+        self.news = True
+        if self._bell.empty():
+            self._bell.put(None)
+
+    def fail(self, error: BaseException) -> None:
+        """Make the next ``step``, or a waiting one, raise ``error``."""
+        if self.failure is None:
+            self.failure = error
+        self.tell()
+
+    # The learner's side
+
+    def wait(self, seconds: float) -> bool:
+        """Wait up to ``seconds`` for news, and return whether there is any. May return early."""
+        if not self.news:
+            with contextlib.suppress(queue.Empty):
+                self._bell.get(timeout=seconds)
+        return self.news
+
+    @contextlib.contextmanager
+    def copying(self) -> Generator[None]:
+        """Defer events and heavy background work during this block, to free cores for the copy."""
+        try:
+            self.is_copying = True
+            yield
+        finally:
+            self.is_copying = False
+            if self.events:
+                self.wake()
+
+    def post(self, outgoing: Outgoing) -> None:
+        """Send a snapshot."""
+        self.outbox.append(outgoing)
+        self.wake()
+
+    def announce(self, event: Event) -> None:
+        """Send an event to the callbacks, which run on the loop's thread."""
+        self.events.append(event)
+        if not self.is_copying:
+            self.wake()
+
+    def announce_in_step(self, event: Event) -> None:
+        """Call the callbacks inside ``step``, so that they act before the next optimizer step."""
+        (self.announce if self.tell_here is None else self.tell_here)(event)

@@ -1,0 +1,460 @@
+"""The training half of a node: counts steps, takes snapshots, and writes commits into the model.
+
+Everything here runs on the training thread, without I/O or an event loop. The module ``due``
+decides when to publish. If nothing is due, ``step`` only updates two counters.
+"""
+
+import contextlib
+import math
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import replace
+from time import perf_counter
+from typing import NamedTuple
+
+from gradientmail.algorithm.schedule import least_gap
+from gradientmail.backend.base import Parameters
+from gradientmail.events import Aligned, ParametersNotFinite
+from gradientmail.learner.counts import Counts
+from gradientmail.learner.due import NEVER, Standing, due_at, enough_others, next_round
+from gradientmail.learner.handoff import (
+    Arrival,
+    Blank,
+    Handoff,
+    Outgoing,
+    Plan,
+    Repair,
+    Version,
+    rounds_held,
+)
+from gradientmail.learner.metrics import add_metrics
+from gradientmail.learner.step_time import StepTime
+from gradientmail.run import Fragment, Run
+
+LATE_SHARE = 2
+"""The warmup never shortens the interval between a fragment's snapshots below this multiple of the
+delay from a snapshot to its commit. Both are counted in steps. The reason is that a learner loses
+part of the steps that it makes during that delay."""
+LATE_DECAY = 0.3
+"""Weight of the newest commit in the moving average of the steps from a snapshot to its commit."""
+
+
+class Outlook(NamedTuple):
+    """The state of the run that a training loop may act on."""
+
+    rounds_seen: int = -1
+    live: int = 1
+    stopping: bool = False
+
+
+class Learner:
+    """The training thread's state. Made and used by that thread alone."""
+
+    def __init__(
+        self,
+        parameters: Parameters,
+        run: Run,
+        handoff: Handoff,
+        *,
+        name: str,
+        make_blank: Callable[[Fragment], Blank],
+        carry: float = 0.0,
+        poll_interval: float = 0.0,
+        now: Callable[[], float] = perf_counter,
+        blocks: bool = True,
+    ) -> None:
+        """The model holds the handoff's anchors. Unless it ``blocks``, the caller must wait."""
+        self._parameters, self._run, self._handoff = parameters, run, handoff
+        self._algorithm, self._schedule = run.algorithm, run.schedule
+        self.name, self._make_blank, self._carry = name, make_blank, run.carry(carry)
+        self._poll_interval, self._now, self._blocks = poll_interval, now, blocks
+        self.rounds_seen = rounds_held(handoff.anchors)
+        self.counts = Counts(len(run.fragments))
+        self.step_time = StepTime()
+        self.published_at = 0
+        """The step of the last snapshot."""
+        self._last_published = self._furthest = -1
+        """The last published round, and the highest one ever. A repair lowers only the former."""
+        self._published: tuple[tuple[int, int], ...] = ()
+        """The round and step of the last ``in_flight`` snapshots."""
+        self._finals: set[int] = set()
+        """The rounds of the final snapshots."""
+        self._put_back: tuple[int, tuple[str, ...]] | None = None
+        """At the last repair: the newest round seen, and the tensors that were not finite."""
+        self._sending: Outgoing | None = None
+        """Holds a snapshot between copying and posting, so that Ctrl-C cannot lose it."""
+        self._began, self._busy, self._waited = now(), 0.0, 0.0
+        self._metrics: dict[str, tuple[object, int]] = {}
+        self._late = 0.0
+        """The moving average of the steps from a snapshot to its commit."""
+        self._act_at: float = 0
+        self._users = 0
+        """The calls that are using the model. A signal handler may interrupt one with another."""
+        self._settled: tuple[Version, ...] = ()
+        self.has_left = False
+
+    # Every step
+
+    def step(self, samples: int, acts: bool = True) -> None:
+        """Count one optimizer step over ``samples`` samples; align and publish when it is time.
+
+        A node of several ranks passes ``acts=False``, and calls ``act`` when the ranks meet.
+        """
+        counts = self.counts
+        counts.tokens += samples
+        counts.step += 1
+        if (counts.step >= self._act_at or self._handoff.news) and acts:
+            self.act()
+
+    def needs_model(self) -> bool:
+        """Whether ``act`` has work to do.
+
+        If news merely moves the step at which the next round is due, this method handles it itself.
+        """
+        handoff = self._handoff
+        if handoff.news:
+            self._take_notice()
+            if handoff.arrivals or handoff.repairs or handoff.failure is not None:
+                handoff.news = True
+                return True
+            self._plan()
+        return self.counts.step >= self._act_at
+
+    def act(self) -> None:
+        """Align and publish, as a part of the step that was counted last."""
+        if not self.counts.tokens:
+            raise ValueError("samples was 0 on all ranks; each sample must be counted by one rank")
+        entered = self._now()
+        if not self.step_time.is_settled:
+            self.step_time.mark(self.counts.step, entered)
+        with self.using_model():
+            self._send()
+            with self._handoff.copying():
+                self.take_news()
+                if not self.has_left and self.counts.step >= self._due_at():
+                    self.step_time.mark(self.counts.step, entered)
+                    self._publish(final=False)
+            while self._blocks and self.is_ahead() and not self.has_left:
+                began = self._now()
+                self._handoff.wait(1.0)
+                self.note_wait(self._now() - began)
+                with self._handoff.copying():
+                    self.take_news()
+            self._plan()
+        self._busy, self._waited = self._busy + self._now() - entered, 0.0
+
+    def add_samples(self, samples: int) -> None:
+        """Add the samples that other ranks had in the steps counted so far."""
+        self.counts.tokens += samples
+
+    def note(self, metrics: Mapping[str, object]) -> None:
+        """Add numbers that belong to the next step; the next snapshot reports their means."""
+        add_metrics(self._parameters, self._metrics, metrics)
+
+    def outlook(self) -> Outlook:
+        """The state of the run now."""
+        stop, seen = self._handoff.stop_round, self.rounds_seen
+        return Outlook(seen, max(self._handoff.live, 1), stop is not None and seen >= stop)
+
+    def gap(self) -> int:
+        """Steps from the last published round to the next one, at the present pace."""
+        return self._schedule.gap(next_round(self._standing()), self._least_gap())
+
+    @property
+    def step_seconds(self) -> float:
+        """The usual time of a step; 0 while that is unknown."""
+        return self.step_time.seconds
+
+    def steps_to_count(self) -> float:
+        """The steps until ``act`` is next due, at least 1. News can make it due earlier."""
+        return max(self._act_at - self.counts.step, 1)
+
+    def _take_notice(self) -> None:
+        """Clear the news flag, and make every step act until ``_plan`` sets a new due step.
+
+        That way no news is lost if Ctrl-C interrupts before ``_plan`` has finished.
+        """
+        self._act_at = 0
+        self._handoff.news = False
+
+    def _plan(self) -> None:
+        """Decide at which step to act next, and tell the loop when the next round is due."""
+        handoff, step, seconds = self._handoff, self.counts.step, self.step_time.seconds
+        due, number = self._due_at(), next_round(self._standing())
+        trained = self.counts.fragments[self._schedule.fragment(number)].overwritten_at + 1
+        plan, before = Plan(step_seconds=seconds), handoff.plan
+        if math.isfinite(due):
+            plan = Plan(number, (due - max(step, trained)) * seconds, seconds)
+        handoff.plan = plan
+        handoff.exchange_share = self._busy / max(self._now() - self._began, 1e-9)
+        if plan.round != before.round:
+            handoff.wake()
+        self._act_at = min(due, self._waits_at(), NEVER if self.step_time.is_settled else step + 1)
+
+    def take_news(self) -> None:
+        """Make the requested repairs and apply new commits. If the loop failed, raise its error."""
+        handoff = self._handoff
+        try:
+            self._take_notice()
+            if handoff.failure is not None:
+                raise handoff.failure
+            for queued, take in ((handoff.repairs, self._repair), (handoff.arrivals, self._align)):
+                # An entry stays queued until it is in the model, so that Ctrl-C cannot lose it.
+                while (entry := next(iter(tuple(queued)), None)) is not None:
+                    take(entry)  # type: ignore[arg-type]
+                    with contextlib.suppress(ValueError):  # the loop has replaced it meanwhile
+                        queued.remove(entry)  # type: ignore[arg-type]
+        except BaseException:  # also Ctrl-C, after which a notebook may train on
+            handoff.news = True
+            raise
+
+    # Publishing
+
+    def _standing(self) -> Standing:
+        return Standing(
+            local_step=self.counts.step,
+            rounds_seen=self.rounds_seen,
+            last_published=self._last_published,
+            published_at=self.published_at,
+            overwritten_at=tuple(one.overwritten_at for one in self.counts.fragments),
+        )
+
+    def _due_at(self) -> float:
+        standing = self._standing()
+        number, others = self._handoff.others
+        closing = number == next_round(standing) and others >= enough_others(
+            self._algorithm.quorum_size, self._handoff.live
+        )
+        in_flight, least = self._algorithm.in_flight, self._least_gap()
+        due = due_at(standing, self._schedule, in_flight, closing=closing, least=least)
+        return max(due, self._held_back_until(next_round(standing)))
+
+    def _held_back_until(self, number: int) -> float:
+        """The first step at which round ``number`` may be published, given a stop request.
+
+        Only the round after the stop round is held back. It is due ``sync_every`` steps after this
+        learner has applied the stop round's commit. So all nodes that leave within those steps end
+        with the same model. A node that stays longer resumes the exchange.
+        """
+        last = self._handoff.stop_round
+        if last is None or number != last + 1:
+            return 0
+        if self.rounds_seen < last:
+            return NEVER
+        applied_at = self.counts.fragments[self._schedule.fragment(last)].overwritten_at
+        return applied_at + self._schedule.sync_every
+
+    def _least_gap(self) -> float:
+        """The shortest usable gap between rounds, in steps.
+
+        With a shorter gap, too many steps would be lost, or rounds would come faster than polls.
+        """
+        late = LATE_SHARE * self._late / self._schedule.fragments
+        return max(late, least_gap(self._poll_interval, self.step_time.seconds))
+
+    def _publish(self, *, final: bool) -> None:
+        handoff, number = self._handoff, next_round(self._standing())
+        fragment, started = self._run.fragments[self._schedule.fragment(number)], perf_counter()
+        handoff.publishing = number  # set first, or the loop would replace the blank
+        blank = handoff.blanks.pop(fragment.index, None) or self._make_blank(fragment)
+        ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
+        steps, tokens = self.counts.unmerged(fragment.index)
+        self._sending = Outgoing(
+            round=number,
+            fragment=fragment.index,
+            local_step=self.counts.step,
+            steps=steps,
+            tokens=tokens,
+            rounds_seen=self.rounds_seen,
+            step_seconds=self.step_time.seconds,
+            final=final,
+            anchor=handoff.anchors[fragment.index],
+            blank=blank,
+            ready=ready,
+            started=started,
+            metrics=metrics,
+        )
+        self._metrics = dict[str, tuple[object, int]]()
+        self._send()
+
+    def _send(self) -> None:
+        """Post the pending snapshot. If Ctrl-C causes a second post, the publisher ignores it."""
+        outgoing = self._sending
+        if outgoing is None:
+            return
+        pair = (outgoing.round, outgoing.local_step)
+        if pair not in self._published:
+            self._published = (*self._published, pair)[-self._algorithm.in_flight :]
+        self._last_published, self.published_at = pair
+        self._furthest = max(self._furthest, self._last_published)
+        self._handoff.post(outgoing)
+        self._sending = None
+
+    # Aligning
+
+    def _align(self, arrival: Arrival) -> None:
+        record, p, anchors = arrival.record, arrival.record.fragment, self._handoff.anchors
+        for number, at in self._published:
+            if number == record.round:
+                self._late += LATE_DECAY * (self.counts.step - at - self._late)
+        mine, own = record.part_of(self.name), self.counts.fragments[p]
+        taken, kept = (mine.steps, mine.tokens) if mine else (0, 0), self._algorithm.mixing
+        merged = arrival.merged + taken[0]
+        if arrival.version is None:  # unreadable, but the steps that it merged must not count again
+            own.base_steps, own.base_tokens = own.base_steps + taken[0], own.base_tokens + taken[1]
+            self.rounds_seen = max(self.rounds_seen, record.round)
+            return
+        # Use the origin only once. If Ctrl-C makes this method run again, the model may already
+        # hold the commit.
+        origin, arrival.origin = arrival.origin, None
+        if origin is not None and origin.anchor is anchors[p]:
+            taken = origin.steps, origin.tokens
+            carried = self._parameters.carry_over(arrival.staged, origin.staged, self._carry)
+            kept = self._carry if carried else 0.0
+        else:
+            self._parameters.apply(arrival.staged, mixing=kept)
+        anchors[p], own.merged = arrival.version, own.merged + merged
+        replaced = self.counts.restart(p, taken=taken, kept=kept)
+        self.rounds_seen = max(self.rounds_seen, record.round)  # a retried commit arrives late
+        event = Aligned(
+            round=record.round,
+            fragment=p,
+            version=record.version,
+            steps_replaced=replaced,
+            waited_seconds=self._waited,
+        )
+        self._handoff.announce(event)
+
+    def _repair(self, repair: Repair) -> None:
+        """Restore every fragment that is not finite from its anchor, and publish the round again.
+
+        All such fragments are restored at once, because the next backward pass would spread a
+        single NaN everywhere. The tensors that ``repair`` names are ignored if its snapshot
+        predates the last repair. If it names none, a new snapshot is due at once, because the round
+        might never close without one.
+        """
+        number, anchors = repair.round, self._handoff.anchors
+        is_fresh = (number, repair.local_step) in self._published
+        sick = set(self._parameters.not_finite())
+        bad = sick.union(repair.not_finite if is_fresh else ())
+        for fragment, version in enumerate(anchors):
+            if bad & version.arrays.keys():
+                self._parameters.apply(self._parameters.stage(version.arrays))
+                anchors[fragment] = replace(version)  # a new object: see ``Origin.anchor``
+                self.counts.restart(fragment)
+        self._last_published = self._handoff.publishing = min(self._last_published, number - 1)
+        for pair in [pair for pair in self._published if pair[0] >= number]:
+            self._published = tuple(other for other in self._published if other != pair)
+            if not repair.not_finite:
+                self.published_at = min(self.published_at, pair[1] - self._schedule.gap(pair[0]))
+        if bad:
+            # Report at once: the user must reset NaN optimizer state before the next step.
+            tensors = tuple(sorted(bad))
+            event = ParametersNotFinite(
+                tensors=tensors,
+                round=number,
+                beyond=tuple(sorted(bad - sick)),
+                again=(self.rounds_seen, tensors) == self._put_back,
+                local_buffers=self._parameters.local_buffers,
+                averaged=tuple(name for name in tensors if name in self._parameters.averaged),
+            )
+            self._put_back = self.rounds_seen, tensors
+            self._handoff.announce_in_step(event)
+
+    # Resuming
+
+    def keeps_steps(self) -> bool:
+        """Whether applying a commit may leave some local steps in a fragment."""
+        return bool(self._algorithm.mixing or (self._carry and self.counts.step))
+
+    def resume(self, step: int, published_at: int, rows: Sequence[tuple[int, int, int]]) -> None:
+        """Go on from a checkpoint, before the first step. ``rows`` is for ``Counts.resume``.
+
+        Rounds in flight are forgotten: their snapshots may never have been uploaded. The learner
+        publishes the first uncommitted round next. If the mailbox already holds its snapshot for
+        that round, the stored snapshot is used.
+        """
+        self.published_at, self._act_at = published_at, 0
+        self.counts.resume(step, rows)
+
+    # Waiting
+
+    def in_flight(self) -> tuple[int, ...]:
+        """The rounds that this learner published and whose commits the model lacks."""
+        return tuple(number for number, _ in self._published if number > self.rounds_seen)
+
+    def _waits_at(self) -> float:
+        """The step at which ``step`` starts to wait for a commit; infinity if it will not."""
+        overlap = self._algorithm.overlap_steps
+        sent = (at for number, at in self._published if number > self.rounds_seen)
+        return NEVER if overlap is None else min(sent, default=NEVER) + overlap
+
+    def is_ahead(self) -> bool:
+        """Whether a round published ``overlap_steps`` or more steps ago is still in flight."""
+        return self.counts.step >= self._waits_at()
+
+    def note_wait(self, seconds: float) -> None:
+        """Count a wait for a commit, which is no part of the step time."""
+        self._waited += seconds
+        self.step_time.leave_out(seconds)
+
+    # Leaving
+
+    def begin_to_leave(self) -> None:
+        """Take no more steps. With ``flush_on_close``, commits keep all steps from now on."""
+        self._handoff.is_copying = False  # a signal handler may have interrupted a step
+        self._send()
+        if self._algorithm.flush_on_close:
+            self._carry = 1.0 if self._carry else 0.0
+            self._handoff.is_flushing = True
+            self.take_news()  # or final snapshots would be spent on rounds that have closed
+
+    def publish_last(self) -> tuple[int, ...]:
+        """Publish what can go out now, and return the rounds in flight. Repeat while there are any.
+
+        That is a final snapshot of each fragment if the run has ``flush_on_close``, and any
+        snapshot that was lost.
+        """
+        flush = self._algorithm.flush_on_close
+        self._finals = {number for number in self._finals if number <= self._last_published}
+        while True:
+            standing = self._standing()
+            is_owed = flush and len(self._finals) < len(self._run.fragments)
+            if flush and self._carry:  # carried steps also count as training
+                bases = tuple(one.base_steps for one in self.counts.fragments)
+                standing = replace(standing, overwritten_at=bases)
+            due = due_at(standing, self._schedule, self._algorithm.in_flight, closing=True)
+            if self.counts.step < due or not (is_owed or next_round(standing) <= self._furthest):
+                return self.in_flight()
+            self._publish(final=flush)
+            self._finals.add(self._last_published)
+
+    def settle(self) -> None:
+        """Set the model to the newest committed version that this node holds of each fragment."""
+        self._settled = self._settled or tuple(self._handoff.anchors)
+        for version in self._settled:
+            self._parameters.apply(self._parameters.stage(version.arrays))
+
+    def let_go(self) -> None:
+        """Release all buffers and the model; only ``rounds_seen`` and the counts stay usable."""
+        self.has_left = True
+        if not self._users:
+            self._handoff.anchors.clear()
+            self._sending, self._settled = None, ()
+            self._parameters.let_go()
+
+    @contextlib.contextmanager
+    def using_model(self) -> Generator[None]:
+        """Keep the model and the anchors, even if a signal handler closes the session meanwhile.
+
+        The interrupted call may then overwrite the last commits, so they are written again.
+        """
+        users = self._users
+        try:
+            self._users = users + 1
+            yield
+        finally:
+            self._users = users
+            if self.has_left and not users:
+                if self._settled:
+                    self.settle()
+                self.let_go()

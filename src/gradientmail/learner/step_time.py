@@ -1,0 +1,39 @@
+"""Measures how long a learner's steps take."""
+
+from collections import deque
+from statistics import median_low
+
+STRETCHES = 3
+"""The step time is the median over this many stretches of steps, so one pause does not count."""
+
+
+class StepTime:
+    """Seconds per step, without the waits inside ``step``.
+
+    A stretch lasts from one snapshot to the next. A session's first steps are a stretch each, so
+    that the time is known early. The startup before its first step belongs to none.
+    """
+
+    def __init__(self) -> None:
+        self._stretches = deque[float](maxlen=STRETCHES)
+        self._began: tuple[int, float] | None = None
+        self.seconds = 0.0
+        """0 until two stretches have been timed, unless a checkpoint has set it."""
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the first steps have been timed."""
+        return len(self._stretches) == STRETCHES
+
+    def mark(self, step: int, now: float) -> None:
+        """End a stretch with this step, and begin the next."""
+        if self._began is not None and step > self._began[0]:
+            self._stretches.append((now - self._began[1]) / (step - self._began[0]))
+            if len(self._stretches) > 1:
+                self.seconds = median_low(self._stretches)
+        self._began = step, now
+
+    def leave_out(self, seconds: float) -> None:
+        """Do not count a wait."""
+        if self._began is not None:
+            self._began = self._began[0], self._began[1] + seconds

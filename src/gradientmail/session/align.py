@@ -1,0 +1,110 @@
+"""``align``: loads the newest committed parameters of a run without taking part in it."""
+
+from pathlib import Path
+from typing import Literal
+
+from gradientmail.backend import backend_for
+from gradientmail.backend.base import Backend, Parameters
+from gradientmail.diagnostics.model import model_warnings
+from gradientmail.events import MailboxCaution, log_events
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.layout import BLOBS
+from gradientmail.exchange.nearby import other_runs
+from gradientmail.learner.handoff import rounds_held
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.blocking import Store
+from gradientmail.mailbox.filesystem.store import folder_of
+from gradientmail.run import matching_run
+from gradientmail.runtime import open_sessions
+from gradientmail.session.arguments import (
+    bound,
+    in_the_runs_names,
+    reopened,
+    store_at,
+    store_in_use,
+)
+from gradientmail.session.ranks.membership import connect
+from gradientmail.syncer.joining import download_versions, find_manifest
+from gradientmail.syncer.watch.progress import Progress
+
+
+def align(
+    model: object,
+    mailbox: Mailbox | str | Path,
+    *,
+    buffers: Literal["local", "average"] = "local",
+    group: object = None,
+) -> int:
+    """Load the newest committed parameters of the run under ``mailbox`` into ``model``.
+
+    Writes nothing to the mailbox. Returns the number of the newest committed round. Before the
+    first commit, it loads the run's initial parameters and returns −1. If the mailbox holds no run,
+    it logs a warning and returns −1.
+
+    With ``group`` or a sharded model, all ranks must call it. Only the first reads the mailbox.
+
+    Raises:
+        RuntimeError: the model is in an open session, which keeps it aligned by itself.
+        SchemaMismatch: the run there trains a model with other parameters.
+        PayloadCorrupt: its parameters cannot be read.
+        ProtocolError: another object of the run cannot be read.
+        MailboxRefused, OSError: the store refuses a call. An outage is logged and retried.
+
+    """
+    leader, follower = connect(model, group, buffers)
+
+    def load() -> int:
+        store = reopened(store_in_use(mailbox) or store_at(mailbox, create=False), create=False)
+        if leader is None:
+            backend = backend_for(model)
+            parameters = bound(backend, model, buffers)
+        else:
+            backend, parameters = leader.bind()
+        try:
+            return _load(model, store, backend, parameters, buffers)
+        finally:
+            backend.pool().trim()  # otherwise the pool would keep a model's worth of memory
+
+    rank = leader or follower
+    return load() if rank is None else rank.meet("align", load)
+
+
+def _load(
+    model: object, mailbox: Mailbox, backend: Backend, parameters: Parameters, buffers: str
+) -> int:
+    if open_sessions.sessions_with(parameters.identity | {id(model)}):
+        raise RuntimeError(
+            "this model is in an open session, which keeps it aligned by itself; align a copy of "
+            "it (copy.deepcopy), or close the session first"
+        )
+    store = Store(mailbox, "gradientmail-align", slow_prefixes=(BLOBS,))
+    try:
+        exchange = Exchange(store.mailbox, offload=store.hash, take=backend.pool().take)
+        if (manifest := store.call(find_manifest(exchange))) is None:
+            log_events(_no_run(mailbox))
+            return -1
+        run = in_the_runs_names(
+            parameters, lambda: matching_run(manifest, parameters.schema, None, parameters.averaged)
+        )
+        exchange.run_id, progress = manifest.run_id, Progress(exchange, len(run.fragments))
+        versions = store.call(
+            download_versions(
+                run, exchange, progress, backend, clock=store.clock, announce=log_events
+            )
+        )
+        for event in model_warnings(parameters, run, buffers):
+            log_events(event)
+        for version in versions:
+            parameters.apply(parameters.stage(version.arrays))
+        return rounds_held(versions)
+    finally:
+        store.stop()
+
+
+def _no_run(mailbox: Mailbox) -> MailboxCaution:
+    near = other_runs(folder) if (folder := folder_of(mailbox)) else ""
+    return MailboxCaution(
+        subject="address",
+        detail=f"align found no run in {mailbox!r} and loaded nothing{near and f'; {near}'}",
+        advice="pass the address that the run's sessions have, after the first has started",
+    )

@@ -1,0 +1,271 @@
+"""Checks the arguments of ``Session``, ``align`` and ``step``. Each error says what to pass."""
+
+import operator
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import fields
+from functools import partial, wraps
+from pathlib import Path
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.backend.base import Backend, Parameters
+from gradientmail.errors import SchemaMismatch
+from gradientmail.events import Callback, StoreOverdue, log_events
+from gradientmail.events.base import shown_names
+from gradientmail.exchange.compression import require_zstandard
+from gradientmail.exchange.layout import check_learner_id, default_learner_id
+from gradientmail.exchange.records import MOST_METRICS, is_metric
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.filesystem.listing import located
+from gradientmail.mailbox.filesystem.store import FilesystemMailbox
+from gradientmail.mailbox.overdue import reported_if_overdue
+from gradientmail.mailbox.urls import open_mailbox, path_of
+from gradientmail.runtime import open_sessions
+from gradientmail.schema import Schema
+from gradientmail.syncer.scratch.budget import Where
+from gradientmail.syncer.settings import Settings
+
+MOST_SAMPLES = 2**40
+"""A step may have at most this many samples. Sums of larger counts would not fit into a record."""
+
+MOST_SECONDS = 1e300
+"""A duration may be at most this many seconds, so that sums of durations stay finite."""
+
+
+def refusing_run_options[**P](init: Callable[P, None]) -> Callable[P, None]:
+    """Wrap ``init`` so that a ``DiLoCo`` option raises ``TypeError``, which says where it belongs.
+
+    The wrapper has the same type signature as ``init``.
+    """
+    names = {option.name for option in fields(DiLoCo)}
+
+    @wraps(init)
+    def checked(*args: P.args, **kwargs: P.kwargs) -> None:
+        if given := ", ".join(f"{key}={value!r}" for key, value in kwargs.items() if key in names):
+            raise TypeError(f"options of the run go into DiLoCo: pass algorithm=gm.DiLoCo({given})")
+        init(*args, **kwargs)
+
+    return checked
+
+
+def positive_integer(samples: object, *, least: int = 1) -> int:
+    """Check the ``samples`` of one step, of any integer type, and return it as an int."""
+    wanted = "a positive integer" if least else "a positive integer or 0"
+    if isinstance(samples, bool):
+        raise TypeError(f"samples must be {wanted}, not a bool")
+    try:
+        count = operator.index(samples)  # type: ignore[arg-type]
+    except TypeError:
+        raise TypeError(
+            f"samples must be {wanted}, not {type(samples).__name__}: the number of samples (or "
+            "tokens) in this optimizer step. Pass int(...) of it"
+        ) from None
+    if not least <= count <= MOST_SAMPLES:
+        raise ValueError(f"samples must be {wanted} (2**40 at most), not {count}")
+    return count
+
+
+def count_of(name: str, value: int) -> int:
+    """Return ``value`` if it is a positive integer; else raise an error that names ``name``."""
+    try:
+        count = operator.index(value)
+    except TypeError:
+        raise TypeError(f"{name} must be an integer, not {value!r}") from None
+    if isinstance(value, bool):
+        raise TypeError(f"{name} must be an integer, not {value!r}")
+    if count < 1:
+        raise ValueError(f"{name} must be 1 or more, not {value!r}")
+    return count
+
+
+def seconds_of(name: str, value: float) -> float:
+    """Return ``value`` as positive, finite seconds; else raise an error that names ``name``."""
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise TypeError(f"{name} must be a number of seconds, not {value!r}")
+    if not 0 < value <= MOST_SECONDS:
+        raise ValueError(
+            f"{name} must be a positive number of seconds, 1e300 at most, not {value!r}"
+        )
+    return float(value)
+
+
+def numbers_of(loss: object, metrics: object) -> dict[str, object]:
+    """Return one step's loss and metrics in one dict. ``add_metrics`` checks the values later."""
+    named = {} if loss is None else {"loss": loss}
+    if metrics is None:
+        return named
+    if not isinstance(metrics, Mapping):
+        raise TypeError(f"metrics must be a dict of names to numbers, not {type(metrics).__name__}")
+    for name in metrics:
+        if not isinstance(name, str) or not is_metric(name):
+            raise ValueError(
+                f"a metric's name must be 1 to 100 printable characters, not {name!r:.120}"
+            )
+    if len(metrics) >= MOST_METRICS:
+        raise ValueError(f"there are {len(metrics)} metrics; pass fewer than {MOST_METRICS}")
+    return named | dict(metrics)
+
+
+def share_of(name: str, value: float) -> float:
+    """Return ``value`` if it is a number from 0 to 1; else raise an error that names ``name``."""
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise TypeError(f"{name} must be a number from 0 to 1, not {value!r}")
+    if not 0 <= value <= 1:
+        raise ValueError(f"{name} must be from 0 to 1, not {value!r}")
+    return float(value)
+
+
+def scratch_of(scratch: object) -> Where:
+    """Return ``scratch`` as an absolute path, ``"auto"`` or None; raise if it is unusable."""
+    if scratch is None:
+        return None
+    if not isinstance(scratch, str | Path):
+        raise TypeError(f'scratch must be a folder, "auto", or None for memory, not {scratch!r}')
+    name = str(scratch)
+    if not name or "://" in name or "\0" in name:
+        raise ValueError(f"scratch must be the path of a local folder, not {name!r}")
+    return "auto" if scratch == "auto" else Path(name).expanduser().absolute()
+
+
+def options_for(schema: Schema) -> DiLoCo:
+    """The options of a new run whose creator passed none."""
+    return DiLoCo(sync_every=100, fragments=min(8, len(schema)), sync_warmup=10)
+
+
+def store_at(
+    mailbox: Mailbox | str | Path, *, create: bool = True, announce: Callback = log_events
+) -> Mailbox:
+    """Return ``mailbox`` if it is a store, or open it if it is an address; else ``TypeError``.
+
+    If opening hangs, as on a mount whose server is away, ``announce`` gets ``StoreOverdue``.
+    """
+    if isinstance(mailbox, str | Path):
+        with reported_if_overdue(lambda s: announce(StoreOverdue(operation="open", seconds=s))):
+            return open_mailbox(mailbox, create=create)
+    if isinstance(mailbox, type):
+        raise TypeError(f"mailbox must be a store, not the class {mailbox.__name__}: call it")
+    if not isinstance(mailbox, Mailbox):
+        raise TypeError(
+            "mailbox must be an address, or have put_if_absent, get, list and delete, which "
+            f"{type(mailbox).__name__} lacks. The model is the first argument"
+        )
+    return mailbox
+
+
+def reopened(store: Mailbox, *, create: bool = True, announce: Callback = log_events) -> Mailbox:
+    """``store``, or a new mailbox at its path if it is a folder that has been deleted.
+
+    The old one would take that for an outage, and wait for ever.
+    """
+    if type(store) is not FilesystemMailbox:
+        return store
+    with reported_if_overdue(lambda s: announce(StoreOverdue(operation="open", seconds=s))):
+        return FilesystemMailbox(store.path, create=create) if store.was_deleted() else store
+
+
+def store_in_use(address: object) -> Mailbox | None:
+    """The mailbox of an open session that has this ``address`` or mailbox; else None.
+
+    That mailbox knows the store. During an outage, a new one would take a bucket's address for
+    wrong, or make a second folder in place of the one that is not mounted.
+    """
+    if not isinstance(address, str | Path):
+        return (
+            address if open_sessions.is_in_use(address) and isinstance(address, Mailbox) else None
+        )
+    found = open_sessions.mailbox_at(address)
+    if isinstance(found, FilesystemMailbox):
+        path = path_of(address) if isinstance(address, str) else str(address)
+        if found.path != located(path or ""):
+            return None  # the working directory has changed
+    return found if isinstance(found, Mailbox) else None
+
+
+def check_arguments(algorithm: object, backend: object) -> None:
+    """Raise ``TypeError`` or ``ValueError`` if one of these arguments is unusable."""
+    if algorithm is not None and not isinstance(algorithm, DiLoCo):
+        given = "the class: write DiLoCo()" if algorithm is DiLoCo else type(algorithm).__name__
+        raise TypeError(f"algorithm must be a DiLoCo, not {given}")
+    if backend is not None and not isinstance(backend, Backend):
+        raise TypeError(
+            "backend must be None, or a backend such as NumpyBackend() of gradientmail.backend, "
+            f"not {backend!r}"
+        )
+
+
+def check_formats(backend: Backend, schema: Schema, algorithm: DiLoCo) -> None:
+    """Raise ``MissingExtra`` now, not mid-round, if a dtype of the run needs a missing package."""
+    own = {spec.dtype for spec in schema}
+    for dtype in sorted(own | {algorithm.delta_dtype or "F32", algorithm.commit_dtype or "F32"}):
+        backend.array(memoryview(b""), dtype, (0,))
+
+
+def check_finite(parameters: Parameters) -> None:
+    """Raise ``ValueError`` naming the parameters that hold a NaN or an infinity."""
+    bad = parameters.not_finite()
+    if bad:
+        raise ValueError(
+            f"a run cannot begin with parameters that hold NaN or infinity: {shown_names(bad, 5)}. "
+            "Freeze constants such as masks, or register them as buffers with persistent=False"
+        )
+
+
+def bound(backend: Backend, model: object, buffers: object) -> Parameters:
+    """Return the parameters of ``model`` to exchange. A bad ``buffers`` raises ``ValueError``."""
+    if not isinstance(buffers, str) or buffers not in ("local", "average"):
+        raise ValueError(f'buffers must be "local" or "average", not {buffers!r}')
+    return backend.bind_with_buffers(model) if buffers == "average" else backend.bind(model)
+
+
+def in_the_runs_names[T](parameters: Parameters, attempt: Callable[[], T]) -> T:
+    """Run ``attempt``, which compares the model's schema with the run's, and retry on a mismatch.
+
+    Each retry first changes which tensors ``parameters`` holds, or their names. The first retry
+    selects the same buffers for averaging as the run does. This node and the run's creator may have
+    selected different ones, because a buffer that holds infinities counts as a mask and is not
+    averaged. Later retries use the tensor names of version 0.1.0. If all retries fail, the first
+    ``SchemaMismatch`` is raised.
+    """
+
+    def choose(averaged: frozenset[str]) -> bool:
+        before = parameters.averaged
+        if averaged:
+            parameters.average_only(averaged)
+        return parameters.averaged != before
+
+    try:
+        return attempt()
+    except SchemaMismatch as error:
+        as_the_run = partial(choose, error.averaged)
+        for adapt in (as_the_run, parameters.bind_as_before, as_the_run):
+            if adapt():
+                with suppress(SchemaMismatch):
+                    return attempt()
+        raise
+
+
+def settings_of(
+    learner_id: str | None,
+    poll_interval: float,
+    lease_every: float,
+    lease_timeout: float,
+    compression: str,
+    carry: float,
+    scratch: object,
+) -> Settings:
+    """Check this node's own settings, and return them as ``Settings``."""
+    if not isinstance(compression, str) or compression not in ("off", "zstd"):
+        raise ValueError(f'compression must be "off" or "zstd", not {compression!r}')
+    if compression == "zstd":
+        require_zstandard()  # fail now, not when the node first publishes
+    timeout = seconds_of("lease_timeout", lease_timeout)
+    return Settings(
+        learner=default_learner_id() if learner_id is None else check_learner_id(learner_id),
+        poll_interval=seconds_of("poll_interval", poll_interval),
+        # A lease that is renewed too late would look like a crash.
+        lease_every=min(seconds_of("lease_every", lease_every), timeout / 2),
+        lease_timeout=timeout,
+        compressed=compression == "zstd",
+        carry=share_of("carry", carry),
+        scratch=scratch_of(scratch),
+    )

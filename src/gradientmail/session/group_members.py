@@ -1,0 +1,124 @@
+"""The members of a node of several ranks. Each call is a meeting of all ranks."""
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from gradientmail.learner.learner import Outlook
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.runtime import open_sessions
+from gradientmail.session.host import Host
+from gradientmail.session.member import Request, Terms
+
+if TYPE_CHECKING:
+    from gradientmail.session.ranks.leader import Leader
+    from gradientmail.session.ranks.rank import Rank
+
+
+class FollowingMember:
+    """Any rank but the first. It carries out the leader's orders, and does no work of its own."""
+
+    least_samples = 0
+    store: Mailbox | None = None
+
+    def __init__(self, request: Request, rank: "Rank") -> None:
+        self._rank, self.identity = rank, frozenset({id(request.model)})
+        self.step, self.note = rank.step, rank.part.note
+
+    def join(self) -> Terms:
+        """Load the run's newest commits into this rank's part of the model."""
+        terms: Terms = self._rank.meet("Session", _nothing)
+        self.identity |= self._rank.part.own.identity
+        open_sessions.give_way_to(self.identity)
+        return terms
+
+    @property
+    def outlook(self) -> Outlook:
+        """The state of the run as of the last meeting, the same on all ranks."""
+        return self._rank.outlook
+
+    def save(self) -> dict[str, Any]:
+        """Send this rank's part of the state to the leader."""
+        self._rank.meet("state_dict", _nothing)
+        return {}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Receive this rank's part of the leader's state."""
+        del state
+        self._rank.meet("load_state_dict", _nothing)
+
+    def check_closable(self) -> None:
+        """A follower waits for no thread of its own."""
+
+    def close(self) -> None:
+        """Take part in the leader's last rounds."""
+        self._rank.meet("close", _nothing)
+
+    def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
+        """Disconnect. The other ranks report ``error`` as the reason."""
+        del never_closed
+        self._rank.leave(error)
+        self._rank.let_go()
+
+    def check_lease(self) -> None:
+        """The leader holds the lease."""
+
+
+class LeadingMember:
+    """The first rank. It runs a host on the whole model."""
+
+    least_samples = 0
+
+    def __init__(self, request: Request, rank: "Leader") -> None:
+        self._rank, self._host = rank, Host(request, rank)
+        self.step, self.note = rank.step, rank.part.note
+        self.identity, self.store = self._host.identity, self._host.store
+
+    def join(self) -> Terms:
+        """Create the run, or load its newest commits into the models of all ranks."""
+        terms = self._rank.meet("Session", self._lead)
+        self.identity, self.store = self._host.identity, self._host.store
+        return terms
+
+    def _lead(self) -> Terms:
+        terms = self._host.join()
+        self._rank.lead(self._host.learner, self._host.withdraw)
+        return terms
+
+    @property
+    def outlook(self) -> Outlook:
+        """The state of the run as of the last meeting, the same on all ranks."""
+        return self._rank.outlook
+
+    def save(self) -> dict[str, Any]:
+        """The state of the whole model. The meeting's result would travel to all ranks."""
+        state: dict[str, Any] = {}
+        self._rank.meet("state_dict", lambda: state.update(self._host.save()))
+        return state
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Resume all ranks from a saved state."""
+        self._rank.meet("load_state_dict", lambda: self._host.restore(state))
+
+    def check_closable(self) -> None:
+        """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""
+        self._host.check_closable()
+
+    def check_lease(self) -> None:
+        """Check soon whether the learner id is still this node's."""
+        self._host.check_lease()
+
+    def close(self) -> None:
+        """Finish this node's rounds, and leave the run."""
+        self._rank.meet("close", self._host.close)
+
+    def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
+        """Delete the lease first: ``torchrun`` kills all ranks when one exits."""
+        try:
+            self._host.abort(error, never_closed=never_closed)
+        finally:
+            self._rank.leave(error)
+            self._rank.let_go()
+
+
+def _nothing() -> Any:
+    """The work of a follower in a meeting."""

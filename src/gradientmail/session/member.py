@@ -1,0 +1,93 @@
+"""What stands behind a ``Session``: one member of a node, chosen at joining.
+
+A process that is a node by itself is a ``Host``. In a group of ranks, the first is a leader, which
+wraps a host, and the others are followers (``group_members``).
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.backend.base import Backend
+from gradientmail.events import Callback
+from gradientmail.learner.learner import Outlook
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.syncer.settings import Settings
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """The arguments of a ``Session``. The host checks them, so that all ranks raise together."""
+
+    model: object
+    mailbox: Mailbox | str | Path
+    algorithm: DiLoCo | None
+    backend: Backend | None
+    buffers: str
+    callbacks: tuple[Callback, ...]
+    settings: Callable[[str | None], Settings]
+    """Checks the node's own settings, given the learner id to use if the session has none."""
+
+
+class Terms(NamedTuple):
+    """What all ranks of a node know once it has joined."""
+
+    learner_id: str
+    algorithm: DiLoCo
+    poll_interval: float
+
+
+class Member(Protocol):
+    """This process's part in a node. Used on the training thread; ``join`` comes first."""
+
+    identity: frozenset[int]
+    """The ``id`` of the model and of each parameter."""
+    store: Mailbox | None
+    """The mailbox, if this process uses it."""
+    least_samples: int
+    """The fewest samples that a step may have in this process."""
+
+    def join(self) -> Terms:
+        """Create the run, or load its newest commits into the model."""
+        ...
+
+    @property
+    def step(self) -> Callable[[int], None]:
+        """Counts an optimizer step over so many samples, and exchanges what is due."""
+        ...
+
+    @property
+    def note(self) -> Callable[[Mapping[str, object]], None]:
+        """Adds metrics to the next step."""
+        ...
+
+    @property
+    def outlook(self) -> Outlook:
+        """The state of the run that a training loop may act on."""
+        ...
+
+    def save(self) -> dict[str, Any]:
+        """The state for ``Session.state_dict``."""
+        ...
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Resume from a saved state."""
+        ...
+
+    def check_closable(self) -> None:
+        """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""
+        ...
+
+    def close(self) -> None:
+        """Finish this node's rounds, load the newest commit, and leave the run."""
+        ...
+
+    def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
+        """Leave at once, because of ``error``. Any thread may call it, any number of times."""
+        ...
+
+    def check_lease(self) -> None:
+        """Check soon whether the learner id is still this node's. Safe on any thread."""
+        ...

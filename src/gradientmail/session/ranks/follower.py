@@ -1,0 +1,84 @@
+"""Any rank but the first. It counts steps, and carries out the leader's orders."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from gradientmail.errors import SessionClosed
+from gradientmail.learner.learner import Outlook
+from gradientmail.session.ranks.link import Link, portable
+from gradientmail.session.ranks.part import Order, Part
+from gradientmail.session.ranks.rank import Call, Ending, Opening, Rank, Skip
+from gradientmail.session.ranks.rendezvous import TOGETHER
+
+
+class Follower(Rank):
+    """A follower uses no mailbox and decides nothing.
+
+    A background thread sends and receives its pieces of the model.
+    """
+
+    def __init__(self, link: Link, part: Part) -> None:
+        super().__init__(link, part)
+        self._samples = 0
+        self._rank, self._leader = link.members.ranks[link.index], link.members.ranks[0]
+        link.start(self._serve)
+
+    def step(self, samples: int) -> None:
+        """Count the step. If a meeting is scheduled for it, wait for the leader's message."""
+        self._samples += samples
+        self._steps_left -= 1
+        if self._steps_left <= 0:
+            self.meet("step", lambda: None)
+
+    def _attend(self, call: Call, work: Callable[[], object]) -> Ending:
+        del work  # only the leader runs it
+        channel = self.link.training
+        awaited = f"rank {self._leader} to call {call}"
+        first: Opening | Skip = channel.receive(awaited)
+        while not isinstance(first, Opening):
+            if call == "step":
+                channel.expect()
+                steps, seen, live, stopping = first
+                return Ending(call, Outlook(seen, live, bool(stopping)), steps, [])
+            first = channel.receive(awaited)  # ignore a Skip sent early for the next step
+        if first.call != call:
+            raise RuntimeError(
+                f"rank {self._rank} called {call} where rank {self._leader} called {first.call}. "
+                + TOGETHER
+            )
+        ending = self._obey()
+        self.part.forget(ending.unused)
+        with suppress(SessionClosed):  # this meeting is complete; the next one will raise
+            if ending.is_confirmed:
+                channel.answer(None)
+                channel.receive("the other ranks to answer")
+            channel.expect()
+        return ending
+
+    def _obey(self) -> Ending:
+        """Carry out orders until the meeting ends, however long the leader waits for a commit."""
+        channel = self.link.training
+        self.part.reshard()
+        channel.answer(self._samples)
+        self._samples = 0
+        while isinstance(message := channel.receive(None), Order):
+            try:
+                answer = self._carry_out(message)
+            except Exception as error:  # sent to the leader, which makes every rank raise it
+                answer = portable(error, self._rank)
+            channel.answer(answer)
+        return message
+
+    def _serve(self) -> None:
+        channel = self.link.background
+        try:
+            while order := channel.receive(f"a sign of life from rank {self._leader}"):
+                channel.answer(self._carry_out(order))
+            self.link.parting = True
+            channel.answer(None)
+        except Exception as error:  # the next meeting reports it, on every rank
+            self.link.fail(error)
+
+    def _carry_out(self, order: Order) -> object:
+        self.part.forget(order.unused)
+        return order.method(self.part, *order.arguments)

@@ -1,0 +1,136 @@
+"""The first rank of a node: opens meetings, and decides at which step the next one is."""
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+
+from gradientmail.backend.base import Backend, Parameters
+from gradientmail.errors import SessionClosed
+from gradientmail.learner.learner import Learner, Outlook
+from gradientmail.session.ranks.link import Link, portable
+from gradientmail.session.ranks.part import Part
+from gradientmail.session.ranks.rank import Call, Ending, Opening, Rank, Skip
+from gradientmail.session.ranks.whole import WholeParameters
+
+MEETING_SECONDS = 0.1
+"""Meetings are scheduled at most this many seconds apart, rounded up to whole steps.
+
+That is hundreds of times the duration of a meeting that has nothing to do.
+"""
+MEETINGS_IN_GAP = 4
+"""At least this many meetings are scheduled per round, because only a meeting applies a commit."""
+PING_SECONDS = 1.0
+"""Seconds between the leader's checks that all followers are alive."""
+
+
+class Leader(Rank):
+    """Runs the node's learner, and lets it act only while all ranks meet."""
+
+    _learner: Learner
+
+    def __init__(self, link: Link, part: Part) -> None:
+        super().__init__(link, part)
+        self.parameters = WholeParameters(link, part)
+        self._on_loss: Callable[[SessionClosed], None] | None = None
+        self._gap = 1
+        """Steps between rounds, as of the last meeting."""
+        self._skipped: Skip | None = None
+        """If the next meeting is cancelled, the message that cancelled it."""
+        link.start(self._watch)
+
+    def bind(self) -> tuple[Backend, Parameters]:
+        """Bind the models of all ranks, in the first meeting."""
+        self.parameters.bind()
+        return self.part.backend, self.parameters
+
+    def lead(self, learner: Learner, on_loss: Callable[[SessionClosed], None]) -> None:
+        """Begin to train. When a rank is lost, a background thread calls ``on_loss``."""
+        self._learner, self._on_loss = learner, on_loss
+
+    def step(self, samples: int) -> None:
+        """Count the step. At a scheduled meeting, let the learner act if it has work to do."""
+        self._learner.step(samples, acts=False)
+        self._steps_left -= 1
+        if self._steps_left > 1:
+            return
+        if self._skipped is None and not self._learner.needs_model():
+            self._skip_meeting()
+        if self._steps_left > 0:
+            return
+        if self._skipped is None:
+            self.meet("step", self._learner.act)
+        else:
+            self._steps_left, self.outlook = self._skipped[0], Outlook(*self._skipped[1:])
+            self._skipped = None
+
+    def _skip_meeting(self) -> None:
+        """Tell the followers that the next meeting is cancelled, unless a round is due by then.
+
+        If possible, the message is sent a step early, so that no follower has to wait for it.
+        """
+        learner = self._learner
+        due_in = learner.steps_to_count() - self._steps_left
+        if due_in > 0:
+            steps = steps_to_meeting(due_in, self._gap, learner.step_seconds)
+            now = learner.outlook()
+            try:
+                self._skipped = steps, now.rounds_seen, now.live, now.stopping
+                self.link.training.send(self._skipped)
+            except BaseException as error:  # such as Ctrl-C: the message may or may not be sent
+                self.leave(error)
+                raise
+
+    def _attend(self, call: Call, work: Callable[[], object]) -> Ending:
+        channel, result, error = self.link.training, None, None
+        self._skipped = None
+        self._open(call)
+        try:
+            result = work()
+        except Exception as raised:  # every rank raises it
+            if self.link.broken.is_set():
+                raise
+            error = raised
+        ending = self._ending(call, result, error)
+        if ending.is_last:
+            self.parameters.dismiss()
+        channel.send(ending)
+        if ending.is_confirmed:
+            with suppress(SessionClosed):  # this meeting is complete; the next one will raise
+                channel.answers("the other ranks to answer")
+                channel.send(None)
+                channel.flush()
+        try:
+            return ending._replace(error=error)
+        finally:
+            del error  # it refers to this frame: see ``meet``
+
+    def _open(self, call: Call) -> None:
+        self.link.training.send(Opening(call))
+        self.part.reshard()
+        if samples := sum(self.link.training.answers(f"the other ranks to call {call}")):
+            self._learner.add_samples(samples)
+
+    def _ending(self, call: Call, result: object, error: Exception | None) -> Ending:
+        outlook, steps = self.outlook, 1
+        if self._on_loss is not None:
+            outlook = self._learner.outlook()
+        if call == "step":  # other calls apply no commits, so they must not delay the next meeting
+            learner, self._gap = self._learner, self._learner.gap()
+            steps = steps_to_meeting(learner.steps_to_count(), self._gap, learner.step_seconds)
+        sent = None if error is None else portable(error, self.link.members.ranks[0])
+        return Ending(call, outlook, steps, self.parameters.take_unused(), result, sent)
+
+    def _watch(self) -> None:
+        """Detect a lost rank, even while the training thread hangs in the user's own collective."""
+        with suppress(SessionClosed):
+            while True:
+                self.link.watch(PING_SECONDS)
+                self.parameters.ping()
+        if self._on_loss is not None and not self.link.parting:
+            self._on_loss(self.link.lost())
+
+
+def steps_to_meeting(due_in: float, gap: int, step_seconds: float) -> int:
+    """Steps until the next meeting: at most ``due_in``, but at least 1."""
+    affordable = math.ceil(MEETING_SECONDS / step_seconds) if step_seconds else 1
+    return int(max(min(due_in, gap // MEETINGS_IN_GAP, affordable), 1))

@@ -1,0 +1,195 @@
+"""One rank's part of the model, and the orders that every rank carries out on its part."""
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import accumulate
+from typing import Any, NamedTuple, cast
+
+from gradientmail.backend.base import Array, Sums
+from gradientmail.backend.torch.backend import TorchBackend
+from gradientmail.backend.torch.module import ModuleParameters
+from gradientmail.backend.torch.shards import Piece, resharding
+from gradientmail.events import Callback, Event, log_events
+from gradientmail.events.reporting import Announcer
+from gradientmail.learner.metrics import add_metrics
+from gradientmail.schema import BITS
+from gradientmail.session.arguments import bound
+from gradientmail.session.ranks.layout import Holding, Hop, Layout
+from gradientmail.session.ranks.link import Link, Transfer
+
+ALIGNMENT = 64
+"""Pieces in one buffer begin at multiples of this many bytes."""
+
+type Arrays = Mapping[str, Array]
+type Slots = dict[tuple[str, Piece], Array]
+"""Contiguous host tensors that hold one piece each, by tensor name and piece."""
+
+
+class Order(NamedTuple):
+    """A call of a method of ``Part``. Each follower answers with the result or the error."""
+
+    method: Callable[..., Any]
+    arguments: tuple[Any, ...]
+    unused: list[int]
+    """The ranks may now release the snapshots and staged commits that have these numbers."""
+
+
+class _Snapshot(NamedTuple):
+    hops: list[Hop]
+    slots: Slots
+    ready: Callable[[], None]
+    sums: Sums
+
+
+class Part:
+    """The pieces that this rank holds, and their copies on the way to or from the leader.
+
+    Some methods take ``whole``, the host arrays of the whole tensors. Only the leader passes it.
+    """
+
+    own: ModuleParameters
+
+    def __init__(
+        self, link: Link, model: object, buffers: object, callbacks: Iterable[Callback]
+    ) -> None:
+        """Do not check the model yet. ``bind`` does that, and its errors reach all ranks."""
+        self._link, self._model, self._buffers = link, model, buffers
+        self._announce = Announcer(
+            tuple(one for one in callbacks if not link.index or one is not log_events)
+        )
+        self.backend = TorchBackend()
+        self.reshard = resharding(model)
+        self._layout = Layout({})
+        self._pieces: Mapping[str, Piece] = {}
+        self._dtypes: Mapping[str, str] = {}
+        self._sums: dict[str, tuple[Any, int]] = {}
+        self._snapshots: dict[int, _Snapshot] = {}
+        self._staged: dict[int, Arrays] = {}
+
+    def note(self, metrics: Mapping[str, object]) -> None:
+        """Add this rank's metrics of one step to the sums for the next snapshot."""
+        add_metrics(self.own, self._sums, metrics)
+
+    def forget(self, numbers: Iterable[int]) -> None:
+        """Release these snapshots and commits."""
+        for number in numbers:
+            self._snapshots.pop(number, None)
+            self._staged.pop(number, None)
+
+    def release(self) -> None:
+        """Release all copies."""
+        self._snapshots.clear()
+        self._staged.clear()
+        self.backend.pool().trim()
+
+    def let_go(self) -> None:
+        """Drop the model. It fills a device, and its wrapper may keep a process group alive."""
+        self._model, self.reshard = None, lambda: None
+        if hasattr(self, "own"):
+            self.own.let_go()
+
+    # Orders on the training thread
+
+    def bind(self) -> None:
+        """Find the exchanged tensors of the model."""
+        self.own = cast("ModuleParameters", bound(self.backend, self._model, self._buffers))
+
+    def call[T](self, method: Callable[..., T], *arguments: object) -> T:
+        """Call a method of ``ModuleParameters`` on this rank's model."""
+        return method(self.own, *arguments)
+
+    def describe(self) -> Holding:
+        """The exchanged tensors, and this rank's piece of each."""
+        self._pieces = self.own.pieces()
+        self._dtypes = {spec.name: spec.dtype for spec in self.own.schema}
+        return Holding(self._link.members.ranks[self._link.index], self.own.schema, self._pieces)
+
+    def adopt(self, layout: Layout) -> None:
+        """Store the layout of all ranks' pieces."""
+        self._layout = layout
+
+    def announce(self, event: Event) -> None:
+        """Call this rank's callbacks. Only the leader logs."""
+        self._announce(event)
+
+    def capture(
+        self, number: int, names: Sequence[str], is_snapshot: bool, whole: Arrays | None = None
+    ) -> list[str]:
+        """Begin to copy this rank's pieces to host memory; return the names of its metrics."""
+        hops = list(self._layout.gathering(names, self._link.index))
+        given = [hop.name for hop in hops] if whole is None else names
+        slots = self._slots([(name, self._pieces[name]) for name in given], whole)
+        arrays = {name: slot for (name, _), slot in slots.items()}
+        if is_snapshot:
+            ready, sums = self.own.snapshot(arrays, self._sums)
+            self._sums.clear()
+        else:
+            ready, sums = self.own.capture(arrays), dict[str, tuple[Any, int]]()
+        self._snapshots[number] = _Snapshot(hops, slots, ready, sums)
+        return list(sums)
+
+    def apply(self, number: int, mixing: float) -> None:
+        """As ``Parameters.apply``."""
+        self.own.apply(self._staged[number], mixing=mixing)
+
+    def carry_over(self, number: int, origin: int, share: float) -> bool:
+        """As ``Parameters.carry_over``."""
+        return self.own.carry_over(self._staged[number], self._staged[origin], share)
+
+    # Orders in the background
+
+    def gather(self, number: int, whole: Arrays | None = None) -> Sums:
+        """Gather a captured snapshot into ``whole``; return this rank's sums of metrics."""
+        hops, slots, ready, sums = self._snapshots.pop(number)
+        ready()
+        if whole is not None:
+            slots |= self._slots([(hop.name, hop.piece) for hop in hops], whole)
+        self._move(hops, slots)
+        for view, slot in _strided(slots, whole):
+            view.copy_(slot)
+        return {name: (float(total), count) for name, (total, count) in sums.items()}
+
+    def scatter(self, number: int, names: Sequence[str], whole: Arrays | None = None) -> bool:
+        """Copy this rank's pieces of ``whole`` to its devices; return whether they all fit."""
+        hops = list(self._layout.scattering(names, self._link.index))
+        own = [(name, self._pieces[name]) for name in names]
+        slots = self._slots([*own, *((hop.name, hop.piece) for hop in hops)], whole)
+        for view, slot in _strided(slots, whole):
+            slot.copy_(view)
+        self._move(hops, slots)
+        staged = self.own.stage({name: slots[name, piece] for name, piece in own})
+        self._staged[number] = staged
+        return self.own.is_on_device(staged)
+
+    def ping(self) -> None:
+        """Do nothing: the order and its answers show that all ranks are alive."""
+
+    def _move(self, hops: Iterable[Hop], slots: Slots) -> None:
+        self._link.background.move(
+            [Transfer(hop.tag, slots[hop.name, hop.piece], hop.source, hop.target) for hop in hops]
+        )
+
+    def _slots(self, keys: Sequence[tuple[str, Piece]], whole: Arrays | None) -> Slots:
+        """A slot for each key: a view of ``whole`` if that is contiguous, else new memory.
+
+        All new slots share one buffer.
+        """
+        views = {(name, piece): piece.of(whole[name]) for name, piece in keys if whole}
+        slots = {key: view for key, view in views.items() if view.is_contiguous()}
+        sizes = {
+            (name, piece): math.prod(piece.shape) * BITS[self._dtypes[name]] // 8
+            for name, piece in keys
+            if (name, piece) not in slots
+        }
+        *starts, end = accumulate((size + -size % ALIGNMENT for size in sizes.values()), initial=0)
+        buffer = self.backend.pool().take(end) if end else memoryview(b"")
+        for ((name, piece), size), start in zip(sizes.items(), starts, strict=True):
+            memory = buffer[start : start + size]
+            slots[name, piece] = self.backend.array(memory, self._dtypes[name], piece.shape)
+        return slots
+
+
+def _strided(slots: Slots, whole: Arrays | None) -> list[tuple[Array, Array]]:
+    """The views of ``whole`` that are not contiguous, each with the slot that stands in for it."""
+    pairs = ((piece.of(whole[name]), slot) for (name, piece), slot in slots.items() if whole)
+    return [(view, slot) for view, slot in pairs if not view.is_contiguous()]

@@ -1,0 +1,113 @@
+"""The common part of the leader and the followers: meetings, and leaving."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any, Literal, NamedTuple
+
+from gradientmail.learner.learner import Outlook
+from gradientmail.session.ranks.link import Link
+from gradientmail.session.ranks.part import Part
+
+type Call = Literal["Session", "step", "state_dict", "load_state_dict", "close", "align"]
+"""A call that all ranks make together."""
+
+type Skip = tuple[int, int, int, bool]
+"""The message that cancels a step's meeting. Followers do not answer it.
+
+It holds the number of steps until the next meeting, then the fields of ``Outlook``. This is the
+most frequent message, and a plain tuple is the quickest to pickle.
+"""
+
+
+class Opening(NamedTuple):
+    """Begins a meeting. Each follower answers with its count of samples since the last meeting."""
+
+    call: Call
+
+
+class Ending(NamedTuple):
+    """Ends a meeting."""
+
+    call: Call
+    outlook: Outlook
+    steps: int
+    """Steps until the next meeting.
+
+    This is a count and not a step number, because ranks may number steps differently after a
+    restart.
+    """
+    unused: list[int]
+    """As in ``Order``."""
+    result: Any = None
+    error: Exception | None = None
+
+    @property
+    def is_last(self) -> bool:
+        """Whether the ranks disconnect after this meeting."""
+        return self.call in ("close", "align") or (self.call == "Session" and bool(self.error))
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether all ranks must acknowledge this message, because a rank may disconnect next."""
+        return self.is_last or self.error is not None
+
+
+class Rank(ABC):
+    """One process of a multi-process node. Used on the training thread."""
+
+    def __init__(self, link: Link, part: Part) -> None:
+        self.link, self.part = link, part
+        self.outlook = Outlook()
+        """The state of the run as of the last meeting, the same on all ranks."""
+        self._steps_left = 0
+        self._is_meeting = False
+
+    @abstractmethod
+    def step(self, samples: int) -> None:
+        """Count an optimizer step, and meet the other ranks if a meeting is scheduled for it."""
+
+    def meet[T](self, call: Call, work: Callable[[], T]) -> T:
+        """Run ``work`` on the leader while the followers carry out its orders.
+
+        Every rank returns the result of ``work``, or raises its error. Raises ``SessionClosed`` if
+        a rank has left.
+        """
+        if self._is_meeting:
+            raise RuntimeError(
+                f"{call} interrupted another call of this session. In a group, a signal handler or "
+                "a callback cannot use the session: let it set a flag, or call sys.exit"
+            )
+        try:
+            self._is_meeting = True
+            ending = self._attend(call, work)
+        except BaseException as error:  # such as Ctrl-C, which leaves the ranks out of sync
+            self.leave(error)
+            raise
+        finally:
+            self._is_meeting = False
+        self.outlook, self._steps_left = ending.outlook, ending.steps
+        if ending.is_last:
+            self.leave()
+        if ending.error is not None:
+            try:
+                raise ending.error
+            finally:
+                del ending  # a cycle would keep the callers' frames alive, and the process group
+        return ending.result
+
+    @abstractmethod
+    def _attend(self, call: Call, work: Callable[[], object]) -> Ending:
+        """Take this rank's part in one meeting."""
+
+    def leave(self, error: BaseException | None = None) -> None:
+        """Disconnect at once. The other ranks report ``error`` as the reason.
+
+        Any thread may call this.
+        """
+        self.link.close(error)
+        self.part.release()
+
+    def let_go(self) -> None:
+        """After leaving, drop the model, unless an interrupted meeting still uses it."""
+        if self.link.broken.is_set() and not self._is_meeting:
+            self.part.let_go()

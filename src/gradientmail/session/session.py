@@ -1,0 +1,331 @@
+"""``Session``, the main entry point. It checks the user's calls, and passes them to its member."""
+
+import atexit
+import gc
+import sys
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Literal, NoReturn, Self
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.backend.base import Backend
+from gradientmail.errors import SessionClosed
+from gradientmail.events import Callback, log_events
+from gradientmail.events.reporting import checked
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.runtime import open_sessions
+from gradientmail.runtime.loop_thread import is_background_thread
+from gradientmail.runtime.open_sessions import OpenSession
+from gradientmail.session.arguments import (
+    MOST_SAMPLES,
+    numbers_of,
+    positive_integer,
+    refusing_run_options,
+    settings_of,
+)
+from gradientmail.session.group_members import FollowingMember, LeadingMember
+from gradientmail.session.host import CLOSED, Host
+from gradientmail.session.member import Member, Request
+from gradientmail.session.ranks.membership import connect
+from gradientmail.syncer.settings import Settings
+
+GAVE_WAY = "this session was closed: another Session was made with its model"
+FORKED = "a child made by fork cannot use its parent's session; make a new one with another id"
+
+
+class Session:
+    """A node of a run: one model that trains and exchanges its changes through a mailbox.
+
+    The constructor creates the run from the model's parameters or, if the run exists, loads its
+    newest commit into the model. When it returns, this learner holds its lease. Use the session as
+    a context manager around the training loop, and call ``step`` after every optimizer step. After
+    the ``with`` block, the model holds the newest committed parameters.
+
+    Args:
+        model: a ``torch.nn.Module``, an ``mlx.nn.Module``, or a dict of NumPy arrays by name.
+            A module's trainable parameters or a dict's floating-point arrays are exchanged. They
+            are updated in place, except that an MLX module gets new arrays.
+        mailbox: the store that holds the run, or an address that ``open_mailbox`` accepts.
+        algorithm: the run's options. Default: those of the existing run. A new run gets
+            ``DiLoCo(sync_every=100, fragments=8, sync_warmup=10)``, with no more fragments than
+            the model has tensors.
+        learner_id: 1 to 64 characters from ``a-z``, ``0-9`` and ``-``, unique among the run's live
+            nodes. A restarted node may reuse its id. Default: the host name plus a suffix that is
+            new for each process. A ``group`` keeps its id when ``torchrun`` restarts its ranks.
+        poll_interval: seconds between polls of the mailbox. Shorter ones cost more requests.
+        backend: computes the rounds that this node closes. Default: the model's own framework, on
+            the host; ``TorchDeviceBackend()`` computes on a CUDA device.
+        compression: ``"off"`` or ``"zstd"``, for this node's uploads.
+        lease_every: seconds between renewals of the lease, capped at half of ``lease_timeout``.
+        lease_timeout: a learner counts as gone after this many seconds without a renewal.
+        callbacks: called with every event. ``gradientmail.events`` says on which thread.
+        buffers: ``"average"`` exchanges floating-point buffers, such as batch norm's, by weighted
+            mean. ``"local"`` keeps them local, with a warning. All nodes must pass the same value.
+        carry: a learner keeps training while a commit is on its way. When the commit arrives, the
+            learner keeps this share (0 to 1) of those steps. ``carry`` has no effect if the run has
+            ``mixing`` or ``overlap_steps=0``.
+        scratch: a folder on a local disk for the committed parameters and the outer state, so that
+            they take no host memory. ``"auto"`` uses the system's temporary folder if the model is
+            large and the folder has room. None keeps everything in memory.
+        group: a ``torch.distributed`` process group whose ranks are one node. Default: the ranks
+            that the model is sharded over, if it has ``DTensor`` parameters. All ranks make the
+            session and call its methods together. Only the first rank uses the mailbox, and its
+            options apply. On the other ranks, callbacks get only ``ParametersNotFinite``.
+
+    Raises:
+        SchemaMismatch: the run there trains a model with other parameters.
+        RunConfigMismatch: the run there has other options.
+        PayloadCorrupt, ProtocolError: the run's parameters or its other objects cannot be read.
+        MailboxRefused, OSError: the store refuses. If it is unavailable, the session retries.
+        ValueError, TypeError: an argument is not usable; the message says which and why.
+
+    """
+
+    _is_finalizing = staticmethod(sys.is_finalizing)  # by then, a module's globals may be None
+
+    @refusing_run_options
+    def __init__(
+        self,
+        model: object,
+        mailbox: Mailbox | str | Path,
+        *,
+        algorithm: DiLoCo | None = None,
+        learner_id: str | None = None,
+        poll_interval: float = 1.0,
+        backend: Backend | None = None,
+        compression: Literal["off", "zstd"] = "off",
+        lease_every: float = 60.0,
+        lease_timeout: float = 120.0,
+        callbacks: Iterable[Callback] = (log_events,),
+        buffers: Literal["local", "average"] = "local",
+        carry: float = 0.5,
+        scratch: str | Path | None = "auto",
+        group: object = None,
+    ) -> None:
+        """Join the run. Blocks until the model holds its newest parameters."""
+
+        def settings(default_id: str | None) -> Settings:
+            name = default_id if learner_id is None else learner_id
+            times = poll_interval, lease_every, lease_timeout
+            return settings_of(name, *times, compression, carry, scratch)
+
+        request = Request(
+            model=model,
+            mailbox=mailbox,
+            algorithm=algorithm,
+            backend=backend,
+            buffers=buffers,
+            callbacks=checked(callbacks),
+            settings=settings,
+        )
+        self._model = model  # held, so that no other object gets its id
+        self._closed_because = ""
+        self._entry: OpenSession | None = None
+        self._member = _member_for(request, group)
+        try:
+            self._terms = self._member.join()
+            self._step: Callable[[int], None] = self._member.step
+            self._register(mailbox)
+        except BaseException as error:  # also Ctrl-C: the caller gets no session to close
+            self._end(error)
+            raise
+
+    def _register(self, address: object) -> None:
+        self._entry = OpenSession(
+            identity=self._member.identity,
+            learner_id=self._terms.learner_id,
+            address=address,
+            store=self._member.store,
+            poll_interval=self._terms.poll_interval,
+            give_way=lambda: self._end(SessionClosed(GAVE_WAY), GAVE_WAY),
+            check_lease=self._member.check_lease,
+            disown=lambda: self._refuse_from_now(FORKED),
+        )
+        atexit.register(self._end_at_exit)
+        open_sessions.opened(self._entry)
+
+    # Training
+
+    def step(
+        self, *, samples: int, loss: object = None, metrics: Mapping[str, object] | None = None
+    ) -> None:
+        """Count one optimizer step over ``samples`` samples, and exchange what is due.
+
+        Call it after every optimizer step, from one thread. It does no I/O; with nothing due it
+        takes microseconds, otherwise it copies a fragment. It waits only if the algorithm has
+        ``overlap_steps``.
+
+        ``loss`` and the values of ``metrics`` are numbers or one-element tensors. ``step`` does not
+        wait for a tensor's device. Snapshots record the means, which ``gradientmail status`` shows.
+
+        In a group each rank passes its own samples, and they are summed. If several ranks see the
+        same batch, all but one pass 0. Metrics are averaged over the ranks that pass them.
+
+        Raises:
+            ValueError, TypeError: ``samples`` is not a positive integer, or the model has changed.
+            LearnerReplaced, or any other error that has stopped the background work for good.
+            SessionClosed: the session has been closed, or another rank of its group has left.
+
+        """
+        if type(samples) is not int or not 0 < samples <= MOST_SAMPLES:
+            samples = positive_integer(samples, least=self._member.least_samples)
+        if loss is not None or metrics is not None:
+            self._member.note(numbers_of(loss, metrics))
+        self._step(samples)
+
+    @property
+    def learner_id(self) -> str:
+        """This node's name in the run."""
+        return self._terms.learner_id
+
+    @property
+    def algorithm(self) -> DiLoCo:
+        """The run's options."""
+        return self._terms.algorithm
+
+    @property
+    def rounds_seen(self) -> int:
+        """The newest committed round that the model holds, −1 in a fresh run."""
+        return self._member.outlook.rounds_seen
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the model holds the round at which ``gradientmail stop`` ends the run.
+
+        Leave the training loop once this is true. If you stay, ``step`` still works.
+        """
+        return self._member.outlook.stopping
+
+    @property
+    def batch_size(self) -> int | None:
+        """``⌈global_batch_size / live learners⌉``; None without a ``global_batch_size``."""
+        whole = self._terms.algorithm.global_batch_size
+        return None if whole is None else -(-whole // self._member.outlook.live)
+
+    # Stopping and starting again
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the node's uncommitted state. Save it along with the model and the optimizer.
+
+        It holds text, numbers, lists, dicts, and host copies of parameters, at most the model's
+        size. ``torch.load`` reads it with ``weights_only=True``. Call it between steps, on the
+        training thread. In a group the first rank gets the whole state, and the others get ``{}``.
+
+        Raises:
+            SessionClosed: the session has been closed, and the model holds the newest commit.
+
+        """
+        self._check_open()
+        return self._member.save()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Resume from a saved ``state_dict``, as if this node had only been paused.
+
+        Call it before the first step. Each fragment gets the parameters in ``state``, or the run's
+        commit if that is newer (``StateRestored`` reports which). If the run has ``mixing``, a
+        newer commit is mixed with the saved parameters. If the ``learner_id`` has changed,
+        snapshots in flight still count for the old id. In a group all ranks call it, and only the
+        first rank's ``state`` is read.
+
+        Raises:
+            ValueError, TypeError: ``state`` is malformed or from another run. Nothing is loaded.
+            RuntimeError: this session has already made a step.
+            SessionClosed: the session has been closed.
+
+        """
+        self._check_open()
+        self._member.restore(state)
+
+    # Leaving
+
+    def close(self) -> None:
+        """Leave the run: wait for this learner's rounds in flight, then load the newest commit.
+
+        Steps since a fragment's last snapshot are dropped, unless ``flush_on_close`` is set. The
+        wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout, or later on
+        a slow link or beside a node with a longer lease. Closing twice is not an error.
+
+        Raises:
+            PayloadCorrupt: a commit is unreadable. The model holds the newest readable commits.
+            ValueError: the model has lost parameters, for example because an adapter was merged.
+            LearnerReplaced, or any other error that has stopped the background work for good.
+            MailboxRefused, OSError: the store refuses to return the newest commits.
+
+        """
+        if self._closed_because == FORKED:
+            self._check_open()
+        if self._closed_because:
+            return
+        self._member.check_closable()
+        try:
+            self._refuse_from_now(CLOSED)
+            self._member.close()
+        except BaseException as error:
+            self._end(error)
+            raise
+        self._end(None)
+
+    def _end(
+        self, error: BaseException | None, why: str = CLOSED, *, never_closed: bool = False
+    ) -> None:
+        """Leave at once, unless the member has left already."""
+        self._refuse_from_now(why)
+        open_sessions.closed(self._entry)
+        atexit.unregister(self._end_at_exit)
+        self._model = self._entry = None  # the session outlives its block
+        self._member.abort(error, never_closed=never_closed)
+
+    def _end_at_exit(self) -> None:
+        if self._entry is not None and self._closed_because != FORKED:
+            self._end(None, never_closed=True)
+            gc.collect()  # free the buffers of cancelled calls while their classes exist
+
+    def _refuse_from_now(self, why: str) -> None:
+        self._closed_because = self._closed_because or why
+        self._step = partial(_refuse, self._closed_because)
+
+    def _check_open(self) -> None:
+        if self._closed_because:
+            raise SessionClosed(self._closed_because)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a Session cannot be copied or pickled: its threads and its lease belong to this "
+            "process. Copy the model, save model.state_dict() and session.state_dict(), or make "
+            "another Session with another learner_id"
+        )
+
+    def __enter__(self) -> Self:
+        """Return the session, which has joined already; ``SessionClosed`` if it is closed."""
+        self._check_open()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """Close; if the body raised, leave at once without publishing or waiting."""
+        if kind is None:
+            self.close()
+        elif self._is_finalizing() or self._closed_because == FORKED:
+            return  # Python closes a suspended generator after the exit hooks
+        elif is_background_thread():  # the garbage collector closes a generator on any thread
+            threading.Thread(target=self._end, args=(error,), daemon=True).start()
+        else:
+            self._end(error)
+
+
+def _member_for(request: Request, group: object) -> Member:
+    leader, follower = connect(request.model, group, request.buffers, request.callbacks)
+    if leader is not None:
+        return LeadingMember(request, leader)
+    return Host(request) if follower is None else FollowingMember(request, follower)
+
+
+def _refuse(why: str, _samples: int) -> NoReturn:
+    raise SessionClosed(why)

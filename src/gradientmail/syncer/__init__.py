@@ -1,0 +1,1 @@
+"""The half of a node on the asyncio thread: it joins, publishes, fetches and closes rounds."""

@@ -1,0 +1,106 @@
+"""The election of the node that closes a round.
+
+The holder of the newest claim closes the round. A closer that commits a round claims the next one
+at once, so it keeps the role as long as it lives. The other nodes wait for the round's record, and
+read the claims once to learn who the claimant is. A node takes over if the claimant's lease is gone
+or stale, or if no record has appeared within the takeover timeout, measured on its own clock.
+
+Claims only avoid duplicate work: if two nodes close one round, the first record created counts.
+"""
+
+from gradientmail.clock import Flag, wait_or_sleep
+from gradientmail.events import RoundClaimed, TookOver
+from gradientmail.syncer import timing
+from gradientmail.syncer.context import Context
+
+
+class Election:
+    """This node's part in the election. Used on the loop's thread."""
+
+    def __init__(self, node: Context, stopping: Flag) -> None:
+        """When ``stopping`` is set, ``wait`` returns early."""
+        self._node = node
+        self._stopping = stopping
+        self._fresh = True
+        """Whether this node has just joined and has not read any claims yet."""
+        self._closer: str | None = None
+        """The learner that this node expects to close rounds; None while unknown."""
+
+    async def claim_next(self, number: int) -> bool:
+        """Claim the round after this node's own commit; False if another node claimed it first."""
+        held = await self._node.exchange.claim(number, 1, self._node.learner)
+        if held:
+            self._closer = self._node.learner
+            self._node.announce(RoundClaimed(round=number, claim=1))
+        return held
+
+    async def wait(self, number: int) -> int | None:
+        """Wait for this node's turn to close the round; return the number of its claim.
+
+        Returns None if another node commits the round meanwhile, or if this node is leaving.
+        """
+        began = self._node.clock.now()
+        # In two cases this node reads the claims at once, and claims the round if nobody has: it
+        # has just joined, or it closed the last round and failed to claim this one.
+        fresh = looked = self._fresh or self._closer == self._node.learner
+        self._fresh = False
+        claim = await self._node.exchange.last_claim(number) if looked else None
+        while self._node.watch.next_round == number and not self._stopping.is_set():
+            changed = self._node.watch.changed.next
+            if claim is not None:
+                self._closer = claim[1]
+                if claim[1] == self._node.learner:
+                    self._node.announce(RoundClaimed(round=number, claim=claim[0]))
+                    return claim[0]
+            reason = self._reason(began, fresh=fresh and claim is None) if looked else None
+            if reason is not None:
+                again, mine = await self._take_over(number, claim, reason, began)
+                if mine and again is not None:
+                    return again[0]
+                if again != claim:  # another node took over, so the timeout starts again
+                    claim, began = again, self._node.clock.now()
+                    continue
+            pause = self._node.settings.poll_interval
+            if looked and claim is not None:  # no need to poll: the watch signals a lost lease
+                ends = began + timing.takeover(self._node.pacing.slowest())
+                pause = max(pause, ends - self._node.clock.now())
+            await wait_or_sleep(self._node.clock, pause, changed, self._stopping)
+            if self._node.watch.next_round == number and (not looked or claim is None):
+                claim, looked = await self._node.exchange.last_claim(number), True
+        return None
+
+    def _reason(self, began: float, *, fresh: bool) -> str | None:
+        """The reason to take over now, ``lease`` or ``silence``; None if there is none."""
+        if fresh or self._closer not in self._node.watch.roster.live:
+            return "lease"
+        if self._node.clock.now() - began > timing.takeover(self._node.pacing.slowest()):
+            return "silence"
+        return None
+
+    async def _take_over(
+        self, number: int, claim: tuple[int, str | None] | None, reason: str, began: float
+    ) -> tuple[tuple[int, str | None] | None, bool]:
+        """Recheck the leases and claims, then try to claim the round.
+
+        Returns the newest claim, and whether this node made it. The leases are listed again because
+        the claimant may have joined after the last listing.
+        """
+        previous = self._closer
+        if reason == "lease" and previous not in (None, self._node.learner):
+            await self._node.watch.refresh_leases()
+            if previous in self._node.watch.roster.live:
+                return claim, False
+        newest = await self._node.exchange.last_claim(number)
+        if newest != claim or self._node.watch.next_round != number:
+            return newest, False
+        attempt = 1 if claim is None else claim[0] + 1
+        if not await self._node.exchange.claim(number, attempt, self._node.learner):
+            return await self._node.exchange.last_claim(number), False
+        if previous is None or previous == self._node.learner:
+            self._node.announce(RoundClaimed(round=number, claim=attempt))
+        else:
+            waited = self._node.clock.now() - began
+            event = TookOver(round=number, previous=previous, reason=reason, after_seconds=waited)
+            self._node.announce(event)
+        self._closer = self._node.learner
+        return (attempt, self._node.learner), True

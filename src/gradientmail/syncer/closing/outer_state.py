@@ -1,0 +1,133 @@
+"""Holds the closer's outer state of each fragment, and loads it on demand."""
+
+from dataclasses import dataclass
+
+from gradientmail.algorithm.outer import FragmentState
+from gradientmail.backend.base import Backend
+from gradientmail.errors import PayloadCorrupt
+from gradientmail.events import MomentumLost
+from gradientmail.exchange.exchange import REPAIR
+from gradientmail.exchange.payload import CACHE_LINE
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.sealing import Payload
+from gradientmail.mailbox.download import Download
+from gradientmail.run import Fragment, payload_arrays
+from gradientmail.syncer.context import Context
+from gradientmail.syncer.scratch.folder import Scratch
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """A committed version of a fragment, with its outer state."""
+
+    version: int
+    theta: Payload
+    outer: Payload | None
+    """The outer optimizer's state; None before the first commit, or if it was lost.
+
+    Without it, the momentum is zero, and the outer step starts from ``theta`` instead of an
+    unrounded fp32 copy (the master).
+    """
+    spare: memoryview | None = None
+    """A scratch file for the next outer state, if ``outer`` cannot be overwritten."""
+
+    def arrays(self, backend: Backend) -> FragmentState:
+        """The arrays that the outer step reads."""
+        outer = {} if self.outer is None else payload_arrays(backend, self.outer)
+        return FragmentState(payload_arrays(backend, self.theta), outer)
+
+
+class Holding:
+    """The outer state that the newest records refer to. Used on the loop's thread."""
+
+    def __init__(self, node: Context) -> None:
+        self._node = node
+        self._outers: dict[int, Payload] = {}
+        """By fragment, the outer state of this node's last commit."""
+        self._ready: Held | None = None
+        self._damaged: set[int] = set()
+        """Rounds whose outer state failed to load. If it fails again, the momentum is reset."""
+
+    def put(self, record: RoundRecord, held: Held) -> None:
+        """Hold what this node has committed."""
+        self._node.versions.put(record, held.theta)
+        if held.outer is not None:
+            self._outers[record.fragment] = held.outer
+
+    def pop(self, fragment: int) -> Held:
+        """Remove and return the fragment's state, which ``read`` has loaded."""
+        held, self._ready = self._ready, None
+        self._outers.pop(fragment, None)
+        if held is None:
+            raise RuntimeError("call read before pop")
+        return held
+
+    def clear(self) -> None:
+        """Release everything."""
+        self._outers.clear()
+        self._ready = None
+        if self._node.scratch is not None:
+            self._node.scratch.trim()
+
+    async def read(self, number: int) -> bool:
+        """Load the state for round ``number``, from the scratch folder or the mailbox if needed.
+
+        Returns False if the round is committed already, so that a sweep may have deleted the state.
+        """
+        node = self._node
+        fragment = node.run.fragments[node.run.schedule.fragment(number)]
+        record, self._ready = node.watch.progress.newest(fragment.index), None
+        if node.scratch is not None:
+            await self._turn_to(fragment, node.scratch)
+        try:
+            theta = (
+                await node.versions.read(record) if record else node.versions.held(fragment.index)
+            )
+            outer = await self._outer(record, fragment) if record and theta else None
+        except PayloadCorrupt:
+            await node.watch.progress.read_next()
+            if node.watch.next_round == number:
+                raise
+            return False
+        if theta is None:
+            await node.watch.progress.read_next()
+            return False
+        spare = None if outer and outer.sole else await self._spare(fragment)
+        self._ready = Held(record.version if record else 0, theta, outer, spare)
+        return True
+
+    async def _outer(self, record: RoundRecord, fragment: Fragment) -> Payload | None:
+        """A commit's outer state. If it cannot be read twice, the run goes on without it."""
+        node = self._node
+        try:
+            download = Download(None if node.scratch is None else node.scratch.take)
+            if (outer := await node.exchange.fetch(record.outer, fragment.outer, download)) is None:
+                raise PayloadCorrupt(f"{record.outer.key} is missing from the mailbox. {REPAIR}")
+        except PayloadCorrupt as error:
+            if record.round not in self._damaged:
+                self._damaged.add(record.round)
+                raise
+            number = record.round + len(node.run.fragments)
+            node.announce(MomentumLost(round=number, fragment=fragment.index, error=str(error)))
+            return None
+        return outer
+
+    async def _spare(self, fragment: Fragment) -> memoryview | None:
+        """A buffer for the next outer state in the scratch folder, if there is one with room."""
+        scratch = self._node.scratch
+        file = None if scratch is None else await scratch.blank(fragment.outer.nbytes + CACHE_LINE)
+        return None if file is None else fragment.outer.blank(lambda nbytes: file[:nbytes])
+
+    async def _turn_to(self, fragment: Fragment, scratch: Scratch) -> None:
+        """Move the outer state of all other fragments into files, and page in this one's.
+
+        State that cannot be written to the folder or read back is dropped. The mailbox has a copy.
+        """
+        for index, outer in tuple(self._outers.items()):
+            if index == fragment.index:
+                kept = await scratch.page_in(outer.buffer, write=True)
+            else:
+                kept = await scratch.set_aside(outer)
+            if not kept:
+                self._node.exchange.forget(outer)
+                del self._outers[index]

@@ -1,0 +1,72 @@
+"""The objects that the parts of one node share once it has joined."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+from gradientmail.backend.base import Backend
+from gradientmail.clock import Clock, Flag, Offload
+from gradientmail.events import Event
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.sealing import Payload
+from gradientmail.run import Run
+from gradientmail.syncer.facts import Observe
+from gradientmail.syncer.failures import Failures
+from gradientmail.syncer.pacing import Pacing
+from gradientmail.syncer.scratch.folder import Scratch
+from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.versions import Versions
+from gradientmail.syncer.watch.identity import RunIdentity
+from gradientmail.syncer.watch.watch import Watch
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    """A node's run, its access to the mailbox, its clock and its worker threads."""
+
+    settings: Settings
+    run: Run
+    exchange: Exchange
+    watch: Watch
+    identity: RunIdentity
+    pacing: Pacing
+    versions: Versions
+    backend: Backend
+    """Does the arithmetic: the model's backend, or for the closer the one passed to ``Session``."""
+    clock: Clock
+    offload: Offload
+    """Runs work on tensors away from the event loop."""
+    announce: Callable[[Event], None]
+    observe: Observe
+    failures: Failures
+    scratch: Scratch | None
+    """None if this node keeps everything in memory."""
+    deltas: dict[int, Payload] = field(default_factory=dict)
+    """This learner's deltas by round, each kept until this node merges it or its round closes."""
+
+    @property
+    def learner(self) -> str:
+        """This node's learner id."""
+        return self.settings.learner
+
+    def take_for_round(self, nbytes: int) -> memoryview:
+        """A buffer for the closer's work on one round, in the scratch folder if there is one."""
+        return (self.scratch or self.exchange).take(nbytes)
+
+    async def attempt(
+        self, task: str, work: Callable[[], Awaitable[object]], number: int, *flags: Flag
+    ) -> bool:
+        """Run ``work`` for round ``number`` once, and return whether it succeeded.
+
+        After a failure, report it and pause, since another attempt moves whole payloads again. The
+        pause grows with each failure in a row. The round's commit or one of ``flags`` ends it.
+        """
+        try:
+            await work()
+        except Exception as error:
+            self.failures.failed(task, error, number)
+        else:
+            self.failures.worked(task)
+            return True
+        pause = self.failures.pause(task, self.settings.poll_interval)
+        await self.watch.wait_past(number, pause, *flags)
+        return False

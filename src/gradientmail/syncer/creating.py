@@ -1,0 +1,162 @@
+"""How nodes that find no run agree on one that creates it.
+
+The holder of the newest creation claim uploads the initial parameters and then the manifest. The
+first manifest stored defines the run. The other nodes wait for it. If the creator's uploads stall,
+or its lease ends, a waiting node takes the next claim and creates the run itself.
+"""
+
+import itertools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.backend.fingerprints import fitting
+from gradientmail.clock import Clock
+from gradientmail.events import Event, WaitingForCreator
+from gradientmail.events.reporting import is_due
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import BEAT_SECONDS, MANIFEST_LIMIT, Beat, Manifest
+from gradientmail.exchange.sealing import Payload, Sealing
+from gradientmail.run import Fragment, planned
+from gradientmail.schema import Schema
+from gradientmail.syncer.joining import find_manifest
+from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.timing import SLOWEST_UPLOAD
+
+STALLED_POLLS = 30
+ABSENT_SECONDS = 5.0
+"""A creator has left after this many seconds without a lease. A mount may show a lease late."""
+OUTAGE_SECONDS = 5.0
+"""A poll counts as this many seconds at most against a lease: the rest may be an outage."""
+FIRST_REPORT_POLLS = 5
+"""A node reports its wait for the creator after this many polls, and then at doubling intervals."""
+CHECKED_BYTES = 2**20
+"""After an upload of this many bytes, a creator checks that no other node has created the run."""
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """A run that is yet to be created."""
+
+    schema: Schema
+    algorithm: DiLoCo
+    buffers: Sequence[memoryview]
+    """The initial parameters of each ``planned`` fragment."""
+    averaged: frozenset[str] = frozenset()
+    """The tensors in ``schema`` that are buffers of the model, such as batch norm's."""
+    untrained: Mapping[str, str] = field(default_factory=dict)
+    """The fingerprints of the model's tensors outside ``schema``."""
+
+
+async def find_run(
+    exchange: Exchange,
+    clock: Clock,
+    settings: Settings,
+    largest: int,
+    announce: Callable[[Event], None],
+) -> Manifest | None:
+    """The run's manifest, or None when this node now holds the claim to create it.
+
+    ``largest`` is the size of the largest fragment in bytes. The larger it is, the longer this node
+    waits for the creator's next upload before it takes over. If the run has lost its manifest, this
+    raises ``ProtocolError``, because a new manifest could differ from the options that running
+    nodes use.
+    """
+    learner, poll_interval = settings.learner, settings.poll_interval
+    lease_timeout = settings.lease_timeout
+    patience = max(STALLED_POLLS * poll_interval, largest / SLOWEST_UPLOAD)
+    longest = poll_interval + min(OUTAGE_SECONDS, lease_timeout / 4)
+    uploads, lease, attempt = _Unchanged(clock), _Unchanged(clock, longest), 0
+    for polls in itertools.count(1):
+        manifest = await find_manifest(exchange)
+        if manifest is not None:
+            return manifest
+        count = sum(map(_is_init, await exchange.keys(layout.BLOBS_INIT)))
+        attempt, creator = await exchange.last_claim(None, attempt) or (0, None)
+        if creator == learner:
+            break
+        beats = sorted(await exchange.keys(layout.beats_prefix(creator))) if creator else []
+        quiet = lease.seconds((attempt, count, beats))
+        is_gone = quiet > (lease_timeout if beats else ABSENT_SECONDS)
+        if is_gone and beats:  # the creator may renew less often than this node expects
+            beat = await exchange.beat(beats[-1]) or Beat()
+            is_gone = quiet > 2 * (beat.every or BEAT_SECONDS)
+        if not attempt or uploads.seconds((attempt, count)) > patience or is_gone:
+            if await exchange.claim(None, attempt + 1, learner):
+                break
+        elif beats and creator and is_due(polls, FIRST_REPORT_POLLS):
+            announce(WaitingForCreator(learner=creator, uploads=count))
+        await clock.sleep(poll_interval)
+    return None
+
+
+class _Unchanged:
+    """A timer that restarts when a value changes. It counts up to ``most`` seconds per call."""
+
+    def __init__(self, clock: Clock, most: float = math.inf) -> None:
+        self._clock, self._most = clock, most
+        self._since = self._asked = clock.now()
+        self._value: object = None
+
+    def seconds(self, value: object) -> float:
+        now = self._clock.now()
+        self._since += max(now - self._asked - self._most, 0.0)
+        if value != self._value:
+            self._value, self._since = value, now
+        self._asked = now
+        return now - self._since
+
+
+def _is_init(key: str) -> bool:
+    """Whether ``key`` names an initial payload. Only those count as a creator's progress."""
+    blob = layout.parse_blob_key(key)
+    return blob is not None and blob.kind == "init"
+
+
+async def create_run(
+    exchange: Exchange, draft: Draft, learner: str, clock: Clock
+) -> tuple[Manifest, list[Payload]]:
+    """Upload the initial parameters, one fragment after the other, then the manifest.
+
+    Returns the manifest that was stored first, and the payloads that this node uploaded. Initial
+    payloads that the manifest does not name are deleted. They come from creators that died, or from
+    this node if another node's manifest was stored first.
+    """
+    fragments, payloads = planned(draft.schema, draft.algorithm), dict[int, Payload]()
+
+    async def upload(wanted: Sequence[Fragment]) -> Manifest | None:
+        """Upload these fragments. Return the manifest if another node has created the run."""
+        for fragment in wanted:
+            buffer = draft.buffers[fragment.index]
+            key_of = partial(layout.init_blob_key, fragment.index)
+            sealed = await exchange.seal(Sealing(buffer, fragment.theta), key_of)
+            payloads[fragment.index] = await exchange.store(sealed)
+            if buffer.nbytes >= CHECKED_BYTES and (found := await exchange.manifest()):
+                return found
+        return None
+
+    if (stored := await upload(fragments)) is None:
+        # During the uploads, a launch script may have cleared the address, or a node of a deleted
+        # run may have committed.
+        kept = set(await exchange.keys(layout.BLOBS_INIT))
+        lost = [one for one in fragments if payloads[one.index].ref.key not in kept]
+        stored = await find_manifest(exchange) or await upload(lost)
+    if stored is None:
+        manifest = Manifest(
+            schema=draft.schema,
+            plan=tuple(tuple(spec.name for spec in one.specs) for one in fragments),
+            algorithm=draft.algorithm.to_json(has_buffers=bool(draft.averaged)),
+            init=tuple(one.ref for one in payloads.values()),
+            created_by=learner,
+            averaged=tuple(sorted(draft.averaged)),
+            untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),
+            created_at=clock.wall(),
+        )
+        stored = await exchange.create_manifest(manifest)
+    used = {ref.key for ref in stored.init}
+    there = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))
+    await exchange.delete(key for key in there if key not in used)
+    return stored, list(payloads.values())

@@ -1,0 +1,77 @@
+"""A snapshot's delta: how far a fragment moved from its anchor, at the run's precision."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from gradientmail.algorithm.precision import (
+    LARGEST_QUANTIZED,
+    encode_difference,
+    format_of,
+    fp32_array,
+    scale_name,
+)
+from gradientmail.backend.base import Array
+from gradientmail.exchange.records import Metrics
+from gradientmail.learner.handoff import Outgoing
+from gradientmail.run import arrays_over
+from gradientmail.runtime.exiting import until_stopped
+from gradientmail.syncer.context import Context
+
+
+@dataclass(frozen=True, slots=True)
+class Delta:
+    """A delta payload in its buffer."""
+
+    buffer: memoryview
+    squares: Mapping[str, float] | None
+    """``Σ x²`` of each tensor in the payload; None if the delta is quantized or not finite."""
+    not_finite: tuple[str, ...]
+    """The tensors whose delta is not finite. If there are any, the whole payload is zero."""
+    metrics: Metrics = ()
+
+
+def make_delta(node: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
+    """Compute ``anchor − θ``, by default in the buffer that holds the snapshot's copy of θ.
+
+    If ``keep`` or the run's ``delta_dtype`` is set, the delta gets a buffer of its own.
+
+    If a difference overflows the payload's precision, its tensor counts as not finite, because the
+    closer would reject it.
+    """
+    anchor, theta = outgoing.anchor.arrays, outgoing.blank.arrays
+    backend, dtype = node.backend, node.run.algorithm.delta_dtype
+    fragment = node.run.fragments[outgoing.fragment]
+    buffer, out = outgoing.blank.buffer, theta
+    if dtype is not None or keep:
+        buffer = fragment.delta.blank(node.exchange.take)
+        out = arrays_over(backend, buffer, fragment.delta)
+    if fragment.is_quantized:
+        return Delta(buffer, None, _quantize(node, outgoing, out))
+    squares = {
+        name: backend.subtract_squares(anchor[name], theta[name], out[name])
+        for name in until_stopped(out)
+    }
+    bad = tuple(name for name, square in squares.items() if not math.isfinite(square))
+    if bad:
+        for name, array in out.items():
+            backend.subtract(anchor[name], anchor[name], array)
+    return Delta(buffer, None if bad else squares, bad)
+
+
+def _quantize(node: Context, outgoing: Outgoing, out: Mapping[str, Array]) -> tuple[str, ...]:
+    """Write the quantized delta into ``out``; return the tensors that are not finite."""
+    backend, dtype, take = node.backend, node.run.algorithm.delta_dtype, node.exchange.take
+    anchor, theta = outgoing.anchor.arrays, outgoing.blank.arrays
+    fragment = node.run.fragments[outgoing.fragment]
+    bad = encode_difference(backend, anchor, theta, fragment.specs, dtype, out, take)
+    for spec in fragment.specs:  # a value that rounds up to 2**128 is infinite once decoded
+        if format_of(spec, dtype) == "F8_E4M3":
+            scale = out[scale_name(spec.name)]
+            if float(scale) >= LARGEST_QUANTIZED / 2**7:
+                decoded = fp32_array(backend, spec, take)
+                backend.decode(out[spec.name], "F8_E4M3", scale, decoded)
+                bad += [] if backend.is_finite(decoded) else [spec.name]
+    if bad:
+        encode_difference(backend, anchor, anchor, fragment.specs, dtype, out, take)
+    return tuple(dict.fromkeys(bad))

@@ -1,0 +1,42 @@
+"""Reports the failures of a node's background tasks, and spaces their retries."""
+
+from collections.abc import Callable
+
+from gradientmail.events import Event, TaskFailed
+from gradientmail.events.reporting import in_words, is_due
+
+QUICK_TRIES = 3
+"""A task is retried this many times before its pauses grow."""
+LONGEST_SECONDS = 30.0
+
+
+class Failures:
+    """Counts each task's failures in a row. Used on the loop's thread.
+
+    It reports the first, the second, the fourth and so on, and any error of another class.
+    """
+
+    def __init__(self, announce: Callable[[Event], None]) -> None:
+        self._announce = announce
+        self._streaks: dict[str, tuple[int, type | None]] = {}
+
+    def failed(self, task: str, error: Exception, number: int | None = None) -> None:
+        """Count a failure; ``number`` is the round, if any."""
+        count, kind = self._streaks.get(task, (0, None))
+        self._streaks[task] = count + 1, type(error)
+        if is_due(count + 1) or type(error) is not kind:
+            event = TaskFailed(task=task, error=in_words(error), round=number, times=count + 1)
+            self._announce(event)
+
+    def worked(self, task: str) -> None:
+        """The task has succeeded: the next failure counts as the first."""
+        self._streaks.pop(task, None)
+
+    def is_failing(self, task: str) -> bool:
+        """Whether the task's last attempt failed."""
+        return task in self._streaks
+
+    def pause(self, task: str, first: float) -> float:
+        """Seconds until the next attempt: ``first``, then doubling up to ``LONGEST_SECONDS``."""
+        doublings = max(self._streaks.get(task, (0, None))[0] - QUICK_TRIES, 0)
+        return max(min(first * 2 ** min(doublings, 30), LONGEST_SECONDS), first)

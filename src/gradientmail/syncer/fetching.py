@@ -1,0 +1,160 @@
+"""Fetches commits, and hands them to the learner."""
+
+from collections import Counter
+from contextlib import suppress
+
+from gradientmail.backend.base import Parameters
+from gradientmail.clock import Signal
+from gradientmail.errors import PayloadCorrupt
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.sealing import Payload
+from gradientmail.learner.handoff import Arrival, Handoff, Version, rounds_held
+from gradientmail.run import payload_arrays
+from gradientmail.syncer.context import Context
+from gradientmail.syncer.origins import Origins
+from gradientmail.syncer.snapshot_buffers import Blanks
+
+TRIES = 3
+"""A node tries this many times to read the newest commit, and then goes on without it."""
+
+
+class Fetcher:
+    """Moves commits from the mailbox to the handoff. Used on the loop's thread."""
+
+    def __init__(
+        self,
+        node: Context,
+        handoff: Handoff,
+        parameters: Parameters,
+        blanks: Blanks,
+        origins: Origins,
+        woken: Signal,
+    ) -> None:
+        """``woken`` is set whenever the handoff has changed."""
+        self._node, self._handoff, self._parameters = node, handoff, parameters
+        self._blanks, self._origins, self._woken = blanks, origins, woken
+        self._posted = dict.fromkeys(range(len(handoff.anchors)), rounds_held(handoff.anchors))
+        """By fragment, the newest round whose commit was posted to the learner."""
+        self._tries: Counter[int] = Counter()
+        """By round, the failed attempts to read its parameters."""
+        self._left_out: dict[int, str] = {}
+        """By fragment, the error that made this node skip the fragment's newest commit."""
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        node = self._node
+        while True:
+            changed = node.watch.changed.next
+            if await node.attempt("fetch", self._fetch_or_tell, node.watch.next_round):
+                await changed.wait()
+
+    def let_go(self) -> None:
+        """Release all snapshots. Call it after the loop has ended."""
+        self._origins.clear()
+
+    async def _fetch_or_tell(self) -> None:
+        try:
+            await self._fetch_new()
+        except Exception:
+            self._handoff.unreadable = self._node.watch.next_round - 1
+            raise
+        self._handoff.unreadable = -1
+
+    async def bring_newest(self) -> Exception | None:
+        """Poll for commits a last time, with a few retries, and post the new ones.
+
+        Returns the error of the last attempt, or else the error of a skipped commit, or else None.
+        The caller raises it after applying the commits that could be read.
+        """
+        failed: Exception | None = None
+        self._posted |= dict.fromkeys(self._left_out, -1)  # retry the skipped commits
+        self._tries.clear()
+        for _ in range(TRIES):
+            failed = None
+            for work in (self._node.watch.progress.read_next, self._fetch_new):
+                try:
+                    await work()
+                except Exception as error:
+                    failed = failed or error
+                    self._node.failures.failed("fetch", error)
+            if failed is None and not self._fresh():
+                break
+            await self._node.clock.sleep(min(self._node.settings.poll_interval, 1.0))
+        return failed or next(map(PayloadCorrupt, self._left_out.values()), None)
+
+    def _fresh(self) -> list[RoundRecord]:
+        """The newest commit of each fragment, oldest first, without those already posted."""
+        newest = filter(None, map(self._node.watch.progress.newest, self._posted))
+        return sorted(filter(self._is_new, newest), key=lambda record: record.round)
+
+    def _is_new(self, record: RoundRecord) -> bool:
+        """Whether the commit has yet to be posted. Two tasks may fetch the same commit."""
+        return record.round > self._posted[record.fragment]
+
+    async def _fetch_new(self) -> None:
+        """Post the newest commit of each fragment, unless the learner already has it.
+
+        An unreadable commit is skipped after a few tries. Otherwise the other nodes would wait for
+        this learner for ever. Its next snapshot of that fragment is then rejected as stale.
+        """
+        unreadable = ""
+        for record in self._fresh():
+            if self._node.watch.progress.newest(record.fragment) is not record:
+                continue  # superseded during an earlier fetch; the new commit wakes this task again
+            try:
+                payload = await self._node.versions.read(record)
+            except PayloadCorrupt as error:  # keep only the text: the traceback holds the payload
+                unreadable = unreadable or str(error)
+                self._tries[record.round] += 1
+                if self._tries[record.round] < TRIES:
+                    break  # a later commit would let the learner publish from a stale anchor
+                if self._is_new(record):
+                    self._left_out[record.fragment] = str(error)
+                    self._post(Arrival(record, None, {}))
+                continue
+            if payload is not None:  # else a newer commit has replaced it, and a poll finds that
+                await self._set_aside(await self._deliver(record, payload))
+        if unreadable:
+            raise PayloadCorrupt(unreadable)
+
+    async def _deliver(self, record: RoundRecord, payload: Payload) -> Version:
+        """Stage a commit for the model and post it."""
+        if (scratch := self._node.scratch) is not None:
+            if self._handoff.arrivals:  # training has paused, and commits would pile up in memory
+                await scratch.set_aside(payload)
+            if self._origins.keeps_snapshots and record.part_of(self._node.learner) is None:
+                # The commit lacks this learner, so the anchor is the origin of its steps.
+                await scratch.page_in(self._handoff.anchors[record.fragment].payload.buffer)
+        version, arrival = await self._node.offload(self._stage, record, payload)
+        await self._blanks.prepare(seen=record.round)
+        if self._is_new(record):
+            self._post(arrival)
+            self._left_out.pop(record.fragment, None)
+        return version
+
+    async def _set_aside(self, version: Version) -> None:
+        """Move a version into the scratch folder, if the node has one."""
+        node = self._node
+        if node.scratch is not None and await node.scratch.set_aside(version.payload):
+            version.arrays.update(await node.offload(payload_arrays, node.backend, version.payload))
+
+    def _stage(self, record: RoundRecord, payload: Payload) -> tuple[Version, Arrival]:
+        """Put a commit's arrays on the model's devices. Runs on a worker thread."""
+        arrays = payload_arrays(self._node.backend, payload)
+        version, staged = Version(record.version, payload, arrays), self._parameters.stage(arrays)
+        # A skipped commit may have merged this learner's steps, so carrying could count them twice.
+        origin = None if record.fragment in self._left_out else self._origins.stage(record)
+        return version, Arrival(record, version, staged, origin, self._origins.merged_steps(record))
+
+    def _post(self, arrival: Arrival) -> None:
+        """Queue an arrival for the learner, in place of an older one of the same fragment."""
+        arrivals, record = self._handoff.arrivals, arrival.record
+        for older in tuple(arrivals) if arrival.version is not None else ():
+            if older.record.fragment == record.fragment:
+                with suppress(ValueError):  # the learner took it just now
+                    arrivals.remove(older)
+        arrivals.append(arrival)
+        self._posted[record.fragment] = record.round
+        self._blanks.seen = max(self._blanks.seen, record.round)
+        self._handoff.tell()
+        self._woken.set()  # the arrival may change which round is next

@@ -1,0 +1,149 @@
+"""How a node finds the run in a mailbox, and gets its newest parameters."""
+
+import asyncio
+from collections.abc import Callable
+
+from gradientmail.backend.base import Backend
+from gradientmail.clock import Clock
+from gradientmail.errors import PayloadCorrupt, ProtocolError
+from gradientmail.events import Downloading, Event, MailboxCaution
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import REPAIR, Exchange
+from gradientmail.exchange.records import Manifest, Ref
+from gradientmail.learner.handoff import Version
+from gradientmail.mailbox.download import Download
+from gradientmail.run import Fragment, Run, payload_arrays
+from gradientmail.runtime.daemon_calls import all_ended
+from gradientmail.syncer.scratch.budget import DOWNLOADS
+from gradientmail.syncer.scratch.folder import Scratch
+from gradientmail.syncer.watch.progress import BEYOND, Progress
+
+FIRST_REPORT_SECONDS, REPORT_SECONDS = 2.0, 30.0
+"""The first and the longest interval between reports of the download, in seconds."""
+
+
+async def find_manifest(exchange: Exchange) -> Manifest | None:
+    """The manifest, or None without a run. Raises ``ProtocolError`` if a run has lost it."""
+    manifest = await exchange.manifest()
+    if manifest is None and await _has_rounds(exchange):
+        manifest = await exchange.manifest()  # it may have been created since the first read
+        if manifest is None:
+            raise ProtocolError(
+                f"{layout.MANIFEST} is gone, although the run has rounds. Put it back from a "
+                "copy. If you have deleted the run, one of its nodes still writes there: "
+                "stop it, and delete again"
+            )
+    return manifest
+
+
+async def _has_rounds(exchange: Exchange) -> bool:
+    """Whether any round is committed.
+
+    A key for round 0 is enough. A later round counts only if its record is readable.
+    """
+    found = await exchange.rounds_from(0)
+    if 0 in found:
+        return True
+    for number in found[-BEYOND:]:
+        if await exchange.readable_round(number):
+            return True
+    return False
+
+
+async def download_versions(
+    run: Run,
+    exchange: Exchange,
+    progress: Progress,
+    backend: Backend,
+    *,
+    scratch: Scratch | None = None,
+    clock: Clock,
+    announce: Callable[[Event], None],
+) -> list[Version]:
+    """Fetch the newest version of every fragment, and advance ``progress`` to the newest record.
+
+    It reports how far a long download has come, and warns if damage may hide newer commits. If a
+    payload is lost or damaged, it raises ``PayloadCorrupt`` with its key.
+    """
+    downloads: dict[int, Download] = {}
+    reports = asyncio.ensure_future(_report(run, progress, downloads, clock, announce))
+    try:
+        versions = await _newest_versions(run, exchange, progress, backend, scratch, downloads)
+    finally:
+        reports.cancel()
+    if damage := await exchange.damage_of(progress.next_round):
+        detail = f"round {progress.next_round - 1} is loaded, which may not be the newest"
+        announce(MailboxCaution(subject="damage", detail=detail, advice=damage))
+    return versions
+
+
+async def _report(
+    run: Run,
+    progress: Progress,
+    downloads: dict[int, Download],
+    clock: Clock,
+    announce: Callable[[Event], None],
+) -> None:
+    """Report the progress of the downloads, until cancelled."""
+    began, pause = clock.now(), FIRST_REPORT_SECONDS
+    while True:
+        await clock.sleep(pause)
+        pause = min(2 * pause, REPORT_SECONDS)
+        total = sum(_newest_ref(run, progress, one.index).size for one in run.fragments)
+        received = min(sum(sum(one.parts.values()) for one in downloads.values()), total)
+        announce(
+            Downloading(received_bytes=received, total_bytes=total, seconds=clock.now() - began)
+        )
+
+
+def _newest_ref(run: Run, progress: Progress, fragment: int) -> Ref:
+    record = progress.newest(fragment)
+    return run.manifest.init[fragment] if record is None else record.theta
+
+
+async def _newest_versions(
+    run: Run,
+    exchange: Exchange,
+    progress: Progress,
+    backend: Backend,
+    scratch: Scratch | None,
+    downloads: dict[int, Download],
+) -> list[Version]:
+    """If a payload is swept before it is fetched, read the new records and try again.
+
+    The versions that are fetched already are kept, even if newer ones exist: see ``rounds_held``.
+    """
+    versions: dict[int, Version] = {}
+    limit = asyncio.Semaphore(DOWNLOADS)
+
+    async def fetch(fragment: Fragment) -> None:
+        async with limit:
+            record = progress.newest(fragment.index)
+            ref = _newest_ref(run, progress, fragment.index)
+            download = downloads[fragment.index] = Download()
+            payload = await exchange.fetch_surely(ref, fragment.theta, download)
+            if payload is None:
+                return
+            download.parts = {0: ref.size}
+            if scratch is not None:
+                await scratch.set_aside(payload)
+            number = 0 if record is None else record.version
+            versions[fragment.index] = Version(number, payload, payload_arrays(backend, payload))
+
+    await progress.find_end()
+    while True:
+        before = progress.next_round
+        wanted = [one for one in run.fragments if one.index not in versions]
+        try:
+            await all_ended(map(fetch, wanted))
+        except PayloadCorrupt as error:
+            raise PayloadCorrupt(f"{error}. {REPAIR}") from None
+        if len(versions) == len(run.fragments):
+            return [versions[fragment.index] for fragment in run.fragments]
+        # A missing payload was swept if newer commits exist. Otherwise it is lost.
+        await progress.catch_up()
+        if progress.next_round == before:
+            missing = next(one.index for one in wanted if one.index not in versions)
+            ref = _newest_ref(run, progress, missing)
+            damage = await exchange.damage_of(before)  # a damaged record would hide newer commits
+            raise PayloadCorrupt(f"{ref.key} is missing from the mailbox. {damage or REPAIR}")

@@ -1,0 +1,52 @@
+"""Keeps a node's lease, and notices when the node has lost its id or its run."""
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from gradientmail.clock import Clock, Flag, wait_or_sleep
+from gradientmail.exchange.lease import Lease
+from gradientmail.syncer.failures import Failures
+from gradientmail.syncer.settings import Settings
+
+
+class LeaseKeeper:
+    """Renews a lease on time, and at once if there is a doubt. Used on the loop's thread."""
+
+    def __init__(self, lease: Lease, clock: Clock, settings: Settings, failures: Failures) -> None:
+        self._lease, self._clock, self._settings, self._failures = lease, clock, settings, failures
+        self._due = Flag()
+        self._listed_beat = 0
+
+    def check(self) -> None:
+        """Renew the lease now, to find out whether another process has taken it."""
+        self._due.set()
+
+    def look_for_own(self, leases: Sequence[str]) -> None:
+        """Renew at once if this process's beat is gone: a newer process may have deleted it.
+
+        A beat counts as gone only if an earlier listing showed it. Otherwise this listing may
+        simply predate the beat.
+        """
+        if self._lease.is_among(leases):
+            self._listed_beat = self._lease.beat
+        elif self._listed_beat == self._lease.beat:
+            self.check()
+
+    async def run(self, after_renewal: Callable[[bool], Awaitable[bool]]) -> None:
+        """Renew for as long as ``after_renewal``, told whether the id is held, returns True."""
+        every = pause = self._settings.lease_every
+        while True:
+            await wait_or_sleep(self._clock, pause, self._due)
+            self._due.clear()
+            try:
+                if not await after_renewal(await self._lease.renew()):
+                    return
+            except Exception as error:
+                # Retry soon: after another ``lease_every`` the lease might have expired.
+                pause = min(self._settings.poll_interval, every)
+                self._failures.failed("lease", error)
+                continue
+            pause = every
+            if self._lease.untidy is None:
+                self._failures.worked("lease")
+            else:  # the lease was renewed, but its old beats could not be deleted
+                self._failures.failed("lease", self._lease.untidy)

@@ -1,0 +1,73 @@
+"""Finds the origin of a learner's unmerged steps: the parameters at which they began.
+
+With ``carry``, the learner keeps a share of its movement since the origin when a commit arrives.
+"""
+
+from gradientmail.backend.base import Parameters
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.learner.handoff import Handoff, Origin, Outgoing
+from gradientmail.syncer.context import Context
+
+
+class Origins:
+    """Keeps each uploaded snapshot until its commit arrives. Used on the loop's thread."""
+
+    def __init__(self, node: Context, handoff: Handoff, parameters: Parameters) -> None:
+        self._node, self._handoff, self._parameters = node, handoff, parameters
+        self.keeps_snapshots = node.run.carry(node.settings.carry) > 0
+        self._sent: dict[int, Outgoing] = {}
+        """By fragment, this learner's newest snapshot."""
+
+    def keep(self, outgoing: Outgoing) -> None:
+        """Keep a snapshot that a commit may merge."""
+        if self.keeps_snapshots:
+            self._sent[outgoing.fragment] = outgoing
+
+    def release_used(self) -> None:
+        """Release the snapshots whose anchor the learner has replaced."""
+        anchors = self._handoff.anchors
+        self._sent = {p: one for p, one in self._sent.items() if one.anchor is anchors[p]}
+
+    def clear(self) -> None:
+        """Release all snapshots."""
+        self._sent.clear()
+
+    def stage(self, record: RoundRecord) -> Origin | None:
+        """Find the origin for a commit and stage it for the model. Runs on a worker thread.
+
+        Returns None if the unmerged steps are to be dropped. That happens in three cases:
+
+        * ``carry`` is 0.
+        * A commit since the anchor may have merged a snapshot that this node no longer has. Carried
+          steps could then count twice.
+        * The warmup has shortened the round. The model then trains better without these steps. A
+          flush keeps them, since no training follows.
+        """
+        steps = max((one.steps for one in record.participants), default=0)
+        is_short = self._node.run.schedule.is_short(record.round, steps)
+        if not self.keeps_snapshots or (is_short and not self._handoff.is_flushing):
+            return None
+        anchor, sent = self._handoff.anchors[record.fragment], self._sent.get(record.fragment)
+        for commit in (*self._between(anchor.number, record), record):
+            if commit is None:
+                return None
+            if (mine := commit.part_of(self._node.learner)) is None:
+                continue
+            if sent is None or sent.anchor is not anchor:
+                return None
+            if (sent.round, sent.local_step) != (commit.round, mine.local_step):
+                return None
+            staged = self._parameters.stage(sent.blank.arrays)
+            return Origin(anchor, staged, mine.steps, mine.tokens)
+        return Origin(anchor, self._parameters.stage(anchor.arrays), steps=0, tokens=0)
+
+    def merged_steps(self, record: RoundRecord) -> int:
+        """The learner's steps in the known commits between its anchor and ``record``."""
+        commits = filter(None, self._between(self._handoff.anchors[record.fragment].number, record))
+        return sum(mine.steps for one in commits if (mine := one.part_of(self._node.learner)))
+
+    def _between(self, version: int, record: RoundRecord) -> list[RoundRecord | None]:
+        """The fragment's commits after ``version`` and before ``record``; None if forgotten."""
+        fragments = len(self._node.run.fragments)
+        skipped = range(version * fragments + record.fragment, record.round, fragments)
+        return list(map(self._node.watch.progress.history.get, skipped))

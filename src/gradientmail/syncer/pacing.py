@@ -1,0 +1,77 @@
+"""Measures the durations that the formulas of ``timing`` need."""
+
+from collections import deque
+
+from gradientmail.exchange.records import Estimates
+from gradientmail.run import Fragment, Run
+from gradientmail.syncer import timing
+from gradientmail.syncer.timing import RECENT, Pace, usual
+from gradientmail.syncer.watch.watch import Watch
+
+UNKNOWN = Estimates(step=None, quorum=None, sync=None)
+
+
+class Pacing:
+    """Combines this node's own timings with those in the records. Used on the loop's thread."""
+
+    def __init__(self, run: Run, watch: Watch, poll_interval: float) -> None:
+        self._run, self._poll = run, poll_interval
+        self._progress, self._roster = watch.progress, watch.roster
+        self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]
+        self._syncs = deque[float](maxlen=RECENT)
+        self._own_step = 0.0
+
+    def stepped(self, seconds: float) -> None:
+        """Note the time of this learner's steps."""
+        self._own_step = seconds
+
+    def uploaded(self, fragment: int, seconds: float) -> None:
+        """Note the time that the upload of a delta took."""
+        self._uploads[fragment].append(seconds)
+
+    def committed(self, seconds: float) -> None:
+        """Note the time from closing a round until its record was stored."""
+        self._syncs.append(seconds)
+
+    def _transfer(self, part: Fragment) -> float:
+        return timing.transfer(
+            usual(self._uploads[part.index]),
+            delta_bytes=part.delta.nbytes,
+            commit_bytes=sum(one.nbytes for one in (part.theta, part.outer, part.update) if one),
+            learners=len(self._roster.present),
+        )
+
+    @property
+    def _recorded(self) -> Estimates:
+        return UNKNOWN if self._progress.latest is None else self._progress.latest.estimates
+
+    def estimates(self, step: float | None, quorum: float) -> Estimates:
+        """The estimates for the record of the open round, given what was measured in it."""
+        history = self._progress.history
+        quorums = [history[number].quorum_seconds for number in sorted(history)]
+        return Estimates(
+            step=step or self._recorded.step,
+            quorum=usual([*quorums, quorum]),
+            sync=usual(self._syncs) or self._recorded.sync,
+        )
+
+    def pace(self, step: float | None = None) -> Pace:
+        """The pace of the open round. ``step`` replaces the step time of the newest record."""
+        run, known = self._run, self._recorded
+        # The full gap counts even in the warmup: a slow learner may finish no step in a short one.
+        gap = run.schedule.gap(self._progress.next_round, least=float("inf"))
+        ahead = min(run.algorithm.in_flight, len(run.fragments)) * gap
+        overlap = run.algorithm.overlap_steps
+        return Pace(
+            poll=self._poll,
+            gap=gap,
+            ahead=ahead if overlap is None else min(ahead, overlap),
+            step=step or known.step or 0.0,
+            quorum=known.quorum or 0.0,
+            sync=usual(self._syncs) or known.sync or 0.0,
+            transfer=max(map(self._transfer, run.fragments)),
+        )
+
+    def slowest(self, step: float | None = None) -> Pace:
+        """The pace that a waiting node allows for: with the longest step time that it knows."""
+        return self.pace(max(self._recorded.step or 0.0, self._own_step, step or 0.0))

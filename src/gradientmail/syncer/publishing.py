@@ -1,0 +1,200 @@
+"""Publishes a learner's snapshots: computes each delta, uploads it, then creates its record."""
+
+import math
+from dataclasses import replace
+from functools import partial
+from time import perf_counter
+
+from gradientmail.clock import Signal, wait_any
+from gradientmail.errors import ProtocolError
+from gradientmail.events import SnapshotPublished
+from gradientmail.exchange import layout
+from gradientmail.exchange.records import Ref, SnapshotRecord, expect_key
+from gradientmail.exchange.sealing import Sealed, Sealing
+from gradientmail.learner.handoff import Handoff, Outgoing, Repair
+from gradientmail.syncer.closing.collecting import judge
+from gradientmail.syncer.context import Context
+from gradientmail.syncer.deltas import Delta, make_delta
+from gradientmail.syncer.facts import DeltaSent
+from gradientmail.syncer.origins import Origins
+from gradientmail.syncer.snapshot_buffers import Blanks
+
+REPLACEMENTS = 4
+"""A node tries this many times to replace an unusable snapshot of its own in the mailbox. There is
+a limit because a store may ignore deletes."""
+
+
+class Publisher:
+    """Moves snapshots from the handoff to the mailbox. Used on the loop's thread."""
+
+    def __init__(
+        self, node: Context, handoff: Handoff, blanks: Blanks, origins: Origins, woken: Signal
+    ) -> None:
+        """``woken`` is set whenever the handoff has changed."""
+        self._node, self._handoff, self._woken = node, handoff, woken
+        self._blanks, self._origins = blanks, origins
+        self._last = -1, 0.0
+        """The round and start time of the last snapshot taken from the outbox."""
+        self._paged_in = -1
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        while True:
+            woken, changed = self._woken.next, self._node.watch.changed.next
+            while self._handoff.outbox:
+                # A local variable would keep the snapshot's buffers alive until the next one.
+                await self._publish(self._handoff.outbox.popleft())
+            await self._prepare_blank()
+            await self._page_in_anchor()
+            await wait_any(woken, changed)
+
+    def release_used(self) -> None:
+        """Release the deltas of closed rounds, and the snapshots whose anchor was replaced."""
+        deltas = self._node.deltas
+        for number in tuple(deltas):  # a copy: the merging thread removes entries meanwhile
+            if number < self._node.watch.next_round:
+                deltas.pop(number, None)
+        self._origins.release_used()
+
+    async def _prepare_blank(self) -> None:
+        """Prepare the next snapshot's buffer, so that its page faults do not slow ``step`` down."""
+        self.release_used()  # so that their memory is reused
+        try:
+            await self._blanks.prepare()
+        except Exception as error:  # ``step`` then allocates the buffer, or raises
+            self._node.failures.failed("publish", error)
+
+    async def _page_in_anchor(self) -> None:
+        """Page in the next snapshot's anchor before the snapshot is due."""
+        scratch, number = self._node.scratch, self._blanks.next_round()
+        if scratch is not None and number is not None and number != self._paged_in:
+            self._paged_in = number
+            anchor = self._handoff.anchors[self._node.run.schedule.fragment(number)]
+            await scratch.page_in(anchor.payload.buffer)
+
+    async def _publish(self, outgoing: Outgoing) -> None:
+        """Upload one snapshot. Retries until that succeeds or the round closes without it."""
+        node, number = self._node, outgoing.round
+        if self._last == (number, outgoing.started):  # after Ctrl-C it may be posted twice
+            return
+        self._last = number, outgoing.started
+        await self._prepare_blank()  # first, as the next round may become due at any moment
+        if (delta := await self._delta(outgoing)) is None:
+            return
+        sealed: Sealed | None = None
+
+        async def upload() -> None:
+            nonlocal sealed
+            if sealed is None:
+                sealing = Sealing(delta.buffer, node.run.fragments[outgoing.fragment].delta)
+                key_of = partial(layout.snapshot_blob_key, number, node.learner)
+                sealed = await node.exchange.seal(sealing, key_of)
+            await self._upload(outgoing, sealed, delta)
+
+        while node.watch.next_round <= number:
+            if await node.attempt("publish", upload, number):
+                return
+
+    async def _delta(self, outgoing: Outgoing) -> Delta | None:
+        """Compute the delta. If that fails, or the delta is not finite, request a new snapshot.
+
+        A failed attempt is not retried: it may have overwritten part of the parameters' copy.
+        """
+        try:
+            delta = await self._node.offload(self._make_delta, outgoing)
+        except Exception as error:
+            self._node.failures.failed("publish", error, outgoing.round)
+            await self._node.clock.sleep(self._node.settings.poll_interval)
+            delta = None
+        if delta is None or delta.not_finite:
+            tensors = () if delta is None else delta.not_finite
+            self._handoff.repairs.append(Repair(outgoing.round, outgoing.local_step, tensors))
+            self._handoff.tell()
+        return delta
+
+    def _make_delta(self, outgoing: Outgoing) -> Delta:
+        """Wait for the parameters' copy, then compute the delta. Runs on a worker thread."""
+        outgoing.ready()
+        delta = make_delta(self._node, outgoing, keep=self._origins.keeps_snapshots)
+        means = ((name, float(total) / n) for name, (total, n) in sorted(outgoing.metrics.items()))
+        metrics = tuple((name, mean if math.isfinite(mean) else None) for name, mean in means)
+        return replace(delta, metrics=metrics)
+
+    async def _upload(self, outgoing: Outgoing, sealed: Sealed, delta: Delta) -> None:
+        node, number, began = self._node, outgoing.round, self._node.clock.now()
+        if not delta.not_finite:
+            self._origins.keep(outgoing)
+        payload = await node.exchange.store(sealed)
+        payload.squares = delta.squares
+        record, seconds = self._record(outgoing, delta, payload.ref), node.clock.now() - began
+        node.pacing.uploaded(outgoing.fragment, seconds)
+        length = None if delta.squares is None else math.sqrt(sum(delta.squares.values()))
+        node.observe(DeltaSent(record, seconds, length))
+        if node.watch.next_round > number:  # closed meanwhile: no closer will read it
+            await node.exchange.delete((payload.ref.key,))
+            return
+        data = await self._put_record(record)
+        if node.watch.next_round <= number:
+            # The closer may overwrite the delta, so share it only when no retry needs it.
+            node.deltas[number] = payload
+        if data is not None:
+            node.watch.snapshots.add(number, node.learner, data)
+        node.watch.hurry(number)
+        event = SnapshotPublished(
+            round=number,
+            fragment=outgoing.fragment,
+            steps=record.steps,
+            tokens=record.tokens,
+            nbytes=sealed.ref.size,
+            seconds=perf_counter() - outgoing.started,
+            final=record.final,
+        )
+        node.announce(event)
+
+    def _record(self, outgoing: Outgoing, delta: Delta, payload: Ref) -> SnapshotRecord:
+        return SnapshotRecord(
+            learner=self._node.learner,
+            round=outgoing.round,
+            local_step=outgoing.local_step,
+            steps=0 if delta.not_finite else outgoing.steps,
+            tokens=0 if delta.not_finite else outgoing.tokens,
+            base_version=outgoing.anchor.number,
+            rounds_seen=outgoing.rounds_seen,
+            step_seconds=outgoing.step_seconds or None,
+            schema_digest=self._node.run.digest,
+            final=outgoing.final,
+            payload=payload,
+            metrics=delta.metrics,
+            run=self._node.exchange.run_id,
+        )
+
+    async def _put_record(self, record: SnapshotRecord) -> bytes | None:
+        """Create the snapshot's record, and return the bytes that are stored under its key.
+
+        These are the bytes of an earlier record if one exists and was not replaced.
+        """
+        exchange, data = self._node.exchange, None
+        for _ in range(REPLACEMENTS):
+            if await exchange.put_snapshot(record):
+                return record.to_bytes()
+            # A record exists: from an attempt whose answer was lost, or from an earlier process.
+            data = await exchange.snapshot(record.round, record.learner)
+            if not record.steps or data is None or await self._can_merge(record.round, data):
+                break
+            # That snapshot is unusable, and the round might wait for ever for a usable one.
+            await exchange.delete((record.key,))
+        return data
+
+    async def _can_merge(self, number: int, snapshot: bytes) -> bool:
+        """Whether a closer would accept this learner's stored snapshot, with its payload."""
+        run, exchange = self._node.run, self._node.exchange
+        base_version = run.schedule.version(number) - 1
+        try:
+            record = SnapshotRecord.from_bytes(snapshot)
+            expect_key(record, layout.snapshot_key(number, self._node.learner))
+            if judge(record, digest=run.digest, base_version=base_version, run_id=exchange.run_id):
+                return False
+            delta = run.fragments[run.schedule.fragment(number)].delta
+            return await exchange.fetch(record.payload, delta) is not None
+        except ProtocolError:
+            return False

@@ -1,0 +1,153 @@
+"""Estimates the host memory of a node, and chooses its scratch folder."""
+
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal, Self
+
+from gradientmail.events import Event, MemoryPlanned, MemoryShort, ScratchFailed
+from gradientmail.run import Fragment
+from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, file_system
+from gradientmail.syncer.scratch.mapped_files import MappedFiles, room_in
+
+type Where = Path | Literal["auto"] | None
+"""A session's ``scratch``: a folder, "auto" to let the node choose, or None for memory."""
+
+SCRATCH_FROM = 640 * 2**20
+"""If anchors and outer state take this many bytes or more, "auto" looks for a scratch folder."""
+REPORTED_FROM = 64 * 2**20
+"""If a joining node expects to need this many bytes or more, it reports its estimate."""
+DOWNLOADS = 4
+"""A joining node downloads up to this many fragments at a time."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Budget:
+    """The sizes in bytes that decide how much memory a node takes in addition to its model."""
+
+    anchors: int
+    outer: int
+    """The outer state of all fragments, which only the closer holds."""
+    theta: int
+    """The size of the largest fragment's parameters. ``delta`` is the size of the largest delta,
+    and ``fp32`` that of the largest fragment in float32."""
+    delta: int
+    fp32: int
+    in_flight: int
+
+    @classmethod
+    def of_run(cls, fragments: Sequence[Fragment], in_flight: int) -> Self:
+        """The budget of a node in a run with these fragments."""
+        return cls(
+            anchors=sum(one.theta.nbytes for one in fragments),
+            outer=sum(one.outer.nbytes for one in fragments),
+            theta=max(one.theta.nbytes for one in fragments),
+            delta=max(one.delta.nbytes for one in fragments),
+            fp32=max(one.fp32.nbytes for one in fragments),
+            in_flight=min(in_flight, len(fragments)),
+        )
+
+    @property
+    def working(self) -> int:
+        """Bytes of the closer's two fp32 sums and the outer state of one round."""
+        return 2 * self.fp32 + self.outer * self.theta // max(self.anchors, 1)
+
+    @property
+    def disk(self) -> int:
+        """Bytes in the closer's scratch folder."""
+        return self.anchors + self.outer + self.working
+
+    def follower(self, files: MappedFiles | None) -> int:
+        """Bytes of unevictable memory that this node needs while another node is the closer."""
+        # Each round in flight holds a copy of its fragment and a delta. A commit may also arrive.
+        transit = self.in_flight * (self.theta + self.delta) + self.theta
+        if files is None:
+            return transit + self.anchors
+        return max(transit, min(DOWNLOADS * self.theta, self.anchors))
+
+    def closer(self, files: MappedFiles | None) -> int:
+        """Bytes of unevictable memory that this node needs while it is the closer."""
+        always = self.follower(files) + 2 * self.delta  # other learners' deltas in the merge
+        if files is None:
+            return always + 2 * self.fp32 + self.outer
+        return always if files.writable else always + self.working
+
+
+def plan_memory(budget: Budget, where: Where) -> tuple[MappedFiles | None, list[Event]]:
+    """Return the node's scratch files (None to use memory) and the events that report the plan.
+
+    This call blocks.
+    """
+    available, events = available_memory(), list[Event]()
+    folder = default_folder(budget, available) if where == "auto" else where
+    if folder is not None and (fault := _prepare(folder)):
+        events.append(ScratchFailed(folder=str(folder), error=fault))
+        folder = None
+    files = None if folder is None else MappedFiles(folder)
+    plan = estimate(budget, files, available)
+    if plan.closer_bytes >= REPORTED_FROM or files is not None:
+        events.append(plan)
+    return files, events
+
+
+def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -> MemoryPlanned:
+    """Return the estimate as an event; ``MemoryShort`` if a closer would exceed ``available``."""
+    room = budget.disk
+    if files is not None:
+        with suppress(OSError):
+            room = room_in(files.folder)
+    lacking = max(budget.disk - room, 0)
+    # Data that does not fit on the disk stays in memory, except outer state: the mailbox has that.
+    closer = budget.closer(files) + min(lacking, budget.disk - budget.outer)
+    kind = MemoryShort if available is not None and available < closer else MemoryPlanned
+    return kind(
+        follower_bytes=budget.follower(files) + max(budget.anchors - room, 0),
+        closer_bytes=closer,
+        available_bytes=available,
+        scratch=None if files is None else str(files.folder),
+        scratch_bytes=budget.disk,
+        scratch_lacks_bytes=lacking,
+    )
+
+
+def default_folder(budget: Budget, available: int | None) -> Path | None:
+    """The system's folder for temporary files, if the model is large and the folder has room.
+
+    If the node's state would also fit in memory, the folder is used only if the state takes at most
+    half of its free space. The rest remains for the user's checkpoints.
+    """
+    fits = available is None or budget.closer(None) <= available
+    if fits and budget.anchors + budget.outer < SCRATCH_FROM:
+        return None
+    with suppress(OSError):
+        folder = Path(tempfile.gettempdir())
+        if file_system(folder) in IN_MEMORY:
+            folder = Path("/var/tmp")  # noqa: S108
+        needed = 2 * budget.disk if fits else budget.anchors
+        if file_system(folder) not in IN_MEMORY and room_in(folder) >= needed:
+            return folder
+    return None
+
+
+def broken_link(folder: Path) -> str:
+    """Describes a dangling link at or above ``folder``; empty if there is none."""
+    for path in (folder, *folder.parents):
+        if path.is_symlink() and not path.exists():
+            return f"{path} is a link to {path.readlink()}, which does not exist"
+    return ""
+
+
+def _prepare(folder: Path) -> str:
+    """Create the folder. Returns why it is unusable, or an empty string."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=folder).close()
+    except FileExistsError:
+        return broken_link(folder) or "it is a file"
+    except OSError as error:
+        return error.strerror or repr(error)
+    return (
+        "it keeps its files in memory (such as tmpfs)" if file_system(folder) in IN_MEMORY else ""
+    )

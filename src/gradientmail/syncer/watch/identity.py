@@ -1,0 +1,57 @@
+"""Notices that a run was deleted, and that another one was created in its place.
+
+The manifest tells the runs apart, but it is large. So a node reads it again only if it has a
+reason: its lease has vanished, or a record is not the one that it expects. Until the node notices,
+the new run refuses its snapshots and records, because they name the old run.
+"""
+
+from collections.abc import Callable
+
+from gradientmail.errors import ProtocolError
+from gradientmail.events import Event, MailboxCaution
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import RoundRecord
+
+REPLACED = (
+    "this session's run was deleted, and another run was created in its place. The session "
+    "publishes nothing more, and the model keeps its parameters: save them if you need them"
+)
+DAMAGED = MailboxCaution(
+    subject="damage",
+    detail="the run's manifest.json is gone or damaged, and nobody can join or load without it",
+    advice="put it back from a copy, or save the model after this session and begin a new run",
+)
+
+
+class RunIdentity:
+    """Compares the mailbox's run with the one that this node joined. Used on the loop's thread."""
+
+    def __init__(
+        self, exchange: Exchange, announce: Callable[[Event], None], on_replaced: Callable[[], None]
+    ) -> None:
+        """``on_replaced`` is called whenever a check finds another run."""
+        self._exchange, self._announce, self._on_replaced = exchange, announce, on_replaced
+        self._witness: RoundRecord | None = None
+        """A record that was in the mailbox together with this run's manifest."""
+
+    async def confirm(self, known: RoundRecord | None = None) -> bool:
+        """Return False if the mailbox holds another run.
+
+        Once the manifest has matched, a committed record ``known`` stands in for it in later calls
+        that give one. A newer record would prove nothing: this node may have put it into a new run.
+        Without a manifest, the node warns and goes on.
+        """
+        witness = self._witness if known is not None else None
+        if witness is not None and witness == await self._exchange.readable_round(witness.round):
+            return True
+        try:
+            found = await self._exchange.manifest()
+        except ProtocolError:
+            found = None
+        if found is None:
+            self._announce(DAMAGED)
+        elif found.run_id != self._exchange.run_id:
+            self._on_replaced()
+            return False
+        self._witness = known or self._witness
+        return True

@@ -1,0 +1,85 @@
+"""Tracks which learners take part in the run, and reports those that join or leave.
+
+A process that is killed leaves its lease behind. A node that joins later cannot tell the lease's
+age, so the learner counts as *live* until the lease times out. If the lease looks abandoned, it is
+*left over*: rounds still wait for its learner, but the log and ``batch_size`` ignore it.
+"""
+
+import math
+from collections.abc import Callable, Collection, Iterable
+
+from gradientmail.events import Event, LearnerAppeared, LearnerLeft, LearnerLost, LeasesLeftOver
+from gradientmail.events.base import of_each
+from gradientmail.exchange import layout
+from gradientmail.exchange.lease_book import LeaseBook, kept_seconds
+from gradientmail.exchange.records import RoundRecord
+
+
+class Roster:
+    """The learners that one node knows of. It does no I/O. Used on the loop's thread."""
+
+    def __init__(
+        self, learner: str, lease_timeout: float, announce: Callable[[Event], None]
+    ) -> None:
+        """``learner`` is this node's id. It always counts as live."""
+        self._learner = learner
+        self._lease_timeout = lease_timeout
+        self._announce = announce
+        self.book = LeaseBook(lease_timeout)
+        self.live = frozenset({learner})
+        """The learners whose leases have not timed out."""
+        self.present = self.live
+        """The live learners, without those whose leases are left over."""
+        self.others: tuple[str, ...] = ()
+        """The live learners but this one, sorted."""
+        self.next_expiry = math.inf
+        """The time at which the first of their leases may expire."""
+        self._left_over: dict[str, int | None] = {}
+        """By learner, the newest beat of each leftover lease."""
+
+    def find_left_over(self, keys: Iterable[str], records: Collection[RoundRecord]) -> None:
+        """Find the leases that are not new, and whose learners are in none of the last rounds.
+
+        A new lease has the number after that of the sweep's note (see ``exchange/lease.py``).
+        """
+        known = {part.learner for record in records for part in record.participants}
+        known |= {who for record in records for who, _ in record.rejected} | {self._learner}
+        first = max((layout.parse_swept_key(key) or 0 for key in keys), default=0) + 1
+        beats = {who: self.book.newest_beat(who) for who in self.book.live() if who not in known}
+        self._left_over = {who: n for who, n in beats.items() if records and (n or 0) > first}
+        if self._left_over:
+            self._announce(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
+
+    def update(self) -> bool:
+        """Follow ``book``. Return whether ``live`` has changed."""
+        expiries = self.book.live()
+        expiries.pop(self._learner, None)
+        self.next_expiry = min(expiries.values(), default=math.inf)
+        old = self._left_over.items()
+        self._left_over = {who: beat for who, beat in old if self.book.newest_beat(who) == beat}
+        live = frozenset({*expiries, self._learner})
+        has_changed, present = live != self.live, live.difference(self._left_over)
+        self._report_changes(present)
+        self.live, self.present, self.others = live, present, tuple(sorted(expiries))
+        return has_changed
+
+    def observe_round(self, record: RoundRecord) -> None:
+        """The lease of a learner that is in a round is not left over."""
+        for part in record.participants if self._left_over else ():
+            self._left_over.pop(part.learner, None)
+
+    def silent_beats(self) -> list[str]:
+        """The keys of others' beats that are old enough to be swept."""
+        own = layout.beats_prefix(self._learner)
+        silent = self.book.silent(kept_seconds(self._lease_timeout))
+        return [key for key in silent if not key.startswith(own)]
+
+    def _report_changes(self, present: frozenset[str]) -> None:
+        gone = sorted(self.present - present)
+        for kind, learners in (
+            (LearnerAppeared, sorted(present - self.present)),
+            (LearnerLost, [who for who in gone if self.book.newest_beat(who) is not None]),
+            (LearnerLeft, [who for who in gone if self.book.newest_beat(who) is None]),
+        ):
+            for event in of_each(kind, learners):
+                self._announce(event)

@@ -1,0 +1,258 @@
+"""Polls the mailbox for one node: new records, leases, and the snapshots of open rounds.
+
+The watch requests objects by key where it can, and polls rarely until the next commit is due. The
+formulas for its pauses are in ``timing``.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from gradientmail.clock import Clock, Flag, Signal, wait_or_sleep
+from gradientmail.errors import ProtocolError
+from gradientmail.events import Event, RoundSeen
+from gradientmail.exchange import layout
+from gradientmail.exchange.curves import mean_loss
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.run import Run
+from gradientmail.syncer import timing
+from gradientmail.syncer.facts import LeasesRead, Observe, RoundRead
+from gradientmail.syncer.failures import Failures
+from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.watch.identity import RunIdentity
+from gradientmail.syncer.watch.progress import Progress
+from gradientmail.syncer.watch.roster import Roster
+from gradientmail.syncer.watch.snapshots import ASKED_BY_KEY, SHARE, Snapshots
+from gradientmail.syncer.watch.stopping import StopRequests
+
+HURRIED_POLLS = 4
+"""After this node has published, it polls more often for this many poll intervals at most."""
+LISTING_SHARE = 0.1
+"""The closer spends at most this share of its time on looking for new learners."""
+
+type Seeker = Literal["learner", "closer", "next round"]
+"""Who wants a round's snapshots. The closer collects the next round's while it commits."""
+
+
+@dataclass(frozen=True, slots=True)
+class Listeners:
+    """Whom a watch tells what it finds."""
+
+    announce: Callable[[Event], None]
+    observe: Observe
+    on_leases: Callable[[Sequence[str]], None]
+    """Gets the keys of all leases whenever they are listed."""
+
+
+class Watch:
+    """This node's view of the run. Used on the loop's thread."""
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        clock: Clock,
+        run: Run,
+        settings: Settings,
+        identity: RunIdentity,
+        listeners: Listeners,
+    ) -> None:
+        self._exchange, self._clock, self._settings = exchange, clock, settings
+        self._identity, self._listeners = identity, listeners
+        self.changed = Signal()
+        """Set whenever a record, a snapshot or a live learner is new, or a learner is gone."""
+        self.progress = Progress(exchange, len(run.fragments), self._on_record)
+        self.roster = Roster(settings.learner, settings.lease_timeout, listeners.announce)
+        self.snapshots = Snapshots(
+            exchange, self.progress, self.roster, settings.learner, self.changed
+        )
+        self.stops = StopRequests(run.algorithm.in_flight)
+        self._rhythm = timing.Rhythm(settings.poll_interval, clock.now())
+        self._poke = Signal()
+        self._sought: dict[Seeker, int | None] = {}
+        self._undisputed: int | None = None
+        self._hurried = -1, -math.inf
+        """The round whose commit is expected soon, and until when."""
+        self._leases_listed = self._snapshots_listed = self._record_asked = -math.inf
+        self._listing_seconds = 0.0
+        self._is_joining = True
+        """True until the first poll has read the rounds that closed during the download."""
+
+    @property
+    def next_round(self) -> int:
+        """The first round that is not committed, as far as this node knows."""
+        return self.progress.next_round
+
+    async def wait_past(self, number: int, seconds: float, *flags: Flag) -> None:
+        """Wait a poll, or up to ``seconds`` while round ``number`` is open. A flag ends it."""
+        poll = self._settings.poll_interval
+        ends = self._clock.now() + seconds - poll / 2
+        while not await wait_or_sleep(self._clock, poll, *flags):
+            if self.next_round > number or self._clock.now() >= ends:
+                return
+
+    def seek(self, who: Seeker, number: int | None, *, undisputed: bool = False) -> None:
+        """Poll for the snapshots of round ``number`` on behalf of ``who``; stop if it is None.
+
+        A closer is ``undisputed`` if nobody else has claimed the round.
+        """
+        if who == "closer":
+            self._undisputed = number if undisputed else None
+        if self._sought.get(who) != number:
+            self._sought[who], self._snapshots_listed = number, self._clock.now()
+            self._poke.set()
+
+    def hurry(self, number: int) -> None:
+        """Poll more often, because the commit of round ``number`` is expected soon."""
+        if number >= self.next_round:
+            self._hurried = number, self._clock.now() + HURRIED_POLLS * self._settings.poll_interval
+            self._poke.set()
+
+    # Leases
+
+    async def refresh_leases(self) -> None:
+        """List the leases now, and report the learners that came and went."""
+        began = self._clock.now()
+        keys = await self._exchange.keys(layout.LEASES)
+        self._listing_seconds = self._clock.now() - began
+        self.observe_leases(keys)
+        if overdue := self.roster.book.overdue():
+            await asyncio.gather(*map(self._allow, overdue, overdue.values()))
+            self._update_roster()
+
+    async def _allow(self, learner: str, number: int) -> None:
+        """Give an overdue lease twice the time that its beat names between renewals."""
+        beat = await self._exchange.beat(layout.beat_key(learner, number))
+        # A beat that is gone was renewed or released just now; the next listing shows which.
+        every = self._settings.lease_timeout if beat is None else beat.every or 0.0
+        self.roster.book.allow(learner, number, 2 * every)
+
+    async def look_for_newcomers(self) -> None:
+        """List the leases if their last listing was over a poll before the open round began."""
+        now = self._clock.now()
+        fresh = now - self._rhythm.since + self._settings.poll_interval
+        if now - self._leases_listed > max(fresh, self._listing_seconds / LISTING_SHARE):
+            await self.refresh_leases()
+
+    def observe_leases(self, keys: Sequence[str]) -> None:
+        """Update the live learners and the requests to stop from a fresh listing of all leases."""
+        is_first, self._leases_listed = math.isinf(self._leases_listed), self._clock.now()
+        self.stops.observe(keys, self.progress.latest)
+        self.roster.book.observe(keys, self._leases_listed)
+        if is_first:
+            self.roster.find_left_over(keys, self.progress.history.values())
+        self._update_roster()
+        self._listeners.on_leases(keys)
+
+    def _update_roster(self) -> None:
+        if self.roster.update():
+            self.changed.set()
+        self._listeners.observe(LeasesRead(self.roster.present))
+
+    # Polling
+
+    async def run(self, failures: Failures) -> None:
+        """Poll until cancelled. If a poll fails, report it and continue."""
+        self.stops.begin(self.progress.latest)
+        while True:
+            poke = self._poke.next
+            try:
+                await self._poll()
+            except Exception as error:
+                failures.failed("poll", error, self.next_round)
+            else:
+                failures.worked("poll")
+            await wait_or_sleep(self._clock, self._pause(), poke)
+
+    def _pause(self) -> float:
+        now, (hurried, until) = self._clock.now(), self._hurried
+        if now < until and hurried >= self.next_round:
+            number = self.next_round
+            missing = len(self.snapshots.missing(number)) if self._is_closing(number) else 0
+            # A closer that requests only one snapshot per poll can afford more polls.
+            return self._settings.poll_interval / (8 if 0 < missing <= SHARE else 4)
+        return timing.poll_pause(self._rhythm, now + self._lead())
+
+    def _lead(self) -> float:
+        """How long before the next commit a learner that has not published must look at the round.
+
+        It must notice when the round reaches its quorum. Once it sees the commit, it is too late.
+        """
+        latest = self.progress.latest
+        if latest is None or self._sought.get("learner") != self.next_round:
+            return 0.0
+        closing = latest.grace_seconds + (latest.estimates.sync or 0.0)
+        return closing if closing > self._settings.poll_interval else 0.0
+
+    def _is_closing(self, number: int) -> bool:
+        return number in (self._sought.get("closer"), self._sought.get("next round"))
+
+    async def _poll(self) -> None:
+        was_blocked = self.progress.blocked is not None
+        try:
+            await self._poll_record()
+        except ProtocolError:
+            if was_blocked or await self._identity.confirm():
+                await self._poll_others()
+                raise
+        else:
+            await self._poll_others()
+
+    async def _poll_record(self) -> None:
+        now = self._clock.now()
+        is_own = self._undisputed == self.next_round
+        if not is_own or now - self._record_asked >= timing.closer_poll_pause(self._rhythm):
+            self._record_asked = now
+            try:
+                await self.progress.read_next()
+            finally:
+                self._is_joining = False
+
+    async def _poll_others(self) -> None:
+        now, timeout = self._clock.now(), self._settings.lease_timeout
+        if now > self.roster.next_expiry or timing.are_leases_due(
+            self._rhythm, now, listed=self._leases_listed, lease_timeout=timeout
+        ):
+            await self.refresh_leases()
+        for number in sorted({one for one in self._sought.values() if one is not None}):
+            if self._is_closing(number):
+                await self._poll_as_closer(number)
+            elif not self._rhythm.quiet(self._clock.now() + self._lead()):
+                await self.snapshots.poll_as_learner(number)
+
+    async def _poll_as_closer(self, number: int) -> None:
+        now, many = self._clock.now(), len(self.snapshots.missing(number)) > SHARE * ASKED_BY_KEY
+        await self.snapshots.poll_as_closer(number)
+        pause = timing.listing_pause(self._rhythm, now, many_missing=many)
+        if now - self._snapshots_listed >= pause:
+            await self.list_snapshots(number)
+
+    async def list_snapshots(self, number: int) -> None:
+        """List the round's snapshots now."""
+        self._snapshots_listed = self._clock.now()
+        await self.snapshots.list(number)
+
+    def _on_record(self, record: RoundRecord) -> None:
+        self.snapshots.forget_closed()
+        self._listeners.announce(seen(record))
+        self.roster.observe_round(record)
+        if not self._is_joining:
+            self._rhythm = self._rhythm.after_commit(self._clock.now())
+            self._listeners.observe(RoundRead(record, self.roster.present))
+        self.stops.decide(record)
+        self.changed.set()
+
+
+def seen(record: RoundRecord) -> RoundSeen:
+    """The event for a record."""
+    return RoundSeen(
+        round=record.round,
+        fragment=record.fragment,
+        version=record.version,
+        learners=tuple(part.learner for part in record.participants),
+        rejected=record.rejected,
+        cosine=record.cosine,
+        loss=mean_loss([record], most=32),
+    )

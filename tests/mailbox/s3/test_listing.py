@@ -1,0 +1,111 @@
+"""Listings of stores that order, cut and page as they like, and deletions of many keys."""
+
+import asyncio
+from urllib.parse import parse_qs, quote, urlsplit
+
+import pytest
+from tests.mailbox.s3.boxes import always, delete, first, keys, mailbox, put
+from tests.mailbox.s3.fault_proxy import Fault
+
+from gradientmail import MailboxRefused, MailboxUnavailable
+
+KEYS = (
+    *(f"leases/{name}/0000000001.json" for name in ("a-b", "a.b", "a")),
+    "rounds/",
+    "rounds/0000000001.json",
+    *(f"rounds/0000000002{end}" for end in ("-x.json", ".json", ".json.bak", "/note")),
+    "rounds/0000000010.json",
+    "rounds/é + %20&<x>.json",
+)
+ORDERS = {"bytes": str.encode, "folders": lambda key: key.split("/")}
+
+
+def listing(order, *, cuts=True):
+    """Answers with ``KEYS`` in this order, four a page."""
+
+    def decide(request):
+        query = {name: one for name, [one] in parse_qs(urlsplit(request.path).query).items()}
+        after = query.get("start-after", "") if cuts else ""
+        names = sorted((f"run/{key}" for key in KEYS), key=order)
+        names = [x for x in names if x.startswith(query["prefix"]) and order(x) > order(after)]
+        at = int(query.get("continuation-token", 0))
+        page = "".join(f"<Contents><Key>{quote(x)}</Key></Contents>" for x in names[at : at + 4])
+        return Fault(
+            "answer",
+            200,
+            body=f"<ListBucketResult><EncodingType>url</EncodingType>{page}"
+            f"<NextContinuationToken>{at + 4}</NextContinuationToken>"
+            f"<IsTruncated>{str(at + 4 < len(names)).lower()}</IsTruncated></ListBucketResult>",
+        )
+
+    return decide
+
+
+@pytest.mark.parametrize(("order", "cuts"), [("bytes", True), ("folders", True), ("bytes", False)])
+def test_no_store_can_lose_a_key(proxy, order, cuts):
+    proxy.decide, box = listing(ORDERS[order], cuts=cuts), mailbox(proxy.endpoint, "run")
+
+    async def main():
+        for prefix in ("", "rounds/", "leases/", "leases/a"):
+            for after in ("", *KEYS, "rounds/0000000002", "zz"):
+                wanted = [x for x in KEYS if x.startswith(prefix) and x > after and x[-1] != "/"]
+                assert await box.list(prefix, after=after) == sorted(wanted), (prefix, after)
+
+    asyncio.run(main())
+    assert any("start-after" in line for line in proxy.requests)
+
+
+def test_a_throttled_page_does_not_restart_the_listing(proxy):
+    busy, pages = first(3, Fault("answer", 503), "continuation-token=8"), listing(str.encode)
+    proxy.decide = lambda request: busy(request) or pages(request)
+    assert len(keys(mailbox(proxy.endpoint, "run"))) == len(KEYS) - 1
+    assert len(proxy.requests) == 3 + 3
+
+
+@pytest.mark.parametrize("token", ["", "<NextContinuationToken>same</NextContinuationToken>"])
+def test_pages_that_lead_nowhere_end(proxy, token):
+    body = f"<ListBucketResult><IsTruncated>true</IsTruncated>{token}</ListBucketResult>"
+    proxy.decide = always(Fault("answer", 200, body=body))
+    with pytest.raises(MailboxUnavailable):
+        keys(mailbox(proxy.endpoint, "run"))
+    assert len(proxy.requests) <= 2
+
+
+def test_keys_are_deleted_in_batches_of_a_thousand(proxy):
+    sizes = []
+
+    def decide(request):
+        sizes.append(request.body.count(b"<Key>"))
+        return Fault("answer", 200, body="<DeleteResult></DeleteResult>")
+
+    proxy.decide = decide
+    delete(mailbox(proxy.endpoint, "run"), *map(str, range(2500)))
+    assert sizes == [1000, 1000, 500]
+
+
+def test_a_key_that_a_batch_leaves_is_deleted_or_reported(box, proxy, prefix):
+    error = f"<Error><Key>{prefix}/known</Key><Code>InternalError</Code></Error>"
+    batch = always(Fault("answer", 200, body=f"<DeleteResult>{error}</DeleteResult>"), "POST")
+    proxy.decide = lambda request: batch(request) or Fault("answer", 403, "AccessDenied")
+    with pytest.raises(MailboxRefused, match="s3:DeleteObject"):
+        delete(box, "known", "other")
+    busy = first(2, Fault("answer", 503), "DELETE")
+    proxy.decide = lambda request: batch(request) or busy(request)
+    delete(box, "known", "other")
+    assert keys(box) == []
+
+
+def test_a_store_without_batches_is_asked_for_one_only_once(box, proxy):
+    proxy.decide = always(Fault("answer", 501, "NotImplemented"), "POST")
+    for _ in range(2):
+        assert put(box, "a", b"1")
+        delete(box, "a", "known")
+    assert keys(box) == []
+    assert proxy.struck["answer"] == 1
+
+
+def test_keys_that_xml_cannot_hold_are_deleted(box):
+    odd = ["bell\x07", "return\r", "<&>"]
+    assert all(put(box, key, b"1") for key in odd)
+    delete(box, *odd)
+    assert keys(box) == ["known"]

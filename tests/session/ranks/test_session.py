@@ -1,0 +1,401 @@
+"""Everything that a session does, it does on every rank."""
+
+import asyncio
+import math
+import time
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from tests.session.ranks.launch import launched, on_ranks, until
+from tests.session.ranks.models import (
+    QUICK,
+    Training,
+    leases,
+    lockstep,
+    log,
+    net,
+    piece,
+    records,
+    values,
+)
+from tests.session.test_carry import Slow
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor
+from torch.distributed.tensor.placement_types import _StridedShard
+
+import gradientmail as gm
+from gradientmail import events
+from gradientmail.exchange import layout
+from gradientmail.patterns.barrier import Barrier
+from gradientmail.patterns.shared_queue import shared_queue
+from gradientmail.session.ranks.leader import steps_to_meeting
+
+AVERAGING = {"outer_lr": 1.0, "outer_momentum": 0.0}
+
+
+def zeros():
+    """Rows, columns, replicas, a scalar and an empty tensor."""
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    placed = [distribute_tensor(torch.zeros(3, 5), mesh, [Shard(dim)]) for dim in (0, 1)]
+    placed.append(distribute_tensor(torch.zeros(2), mesh, [Replicate()]))
+    return nn.ParameterList([*placed, torch.zeros(()), torch.zeros(0, 2)])
+
+
+def count_up(model, session, **numbers):
+    for parameter in model.parameters():
+        piece(parameter).add_(1)
+    session.step(samples=1, **numbers)
+    time.sleep(0.001)
+
+
+def carried(carry, has_room, overlap_steps):
+    model, heard, seen = zeros(), [], []
+    algorithm = lockstep(sync_every=16, overlap_steps=overlap_steps, **AVERAGING)
+    options = QUICK | {"callbacks": [heard.append], "carry": carry}
+    with gm.Session(model, Slow(), algorithm=algorithm, **options) as session:
+        if dist.get_rank() and not has_room:
+            session._member._rank.part.own.is_on_device = lambda _: False
+        while session.rounds_seen < 6:
+            count_up(model, session)
+            seen.append(session.rounds_seen)
+            if len(seen) % 11 == 0:  # at any distance from the next meeting
+                session.state_dict()
+        found = values(model).tolist()
+    return found, seen, sum(getattr(event, "steps_replaced", 0) for event in heard)
+
+
+@pytest.mark.parametrize("overlap_steps", [None, 3])
+def test_with_all_steps_carried_over_no_rank_loses_one(overlap_steps):
+    (found, seen, late), other = on_ranks(2, carried, 1.0, True, overlap_steps)
+    assert late > 0
+    assert set(found) == {len(seen)}
+    assert other[:2] == (found, seen)
+
+
+def test_if_one_rank_has_no_room_to_carry_over_none_does():
+    (found, seen, _), other = on_ranks(2, carried, 1.0, False, None)
+    assert max(found) < len(seen)
+    assert other[:2] == (found, seen)
+
+
+def half_carried():
+    model, heard, steps = zeros(), [], 0
+    algorithm = lockstep(sync_every=16, fragments=1, overlap_steps=3, **AVERAGING)
+    options = QUICK | {"callbacks": [heard.append]}
+    with gm.Session(model, Slow(), algorithm=algorithm, **options) as session:
+        while session.rounds_seen < 4:
+            count_up(model, session)
+            steps += 1
+        found, seen = values(model).tolist(), session.rounds_seen
+    aligned = [one for one in heard if isinstance(one, gm.events.Aligned) and one.round <= seen]
+    return found, steps, sum(one.steps_replaced for one in aligned)
+
+
+def test_by_default_the_ranks_keep_half_of_the_late_steps():
+    (found, steps, late), other = on_ranks(2, half_carried)
+    assert late > 0
+    assert set(found) == {steps - late / 2}
+    assert other[:2] == (found, steps)
+
+
+def saving_all_the_time():
+    model, algorithm = zeros(), lockstep(sync_every=16, fragments=1, overlap_steps=None)
+    with (
+        patch("gradientmail.session.ranks.leader.MEETING_SECONDS", 100.0),
+        gm.Session(model, Slow(), algorithm=algorithm, **QUICK) as session,
+    ):
+        for _ in range(10_000):  # the commit takes real time
+            count_up(model, session)
+            session.state_dict()
+            if session.rounds_seen >= 0:
+                return True
+    return False
+
+
+def test_a_state_dict_after_every_step_does_not_put_off_commits():
+    assert on_ranks(2, saving_all_the_time) == [True, True]
+
+
+def warming_up_until_stopped(folder):
+    model, steps = zeros(), 0
+    mine = {"algorithm": gm.DiLoCo(10_000, 2, sync_warmup=10)} if dist.get_rank() == 0 else {}
+    with gm.Session(model, folder, lease_every=0.1, **mine, **QUICK) as session:
+        asyncio.run(gm.FilesystemMailbox(folder).put_if_absent(layout.stop_key("round", 7), b"{}"))
+        while not session.stopping:
+            count_up(model, session)
+            steps += 1
+    return steps, session.rounds_seen, session.algorithm, session.learner_id
+
+
+def test_all_ranks_follow_the_warmup_and_stop_at_one_step(tmp_path):
+    first, second = on_ranks(2, warming_up_until_stopped, tmp_path)
+    assert first == second
+    steps, rounds_seen, algorithm, _ = first
+    assert rounds_seen >= 7
+    assert steps < 8 * 5000
+    assert algorithm.sync_every == 10_000
+
+
+def measured(folder):
+    model, rank = zeros(), dist.get_rank()
+    total = DTensor.from_local(torch.tensor(rank + 1.0), model[0].device_mesh, [Partial()])
+    with gm.Session(model, folder, algorithm=lockstep(fragments=1), **QUICK) as session:
+        for step in range(8):
+            metrics = {f"only {rank}": step, "total": total}
+            session.step(samples=3 * rank, loss=torch.tensor(10.0 * rank + step), metrics=metrics)
+        for _ in range(3):
+            session.step(samples=1, metrics={f"{rank} {i}": 1 for i in range(40)})
+        with pytest.raises(ValueError, match="80 different metric names"):
+            session.step(samples=1)
+
+
+def test_samples_are_summed_and_metrics_averaged(tmp_path):
+    on_ranks(2, measured, tmp_path)
+    parts = [record["participants"][0] for record in records(tmp_path)]
+    assert [(part["tokens"], dict(part["metrics"])) for part in parts] == [
+        (12, {"loss": 5 + mean, "only 0": mean, "only 1": mean, "total": 3}) for mean in (1.5, 5.5)
+    ]
+
+
+def spoiled(folder):
+    model, heard, logged = zeros(), [], log()
+
+    def mend(event):
+        if isinstance(event, events.ParametersNotFinite):
+            heard.append((event.tensors, values(model).isfinite().all().item()))  # a collective
+
+    options = QUICK | {"callbacks": [mend, events.log_events]}
+    with gm.Session(model, folder, algorithm=lockstep(), **options) as session:
+        if dist.get_rank():
+            piece(model[1])[0, 0] = piece(model[3])[()] = math.nan
+        while session.rounds_seen < 3:
+            count_up(model, session)
+    return heard, sum(isinstance(record.args[0], events.ParametersNotFinite) for record in logged)
+
+
+def test_a_nan_on_one_rank_is_repaired_and_all_ranks_mend_their_optimizers(tmp_path):
+    (heard, logged), other = on_ranks(2, spoiled, tmp_path)
+    ((names, is_finite),) = heard
+    assert "1" in names
+    assert is_finite
+    assert logged == 1
+    assert other == (heard, 0)
+
+
+def normed():
+    model = net()
+    model[1] = nn.BatchNorm1d(8)
+    return model
+
+
+def averaged(folder):
+    training = Training("fsdp", normed())
+    with training.session(folder, buffers="average") as session:
+        training.train(session, 8)
+    return training.model[1].running_mean
+
+
+def test_all_ranks_end_with_the_committed_buffers(tmp_path):
+    found, model = on_ranks(2, averaged, tmp_path), normed()
+    gm.align(model, tmp_path, buffers="average")
+    assert model[1].running_mean.abs().min() > 0
+    assert all(torch.equal(one, model[1].running_mean) for one in found)
+
+
+def adapted(seed):
+    model = net(seed).requires_grad_(False)
+    model[4].requires_grad_(True)
+    model.register_buffer("features", torch.randn(4))
+    return model
+
+
+def differing(kind, seed, folder):
+    heard = []
+    Training(kind, adapted(seed)).session(folder, callbacks=[heard.append]).close()
+    return [event.parts for event in heard if isinstance(event, events.UntrainedPartsDiffer)]
+
+
+def test_frozen_shards_are_listed_for_export_and_only_whole_tensors_are_compared(tmp_path):
+    on_ranks(2, differing, "fsdp", 0, tmp_path)
+    assert "2.weight" in (tmp_path / "manifest.json").read_text()
+    assert differing("plain", 0, tmp_path) == []
+    assert on_ranks(2, differing, "tp", 1, tmp_path) == [[("features",)], []]
+
+
+def offloaded(folder):
+    training = Training("fsdp")
+    session = training.session(folder, lockstep(flush_on_close=True))
+    training.train(session, 3)
+    training.model.to("meta")
+    with pytest.raises(ValueError) as raised:
+        session.close()
+    return str(raised.value)
+
+
+def test_shards_that_move_to_meta_before_close_are_named(tmp_path):
+    assert all("offloaded" in one for one in on_ranks(2, offloaded, tmp_path))
+
+
+def many_tensors(folder):
+    mesh = init_device_mesh("cpu", (2,))
+    numbers = torch.arange(6.0).view(2, 3)
+    kinds = [(numbers.bfloat16(), Shard(1)), (numbers.half(), Shard(0))] * 30
+    placed = (distribute_tensor(x.clone(), mesh, [how], src_data_rank=None) for x, how in kinds)
+    model = nn.ParameterDict({f"{i:0200}": one for i, one in enumerate(placed)})
+    with torch.inference_mode():
+        session = gm.Session(model, folder, algorithm=lockstep(fragments=1, **AVERAGING), **QUICK)
+    with session:
+        for _ in range(5):
+            count_up(model, session)
+    return values(model).tolist()
+
+
+def test_messages_longer_than_a_frame_and_half_precision(tmp_path):
+    assert on_ranks(2, many_tensors, tmp_path) == [[4, 5, 6, 7, 8, 9] * 60] * 2
+
+
+def paused(folder):
+    """Another node commits round after round while this one evaluates."""
+    training = Training("fsdp")
+    with training.session(folder) as session:
+        training.train(session, 4)
+        part = session._member._rank.part
+        until(lambda: not part._staged and not part._snapshots)
+        dist.barrier()
+        if dist.get_rank() == 0:
+            other = Training("plain")
+            with other.session(folder, learner_id="other") as its:
+                other.train(its, 20)
+            arrivals = session._member._host.handoff.arrivals
+            until(lambda: any(one.record.round == its.rounds_seen for one in list(arrivals)))
+        dist.barrier()
+        until(lambda: len(part._staged) == 2)
+        held = sum(one.numel() for staged in part._staged.values() for one in staged.values())
+    return held, sum(piece(one).numel() for one in training.model.parameters()), len(part._staged)
+
+
+def test_a_rank_holds_its_own_pieces_of_the_newest_commits_and_no_more(tmp_path):
+    for held, own, afterwards in on_ranks(2, paused, tmp_path):
+        assert held == own < len(values(net()))
+        assert afterwards == 0
+
+
+def in_two_groups(folder):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "shard"))["shard"]
+    with gm.Session(fully_shard(net(dist.get_rank() // 2), mesh=mesh), folder, **QUICK) as session:
+        dist.barrier()
+        return session.learner_id, values(session._model).tolist()
+
+
+def test_a_part_of_the_world_is_a_node(tmp_path):
+    names, parameters = zip(*on_ranks(4, in_two_groups, tmp_path), strict=True)
+    assert names[0] == names[1] != names[2] == names[3]
+    assert all(one == parameters[0] for one in parameters)
+
+
+def sharing_work(folder):
+    with Training("ddp").session(folder) as session:
+        node = {"mailbox": gm.FilesystemMailbox(folder), "learner_id": session.learner_id}
+        arrived = Barrier(**node).wait("start", parties=1)
+        with shared_queue({str(i): i for i in range(8)}, load=int, **node) as units:
+            return len(arrived), list(units)
+
+
+def test_the_ranks_count_once_at_a_barrier_and_get_the_same_units_of_work(tmp_path):
+    assert on_ranks(2, sharing_work, tmp_path) == [(1, list(range(8)))] * 2
+
+
+def one_is_slow(folder):
+    """The others leave on the error before it has read about it."""
+    with gm.Session(zeros(), folder, **QUICK) as session:
+        channel = session._member._rank.link.training
+        if dist.get_rank() == 2:
+            receive = channel.receive
+            channel.receive = lambda awaited: time.sleep(1.2) or receive(awaited)
+        session.load_state_dict({})
+
+
+def test_an_error_reaches_a_slow_rank_as_itself(tmp_path):
+    with launched(3, one_is_slow, tmp_path) as launch:
+        assert [type(one) for one in launch.outcomes()] == [ValueError] * 3
+
+
+def without_a_group(folder):
+    logged, model = log(), Training("ddp").model
+    if dist.get_rank() == 0:
+        gm.Session(model, folder, **QUICK).close()
+    with gm.Session(net(), folder, **QUICK) as session:
+        return session.learner_id, [record.getMessage() for record in logged]
+
+
+def test_without_a_group_a_process_is_a_node_and_ddp_gets_a_hint(tmp_path):
+    (first, (hint,)), (second, nothing) = on_ranks(2, without_a_group, tmp_path)
+    assert first != second
+    assert "group=torch.distributed.group.WORLD" in hint
+    assert nothing == []
+
+
+def refused(folder):
+    from torch.distributed.pipelining import PipelineStage
+
+    rank, world, cpu = dist.get_rank(), dist.group.WORLD, torch.device("cpu")
+    mesh = init_device_mesh("cpu", (2,))
+    stages = init_device_mesh("cpu", (2, 1), mesh_dim_names=("pp", "dp"))
+
+    def placed(how):
+        whole = {"shape": (4,) if how.is_partial() else (8,), "stride": (1,)}
+        return nn.ParameterList([DTensor.from_local(torch.ones(4), mesh, [how], **whole)])
+
+    def check(kind, words, model, mailbox=folder, **options):
+        with pytest.raises(kind, match=words):
+            gm.Session(model, mailbox, **QUICK | {"group": world} | options)
+
+    check(ValueError, "FSDP1.*fully_shard", FullyShardedDataParallel(net(), device_id=cpu))
+    check(ValueError, "partial placement.*Shard or Replicate", placed(Partial()))
+    check(ValueError, "interleave", placed(_StridedShard(0, split_factor=2)))
+    check(ValueError, "Pipeline stages.*fully_shard", PipelineStage(net(), rank, 2, cpu))
+    check(ValueError, "Pipeline stages", fully_shard(net(), mesh=stages["dp"]), group=None)
+    check(ValueError, "rank 1 does not.*Pipeline stages", net()[2:] if rank else net()[:2])
+    check(ValueError, "of the 15 elements.*leave group out", zeros(), group=stages.get_group("dp"))
+    check(ValueError, "(?s)float64.*raised on rank 1", net().double() if rank else net())
+    check(TypeError, "group must be a process group", net(), group=mesh)
+    check(TypeError, "group is for a torch.nn.Module", {"w": torch.ones(1).numpy()})
+    check(TypeError, "mailbox must be", net(), 3)
+    model = zeros()
+    gm.Session(model, folder, algorithm=lockstep(), **QUICK).close()
+    check(gm.RunConfigMismatch, "sync_every", model, algorithm=lockstep(sync_every=5))
+    check(gm.SchemaMismatch, "not in the run", net())
+
+    def steps(samples, change):
+        with gm.Session(model, folder, **QUICK) as session:
+            change()
+            for _ in range(4):
+                session.step(samples=samples)
+
+    with pytest.raises(ValueError, match="0 on all ranks"):
+        steps(0, lambda: None)
+    with pytest.raises(ValueError, match="'0' was frozen"):
+        steps(1, lambda: model[0].requires_grad_(rank == 0))
+
+
+def test_refusals_reach_every_rank_in_words(tmp_path):
+    on_ranks(2, refused, tmp_path)
+    assert not leases(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("due_in", "gap", "step_seconds", "steps"),
+    [
+        (50, 100, 0.02, 5),
+        (2, 100, 0.02, 2),
+        (math.inf, 12, 0.001, 3),
+        (9, 3, 0.1, 1),
+        (9, 99, 0, 1),
+    ],
+)
+def test_the_next_meeting(due_in, gap, step_seconds, steps):
+    assert steps_to_meeting(due_in, gap, step_seconds) == steps

@@ -1,0 +1,135 @@
+"""A node knows how much memory it has and will need, and says so before it downloads."""
+
+import asyncio
+import json
+import shutil
+import tempfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gradientmail as gm
+from gradientmail import events
+from gradientmail.commands import main
+from gradientmail.runtime.buffers import BufferPool
+from gradientmail.syncer import joining
+from gradientmail.syncer.scratch import budget
+from gradientmail.syncer.scratch.machine import available_memory
+
+GIB = 2**30
+
+
+@pytest.mark.parametrize(
+    ("groups", "files", "expected"),
+    [
+        ("0::/a", {"a/memory.max": "max", "a/memory.stat": "anon 1"}, 10_240),
+        ("0::/a/b", {"a/memory.max": "900", "a/memory.stat": "anon 100\nfile 700"}, 800),
+        (
+            "4:memory:/x",
+            {"memory/memory.limit_in_bytes": "9", "memory/memory.stat": "total_rss 2"},
+            7,
+        ),
+    ],
+    ids=["no limit", "the parent's limit", "version 1 in a container"],
+)
+def test_available_memory_follows_cgroups(tmp_path, groups, files, expected):
+    texts = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    texts |= {"proc/meminfo": "MemAvailable:  10 kB", "proc/self/cgroup": groups}
+    for name, text in texts.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert available_memory(tmp_path) == expected
+
+
+@pytest.mark.parametrize(
+    ("model", "memory", "room", "kind", "expected"),
+    [
+        (0.1, 64, 500, "ext4", None),
+        (2, 64, 500, "ext4", "/temporary"),
+        (2, 64, 500, "tmpfs", "/var/tmp"),
+        (2, 64, 15, "ext4", None),
+        (2, 4, 15, "ext4", "/temporary"),
+        (2, 4, 1, "ext4", None),
+    ],
+)
+def test_the_default_folder(monkeypatch, model, memory, room, kind, expected):
+    monkeypatch.setattr(tempfile, "gettempdir", lambda: "/temporary")
+    monkeypatch.setattr(budget, "room_in", lambda _: room * GIB)
+    monkeypatch.setattr(budget, "file_system", lambda p: kind if p.name == "temporary" else "xfs")
+    f = int(model * GIB / 24)
+    needs = budget.Budget(anchors=24 * f, outer=96 * f, theta=f, delta=f, fp32=2 * f, in_flight=2)
+    assert budget.default_folder(needs, memory * GIB) == (expected and Path(expected))
+
+
+def test_a_joining_node_warns_first_then_downloads_in_parallel_with_progress(monkeypatch):
+    heard, waiting = [], []
+
+    class Slow(gm.MemoryMailbox):
+        async def get(self, key):
+            if key.startswith("blobs/init") and "/000/" not in key:
+                assert 'Pass scratch="folder"' in str(heard[0])
+                waiting.append(key)
+                while len(waiting) < 3 or not getattr(heard[-1], "received_bytes", 0):  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            return await super().get(key)
+
+    model, box = {name: np.ones(1000, np.float32) for name in "abcd"}, Slow()
+    gm.Session(model, box).close()
+    monkeypatch.setattr(budget, "available_memory", lambda: 1000)
+    monkeypatch.setattr(budget, "REPORTED_FROM", 0)
+    monkeypatch.setattr(joining, "FIRST_REPORT_SECONDS", 0.02)
+    gm.Session(model, box, scratch=None, callbacks=[heard.append]).close()
+    assert isinstance(heard[0], events.MemoryShort)
+    assert 0.25 in [
+        e.received_bytes / e.total_bytes for e in heard if isinstance(e, events.Downloading)
+    ]
+
+
+def test_doctor_estimates_without_a_store(monkeypatch, capsys):
+    monkeypatch.setattr(budget, "room_in", lambda _: 0)
+    assert main(["doctor", "--params", "7B", "--dtype", "BF16", "--fragments", "24", "--json"]) == 0
+    memory = json.loads(capsys.readouterr().out)["memory"]
+    assert memory["closer_bytes"] == pytest.approx(14e9 * (5 + 11 / 24))
+    assert memory["follower_bytes"] == pytest.approx(14e9 * (1 + 5 / 24))
+
+
+SEVEN_BILLION = ["--params", "7B", "--dtype", "BF16", "--fragments", "24"]
+
+
+def test_doctor_says_what_the_links_must_carry_and_names_a_new_scratch_folder(
+    tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr("gradientmail.commands.doctor.IN_MEMORY", ())
+    assert main(["doctor", *SEVEN_BILLION, "--scratch", str(tmp_path / "new")]) == 0
+    out = capsys.readouterr().out
+    # In 100 s a follower moves 14 GB each way. The closer sends 14 + 14 + 56 GB.
+    assert "1,120 Mbit/s, and that of the node that closes rounds 6,720 Mbit/s" in out
+    assert f"of disk in {tmp_path / 'new'}" in out
+
+
+@pytest.mark.parametrize(("free", "warned"), [(60e9, True), (200e9, False)])
+def test_doctor_warns_of_a_folder_too_small_for_the_run(
+    free, warned, tmp_path, monkeypatch, capsys
+):
+    disk = shutil.disk_usage(tmp_path)._replace(free=int(free))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    quick = ["--large", "1", "--keys", "3", "--samples", "1"]
+    assert main(["doctor", str(tmp_path / "run"), *SEVEN_BILLION, *quick]) == 0
+    assert ("the run will keep 156.3 GB" in capsys.readouterr().out) == warned
+
+
+def test_the_estimate_covers_the_downloads_of_joining(tmp_path):
+    needs = budget.Budget(anchors=2400, outer=9600, theta=100, delta=25, fp32=200, in_flight=1)
+    assert needs.follower(budget.MappedFiles(tmp_path)) == joining.DOWNLOADS * 100
+
+
+def test_align_gives_its_copy_of_the_model_back(tmp_path, monkeypatch):
+    model = {name: np.ones(2**20, np.float32) for name in "ab"}
+    gm.Session(model, tmp_path).close()
+    pool, box = BufferPool(), gm.FilesystemMailbox(tmp_path)
+    monkeypatch.setattr(box, "_pool", pool)
+    monkeypatch.setattr("gradientmail.backend.base.HOST", pool)
+    gm.align(model, box)
+    assert pool._most >= 8 * 2**20
+    assert (pool._lent, pool._idle()) == (0, 0)

@@ -1,0 +1,40 @@
+"""While a store refuses a call, payloads are not moved again at every poll."""
+
+import pytest
+from tests.syncer.worlds import World
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.errors import MailboxRefused
+from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.testing.virtual_time import run_virtual
+
+
+def refusing(prefix, refused, is_full=(True,)):
+    """A wrapper that refuses puts below ``prefix`` while ``is_full``, and notes their keys."""
+
+    class Full(WrappedMailbox):
+        async def around(self, call, act):
+            if is_full and call.operation == "put_if_absent" and call.key.startswith(prefix):
+                refused.append(call.key)
+                raise MailboxRefused("the quota is used up")
+            return await act()
+
+    return Full
+
+
+@pytest.mark.parametrize("prefix", ["blobs/snapshots/", "blobs/rounds/"])
+def test_the_pauses_grow_to_half_a_minute_and_the_run_goes_on_afterwards(prefix):
+    refused, is_full = [], [True]
+
+    async def main():
+        full = refusing(prefix, refused, is_full)
+        node = World(DiLoCo(8, 2)).node("a", step_seconds=1.0, poll=1.0, wrap=full)
+        await node.join()
+        await node.train(600)
+        assert 20 <= len(refused) <= 60  # a commit has two payloads
+        is_full.clear()
+        await node.train(45)
+        assert node.learner.rounds_seen >= 1
+        await node.close()
+
+    run_virtual(main, limit_seconds=2000)
