@@ -8,7 +8,7 @@ import numpy as np
 
 import gradientmail as gm
 
-PAGE = Path(__file__).parents[1] / "docs" / "writing-a-mailbox.md"
+PAGE = Path(__file__).parents[2] / "docs" / "writing-a-mailbox.md"
 STORE, CONTRACT = re.findall(
     r"^```python\n(.*?)^```$", PAGE.read_text("utf-8"), re.MULTILINE | re.DOTALL
 )

@@ -34,7 +34,7 @@ def test_a_folder_of_the_run_that_was_moved_and_linked_is_a_fault(tmp_path, caps
     (run / "blobs").symlink_to((run / "blobs").rename(tmp_path / "larger"))
     assert commands.main(["doctor", str(run), "--large=1", "--keys=2", "--samples=2"]) == 1
     assert "blobs is a symbolic link" in " ".join(capsys.readouterr().out.split())
-    with pytest.raises(ValueError, match="its root may be a link"):
+    with pytest.raises(ValueError, match="is a symbolic link"):
         gm.Session(model, run)
 
 
