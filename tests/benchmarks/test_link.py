@@ -14,6 +14,7 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 
 
 @pytest.mark.soak
+@pytest.mark.full_size
 @pytest.mark.timeout(1000)
 def test_the_short_form_trains_over_shaped_links(tmp_path, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")

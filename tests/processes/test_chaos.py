@@ -62,6 +62,7 @@ def test_over_a_folder(tmp_path: Path, chaos_seed: int, chaos_seconds: float) ->
 
 
 @pytest.mark.soak
+@pytest.mark.full_size
 @pytest.mark.timeout(900)
 def test_over_seaweedfs(
     tmp_path: Path, chaos_seed: int, chaos_seconds: float, monkeypatch: pytest.MonkeyPatch

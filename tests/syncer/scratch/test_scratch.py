@@ -177,7 +177,7 @@ def test_a_forked_child_holds_no_file(tmp_path):
 def test_a_folder_that_hangs_does_not_keep_a_node_from_joining(tmp_path, monkeypatch):
     thawed = threading.Event()
     monkeypatch.setattr(budget, "_prepare", lambda _: thawed.wait(100) and "")
-    monkeypatch.setattr("gradientmail.syncer.node.PATIENCE_SECONDS", 0.1, raising=False)
+    monkeypatch.setattr("gradientmail.syncer.scratch.folder.PATIENCE_SECONDS", 0.5)
     _, heard = train(tmp_path / "run", tmp_path, each=lambda _: thawed.set())
     assert [one.error for one in faults(heard)] == ["it does not answer"]
 
