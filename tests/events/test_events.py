@@ -25,12 +25,16 @@ def example(kind, flag):
     return kind(**{one.name: example(types[one.name], flag) for one in fields(kind)})
 
 
+def one_of_each(flag=True):
+    kinds = [getattr(events, name) for name in events.__all__]
+    kinds = [one for one in kinds if isinstance(one, type) and issubclass(one, Event)]
+    return [example(kind, flag) for kind in kinds if kind is not Event]
+
+
 @pytest.mark.parametrize("flag", [False, True])
 def test_every_event_is_a_frozen_value_that_is_logged_as_one_line_at_its_level(flag, caplog):
     caplog.set_level("DEBUG", logger="gradientmail")
-    kinds = [getattr(events, name) for name in events.__all__]
-    kinds = [one for one in kinds if isinstance(one, type) and issubclass(one, Event)]
-    made = [example(kind, flag) for kind in kinds if kind is not Event]
+    made = one_of_each(flag)
     for event in made:
         log_events(event)
         with pytest.raises(FrozenInstanceError):

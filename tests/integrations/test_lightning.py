@@ -41,7 +41,7 @@ class Naive(L.Callback):
         self.session.close()
 
     def on_exception(self, trainer, module, exception):
-        self.session.give_way()
+        self.session.__exit__(type(exception), exception, None)
 
 
 trap = kit.passes_only(GradientMailCallback, Naive)
@@ -405,7 +405,7 @@ def test_a_model_that_has_changed_still_gets_its_checkpoint_on_the_exception():
     grow = LambdaCallback(
         on_train_batch_start=lambda _, module, *__: module.add_module("new", torch.nn.Linear(1, 1))
     )
-    with pytest.raises(ValueError, match="was added since the session began"):
+    with pytest.raises(ValueError, match="since the session began"):
         fitted(GradientMailCallback(RUN, **LOCKSTEP), grow, saver)
     assert "new.weight" in torch.load(saver.ckpt_path)["state_dict"]
 

@@ -5,7 +5,7 @@ import math
 from pathlib import Path
 
 import pytest
-from tests.events.test_events import SENTENCES
+from tests.events.test_events import one_of_each
 from tests.integrations import kit
 from torch.utils.tensorboard import SummaryWriter
 
@@ -42,7 +42,7 @@ def test_wandb_keeps_the_steps_of_the_loop_without_commit(wandb, commit):
 
 
 def test_every_event_is_appended_as_a_line_of_strict_json():
-    every = [*(event for event, _ in SENTENCES), events.LearnerLeft(learner='a\n"b')]
+    every = [*one_of_each(), events.LearnerLeft(learner='a\n"b')]
     every.append(seen(3, math.nan))
     for event in every:
         events.to_json_lines("logs/events.jsonl")(event)
@@ -65,6 +65,6 @@ def test_wrong_destinations_are_refused_at_once():
 
 def test_the_page_explains_every_metric():
     table = (kit.ROOT / "docs/trainers.md").read_text("utf-8").split("## Metrics")[1]
-    names = {name.removeprefix(PREFIX) for event, _ in SENTENCES for name in metrics_of(event)}
+    names = {name.removeprefix(PREFIX) for event in one_of_each() for name in metrics_of(event)}
     assert len(names) > 5
     assert [name for name in names if f"`{name}`" not in table] == []

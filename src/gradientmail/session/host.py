@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from gradientmail import diagnostics
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend import backend_for
-from gradientmail.clock import MonotonicClock
+from gradientmail.clock import MonotonicClock, inline
 from gradientmail.diagnostics.lost_steps import lost_steps, skipped_flush
 from gradientmail.diagnostics.model import model_warnings
 from gradientmail.errors import SessionClosed
@@ -309,7 +309,7 @@ class Host:
         elif self._has_joined and isinstance(error, SystemExit | GeneratorExit):
             learner, run = self.learner, self._checkpoint.run
             self.handoff.events.extend(skipped_flush(learner.name, run, learner.counts))
-        self._stop(clean=False)
+        self._stop(clean=False, at_exit=error is None)
 
     def withdraw(self, error: SessionClosed) -> None:
         """Make ``step`` raise ``error``, and start to delete the lease. Safe on any thread."""
@@ -318,7 +318,7 @@ class Host:
             leave = partial(self.node.leave, patience=LEAVE_SECONDS, finish=False)
             self.thread.notify(lambda: self.thread.loop.create_task(leave()))
 
-    def _stop(self, *, clean: bool) -> None:
+    def _stop(self, *, clean: bool, at_exit: bool = False) -> None:
         """Delete the lease and stop the loop thread. Unless ``clean``, wait only briefly."""
         if not self._is_running:
             return
@@ -330,13 +330,25 @@ class Host:
             raise
         finally:
             try:
-                while self.handoff.events:
-                    self._announce(self.handoff.events.popleft())
-                if self._has_joined:
-                    name, seen = self.learner.name, self.learner.rounds_seen
-                    self._announce(Closed(learner=name, rounds_seen=seen, clean=clean))
+                self._say_goodbye(clean=clean, at_exit=at_exit)
             finally:
                 self._let_go()
+
+    def _say_goodbye(self, *, clean: bool, at_exit: bool) -> None:
+        """Announce the last events. A callback that hangs must not keep the program from ending."""
+
+        def announce() -> None:
+            while self.handoff.events:
+                self._announce(self.handoff.events.popleft())
+            if self._has_joined:
+                name, seen = self.learner.name, self.learner.rounds_seen
+                self._announce(Closed(learner=name, rounds_seen=seen, clean=clean))
+
+        if not at_exit:
+            announce()
+            return
+        with suppress(TimeoutError):
+            self.thread.call(inline(announce), ABANDON_SECONDS)
 
     def _sign_off(self, patience: float, *, finish: bool) -> None:
         with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out
