@@ -8,6 +8,7 @@ from random import Random
 
 import numpy as np
 import pytest
+from tests.commands.histories import history
 
 import gradientmail as gm
 from gradientmail.commands.runs.bill import Plan, Prices, monthly_dollars, requests_of
@@ -321,6 +322,15 @@ def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
     ended = cli(f"doctor not/there {QUICK}")
     assert (ended.status, list(Path().iterdir())) == (0, [])
     assert "a month of training: $31.96" in ended.out
+
+
+def test_the_run_at_the_address_is_priced_unless_flags_say_otherwise(cli, monkeypatch):
+    monkeypatch.setattr(checks, "RACES", 1)
+    history(3, learners=lambda number: "abc"[number:], step_seconds=4.0)
+    stored = Plan(3, 6, sync_every=20, fragments=2, step_seconds=4.0, delta_dtype="F16")
+    assert Plan(**cli(f"doctor run --json {QUICK}").json["plan"]) == stored
+    found = cli(f"doctor run --nodes 2 --sync-every 1 --precision F4 --json {QUICK}").json["plan"]
+    assert Plan(**found) == replace(stored, nodes=2, sync_every=1, fragments=1, delta_dtype="F4")
 
 
 def test_a_file_is_no_store(cli):

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from gradientmail.commands.base import (
     FAULTY,
@@ -20,11 +21,14 @@ from gradientmail.commands.base import (
     amount,
     cancelled_by_signals,
     customer_key,
+    find_run,
+    open_exchange,
     table,
     warn,
 )
 from gradientmail.commands.runs import bill
 from gradientmail.commands.runs.bill import Plan, Prices
+from gradientmail.commands.runs.records import RECENT, newest_round, read_records
 from gradientmail.commands.stores.examining import (
     INTERRUPTED_SECONDS,
     Examination,
@@ -33,8 +37,9 @@ from gradientmail.commands.stores.examining import (
     examine,
     no_answer,
 )
+from gradientmail.errors import GradientMailError
 from gradientmail.events import MemoryPlanned, MemoryShort
-from gradientmail.events.base import counted
+from gradientmail.events.base import counted, shown_bytes
 from gradientmail.mailbox.base import RESERVED, Mailbox
 from gradientmail.mailbox.urls import open_with_key, path_of
 from gradientmail.schema import PARAMETER_DTYPES
@@ -42,6 +47,8 @@ from gradientmail.session.arguments import scratch_of
 from gradientmail.syncer.scratch.budget import Budget, default_folder, estimate
 from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.syncer.scratch.mapped_files import MappedFiles
+
+type Scratch = Path | Literal["auto"] | None
 
 OPEN_SECONDS = 10.0
 """Opening a store may take this many seconds, or the time limit of the checks if that is longer."""
@@ -51,6 +58,8 @@ PRICES = {
     "storage": "per GB stored for a month",
     "egress": "per GB that leaves the store",
 }
+FIELDS = {"params": "parameters", "precision": "delta_dtype", "commit_precision": "commit_dtype"}
+"""The fields of ``Plan`` whose flags have another name."""
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -59,8 +68,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "doctor",
         help="check a store before a run is put into it",
         description="Check that a run can live in a store, measure it, and estimate the bill and a "
-        "node's host memory. Exit status: 0 when it can be used, 1 when not, 2 for a wrong command "
-        "line.",
+        "node's host memory. If the store holds a run, that run replaces the defaults of the "
+        "estimates. Exit status: 0 when it can be used, 1 when not, 2 for a wrong command line.",
     )
     add = parser.add_argument
     url = "s3://bucket/prefix, file:///folder, or a folder; omit it to get only the estimates"
@@ -126,13 +135,13 @@ def _seconds(text: str) -> float:
 
 async def run(arguments: argparse.Namespace) -> int:
     """Examine the store, if there is one, and print the findings and the estimates."""
-    url, plan = arguments.url, _plan(arguments)
+    url, plan = arguments.url, _plan(arguments, Plan())
     prices = Prices(**{name: getattr(arguments, f"price_{name}") for name in PRICES})
-    costs, memory = bill.monthly_dollars(plan, prices), _memory(plan, arguments.scratch)
-    fields, lines = _estimates(plan, costs, memory), list(_lines_of_estimates(plan, costs, memory))
+    scratch = _scratch(arguments.scratch)
     if url is None:
         if not arguments.given:  # a script whose $URL is empty must not report success
             raise ValueError("pass the url of a store, or describe a run, such as --params 7B")
+        fields, lines = _estimated(plan, prices, scratch)
         lines += ["", "No store was examined: pass its address for that."]
         print(json.dumps(fields) if arguments.json else "\n".join(lines))
         return FINE
@@ -141,8 +150,11 @@ async def run(arguments: argparse.Namespace) -> int:
         print(f"examining the store, for {extent.seconds:g} s at most", file=sys.stderr)
     with cancelled_by_signals():
         found = await _examined(url, extent)
-    if found.usable and arguments.given and (folder := path_of(url)):
+    if found.usable and (stored := await _stored_plan(url, extent)):
+        plan = _plan(arguments, stored)
+    elif found.usable and arguments.given and (folder := path_of(url)):
         found.findings += _lack_of_room(Path(folder), plan)
+    fields, lines = _estimated(plan, prices, scratch)
     if arguments.json:
         findings = [asdict(one) for one in found.findings]
         latency = {one.operation: asdict(one) for one in found.latency}
@@ -175,6 +187,17 @@ async def _examined(url: str, extent: Extent) -> Examination:
     finally:
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.to_thread(_remove_if_empty, new), INTERRUPTED_SECONDS)
+
+
+async def _stored_plan(url: str, extent: Extent) -> Plan | None:
+    """The plan of the run at ``url``; None if there is none, or if it cannot be read in time."""
+    with suppress(GradientMailError, OSError):  # the examination has reported what is wrong
+        async with asyncio.timeout(max(extent.seconds, OPEN_SECONDS)):
+            exchange = await open_exchange(url)
+            found = await find_run(exchange, url)
+            recent = range(await newest_round(exchange, found) + 1)[-RECENT:]
+            return bill.plan_of(found, await read_records(exchange, recent))
+    return None
 
 
 def _remove_if_empty(folders: list[Path]) -> None:
@@ -210,25 +233,30 @@ def _lines_of_store(found: Examination) -> Iterator[str]:
 # The estimates
 
 
-def _plan(arguments: argparse.Namespace) -> Plan:
-    """The run that the flags describe. Defaults make room for the options that are given."""
-    period = arguments.sync_every
-    if "sync_every" not in arguments.given:
-        period = max(period, arguments.fragments or 0)
-    return Plan(
-        nodes=arguments.nodes,
-        parameters=arguments.params,
-        sync_every=period,
-        fragments=arguments.fragments or min(Plan().fragments, period),
-        step_seconds=arguments.step_seconds,
-        poll=arguments.poll,
-        dtype=arguments.dtype or "F32",
-        delta_dtype=arguments.precision,
-        commit_dtype=arguments.commit_precision,
-    )
+def _plan(arguments: argparse.Namespace, base: Plan) -> Plan:
+    """``base`` with the flags that are given. Its other options make room for those."""
+    given = {FIELDS.get(name, name): getattr(arguments, name) for name in arguments.given}
+    given.pop("scratch", None)
+    period = given.setdefault("sync_every", max(base.sync_every, given.get("fragments", 0)))
+    given.setdefault("fragments", min(base.fragments, period))
+    return replace(base, **given)
 
 
-def _memory(plan: Plan, scratch: str) -> MemoryPlanned:
+def _scratch(text: str) -> Scratch:
+    """The value of ``--scratch``, as a session would have it."""
+    where = scratch_of(None if text.lower() == "none" else text)
+    if isinstance(where, Path) and not (disk := _existing(where)).is_dir():
+        raise ValueError(f"--scratch must be a folder, and {disk} is none")
+    return where
+
+
+def _estimated(plan: Plan, prices: Prices, scratch: Scratch) -> tuple[dict[str, object], list[str]]:
+    """The estimates as the fields of ``--json``, and as text."""
+    costs, memory = bill.monthly_dollars(plan, prices), _memory(plan, scratch)
+    return _estimates(plan, costs, memory), list(_lines_of_estimates(plan, costs, memory))
+
+
+def _memory(plan: Plan, scratch: Scratch) -> MemoryPlanned:
     """The host memory that a node of this run would take on this machine."""
     theta, available = round(plan.fragment_bytes(None)), available_memory()
     budget = Budget(
@@ -239,12 +267,9 @@ def _memory(plan: Plan, scratch: str) -> MemoryPlanned:
         fp32=round(plan.fragment_bytes("F32")),
         in_flight=min(2, plan.fragments),
     )
-    where = scratch_of(None if scratch.lower() == "none" else scratch)
-    folder = default_folder(budget, available) if where == "auto" else where
+    folder = default_folder(budget, available) if scratch == "auto" else scratch
     if folder is not None:
-        if not (disk := _existing(folder)).is_dir():
-            raise ValueError(f"--scratch must be a folder, and {disk} is none")
-        if file_system(disk) not in IN_MEMORY:
+        if file_system(disk := _existing(folder)) not in IN_MEMORY:
             return replace(estimate(budget, MappedFiles(disk), available), scratch=str(folder))
         warn(f"{folder} cannot be the scratch folder: it keeps its files in memory")
     return estimate(budget, None, available)
@@ -270,8 +295,8 @@ def _lines_of_estimates(
     yield (
         f"\n{counted(plan.nodes, 'node')}, {plan.parameters:,} parameters, a round every "
         f"{round(plan.round_seconds, 2):g} s. A round is {one.puts:.0f} PUT, {one.lists:.1f} LIST "
-        f"and {one.gets:.0f} GET, {one.received_bytes / 1e6:,.0f} MB read; "
-        f"{one.stored_bytes / 1e9:.2f} GB are kept."
+        f"and {one.gets:.0f} GET, {shown_bytes(round(one.received_bytes))} read; "
+        f"{shown_bytes(round(one.stored_bytes))} are kept."
     )
     follower, closer = (max(round(rate), 1) for rate in bill.link_megabits(plan))
     yield (

@@ -5,9 +5,12 @@ formulas assume a healthy run: nodes step evenly, and the same node closes every
 totals over all nodes.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.s3.parts import WHOLE_BYTES, cut
+from gradientmail.run import Run
 
 MONTH_SECONDS = 730 * 3600.0
 BITS = {"F32": 32.0, "F16": 16.0, "BF16": 16.0, "F8_E4M3": 8.0, "F4": 4.25}
@@ -53,6 +56,24 @@ class Plan:
     def fragment_bytes(self, dtype: str | None) -> float:
         """Bytes of one fragment's payload in ``dtype``. None means the parameters' own dtype."""
         return self.parameters / self.fragments * BITS[dtype or self.dtype] / 8
+
+
+def plan_of(run: Run, records: Sequence[RoundRecord]) -> Plan:
+    """The plan of an existing run, with the most learners and the last step time of ``records``.
+
+    What the records do not show keeps its default.
+    """
+    usual, steps = Plan(), [one.estimates.step for one in records if one.estimates.step]
+    return Plan(
+        nodes=max((len(one.participants) for one in records), default=0) or usual.nodes,
+        parameters=sum(spec.count for spec in run.schema),
+        sync_every=run.schedule.sync_every,
+        fragments=len(run.fragments),
+        step_seconds=steps[-1] if steps else usual.step_seconds,
+        dtype=max(run.schema, key=lambda spec: spec.count).dtype,
+        delta_dtype=run.algorithm.delta_dtype,
+        commit_dtype=run.algorithm.commit_dtype,
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,8 @@ from gradientmail.run import Run
 from gradientmail.syncer.watch.progress import Progress
 from gradientmail.verification.reading import sound_round
 
+RECENT = 24
+"""The state of a run is judged by this many of its newest rounds."""
 LONGEST_GAP = 100
 """An invalid record after more than this many missing ones is a stray object, not the run's end."""
 
@@ -49,6 +51,12 @@ async def read_records(exchange: Exchange, numbers: Iterable[int]) -> list[Round
     """The readable records of these rounds, in order."""
     found = await asyncio.gather(*(sound_round(exchange, number) for number in numbers))
     return [record for record in found if record is not None]
+
+
+def newest_rated(run: Run, records: Sequence[RoundRecord]) -> list[RoundRecord]:
+    """The records that give a run's current loss and metrics: the newest one of each fragment."""
+    rated = [one for one in records[-RECENT:] if any(part.metrics for part in one.participants)]
+    return rated[-len(run.fragments) :]
 
 
 def mean_metrics(records: Sequence[RoundRecord]) -> dict[str, float]:

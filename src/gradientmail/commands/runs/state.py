@@ -6,7 +6,13 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from gradientmail.commands.runs.learners import LearnerStatus, learners_of, read_beats
-from gradientmail.commands.runs.records import mean_metrics, newest_round, read_records
+from gradientmail.commands.runs.records import (
+    RECENT,
+    mean_metrics,
+    newest_rated,
+    newest_round,
+    read_records,
+)
 from gradientmail.exchange import layout
 from gradientmail.exchange.curves import mean_loss
 from gradientmail.exchange.exchange import Exchange
@@ -14,8 +20,6 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
 from gradientmail.verification.reading import sound_round
 
-RECENT = 24
-"""The number of newest rounds that are read."""
 OLDER = 16
 """Up to this many older rounds are sampled for their losses."""
 YOUNG = 500
@@ -83,7 +87,7 @@ async def read_status(exchange: Exchange, run: Run, now: float) -> Status:
     joined_at = min((beat.since or 0.0 for beat in present), default=0.0)
     seconds = _round_seconds(records, joined_at)
     speeds = [one.tokens_per_second for one in learners if one.state in ("live", "late")]
-    rated = [one for one in records if any(part.metrics for part in one.participants)]
+    rated = newest_rated(run, records)
     means = [(one.round, mean_loss([one])) for one in (*older, *records)]
     losses = tuple((number, loss) for number, loss in means if loss is not None)
     cosines, graces = _cosines(run, records), [one.grace_seconds for one in records[1:]]
@@ -98,11 +102,11 @@ async def read_status(exchange: Exchange, run: Run, now: float) -> Status:
         rounds_per_hour=3600 / seconds if seconds else None,
         tokens_per_second=sum(filter(None, speeds)) or None,
         samples=records[-1].samples if records else None,
-        loss=mean_loss(rated[-len(run.fragments) :]),
+        loss=mean_loss(rated),
         cosine=statistics.fmean(cosines) if cosines else None,
         learners=learners,
         losses=losses,
-        metrics=mean_metrics(rated[-len(run.fragments) :]),
+        metrics=mean_metrics(rated),
         first_cosine=await _first_cosine(exchange, run, learners) if 3 <= newest < YOUNG else None,
         grace_share=statistics.fmean(graces) / seconds if seconds else 0.0,
         stop=await _stop(exchange, run, leases, newest, len(learners)),
