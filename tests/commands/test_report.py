@@ -49,14 +49,15 @@ def data_of(page: str) -> dict[str, Any]:
     return json.loads(found[1])
 
 
-def drawn(page: str, folder: Path, width: int) -> dict[str, Any]:
-    """What the page looks like in a window of this width."""
+def drawn(page: str, folder: Path, width: int, choice: str = "") -> dict[str, Any]:
+    """What the page looks like in a window of this width, after the script ``choice``."""
     if CHROMIUM is None:
         pytest.skip("there is no chromium here; .ci/run installs it")
     path = folder / "page.html"
     framed = folder / "frame.html"
     page = page.replace("<style>", NOTE_LABELS + "<style>", 1)
-    path.write_text(page.replace("</html>", COUNT_COLORS + "</html>"), "utf-8")
+    chosen = f'<script>{choice}; labels.length = 0; dispatchEvent(new Event("change"))</script>'
+    path.write_text(page.replace("</html>", chosen + COUNT_COLORS + "</html>"), "utf-8")
     # A window of the browser has a least width; a frame has none.
     framed.write_text(
         f'<iframe src="page.html" style="width:{width}px;height:900px;border:0"></iframe><script>'
@@ -106,6 +107,7 @@ def long_run(rounds: int) -> dict[str, Any]:
         "facts": [[MARKUP, MARKUP]],
         "rounds": numbers,
         "times": [1.8e9 + 10 * one for one in numbers],
+        "samples": [1000 * (one + 1) for one in numbers],
         "presence_note": MARKUP,
         "learners": learners,
         "metrics": [[MARKUP * 5, values]],
@@ -134,6 +136,28 @@ def test_the_labels_of_a_narrow_range_differ(tmp_path: Path) -> None:
     assert {"20.010k", "20.020k", "1.0001", "1.0002"} <= set(labels)
 
 
+@pytest.mark.parametrize(
+    ("choice", "ticks"),
+    [
+        ("", {"200", "400"}),
+        ('axis.value = "samples"', {"200.0k", "400.0k"}),
+        ('axis.value = "time"', {"20 min", "40 min"}),
+        ("log.checked = true", {"0.001", "0.01", "0.1"}),
+    ],
+)
+def test_the_axes_follow_the_choice(choice: str, ticks: set[str], tmp_path: Path) -> None:
+    data = long_run(600) | {"loss": [10 ** (-one / 150) for one in range(600)]}
+    script = f"with (document.forms[0]) {{ {choice} }}"
+    assert ticks <= set(drawn(as_html(data), tmp_path, 1400, script)["labels"])
+
+
+def test_the_last_loss_is_that_of_status(cli):
+    history(4, loss=float)
+    cli("report run")
+    facts = dict(data_of(Path("run.html").read_text("utf-8"))["facts"])
+    assert float(facts["last loss"]) == cli("status run --json").json["status"]["loss"] == 2.5
+
+
 def test_the_page_has_what_the_records_say(cli):
     history(4, learners=lambda number: "ab" if number % 2 else "a", loss=float)
     assert cli("report run").status == 0
@@ -144,6 +168,7 @@ def test_the_page_has_what_the_records_say(cli):
     assert data["metrics"] == [["accuracy", [0.5] * 4]]
     assert [bool(down) for down in data["down"]] == [False, True, False, True]
     assert len(data["times"]) == 4
+    assert data["samples"] == [80, 240, 320, 480]
 
 
 def test_text_stays_text():

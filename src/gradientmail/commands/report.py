@@ -30,10 +30,18 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "report",
         help="draw the history of a run in one HTML file",
         description="Read every round of a run and write a page that draws loss, speed, who was in "
-        "which round, agreement, times and traffic. It needs no network.",
+        "which round, agreement, times and traffic, against rounds, samples or time. The page "
+        "needs no network.",
     )
     parser.add_argument("url", help=URL_HELP)
-    parser.add_argument("-o", "--output", type=local_path, default=Path("run.html"), metavar="FILE")
+    parser.add_argument(
+        "-o",
+        "--output",
+        type=local_path,
+        default=Path("run.html"),
+        metavar="FILE",
+        help="where to write the page (default: run.html)",
+    )
     return parser
 
 

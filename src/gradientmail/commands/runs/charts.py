@@ -3,11 +3,19 @@
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from importlib.resources import files
 
 from gradientmail.commands.base import shown_seconds
-from gradientmail.commands.runs.bill import EGRESS, GB, MONTH_SECONDS, Plan, Prices, monthly_dollars
-from gradientmail.commands.runs.records import mean_metrics
+from gradientmail.commands.runs.bill import (
+    EGRESS,
+    GB,
+    MONTH_SECONDS,
+    Prices,
+    monthly_dollars,
+    plan_of,
+)
+from gradientmail.commands.runs.records import mean_metrics, newest_rated
 from gradientmail.events.base import counted, shown_bytes
 from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
 from gradientmail.exchange.records import RoundRecord
@@ -31,12 +39,12 @@ def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, o
     counts = Counter(part.learner for record in records for part in record.participants)
     names = sorted(name for name, _ in counts.most_common(MOST_LEARNERS))
     times = [record.closed_at for record in records]
-    losses = [mean_loss([record]) for record in records]
+    samples = [record.samples for record in records]
+    last_loss = mean_loss(newest_rated(run, records))
     traffic = [_traffic(run, record) for record in records]
     more = len(counts) - len(names)
     total = sum(up + down for up, down in traffic)
     known = [time for time in times if time is not None]
-    rates = samples_per_second(records)
     return {
         "title": title,
         "about": f"{sum(spec.count for spec in run.schema):,} parameters in "
@@ -48,16 +56,17 @@ def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, o
                 "time" if len(known) == len(times) else "time, as far as recorded",
                 shown_seconds(known[-1] - known[0]) if known else "-",
             ],
-            ["last loss", next((f"{x:.4g}" for x in reversed(losses) if x is not None), "-")],
+            ["last loss", "-" if last_loss is None else f"{last_loss:.4g}"],
             ["traffic", shown_bytes(total)],
             ["would cost on AWS S3", _dollars(run, records, known)],
             ["plus, if nodes are outside AWS", f"${sum(d for _, d in traffic) / GB * EGRESS:,.2f}"],
         ],
         "rounds": [record.round for record in records],
         "times": times if len(known) == len(times) else None,
-        "loss": _rounded(losses),
+        "samples": None if None in samples else samples,
+        "loss": _rounded([mean_loss([record]) for record in records]),
         "metrics": _metrics(records),
-        "rate": _rounded(rates),
+        "rate": _rounded(samples_per_second(records)),
         "cosine": _rounded([record.cosine for record in records]),
         "quorum": _rounded([record.quorum_seconds for record in records]),
         "grace": _rounded([record.grace_seconds for record in records]),
@@ -106,16 +115,8 @@ def _dollars(run: Run, records: Sequence[RoundRecord], times: Sequence[float]) -
     """The cost of the run's requests and storage on S3 Standard, for nodes in the same region."""
     if len(times) < 2 or times[-1] <= times[0]:
         return "-"
-    plan = Plan(
-        nodes=max(round(sum(len(one.participants) for one in records) / len(records)), 1),
-        parameters=sum(spec.count for spec in run.schema),
-        sync_every=run.schedule.sync_every,
-        fragments=len(run.fragments),
-        step_seconds=records[-1].estimates.step or 1.0,
-        dtype=max(run.schema, key=lambda spec: spec.count).dtype,
-        delta_dtype=run.algorithm.delta_dtype,
-        commit_dtype=run.algorithm.commit_dtype,
-    )
+    nodes = max(round(sum(len(one.participants) for one in records) / len(records)), 1)
+    plan = replace(plan_of(run, records), nodes=nodes)
     costs = monthly_dollars(plan, Prices())
     requests = sum(costs[name] for name in ("PUT", "LIST", "GET")) * plan.round_seconds
     months = (times[-1] - times[0]) / MONTH_SECONDS
