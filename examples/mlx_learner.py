@@ -7,25 +7,16 @@ A small network predicts the next byte of Python source. The two scripts can sha
 their models' parameters have the same names, dtypes and shapes.
 """
 
-import argparse
 import math
-import sys
-from random import Random
+from argparse import Namespace
 
 import mlx.core as mx
 from mlx import nn, optimizers
 
 import gradientmail as gm
-from gradientmail.patterns.barrier import Barrier
-from windows import CONTEXT, draw, read_text
-
-BATCH = 64
-ALGORITHM = gm.DiLoCo(
-    sync_every=20,
-    fragments=2,
-    quorum_size=2,  # a round waits for the other learner, as long as that learner is live
-    outer_momentum=0.5,
-)
+import twins
+from twins import BATCH
+from windows import CONTEXT
 
 
 class NextByte(nn.Module):
@@ -48,48 +39,20 @@ class NextByte(nn.Module):
         return nn.losses.cross_entropy(logits, windows[:, -1], reduction="mean") / math.log(2)
 
 
-def main() -> None:
+def train(options: Namespace) -> None:
     """Join the run, train until it has ``--rounds`` rounds, leave, and evaluate the last commit."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    parser.add_argument("folder", help="the folder of an existing or a new run")
-    parser.add_argument(
-        "--rounds", type=int, default=100, help="train until the run has this many rounds"
-    )
-    parser.add_argument(
-        "--learners", type=int, default=1, help="begin when this many learners have joined"
-    )
-    options = parser.parse_args()
-
-    text, random, model = read_text(), Random(), NextByte()
-    training, held_out = text[: -len(text) // 10], text[-len(text) // 10 :]
+    text, model = twins.Text(), NextByte()
     optimizer = optimizers.Adam(learning_rate=2e-3)
     loss_and_gradients = nn.value_and_grad(model, model)
-    mailbox = gm.FilesystemMailbox(options.folder)
-    with gm.Session(
-        model,
-        algorithm=ALGORITHM,
-        mailbox=mailbox,
-        poll_interval=0.1,
-        lease_every=2.0,
-        lease_timeout=10.0,
-    ) as session:
-        if options.learners > 1:
-            print(f"{session.learner_id} waits until {options.learners} are there", flush=True)
-        barrier = Barrier(mailbox=mailbox, learner_id=session.learner_id)
-        barrier.wait("start", parties=options.learners)
-        print(f"{session.learner_id} trains in MLX, from round {session.rounds_seen + 1} on")
+    with gm.Session(model, options.folder, **twins.SESSION) as session:
+        twins.begin_together(session, options, "MLX")
         while session.rounds_seen + 1 < options.rounds:
-            _, gradients = loss_and_gradients(mx.array(draw(training, BATCH, random)))
+            loss, gradients = loss_and_gradients(mx.array(text.batch()))
             optimizer.update(model, gradients)
-            mx.eval(model.parameters(), optimizer.state)
-            session.step(samples=BATCH)
-    loss = model(mx.array(draw(held_out, 4096, Random(0))))
-    print(f"round {session.rounds_seen}: {loss.item():.3f} bits per byte of held-out text")
+            mx.eval(loss, model.parameters(), optimizer.state)
+            session.step(samples=BATCH, loss=loss)
+    twins.show_result(session, model(mx.array(text.held_out())).item())
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except KeyboardInterrupt:
-        print("stopped; start it again with the same line to go on")
-        sys.exit(130)
+    twins.main(train, __doc__)
