@@ -16,7 +16,7 @@ import pytest
 
 import gradientmail as gm
 from gradientmail import events
-from gradientmail.mailbox.s3.transfers import side_by_side
+from gradientmail.mailbox.transfers import side_by_side
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.daemon_calls import uncancelled
 from gradientmail.syncer.closing.committing import all_ended

@@ -7,7 +7,8 @@ from tests.mailbox.s3 import servers
 from tests.mailbox.s3.boxes import BUCKET, mailbox, put, wait_for
 from tests.mailbox.s3.fault_proxy import FaultProxy
 
-from gradientmail.mailbox.s3 import bucket, parts, probe, store, transfers
+from gradientmail.mailbox import parts, transfers
+from gradientmail.mailbox.s3 import bucket, probe, store
 
 _prefixes = count()
 

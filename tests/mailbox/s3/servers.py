@@ -91,7 +91,7 @@ def start_seaweedfs(folder: Path, ports: dict[str, int]) -> "subprocess.Popen[by
             stderr=log,
             cwd=folder,
             env=os.environ | {"GOGC": "400"},  # collects garbage less often
-            preexec_fn=_die_with_parent,  # noqa: PLW1509 - it only asks the kernel for something
+            preexec_fn=die_with_parent,  # noqa: PLW1509 - it only asks the kernel for something
         )
 
 
@@ -125,7 +125,7 @@ def _seaweedfs(folder: Path) -> Generator[str]:
                 socket_file.unlink(missing_ok=True)
 
 
-def _die_with_parent() -> None:
+def die_with_parent() -> None:
     """Have the kernel end the server when the tests are killed before they can."""
     if sys.platform == "linux":
         import ctypes
@@ -146,7 +146,7 @@ def await_answer(endpoint: str, process: "subprocess.Popen[bytes]", log: Path) -
         else:
             return
         if process.poll() is not None or time.monotonic() > ends:
-            raise RuntimeError(f"SeaweedFS does not start:\n{log.read_text()[-3000:]}")
+            raise RuntimeError(f"the server does not start:\n{log.read_text()[-3000:]}")
         time.sleep(0.1)
 
 

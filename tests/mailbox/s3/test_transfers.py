@@ -12,9 +12,11 @@ from tests.mailbox.s3.fault_proxy import Fault
 
 from gradientmail import MailboxRefused, MailboxUnavailable
 from gradientmail.errors import ProtocolError
+from gradientmail.mailbox import parts
 from gradientmail.mailbox.base import Abandoned, get_at_most
 from gradientmail.mailbox.download import Download, downloading
-from gradientmail.mailbox.s3 import bucket, parts
+from gradientmail.mailbox.s3 import bucket
+from gradientmail.mailbox.s3.body import CHUNK_BYTES, Body
 
 BUSY = Fault("answer", 503, "SlowDown")
 
@@ -218,8 +220,8 @@ def test_parts_cover_the_object_within_the_limits_of_s3():
 @pytest.mark.parametrize("moment", range(4))
 def test_what_a_cancelled_caller_writes_is_in_no_whole_body(moment):
     """The caller is cancelled when the chunk number ``moment`` has been read, but not yet sent."""
-    abandoned, data, sent = threading.Event(), bytearray(3 * parts.CHUNK_BYTES + 1), b""
-    body = parts.Body(memoryview(data), abandoned)
+    abandoned, data, sent = threading.Event(), bytearray(3 * CHUNK_BYTES + 1), b""
+    body = Body(memoryview(data), abandoned)
     try:
         for number in range(4):
             chunk = body.read()
@@ -237,6 +239,6 @@ def test_a_put_that_is_cancelled_after_its_headers_stores_nothing(seaweedfs, pre
     box, abandoned = mailbox(seaweedfs, prefix), threading.Event()
     abandoned.set()
     with pytest.raises(MailboxUnavailable):
-        box._here().bucket.put(f"{prefix}/a", parts.Body(memoryview(bytes(100_000)), abandoned))
+        box._here().bucket.put(f"{prefix}/a", Body(memoryview(bytes(100_000)), abandoned))
     time.sleep(0.2)  # the store goes on after the connection has ended
     assert put(box, "a", b"1")

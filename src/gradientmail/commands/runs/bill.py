@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.mailbox.s3.parts import WHOLE_BYTES, cut
+from gradientmail.mailbox.parts import WHOLE_BYTES, cut
 from gradientmail.run import Run
 
 MONTH_SECONDS = 730 * 3600.0

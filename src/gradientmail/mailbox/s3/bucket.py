@@ -9,16 +9,16 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Container, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from io import BytesIO
 from typing import Any
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import MAYBE_DAMAGED, Unreadable
+from gradientmail.mailbox.s3.body import Body
 from gradientmail.mailbox.s3.client import Client, Options
 from gradientmail.mailbox.s3.errors import CREDENTIALS, Failure, status_of, translate
-from gradientmail.mailbox.s3.parts import Body
+from gradientmail.mailbox.transfers import Content
 
 PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0, 8.0)
 """Seconds, before jitter, between the tries of ``persist``."""
@@ -30,16 +30,6 @@ TIMEOUTS_SECONDS = (30.0, 120.0, 480.0, 1800.0)
 """Seconds to wait for an answer. Only slow uploads get more than the first."""
 FILL_BYTES = 2**18
 """Bytes read from a connection at a time."""
-
-
-@dataclass(frozen=True, slots=True)
-class Content:
-    """An unread answer: the bytes up to ``stop`` of an object of ``total`` bytes."""
-
-    body: Any
-    stop: int
-    total: int
-    etag: str = ""
 
 
 def persist[T](attempt: Callable[[], T], abandoned: threading.Event | None = None) -> T:

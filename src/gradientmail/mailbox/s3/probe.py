@@ -10,9 +10,9 @@ from typing import Any
 
 from gradientmail.errors import GradientMailError, MailboxRefused
 from gradientmail.mailbox.base import RESERVED
+from gradientmail.mailbox.parts import named_hash
 from gradientmail.mailbox.s3.bucket import Bucket, persist
 from gradientmail.mailbox.s3.errors import status_of
-from gradientmail.mailbox.s3.parts import named_hash
 
 PROBES = f"{RESERVED}/create-once-"
 """The start of the keys that ``broken_condition`` writes."""

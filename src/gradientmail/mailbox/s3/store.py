@@ -8,7 +8,6 @@ payloads are transferred in parallel parts.
 """
 
 import os
-import re
 import threading
 from collections.abc import Buffer, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -18,32 +17,20 @@ from multiprocessing.context import get_spawning_popen
 from typing import Any, Self
 
 from gradientmail.errors import MailboxRefused
-from gradientmail.mailbox.base import (
-    MAX_KEY_BYTES,
-    POOLED_BYTES,
-    RESERVED,
-    Caution,
-    check_key,
-    check_size,
-    flat,
-    is_key,
-    size_limit,
-)
-from gradientmail.mailbox.download import current_download
+from gradientmail.mailbox.base import POOLED_BYTES, Caution, flat, is_key
+from gradientmail.mailbox.names import may_begin_a_key, name_of, start_after
+from gradientmail.mailbox.parts import MAX_WHOLE_BYTES, WHOLE_BYTES, cut, named_hash
 from gradientmail.mailbox.s3.arguments import check_options, check_place, checked_parameters
+from gradientmail.mailbox.s3.body import Body
 from gradientmail.mailbox.s3.bucket import Bucket, persist
 from gradientmail.mailbox.s3.cautions import bucket_cautions
 from gradientmail.mailbox.s3.client import Addressing, Checksums, Options, require_boto3
-from gradientmail.mailbox.s3.parts import MAX_WHOLE_BYTES, WHOLE_BYTES, Body, named_hash
 from gradientmail.mailbox.s3.probe import broken_condition, tidy
-from gradientmail.mailbox.s3.transfers import Changed, fetch, send_parts, side_by_side
-from gradientmail.runtime.buffers import HOST
+from gradientmail.mailbox.transfers import read_object, side_by_side
 from gradientmail.runtime.lanes import Lanes
 
 BATCH = 1000
 """S3 deletes at most this many keys in one request."""
-BELOW_SLASH = re.compile(r"[\x00-\x2e]")
-"""Matches characters that sort before ``/``. Stores order keys that contain them differently."""
 
 
 class S3Mailbox:
@@ -144,7 +131,7 @@ class S3Mailbox:
         If a payload's upload is cut off and the payload exists, this returns False, even if that
         upload has created it. If the store refuses a payload in parts, it is sent whole.
         """
-        name, here = self._name(key), await self._proved()
+        name, here = name_of(self._base, key), await self._proved()
         with flat(data) as view:
             if view.nbytes < POOLED_BYTES:
                 return await here.lanes.run(here.create, name, bytes(view))
@@ -152,7 +139,7 @@ class S3Mailbox:
             if view.nbytes <= whole_bytes or not named_hash(name):
                 return await here.send_whole(name, view)
             try:
-                return await send_parts(here.lanes, here.bucket, name, view)
+                return await _send_parts(here.lanes, here.bucket, name, view)
             except MailboxRefused:  # a policy may demand headers that parts cannot carry
                 if view.nbytes > MAX_WHOLE_BYTES:
                     raise
@@ -162,31 +149,19 @@ class S3Mailbox:
 
     async def get(self, key: str, /) -> Buffer | None:
         """The object, read-only. A large object's buffer is reused after its last view is gone."""
-        name, here = self._name(key), self._here()
-        memory, limit = current_download().take or HOST.take, size_limit.get()
-
-        def take(nbytes: int) -> memoryview:
-            return memory(check_size(key, nbytes, limit)) if nbytes else memoryview(b"")
-
-        attempt = partial(fetch, here.lanes, here.bucket, name, take, bulk=bool(named_hash(name)))
-        try:
-            found = await attempt()
-        except Changed:
-            found = await attempt()
-        if found is None:
-            return None
-        return found.toreadonly() if found.nbytes >= POOLED_BYTES else bytes(found)
+        name, here = name_of(self._base, key), self._here()
+        return await read_object(here.lanes, here.bucket, name, key)
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         """The keys that start with ``prefix`` and are greater than ``after``.
 
         Objects whose names are not valid keys are skipped.
         """
-        if not self._may_begin_a_key(prefix):
+        if not may_begin_a_key(self._base, prefix):
             return ()
         here, start = self._here(), self._base + prefix
         names = await here.lanes.run(
-            here.bucket.list_names, start, self._start_after(prefix, after)
+            here.bucket.list_names, start, start_after(self._base, prefix, after)
         )
         keys = (name.removeprefix(self._base) for name in names if name.startswith(start))
         return sorted(key for key in keys if key > after and is_key(key))
@@ -194,7 +169,7 @@ class S3Mailbox:
     async def delete(self, keys: Iterable[str], /) -> None:
         """Validate all ``keys``, then delete them in batches of up to 1,000."""
         here = self._here()
-        for names in batched(dict.fromkeys(map(self._name, keys)), BATCH):
+        for names in batched(dict.fromkeys(name_of(self._base, key) for key in keys), BATCH):
             await here.delete(names)
 
     async def cautions(self) -> Sequence[Caution]:
@@ -224,43 +199,6 @@ class S3Mailbox:
         if here.has_conditions is None:
             await here.lanes.run(here.prove, self._base, self._allow_overwrites)
         return here
-
-    def _name(self, key: str) -> str:
-        """The name of a key's object in the bucket; ``ValueError`` for an invalid key."""
-        name = self._base + check_key(key)
-        if key.partition("/")[0] == RESERVED:
-            raise ValueError(f"mailbox key {key!r} lies in {RESERVED}, which the store reserves")
-        if len(name.encode()) > MAX_KEY_BYTES:
-            raise ValueError(
-                f"mailbox key {key[:60]!r}... is longer than {MAX_KEY_BYTES} bytes with the prefix "
-                f"{self.prefix!r}; use a shorter prefix"
-            )
-        return name
-
-    def _may_begin_a_key(self, prefix: str) -> bool:
-        """Whether any valid key can have this prefix. If not, no request is needed."""
-        if prefix.rpartition("/")[2] in ("", ".", ".."):
-            prefix += "x"
-        try:
-            return len((self._base + check_key(prefix)).encode()) <= MAX_KEY_BYTES
-        except ValueError:
-            return False
-
-    def _start_after(self, prefix: str, after: str) -> str:
-        """Return a ``StartAfter`` that skips no wanted key on any store; empty if there is none.
-
-        Some stores compare keys folder by folder, so that ``a/b`` comes before ``a-b``. Given
-        ``after`` itself, they would skip wanted keys. So this cuts the file name in ``after`` at
-        its first character that sorts before ``/``, and then drops one more character. All stores
-        agree on which keys follow the result. The caller filters out the few extra keys.
-
-        This applies only if ``after`` lies directly in the folder ``prefix``, such as ``rounds/``.
-        """
-        rest = after.removeprefix(prefix)
-        if not prefix.endswith("/") or rest == after or "/" in rest:
-            return ""
-        rest = BELOW_SLASH.split(rest, maxsplit=1)[0][:-1]
-        return self._base + prefix + rest if rest else ""
 
 
 @dataclass(slots=True)
@@ -326,3 +264,31 @@ class _Process:
         await side_by_side(delete_one, names if left is None else left, self.lanes.bulk_width)
         if left is None:
             self.takes_batches = False
+
+
+async def _send_parts(lanes: Lanes, bucket: Bucket, name: str, view: memoryview) -> bool:
+    """Create a payload in parts; return False if it exists.
+
+    The upload is unconditional, because every writer of this name writes the same bytes. After a
+    failure or a cancellation, it is aborted in the background.
+    """
+    if await lanes.run(bucket.exists, name):
+        return False
+    pieces, abandoned = cut(view.nbytes, lanes.bulk_width), threading.Event()
+    parts: list[object] = [None] * len(pieces)
+    upload = await lanes.run(bucket.begin, name)
+
+    async def send(index: int) -> None:
+        piece = view[slice(*pieces[index])]
+        parts[index] = await lanes.run(
+            bucket.put_part, name, upload, index + 1, piece, abandoned, bulk=True
+        )
+
+    try:
+        await side_by_side(send, range(len(pieces)), lanes.bulk_width)
+        await lanes.run(bucket.complete, name, upload, parts, abandoned)
+    except BaseException:
+        abandoned.set()
+        lanes.submit(bucket.abort, name, upload, bulk=True)
+        raise
+    return True

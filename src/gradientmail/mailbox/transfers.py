@@ -1,59 +1,73 @@
-"""Uploads and downloads large objects in parallel parts.
+"""Downloads an object from a bucket, a large one in parallel ranges.
 
 The caller's event loop coordinates, and each request runs on one of the mailbox's threads. A
 transfer queues no more parts than there are bulk threads, so that two transfers share the link.
 """
 
 import asyncio
-import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Buffer, Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
+from typing import Any, Protocol
 
 from gradientmail.errors import MailboxUnavailable
+from gradientmail.mailbox.base import POOLED_BYTES, check_size, size_limit
 from gradientmail.mailbox.download import Download, current_download
-from gradientmail.mailbox.s3.bucket import Bucket
-from gradientmail.mailbox.s3.parts import WHOLE_BYTES, cut
+from gradientmail.mailbox.parts import WHOLE_BYTES, cut, named_hash
+from gradientmail.runtime.buffers import HOST, Take
 from gradientmail.runtime.lanes import Lanes
 
-type Take = Callable[[int], memoryview]
+
+@dataclass(frozen=True, slots=True)
+class Content:
+    """An unread answer: the bytes up to ``stop`` of an object of ``total`` bytes."""
+
+    body: Any
+    stop: int
+    total: int
+    etag: str = ""
+
+
+class Source(Protocol):
+    """The blocking requests that a download needs."""
+
+    where: str
+    """The bucket, as messages name it."""
+
+    def open(self, name: str, start: int, stop: int) -> Content | None:
+        """Request a range of an object; None if it is missing. The answer may hold all of it."""
+        ...
+
+    def fill(self, name: str, found: Content, view: memoryview) -> None:
+        """Read an answer's body into ``view``, which has the same length."""
+        ...
 
 
 class Changed(MailboxUnavailable):
     """The object was deleted or replaced during its download."""
 
 
-async def send_parts(lanes: Lanes, bucket: Bucket, name: str, view: memoryview) -> bool:
-    """Create a payload in parts; return False if it exists.
+async def read_object(lanes: Lanes, bucket: Source, name: str, key: str) -> Buffer | None:
+    """``Mailbox.get`` of ``key``, whose object is called ``name`` in the bucket."""
+    memory, limit = current_download().take or HOST.take, size_limit.get()
 
-    The upload is unconditional, because every writer of this name writes the same bytes. After a
-    failure or a cancellation, it is aborted in the background.
-    """
-    if await lanes.run(bucket.exists, name):
-        return False
-    pieces, abandoned = cut(view.nbytes, lanes.bulk_width), threading.Event()
-    parts: list[object] = [None] * len(pieces)
-    upload = await lanes.run(bucket.begin, name)
+    def take(nbytes: int) -> memoryview:
+        return memory(check_size(key, nbytes, limit)) if nbytes else memoryview(b"")
 
-    async def send(index: int) -> None:
-        piece = view[slice(*pieces[index])]
-        parts[index] = await lanes.run(
-            bucket.put_part, name, upload, index + 1, piece, abandoned, bulk=True
-        )
-
+    attempt = partial(_fetch, lanes, bucket, name, take, bulk=bool(named_hash(name)))
     try:
-        await side_by_side(send, range(len(pieces)), lanes.bulk_width)
-        await lanes.run(bucket.complete, name, upload, parts, abandoned)
-    except BaseException:
-        abandoned.set()
-        lanes.submit(bucket.abort, name, upload, bulk=True)
-        raise
-    return True
+        found = await attempt()
+    except Changed:
+        found = await attempt()
+    if found is None:
+        return None
+    return found.toreadonly() if found.nbytes >= POOLED_BYTES else bytes(found)
 
 
-async def fetch(
-    lanes: Lanes, bucket: Bucket, name: str, take: Take, *, bulk: bool
+async def _fetch(
+    lanes: Lanes, bucket: Source, name: str, take: Take, *, bulk: bool
 ) -> memoryview | None:
     """Download an object into a buffer from ``take``; None if it is missing.
 
@@ -105,7 +119,7 @@ def _note_first(parts: dict[int, int], first: asyncio.Future[memoryview | None])
 
 async def _fetch_ranges(
     lanes: Lanes,
-    bucket: Bucket,
+    bucket: Source,
     name: str,
     buffer: memoryview,
     download: Download,
