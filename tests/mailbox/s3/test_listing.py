@@ -7,7 +7,7 @@ import pytest
 from tests.mailbox.s3.boxes import always, delete, first, keys, mailbox, put
 from tests.mailbox.s3.fault_proxy import Fault
 
-from gradientmail import MailboxRefused, MailboxUnavailable
+from gradientmail import MailboxRefused, MailboxUnavailable, S3Mailbox
 
 KEYS = (
     *(f"leases/{name}/0000000001.json" for name in ("a-b", "a.b", "a")),
@@ -53,6 +53,26 @@ def test_no_store_can_lose_a_key(proxy, order, cuts):
 
     asyncio.run(main())
     assert any("start-after" in line for line in proxy.requests)
+
+
+def test_a_directory_bucket_is_asked_only_for_whole_folders(proxy):
+    """S3 Express has sessions, lists in no order, and takes no start and no part of a name."""
+    pages = listing(lambda key: key[::-1])
+    session = "".join(f"<{x}>x</{x}>" for x in ("AccessKeyId", "SecretAccessKey", "SessionToken"))
+    session = f"<Credentials>{session}<Expiration>2999-01-01T00:00:00Z</Expiration></Credentials>"
+
+    def decide(request):
+        if "?session" in request.path:
+            return Fault("answer", 200, body=f"<Result>{session}</Result>")
+        query = parse_qs(urlsplit(request.path).query)
+        if "start-after" in query or not query["prefix"][0].endswith("/"):
+            return Fault("answer", 400, "InvalidRequest")
+        return pages(request)
+
+    proxy.decide = decide
+    box = S3Mailbox("b--use1-az4--x-s3", "run", endpoint_url=proxy.endpoint, region="us-east-1")
+    assert keys(box, "leases/a") == list(KEYS[:3])
+    assert asyncio.run(box.list("rounds/", after="rounds/0000000009.json")) == list(KEYS[-2:])
 
 
 def test_a_throttled_page_does_not_restart_the_listing(proxy):

@@ -30,6 +30,8 @@ TIMEOUTS_SECONDS = (30.0, 120.0, 480.0, 1800.0)
 """Seconds to wait for an answer. Only slow uploads get more than the first."""
 FILL_BYTES = 2**18
 """Bytes read from a connection at a time."""
+DIRECTORY_BUCKETS = ("--x-s3", "--xa-s3")
+"""The ends of the names of directory buckets, and of their access points."""
 
 
 def persist[T](attempt: Callable[[], T], abandoned: threading.Event | None = None) -> T:
@@ -188,7 +190,12 @@ class Bucket:
             raise MailboxUnavailable(said) from failure
 
     def list_names(self, prefix: str, start_after: str = "") -> list[str]:
-        """The names with ``prefix``, in the store's order. A store may ignore ``start_after``."""
+        """The names with ``prefix``, in the store's order. A store may ignore ``start_after``.
+
+        A directory bucket (S3 Express) lists only whole folders, so it may return more names.
+        """
+        if self._name.endswith(DIRECTORY_BUCKETS):
+            prefix, start_after = prefix[: prefix.rfind("/") + 1], ""
         params = {"Prefix": prefix} | ({"StartAfter": start_after} if start_after else {})
         ask = partial(self.call, f"listing {prefix!r}", "list_objects_v2", **params)
         page, names, tokens = ask(), list[str](), {None, ""}
