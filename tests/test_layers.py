@@ -44,6 +44,7 @@ THIRD_PARTY = {
     "ml_dtypes": {"backend/numpy/chunks.py"},
     "boto3": {"mailbox/s3/client.py"},
     "botocore": {"mailbox/s3/client.py"},
+    "obstore": {"mailbox/cloud/bucket.py"},
     "zstandard": {"exchange/compression.py"},
 }
 # Folders that are imported on demand, and may name these packages anywhere.
@@ -215,7 +216,7 @@ def test_import_loads_no_framework() -> None:
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     loaded = set(shown.stdout.split())
     assert "gradientmail" in loaded
-    assert loaded & {"torch", "numpy", "mlx", "boto3", "botocore", "zstandard"} == set()
+    assert loaded & {"torch", "numpy", "mlx", "boto3", "botocore", "obstore", "zstandard"} == set()
 
 
 def test_errors_and_log_lines_are_ascii():

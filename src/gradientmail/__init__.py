@@ -20,6 +20,7 @@ from gradientmail.errors import (
     SessionClosed,
 )
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.cloud.store import CloudMailbox
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.s3.store import S3Mailbox
@@ -29,6 +30,7 @@ from gradientmail.session.session import Session
 
 __all__ = [
     "ByBytes",
+    "CloudMailbox",
     "DiLoCo",
     "FilesystemMailbox",
     "GradientMailError",

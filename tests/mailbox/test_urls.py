@@ -8,7 +8,8 @@ import pytest
 from tests.mailbox.folders import names
 
 import gradientmail as gm
-from gradientmail.mailbox.urls import open_to_read, path_of, s3_arguments
+from gradientmail.mailbox.cloud.bucket import Address
+from gradientmail.mailbox.urls import cloud_address, open_to_read, path_of, s3_arguments
 
 ARN = "arn:aws:s3:us-east-1:123456789012:accesspoint/ap"
 KMS = "arn:aws:kms:eu-west-1:1:key/2"
@@ -52,6 +53,19 @@ def test_arguments_of_s3_urls():
         assert isinstance(gm.open_mailbox(url), gm.S3Mailbox)
 
 
+def test_addresses_of_google_and_azure():
+    for url, address in {
+        "GS://my.bucket_1/a%20b/c/": Address("gs", "my.bucket_1", "a b/c"),
+        "gs://b/x?endpoint=http://h:1": Address("gs", "b", "x", endpoint="http://h:1"),
+        "az://c/x": Address("az", "c", "x"),
+        "az://c/x?endpoint=https://h/me&account=me": Address("az", "c", "x", "me", "https://h/me"),
+        "abfss://c@me.dfs.core.windows.net/x/y": Address("az", "c", "x/y", "me"),
+        "abfss://c/x?account=me": Address("az", "c", "x", "me"),
+    }.items():
+        assert cloud_address(url) == address
+        assert isinstance(gm.open_mailbox(url), gm.CloudMailbox)
+
+
 def test_a_plain_path_is_taken_literally(tmp_path):
     for path in ("run", "./run", "100% sure: x?", "10:30/run", "example.com/run", "mine:bucket/a"):
         for given in path, Path(path), f"{tmp_path}/{path}":
@@ -76,7 +90,7 @@ MALFORMED = {
         "://x",
         "b?a=http://h",
     ],
-    "schemes": ["s3:/b/x", "s3:b/x", "file:/data", "memory:x", "gs://b/x", "server:/export/runs"],
+    "schemes": ["s3:/b/x", "s3:b/x", "file:/data", "memory:x", "gcs://b/x", "server:/export/runs"],
     "links": ["https://console.aws.amazon.com/s3/buckets/b", "hf://buckets/me/b/a"],
     "ARNs": ["arn:aws:s3:::b", f"{ARN}/runs", "s3://arn:aws:s3:::b/x"],
     "file": ["file://runs/x", "file://~/x", "file://", "file:///", "file:///a?b", "file:///a#b"],
@@ -92,7 +106,14 @@ MALFORMED = {
             *("endpoint=http://", "endpoint=http://h:port", "endpoint=http://[::1"),
         )
     ],
+    "clouds": [
+        *("gs://b", "gs://b/", "gs:/b/x", "gs://b/../x", "gs://b/x?account=me", "az://c/x#y"),
+        *("az://c/x?endpoint=h:1", "az://c/x?account=", "abfss://c@me.example.com/x"),
+        "abfss://c@me.dfs.core.windows.net/x?account=other",
+    ],
     "secrets": [
+        *(f"{start}://key:hunter2@h/x" for start in ("gs", "az", "abfss")),
+        *("az://c/x?sv=1&sig=hunter2", "abfss://c/x?endpoint=http://key:hunter2@h"),
         *(f"{start}://key:hunter2@h/x" for start in ("s3", "ftp", "file", "memory", "https")),
         *("s3://key:hunter2/hunter2@b/x", "s3://b/x?endpoint=http://key:hunter2@h"),
         *(f"s3://b/x{sign}SSECustomerKey=hunter2" for sign in "?&"),
@@ -120,7 +141,8 @@ def test_what_is_no_text_is_refused(url):
 
 def test_an_address_is_a_folder_only_if_that_exists():
     for address in (
-        *map(Path, ("s3://bucket/run", "https://host/bucket/run", "b.s3.amazonaws.com/run")),
+        *map(Path, ("s3://bucket/run", "gs://bucket/run", "az://container/run")),
+        *map(Path, ("https://host/bucket/run", "b.s3.amazonaws.com/run")),
         *("localhost:9000/b/x", "me@host:/data/run", "127.0.0.5:/export", "r2:b/x", "$SCRATCH/run"),
     ):
         with pytest.raises(ValueError, match="s3://"):

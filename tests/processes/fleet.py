@@ -55,7 +55,7 @@ class Fleet(ExitStack):
         ends = time.monotonic() + PATIENCE
         while not reached():
             assert time.monotonic() < ends, "nothing happens any more"
-            time.sleep(0.2 if self._where.startswith("http") else 0.01)
+            time.sleep(0.2 if "://" in self._where else 0.01)
 
     def until_rounds(self, count: int) -> None:
         """Poll until so many rounds are committed."""

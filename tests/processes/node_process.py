@@ -13,7 +13,7 @@ from tests.processes.stores import store_at
 
 def main(root: str, learner: str, rounds: int) -> None:
     """Train."""
-    slowness = 5 if root.startswith("http://") else 1  # a request costs more than a file
+    slowness = 5 if "://" in root else 1  # a request costs more than a file
     session, model = learn(
         store_at(root),
         learner,

@@ -1,11 +1,12 @@
 """The stores that can hold a run, and their wrappers.
 
-``base`` states the contract. ``MemoryMailbox``, ``FilesystemMailbox`` and ``S3Mailbox`` are the
-stores, and ``open_mailbox`` opens one by its URL. ``RetryingMailbox`` retries calls while a store
-is unavailable. Import them from their modules or from here.
+``base`` states the contract. ``MemoryMailbox``, ``FilesystemMailbox``, ``S3Mailbox`` and
+``CloudMailbox`` are the stores, and ``open_mailbox`` opens one by its URL. ``RetryingMailbox``
+retries calls while a store is unavailable. Import them from their modules or from here.
 """
 
 from gradientmail.mailbox.base import Mailbox, check_key
+from gradientmail.mailbox.cloud.store import CloudMailbox
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
@@ -13,6 +14,7 @@ from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.urls import open_mailbox
 
 __all__ = [
+    "CloudMailbox",
     "FilesystemMailbox",
     "Mailbox",
     "MemoryMailbox",

@@ -1,6 +1,9 @@
 """Opens a mailbox by its URL.
 
     s3://bucket/prefix?endpoint=https://…&region=…&checksums=…&addressing=…&RequestPayer=…
+    gs://bucket/prefix?endpoint=https://…
+    az://container/prefix?account=…&endpoint=https://…
+    abfss://container@account.dfs.core.windows.net/prefix
     file:///absolute/path      or a folder's plain path, absolute or relative
     memory://name              one store per process and name
 
@@ -10,23 +13,26 @@ repeats the URL, which may hold a secret.
 
 import os
 import re
+from collections.abc import Sequence
 from random import Random
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
 from gradientmail.clock import MonotonicClock
 from gradientmail.mailbox.base import Mailbox, check_key
+from gradientmail.mailbox.cloud.bucket import Address
+from gradientmail.mailbox.cloud.store import CloudMailbox
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.mailbox.s3.arguments import PARAMETERS
+from gradientmail.mailbox.s3.arguments import PARAMETERS, check_place
 from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.runtime.fork_safety import lock_over_forks
 
 FORMS = (
-    "write s3://bucket/prefix?endpoint=https://host&region=name, file:///folder, memory://name or "
-    "the path of a folder"
+    "write s3://bucket/prefix?endpoint=https://host&region=name, gs://bucket/prefix, "
+    "az://container/prefix?account=name, file:///folder, memory://name or the path of a folder"
 )
 SCHEME = re.compile(r"([a-z][a-z0-9+.-]+):/|(s3|file|memory):", re.IGNORECASE)
 S3_URL = re.compile(
@@ -41,8 +47,19 @@ S3_OPTIONS = {
     "addressing": "addressing",
 }
 """By its name in a URL, an argument of ``S3Mailbox``."""
+CLOUD_OPTIONS = {
+    "gs": ("endpoint",),
+    "az": ("account", "endpoint"),
+    "abfss": ("account", "endpoint"),
+}
+"""By its scheme, the options of a URL that ``CloudMailbox`` serves."""
+CLOUD_URL = re.compile(
+    r"\w+://(?P<bucket>[\w.-]+)(@(?P<account>\w+)\.dfs\.core\.windows\.net)?/(?P<prefix>[^?#]+?)/?"
+    r"(\?(?P<query>[^#]*))?",
+    re.ASCII,
+)
 CREDENTIALS = re.compile(
-    r"://[^/]*@|[?&;](aws|x-amz)?[_-]?(SSECustomerKey|(secret|access|secret_access)_?key(_?id)?"
+    r"(?<!^abfss)://[^/]*@|[?&;](aws|x-amz)?[_-]?(SSECustomerKey|(secret|access|secret_access)_?key(_?id)?"
     r"|(session|security)[_-]?token|credential|signature|secret|password)=",
     re.IGNORECASE,
 )
@@ -74,6 +91,9 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
     * ``addressing``: ``auto``, ``path`` or ``virtual``
     * any entry of ``parameters`` except ``SSECustomerKey``, such as ``RequestPayer=requester``
 
+    ``gs://``, ``az://`` and ``abfss://`` open a ``CloudMailbox``, and take ``endpoint``. Azure's
+    ``account`` may also come from ``AZURE_STORAGE_ACCOUNT_NAME``.
+
     Raises ``ValueError`` for a malformed URL, ``TypeError`` for anything but a string or a path,
     and whatever the store's constructor raises.
     """
@@ -83,6 +103,8 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
         raise TypeError(f"the URL of a mailbox must be a str or a path, not {type(url).__name__}")
     if (folder := path_of(url)) is not None:
         return FilesystemMailbox(folder, create=create)
+    if _scheme(url) in CLOUD_OPTIONS:
+        return CloudMailbox(cloud_address(url))
     return S3Mailbox(**s3_arguments(url)) if _scheme(url) == "s3" else _memory(url)
 
 
@@ -92,8 +114,11 @@ def open_to_read(url: str, *, at_once: int, customer_key: str = "") -> Mailbox:
     Since a user is waiting, the returned mailbox gives up if no call succeeds for a few seconds.
     It may also write a stop request, which needs no create-once.
     """
-    options = {"max_concurrency": at_once, "allow_overwrites": True}
-    store = open_with_key(url, customer_key, create=False, **options)
+    if _scheme(url) in CLOUD_OPTIONS:
+        store = CloudMailbox(cloud_address(url), max_concurrency=at_once)
+    else:
+        options = {"max_concurrency": at_once, "allow_overwrites": True}
+        store = open_with_key(url, customer_key, create=False, **options)
     if isinstance(store, S3Mailbox):
         store.limit_ranges(RANGES_AT_ONCE)
     return RetryingMailbox(store, clock=MonotonicClock(), random=Random(), retries=3)
@@ -132,25 +157,43 @@ def s3_arguments(url: str) -> dict[str, Any]:
             "an S3 URL is s3://bucket/prefix?endpoint=https://host&region=name, with a prefix of "
             "its own for each run, and %23 for #"
         )
-    prefix, parameters = _decoded(found["prefix"]), dict[str, str]()
-    check_key(prefix)
-    arguments = {"bucket": found["bucket"], "prefix": prefix, "parameters": parameters}
     known = [*S3_OPTIONS, *(name for name in PARAMETERS if name != "SSECustomerKey")]
-    for piece in found["query"].split("&") if found["query"] else ():
+    prefix, given = check_key(_decoded(found["prefix"])), _options(found["query"], known)
+    arguments = {S3_OPTIONS[name]: given.pop(name) for name in S3_OPTIONS if name in given}
+    return {"bucket": found["bucket"], "prefix": prefix, "parameters": given, **arguments}
+
+
+def cloud_address(url: str) -> Address:
+    """The place that a ``gs://``, ``az://`` or ``abfss://`` URL stands for."""
+    if (found := CLOUD_URL.fullmatch(url)) is None:
+        raise ValueError(
+            "write gs://bucket/prefix, az://container/prefix?account=name or "
+            "abfss://container@account.dfs.core.windows.net/prefix, with a prefix of its own for "
+            "each run, and %23 for #"
+        )
+    scheme, prefix = _scheme(url), check_key(_decoded(found["prefix"]))
+    given = _options(found["query"], CLOUD_OPTIONS[scheme])
+    if (account := found["account"]) and given.setdefault("account", account) != account:
+        raise ValueError("the URL names two accounts")
+    check_place(found["bucket"], prefix, given.get("endpoint"), None)
+    return Address("gs" if scheme == "gs" else "az", found["bucket"], prefix, **given)
+
+
+def _options(query: str | None, known: Sequence[str]) -> dict[str, str]:
+    """The decoded values in a URL's query, by their names."""
+    given: dict[str, str] = {}
+    for piece in query.split("&") if query else ():
         name, _, value = piece.partition("=")
         if name not in known:
             raise ValueError(f"the URL has an unknown option; there are {', '.join(known)}")
-        target, argument = (
-            (arguments, S3_OPTIONS[name]) if name in S3_OPTIONS else (parameters, name)
-        )
-        if not value or argument in target:
+        if not value or name in given:
             raise ValueError(f"the option {name} needs exactly one value in the URL")
-        target[argument] = _decoded(value, slashes=True)
-    return arguments
+        given[name] = _decoded(value, slashes=True)
+    return given
 
 
 def _scheme(url: str) -> str:
-    """``s3``, ``file`` or ``memory``; empty for a plain path."""
+    """The scheme in lower case, if this module knows it; empty for a plain path."""
     if not url or url != url.strip() or re.search(r"[\x00-\x1f\x7f]", url):
         raise ValueError("the URL of a mailbox is empty, or has outer spaces or control characters")
     if (found := SCHEME.match(url)) is None and "://" not in url:
@@ -158,10 +201,11 @@ def _scheme(url: str) -> str:
     scheme = (found[1] or found[2]).lower() if found else ""
     if scheme != "file" and CREDENTIALS.search(url):
         raise ValueError(
-            "credentials do not belong in a URL: boto3 finds them itself, and SSECustomerKey goes "
-            f"into S3Mailbox's parameters or, for a command, into {KEY_VARIABLE}"
+            "credentials do not belong in a URL: the store's client finds them itself, and "
+            "SSECustomerKey goes into S3Mailbox's parameters or, for a command, into "
+            f"{KEY_VARIABLE}"
         )
-    if scheme not in ("s3", "file", "memory"):
+    if scheme not in ("s3", "file", "memory", *CLOUD_OPTIONS):
         raise ValueError(f"{scheme}:// begins a link or another program's address; {FORMS}")
     return scheme
 

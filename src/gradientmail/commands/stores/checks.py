@@ -19,8 +19,8 @@ class Fault(Exception):
     def __init__(
         self,
         detail: str,
-        advice: str = "do not put a run here: use AWS S3, Cloudflare R2, MinIO or SeaweedFS in a "
-        "current version, or a shared folder",
+        advice: str = "do not put a run here: use AWS S3, Google Cloud Storage, Azure, "
+        "Cloudflare R2, MinIO or SeaweedFS in a current version, or a shared folder",
     ) -> None:
         super().__init__(detail)
         self.advice = advice

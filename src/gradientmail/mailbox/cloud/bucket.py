@@ -1,0 +1,200 @@
+"""The blocking requests to one store of obstore.
+
+obstore's coroutines would call into Python from its own threads, also while the interpreter ends.
+"""
+
+import re
+import threading
+from collections.abc import Callable, Container, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from gradientmail.errors import MailboxUnavailable, MissingExtra
+from gradientmail.mailbox.base import MAYBE_DAMAGED, Unreadable
+from gradientmail.mailbox.cloud.errors import STATUS, Failure
+from gradientmail.mailbox.parts import named_hash
+from gradientmail.mailbox.transfers import Content
+
+SILENT_SECONDS = 30
+"""A request fails after so many seconds without an answer, unless it uploads a large object."""
+LONGEST_SECONDS = 1800
+UPLOAD_RETRIES = 6
+"""obstore repeats the requests of large uploads, since the caller's retry would start over."""
+FILL_BYTES = 2**21
+"""Bytes read at a time. Each read waits for the GIL."""
+NO_OBJECT = re.compile(r"NoSuchKey|BlobNotFound|blob does not exist")
+"""Matches a 404 that concerns the object. Another may concern the bucket, or come from a proxy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Address:
+    """A folder in a bucket of Google, or in a container of Azure."""
+
+    scheme: Literal["gs", "az"]
+    bucket: str
+    prefix: str
+    account: str | None = None
+    endpoint: str | None = None
+
+    def __str__(self) -> str:
+        options = {"account": self.account, "endpoint": self.endpoint}
+        query = "&".join(f"{name}={value}" for name, value in options.items() if value)
+        return f"{self.scheme}://{self.bucket}/{self.prefix}{query and '?'}{query}"
+
+    def connect(self, *, to_upload: bool) -> Any:
+        """A new store, with the credentials that obstore finds now."""
+        from obstore.store import AzureStore, GCSStore
+
+        client: dict[str, Any] = {"timeout": f"{LONGEST_SECONDS}s"}
+        if not to_upload:  # this timeout also counts the time in which a body is sent
+            client["read_timeout"] = f"{SILENT_SECONDS}s"
+        if self.endpoint:
+            client["allow_http"] = self.endpoint.lower().startswith("http:")
+        retry = {"max_retries": UPLOAD_RETRIES if to_upload else 0}
+        endpoint = self.endpoint and self.endpoint.rstrip("/")
+        given: dict[str, Any] = {"base_url": endpoint}
+        if self.scheme == "az":
+            given = {"endpoint": endpoint, "account_name": self.account}
+            # obstore finds gcloud's login itself, but asks `az` only if it is told to.
+            given["use_azure_cli"] = any(Path.home().glob(".azure/msal_token_cache.*"))
+        given |= {"prefix": self.prefix, "client_options": client, "retry_config": retry}
+        kind = AzureStore if self.scheme == "az" else GCSStore
+        return kind(self.bucket, **{name: value for name, value in given.items() if value})
+
+
+class Bucket:
+    """Safe from any thread. Raises ``MailboxUnavailable`` or ``MailboxRefused``."""
+
+    def __init__(self, store: Any) -> None:
+        """``store`` is an ``Address`` or a store of obstore. Nothing is sent yet."""
+        try:
+            from obstore.exceptions import BaseError
+            from obstore.store import ObjectStore
+        except ImportError as error:
+            raise MissingExtra("cloud", "obstore") from error
+        if not isinstance(store, Address | ObjectStore):
+            raise TypeError("pass a store of obstore.store; open_mailbox takes a URL")
+        self.where = str(store)
+        self._store, self._errors = store, (BaseError, OSError, NotImplementedError)
+        self._connected: dict[bool, Any] = {}
+        self._lock = threading.Lock()
+        self._answered = False
+
+    def create(self, name: str, data: bytes, *, bulk: bool = False) -> bool:
+        """Create an object in one request, the only kind of upload that takes a condition."""
+        doing = f"putting {name!r}"
+        answer = self._call(
+            doing, lambda store: store.put(name, data, mode="create"), (409, 412), to_upload=bulk
+        )
+        if isinstance(answer, Failure) and not self.exists(name):  # 409 has other meanings too
+            raise self._error(doing, answer)
+        return not isinstance(answer, Failure)
+
+    def upload(self, name: str, parts: Iterator[bytes], part_bytes: int, width: int) -> None:
+        """Write an object in parts, ``width`` at a time. If ``parts`` raises, none appears."""
+        self._call(
+            f"putting {name!r}",
+            lambda store: store.put(name, parts, chunk_size=part_bytes, max_concurrency=width),
+            to_upload=True,
+        )
+
+    def open(self, name: str, start: int, stop: int) -> Content | None:
+        """Request a range of a payload, or all of another object; None if it is missing."""
+        doing = f"getting {name!r}"
+        options = {"range": (start, stop)} if named_hash(name) else None
+        answer = self._call(doing, lambda store: store.get(name, options=options), (404, 416))
+        if not isinstance(answer, Failure):
+            (_, end), meta = answer.range, answer.meta
+            return Content(_chunks(answer), end, meta["size"], meta["e_tag"] or "")
+        if answer.status == 416:  # past the object's end
+            return Content(_chunks(None), 0, 0)
+        self._confirm_missing(doing, name, answer)
+        return None
+
+    def fill(self, name: str, found: Content, view: memoryview) -> None:
+        """Read an answer's body into ``view``, which has the same length."""
+        done, reason = 0, "the answer ended"
+        try:
+            for chunk in found.body:
+                view[done : done + len(chunk)] = chunk
+                done += len(chunk)
+        except self._errors as error:
+            reason = Failure.of(error).words
+        if done < view.nbytes:
+            raise Unreadable(
+                f"getting {name!r} in {self.where}: only {done} of {view.nbytes} bytes arrived "
+                f"({reason}); {MAYBE_DAMAGED}"
+            )
+
+    def exists(self, name: str) -> bool:
+        """Whether the object exists. It asks for its bytes, as a HEAD's errors have no code."""
+        return self.open(name, 0, 1) is not None
+
+    def list_names(self, folder: str, start_after: str = "") -> list[str]:
+        """The names below ``folder``, in any order. A store may ignore ``start_after``."""
+        found = self._call(
+            f"listing {folder!r}",
+            lambda store: store.list(folder or None, offset=start_after or None).collect(),
+        )
+        return [one["path"] for one in found]
+
+    def delete(self, name: str) -> None:
+        """Remove an object, if it exists. obstore's batches end at the first missing one."""
+        doing = f"deleting {name!r}"
+        answer = self._call(doing, lambda store: store.delete(name), (404,))
+        if isinstance(answer, Failure):
+            self._confirm_missing(doing, name, answer)
+
+    def _confirm_missing(self, doing: str, name: str, failure: Failure) -> None:
+        """A server's 404 must name the object as missing, or else a listing must agree."""
+        is_unclear = STATUS.search(failure.words) and not NO_OBJECT.search(failure.words)
+        if is_unclear and name in self.list_names(name.rpartition("/")[0]):
+            raise MailboxUnavailable(
+                f"{doing} in {self.where}: {failure.words}, but a listing shows the object"
+            )
+        self._answered = True
+
+    def _call(
+        self,
+        doing: str,
+        request: Callable[[Any], Any],
+        expected: Container[int] = (),
+        *,
+        to_upload: bool = False,
+    ) -> Any:
+        """Return the result of ``request(store)``, or a ``Failure`` that is ``expected``."""
+        store = self._connect(to_upload=to_upload)
+        try:
+            answer = request(store)
+        except self._errors as error:
+            failure = Failure.of(error)
+        else:
+            self._answered = True
+            return answer
+        if failure.status in (401, 403):
+            self._connected = {}  # the next request looks for credentials again
+        if failure.status not in expected:
+            raise self._error(doing, failure)
+        return failure
+
+    def _connect(self, *, to_upload: bool) -> Any:
+        if not isinstance(self._store, Address):
+            return self._store
+        with self._lock:
+            connected = self._connected
+            try:
+                if to_upload not in connected:
+                    connected[to_upload] = self._store.connect(to_upload=to_upload)
+            except self._errors as error:
+                raise self._error("opening", Failure(401, Failure.of(error).words)) from None
+            return connected[to_upload]
+
+    def _error(self, doing: str, failure: Failure) -> Exception:
+        return failure.error(f"{doing} in {self.where}", answered=self._answered)
+
+
+def _chunks(answer: Any) -> Iterator[bytes]:
+    """The body of ``answer``, if there is one. Closing the generator drops the connection."""
+    if answer is not None:
+        yield from filter(None, answer.stream(FILL_BYTES))

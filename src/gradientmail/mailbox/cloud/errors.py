@@ -1,0 +1,60 @@
+"""Turns an error of obstore into ``MailboxUnavailable`` or ``MailboxRefused``.
+
+The classes of its errors differ between operations, so the HTTP status in the message decides.
+"""
+
+import re
+from dataclasses import dataclass
+from typing import Self
+
+from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
+
+STATUS = re.compile(r"(?:status |\()code: (\d{3})")
+NO_TOKEN = re.compile(r"performing token request|account get-access-token")
+NOT_SENT = "HTTP error: builder error"
+"""obstore's words for a request that its own settings forbid."""
+BY_CLASS = {
+    "UnauthenticatedError": 401,
+    "PermissionDeniedError": 403,
+    "FileNotFoundError": 404,
+    "AlreadyExistsError": 409,
+    "GenericError": 0,
+}
+"""The status that an error stands for if it quotes none. Any other class stands for 400."""
+
+PASSING = {0, 408, 409, 412, 429, 499, *range(500, 600)} - {501, 507}
+"""A retry may succeed after a failure with such a status."""
+HINTS = {
+    0: "check the address, the network, and that this machine trusts the store's certificate",
+    400: "check the address and the store's settings; an http:// endpoint needs allow_http",
+    401: "for Google, set GOOGLE_APPLICATION_CREDENTIALS or run `gcloud auth application-default "
+    "login`. For Azure, add ?account=name to the URL, and set AZURE_STORAGE_ACCOUNT_KEY or "
+    "AZURE_STORAGE_SAS_KEY, or run `az login`",
+    403: "check the credentials. A run needs the role Storage Object User at Google, and Storage "
+    "Blob Data Contributor at Azure",
+    404: "create the bucket or container, or check its name, the account and the endpoint",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A failed request: the HTTP status (0 if nobody answered), and obstore's words."""
+
+    status: int
+    words: str
+
+    @classmethod
+    def of(cls, error: Exception) -> Self:
+        """Describe ``error`` in one line."""
+        words = " ".join(str(error).partition("\n\nDebug source")[0].split())
+        quoted = STATUS.search(words)
+        status = int(quoted[1]) if quoted else BY_CLASS.get(type(error).__name__, 400)
+        if NO_TOKEN.search(words) and not (quoted and status in PASSING):
+            status = 401  # a 404 of the service that issues tokens says nothing about an object
+        return cls(400 if NOT_SENT in words else status, words)
+
+    def error(self, doing: str, *, answered: bool) -> GradientMailError:
+        """The error to raise. If the store has ``answered`` before, lost credentials may return."""
+        is_outage = self.status in PASSING or (answered and self.status == 401)
+        said = "; ".join(filter(None, [f"{doing}: {self.words}", HINTS.get(self.status)]))
+        return (MailboxUnavailable if is_outage else MailboxRefused)(said)

@@ -1,0 +1,171 @@
+"""A mailbox over a store of obstore, which speaks Google's and Azure's own interfaces.
+
+Create-once is obstore's ``mode="create"``. A store that ignores it would let two nodes commit one
+round, so a mailbox tests the condition before its first put.
+"""
+
+import os
+import secrets
+import threading
+import time
+from collections.abc import Buffer, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from gradientmail.errors import GradientMailError, MailboxRefused
+from gradientmail.mailbox.base import POOLED_BYTES, RESERVED, Abandoned, flat, is_key
+from gradientmail.mailbox.cloud.bucket import Bucket
+from gradientmail.mailbox.names import may_begin_a_key, name_of, start_after
+from gradientmail.mailbox.parts import PART_BYTES, WHOLE_BYTES, named_hash
+from gradientmail.mailbox.transfers import read_object, side_by_side
+from gradientmail.runtime.lanes import Lanes
+
+APART_SECONDS = 1.1
+"""Seconds between two writes of one key: Google allows one per second."""
+
+
+class CloudMailbox:
+    """Objects in a store of obstore. Safe from many processes, machines, threads and event loops.
+
+    ``open_mailbox`` makes one for a ``gs://``, ``az://`` or ``abfss://`` URL. Requests run on
+    daemon threads of the instance. A cancelled put creates the object from the bytes as they were
+    before the cancellation, or not at all. A mailbox can be pickled if its store can. Once a
+    process has used one, a child made by fork can use none: start children with ``spawn``.
+
+    Raises ``MailboxUnavailable`` if the store does not answer, is too busy, or drops a transfer.
+    Raises ``MailboxRefused``, with advice, if the bucket, credentials or a permission are missing,
+    or if the store cannot create once. Raises ``ValueError`` if a key fails ``check_key``, has a
+    control character, or lies below ``.tmp``.
+
+    Args:
+        store: one from ``obstore.store``, with the run's folder as its ``prefix``. Its ``timeout``
+            limits each request, so on slow links raise it above obstore's default of 30 s.
+        max_concurrency: the maximum number of parallel calls. A large upload counts as one.
+
+    """
+
+    def __init__(self, store: Any, *, max_concurrency: int = 8) -> None:
+        """Validate the arguments without connecting. Raises ``MissingExtra`` without obstore."""
+        if max_concurrency < 1:
+            raise ValueError("max_concurrency must be at least 1")
+        self.__setstate__((store, max_concurrency))
+
+    def __repr__(self) -> str:
+        """The class, and the place of its objects."""
+        return f"CloudMailbox({self._bucket.where})"
+
+    def __getstate__(self) -> tuple[Any, int]:
+        """The arguments alone."""
+        return self._arguments
+
+    def __setstate__(self, arguments: tuple[Any, int]) -> None:
+        """Begin with new threads."""
+        store, width = self._arguments = arguments
+        self._bucket, self._lanes = Bucket(store), Lanes(width, "gradientmail-cloud")
+        self._proving, self._is_proved = threading.Lock(), False
+
+    async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
+        """Create ``key`` with ``data``, and wait until it is stored. Return False if it exists.
+
+        If obstore repeats a request, this may return False for an object that it has created.
+        """
+        name, lanes, abandoned = name_of("", key), self._here(), threading.Event()
+        if not self._is_proved:
+            await lanes.run(self._prove)
+        with flat(data) as view:
+            if view.nbytes < POOLED_BYTES:
+                return await lanes.run(self._bucket.create, name, bytes(view))
+            try:
+                return await lanes.run(self._send, name, view[:], abandoned, bulk=True)
+            finally:
+                abandoned.set()
+
+    async def get(self, key: str, /) -> Buffer | None:
+        """The object, read-only. A large object's buffer is reused after its last view is gone."""
+        return await read_object(self._here(), self._bucket, name_of("", key), key)
+
+    async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
+        """The keys that start with ``prefix`` and are greater than ``after``.
+
+        obstore lists whole folders, so a prefix that ends in ``/`` costs least.
+        """
+        if not may_begin_a_key("", prefix):
+            return ()
+        folder, start = prefix.rpartition("/")[0], start_after("", prefix, after)
+        keys = await self._here().run(self._bucket.list_names, folder, start)
+        return sorted(key for key in keys if key.startswith(prefix) and key > after and is_key(key))
+
+    async def delete(self, keys: Iterable[str], /) -> None:
+        """Validate all ``keys``, then delete them with a request each."""
+        names, lanes = dict.fromkeys(name_of("", key) for key in keys), self._here()
+        await side_by_side(
+            lambda name: lanes.run(self._bucket.delete, name), names, lanes.bulk_width
+        )
+
+    def _here(self) -> Lanes:
+        """The threads, unless obstore would hang in this process."""
+        if _first_process() != os.getpid():
+            raise MailboxRefused(
+                f"{self._bucket.where} cannot be reached from a child made by fork, once its "
+                "parent has used obstore. Start the child with spawn or forkserver"
+            )
+        return self._lanes
+
+    def _prove(self) -> None:
+        """Write an object twice, unless another thread has. The second must fail. Blocking."""
+        with self._proving:
+            if self._is_proved:
+                return
+            name = f"{RESERVED}/create-once-{secrets.token_hex(8)}"
+            self._bucket.create(name, b"1")
+            try:
+                time.sleep(APART_SECONDS)
+                self._is_proved = not self._bucket.create(name, b"2")
+            finally:
+                with suppress(GradientMailError):
+                    self._bucket.delete(name)
+            if not self._is_proved:
+                raise MailboxRefused(
+                    f"{self._bucket.where} overwrites an object that it should only create, so two "
+                    "nodes could commit one round. Use a store with conditional writes"
+                )
+
+    def _send(self, name: str, view: memoryview, abandoned: threading.Event) -> bool:
+        """Create a large object. Blocking.
+
+        An upload in parts takes no condition. So only payloads get one: every writer of such a
+        name writes the same bytes.
+        """
+        bucket = self._bucket
+        with view:
+            if view.nbytes <= WHOLE_BYTES or not named_hash(name):
+                return bucket.create(name, next(_copies(view, view.nbytes, abandoned)), bulk=True)
+            if bucket.exists(name):
+                return False
+            parts = _copies(view, PART_BYTES, abandoned)
+            try:
+                bucket.upload(name, parts, PART_BYTES, self._lanes.bulk_width)
+            except GradientMailError:  # at Azure, the first writer to finish drops others' parts
+                if bucket.exists(name):
+                    return False
+                raise
+            return True
+
+
+def _copies(view: memoryview, nbytes: int, abandoned: threading.Event) -> Iterator[bytes]:
+    """Yield ``view`` in parts of ``nbytes``. Raises ``Abandoned`` once the caller may change it.
+
+    obstore cannot be stopped while it sends a buffer, so it gets a copy of each part in its turn.
+    """
+    for start in range(0, view.nbytes, nbytes):
+        part = bytes(view[start : start + nbytes])
+        if abandoned.is_set():
+            raise Abandoned
+        yield part
+
+
+@cache
+def _first_process() -> int:
+    """The id of the process that has started obstore's threads. A fork copies it, but not them."""
+    return os.getpid()
