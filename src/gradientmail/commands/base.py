@@ -24,7 +24,7 @@ FINE, FAULTY, MISUSED = 0, 1, 2
 INTERRUPTED, UNREAD = 130, 141
 """Exit statuses by the shell's convention: after Ctrl-C, and if the output's pipe is closed."""
 
-URL_HELP = "s3://bucket/prefix, file:///folder, or the path of a folder"
+URL_HELP = "s3://bucket/prefix (or gs://, az://), file:///folder, or the path of a folder"
 UNREACHED = "check the address, that the store is up, and what its own log says"
 """Advice for a store that does not answer, or answers that it is unavailable."""
 

@@ -17,6 +17,7 @@ from typing import Literal
 from gradientmail.commands.base import (
     FAULTY,
     FINE,
+    URL_HELP,
     Subcommands,
     amount,
     cancelled_by_signals,
@@ -72,7 +73,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "estimates. Exit status: 0 when it can be used, 1 when not, 2 for a wrong command line.",
     )
     add = parser.add_argument
-    url = "s3://bucket/prefix, file:///folder, or a folder; omit it to get only the estimates"
+    url = f"{URL_HELP}; omit it to get only the estimates"
     add("url", nargs="?", help=url)
     add("--json", action="store_true", help="print one JSON object")
     large = "size of the test payload (default: 64)"
