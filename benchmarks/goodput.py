@@ -3,7 +3,7 @@
 ``uv run benchmarks/goodput.py [paper | users] [--json] [--hours 0.5] [--seed 0] [--quick]``
 
 Every figure comes from the protocol's own code in the simulated world (``goodput_world.py``); no
-model of it stands in between. ``docs/goodput.md`` has results and what was assumed.
+model of it stands in between. ``docs/results.md`` has the results.
 """
 
 import argparse

@@ -36,7 +36,7 @@ from bars import Progress, Row, follow, stop
 
 CONTEXT, BATCH, WARMUP, LEARNING_RATE = 64, 8, 50, 2e-3
 PARTS = 16  # the text is split into this many parts; each learner trains on one
-# No outer momentum: the run is too short for it to build up (docs/quality.md).
+# No outer momentum: the run is too short for it to build up.
 ALGORITHM = gm.DiLoCo(sync_every=48, fragments=4, outer_lr=1.0, outer_momentum=0.0)
 
 

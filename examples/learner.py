@@ -4,7 +4,7 @@
     uv run examples/learner.py MAILBOX --rank 1 --world 2        on another
 
 MAILBOX is a folder that all machines reach, or a bucket such as s3://bucket/runs/bytes (see
-docs/mailboxes.md). ``gradientmail doctor MAILBOX`` checks whether it is suitable. Two terminals on
+docs/storage.md). ``gradientmail doctor MAILBOX`` checks whether it is suitable. Two terminals on
 one machine work as well.
 
 The learners train a small language model on the source of the Python standard library, each on its

@@ -1,7 +1,6 @@
 """The page's example of stopping and starting again, as processes that are killed."""
 
 import json
-import re
 import signal
 import textwrap
 from contextlib import chdir
@@ -9,9 +8,8 @@ from itertools import pairwise
 from pathlib import Path
 
 import torch
+from tests.docs.pages import SETUP, snippets
 from tests.forked import Forked, script
-
-PAGE = Path(__file__).parents[2] / "docs" / "your-training-loop.md"
 
 HELD_AT = 50
 """The step at which the example waits for a file ``last``, so that a kill finds it at work."""
@@ -19,25 +17,22 @@ HELD_AT = 50
 
 def example() -> str:
     """The page's lines, slowed down, and held up near their end."""
-    parts = re.split(r"^## (.*)\n", PAGE.read_text("utf-8"), flags=re.MULTILINE)
-    named = dict(zip(["", *parts[1::2]], parts[::2], strict=True))
-    pattern = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-    first, second = (
-        pattern.findall(named[heading])[0] for heading in ("", "Stopping and starting again")
-    )
+    (second,) = snippets("docs/restarts.md")["Keep your optimizer and your place in the data"]
     slow = "        position += 1\n"
     assert second.count(slow) == 1
     quick = """
         import inspect
         import gradientmail as gm
-        inspect.unwrap(gm.Session.__init__).__kwdefaults__.update(poll_interval=0.05)
+        algorithm = gm.DiLoCo(sync_every=20, fragments=2, overlap_steps=0, flush_on_close=True)
+        defaults = inspect.unwrap(gm.Session.__init__).__kwdefaults__
+        defaults.update(algorithm=algorithm, poll_interval=0.05)
     """
     told = """
         print("ended at", position, session.rounds_seen, flush=True)
     """
     return (
         textwrap.dedent(quick)
-        + first
+        + SETUP
         + second.replace(slow, HELD + slow).replace(
             "from pathlib import Path",
             "import logging\nimport time\nfrom pathlib import Path\n\n"
@@ -68,14 +63,14 @@ def position(folder: Path) -> int:
     return found
 
 
-def test_the_example_goes_on_after_a_kill_with_its_steps_data_and_schedule(tmp_path: Path) -> None:
+def test_the_example_goes_on_after_a_kill_with_its_steps_and_its_data(tmp_path: Path) -> None:
     """Twice killed, it trains on every batch and goes on at once under its own name."""
     for enough in (10, 30):
         with started(tmp_path, example()) as process:
             process.until(lambda enough=enough: position(tmp_path) >= enough)
             assert process.kill() == -signal.SIGKILL
     saved = torch.load(tmp_path / "checkpoint.pt", weights_only=True)
-    assert saved["session"]["local_step"] == saved["position"] == saved["scheduler"]["last_epoch"]
+    assert saved["session"]["local_step"] == saved["position"]
     (tmp_path / "last").touch()
     with started(tmp_path, example()) as process:
         assert process.wait() == 0

@@ -748,7 +748,7 @@ def test_no_thread_is_left_when_the_block_has_ended(*, fails: bool) -> None:
 
 
 def test_a_process_that_exits_on_sigterm_leaves_no_lease(tmp_path: Path) -> None:
-    """As docs/your-training-loop.md has it for Slurm and spot machines."""
+    """As docs/restarts.md has it for Slurm and spot machines."""
     script = """
     import signal, sys, time
     import numpy

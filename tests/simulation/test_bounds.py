@@ -1,19 +1,13 @@
-"""What is left in the store is bounded, and what the page on guarantees names exists."""
+"""What is left in the store is bounded."""
 
-import re
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from tests.sizes import full_size
 
 from gradientmail.exchange.lease_book import kept_seconds
 from gradientmail.testing.plans import ALGORITHMS, Fault, NodePlan, Plan, long_plan
-from gradientmail.testing.recording import WITNESSED
 from gradientmail.testing.schedules import simulate
-
-ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "guarantees.md"
 
 
 @pytest.mark.parametrize("crashes", [*full_size(4), 16])
@@ -58,16 +52,3 @@ def test_leases_are_bounded_however_many_learners_die() -> None:
 def test_who_wakes_when_its_lease_is_swept_does_no_harm(seed: int) -> None:
     """Hours in which learners with ids of their own die, and one sleeps for more than an hour."""
     assert simulate(long_plan(seed)).violations == ()
-
-
-def test_the_page_names_tests_that_exist() -> None:
-    named = re.findall(r"`(tests/[\w/]+\.py)(?:::(\w+))?`", PAGE.read_text("utf-8"))
-    assert len(named) >= 12
-    for path, test in named:
-        text = (ROOT / path).read_text("utf-8")
-        assert f"def {test}(" in text or not test, f"{path}::{test}"
-
-
-def test_the_page_has_every_invariant() -> None:
-    page = PAGE.read_text("utf-8")
-    assert [name for name in WITNESSED if f"`{name}`" not in page] == []

@@ -104,7 +104,7 @@ def test_what_was_swept_because_the_run_went_on_is_not_taken_for_damage() -> Non
 @pytest.mark.parametrize("what", ["record", "theta"])
 @pytest.mark.parametrize("back", [0, 1])
 def test_going_back_as_the_page_says(what: str, back: int) -> None:
-    """docs/damaged-mailbox.md: delete the damaged round's record and every later one.
+    """docs/troubleshooting.md: delete the damaged round's record and every later one.
 
     And the snapshots: one of an open round was made from the version that is taken back.
     """

@@ -166,7 +166,7 @@ class Session:
 
         Raises:
             ValueError, TypeError: ``samples`` is not a positive integer, or the model has changed.
-            LearnerReplaced, or any other error that has stopped the background work for good.
+            LearnerReplaced: or any other error that has stopped the background work for good.
             SessionClosed: the session has been closed, or another rank of its group has left.
 
         """
@@ -251,7 +251,7 @@ class Session:
         Raises:
             PayloadCorrupt: a commit is unreadable. The model holds the newest readable commits.
             ValueError: the model has lost parameters, for example because an adapter was merged.
-            LearnerReplaced, or any other error that has stopped the background work for good.
+            LearnerReplaced: or any other error that has stopped the background work for good.
             MailboxRefused, OSError: the store refuses to return the newest commits.
 
         """

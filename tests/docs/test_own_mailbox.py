@@ -1,17 +1,14 @@
-"""The store of docs/writing-a-mailbox.md passes the contract, by the tests that the page shows."""
+"""The store of docs/storage.md passes the contract, by the tests that the page shows."""
 
-import re
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from tests.docs.pages import snippets
 
 import gradientmail as gm
 
-PAGE = Path(__file__).parents[2] / "docs" / "writing-a-mailbox.md"
-STORE, CONTRACT = re.findall(
-    r"^```python\n(.*?)^```$", PAGE.read_text("utf-8"), re.MULTILINE | re.DOTALL
-)
+STORE, CONTRACT = snippets("docs/storage.md")["Writing a mailbox"]
 shown: dict[str, Any] = {"__name__": __name__}
 exec(STORE + CONTRACT, shown)
 TestSqliteMailbox = shown["TestSqliteMailbox"]

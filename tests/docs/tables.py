@@ -1,0 +1,170 @@
+"""Writes the parts of the manual that come from the code: ``uv run tests/docs/tables.py``.
+
+A page marks such a part with ``<!-- generated: NAME -->`` and ``<!-- end -->``. ``NAME`` is a key
+of ``PARTS``.
+"""
+
+import argparse
+import dataclasses
+import inspect
+import logging
+import re
+import textwrap
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+
+import gradientmail as gm
+from gradientmail.commands import COMMANDS
+from gradientmail.commands.base import shown_seconds
+from gradientmail.commands.runs.bill import Plan, link_megabits
+from gradientmail.exchange import records
+
+DOCS = Path(__file__).parents[2] / "docs"
+MARKED = re.compile(r"^(<!-- generated: (\w+) -->\n).*?(?=^<!-- end -->)", re.MULTILINE | re.DOTALL)
+
+
+def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [f"| {' | '.join(row)} |" for row in (head, *rows)]
+    return "\n".join([lines[0], "|---" * len(head) + "|", *lines[1:]])
+
+
+def plain(text: str) -> str:
+    """A part of a docstring as one line of Markdown."""
+    return " ".join(text.replace("``", "`").split())
+
+
+def summary(kind: type) -> str:
+    return plain(inspect.getdoc(kind).partition("\n\n")[0])
+
+
+def ticked(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def options(kind: type, defaults: dict[str, object]) -> str:
+    """The entries ``name: text`` and ``name, name: text`` of a docstring, one for each argument."""
+    entry = r"^( *)([a-z_]+(?:, [a-z_]+)*): (.*(?:\n\1 +\S.*)*)"
+    found = re.findall(entry, inspect.getdoc(kind), re.MULTILINE)
+    texts = {name: text for _, names, text in found for name in names.split(", ")}
+    if texts.keys() != defaults.keys():
+        raise ValueError(f"{kind.__name__}'s docstring must explain {texts.keys() ^ defaults}")
+    rows = (
+        (ticked(names), ticked(filter(None, (shown(defaults[x]) for x in names))), plain(text))
+        for names, text in ((names.split(", "), text) for _, names, text in found)
+    )
+    return table(("name", "default", "meaning"), rows)
+
+
+def shown(default: object) -> str:
+    if default is inspect.Parameter.empty:
+        return ""
+    if dataclasses.is_dataclass(default):
+        return f"{type(default).__name__}()"
+    return re.sub(r"<function (\w+) .*?>", r"\1", repr(default)).replace("'", '"')
+
+
+def diloco() -> str:
+    usual = gm.DiLoCo()
+    return options(gm.DiLoCo, {x.name: getattr(usual, x.name) for x in dataclasses.fields(usual)})
+
+
+def session() -> str:
+    arguments = inspect.signature(gm.Session).parameters
+    return options(gm.Session, {name: one.default for name, one in arguments.items()})
+
+
+def subclasses(module: ModuleType, base: type) -> list[type]:
+    found = (getattr(module, name) for name in module.__all__)
+    return [one for one in found if isinstance(one, type) and base in one.__mro__[1:]]
+
+
+def events() -> str:
+    kinds = sorted(subclasses(gm.events, gm.events.Event), key=lambda kind: -kind.level)
+    rows = (
+        (f"`{kind.__name__}`", logging.getLevelName(kind.level).lower(), summary(kind))
+        for kind in kinds
+        if not summary(kind).startswith("No longer raised")
+    )
+    return table(("event", "level", "meaning"), rows)
+
+
+def errors() -> str:
+    kinds = subclasses(gm, gm.GradientMailError)
+    return table(("error", "meaning"), ((f"`{kind.__name__}`", summary(kind)) for kind in kinds))
+
+
+def argument(one: argparse.Action) -> tuple[str, str]:
+    name = one.dest
+    if one.option_strings:
+        value = "" if one.nargs == 0 else one.metavar or ("NAME" if one.choices else "N")
+        name = f"{one.option_strings[-1]} {value}".strip()
+    return f"`{name}`", one.help % vars(one) + (f": {ticked(one.choices)}" if one.choices else "")
+
+
+def command(module: ModuleType) -> str:
+    """A command's usage, its description without the exit statuses that all share, its flags."""
+    parser = module.add_to(argparse.ArgumentParser(prog="gradientmail").add_subparsers())
+    usage, rows = [parser.prog], []
+    for one in parser._actions[1:]:  # the first is --help
+        if not one.option_strings:
+            usage.append(f"[{one.dest}]" if one.nargs == "?" else one.dest)
+        if one.dest != "url":
+            rows.append(argument(one))
+    about = textwrap.fill(parser.description.partition(" Exit status")[0], 100)
+    return f"`{' '.join(usage)}`\n\n{about}\n\n{table(('argument', 'meaning'), rows)}"
+
+
+def record_fields() -> str:
+    kinds = {
+        "manifest": records.Manifest,
+        "round": records.RoundRecord,
+        "a round's participant": records.Participant,
+        "a round's update": records.Update,
+        "a round's estimates": records.Estimates,
+        "snapshot": records.SnapshotRecord,
+        "reference to a payload": records.Ref,
+        "claim": records.Claim,
+        "beat": records.Beat,
+    }
+
+    def names(kind: type, *, required: bool) -> str:
+        fields = dataclasses.fields(kind)
+        return ticked(x.name for x in fields if (x.default is dataclasses.MISSING) == required)
+
+    rows = ((what, names(x, required=True), names(x, required=False)) for what, x in kinds.items())
+    return table(("object", "fields", "optional fields"), rows)
+
+
+def periods() -> str:
+    """The time in which the closer's link carries every fragment's round."""
+    links = {"50 Mbit/s": 50, "1 Gbit/s": 1000, "10 Gbit/s": 10_000}
+    models = {"10 M": (10**7, 8), "100 M": (10**8, 8), "1 B": (10**9, 24), "7 B": (7 * 10**9, 24)}
+    rows = []
+    for name, (parameters, fragments) in models.items():
+        plan = Plan(nodes=4, parameters=parameters, fragments=fragments)
+        megabits = max(link_megabits(plan)) * plan.round_seconds * fragments
+        rows.append((name, str(fragments), *(shown_seconds(megabits / x) for x in links.values())))
+    return table(("parameters", "`fragments`", *links), rows)
+
+
+PARTS: dict[str, Callable[[], str]] = {
+    "diloco": diloco,
+    "session": session,
+    "events": events,
+    "errors": errors,
+    "records": record_fields,
+    "periods": periods,
+    **{module.__name__.rpartition(".")[2]: partial(command, module) for module in COMMANDS},
+}
+
+
+def refreshed(text: str) -> str:
+    """A page's text with its marked parts made anew."""
+    return MARKED.sub(lambda found: f"{found[1]}\n{PARTS[found[2]]()}\n\n", text)
+
+
+if __name__ == "__main__":
+    for page in DOCS.glob("*.md"):
+        page.write_text(refreshed(page.read_text("utf-8")), "utf-8")

@@ -1,0 +1,57 @@
+"""The pages agree with the code, and what they name exists."""
+
+import re
+import tomllib
+
+import pytest
+from tests.docs.pages import PAGES, ROOT
+from tests.docs.tables import MARKED, PARTS, refreshed
+
+ALL = [*PAGES, *ROOT.glob("*.md"), *ROOT.glob("benchmarks/*.md"), *ROOT.glob("tests/**/*.md")]
+each_page = pytest.mark.parametrize("page", ALL, ids=lambda path: str(path.relative_to(ROOT)))
+
+
+def test_the_generated_parts_are_current():
+    texts = {page.name: page.read_text("utf-8") for page in PAGES}
+    stale = [name for name, text in texts.items() if refreshed(text) != text]
+    assert not stale, "run: uv run tests/docs/tables.py"
+    assert {name for text in texts.values() for _, name in MARKED.findall(text)} == PARTS.keys()
+
+
+def test_the_site_and_the_readme_lead_to_every_page():
+    nav = str(tomllib.loads((ROOT / "zensical.toml").read_text("utf-8"))["project"]["nav"])
+    readme = (ROOT / "README.md").read_text("utf-8")
+    assert [page.name for page in PAGES if f"'{page.name}'" not in nav] == []
+    assert [page.name for page in PAGES if f"(docs/{page.name})" not in readme] == ["index.md"]
+
+
+def test_the_readme_has_the_two_commands():
+    assert "\nuv run examples/byte_lm.py\nuv run pytest\n" in (ROOT / "README.md").read_text(
+        "utf-8"
+    )
+
+
+@each_page
+def test_the_files_that_are_named_exist(page):
+    named = re.findall(r"\b(?:docs|tests|examples|benchmarks)/[\w/]+\.\w+", page.read_text("utf-8"))
+    assert [name for name in named if not (ROOT / name).exists()] == []
+
+
+@each_page
+def test_links_lead_somewhere(page):
+    def exists(target, anchor):
+        path = page.parent / target if target else page
+        if not anchor:
+            return path.exists()
+        headings = re.findall(r"^#+ (.*)", path.read_text("utf-8"), re.MULTILINE)
+        return anchor in {re.sub(r"[^\w -]", "", x).lower().replace(" ", "-") for x in headings}
+
+    links = re.findall(r"\]\(([^)#:]*)(?:#([^)]*))?\)", page.read_text("utf-8"))
+    assert [link for link in links if not exists(*link)] == []
+
+
+def test_the_package_cites_no_page():
+    """An installed package has none."""
+    cites = re.compile(r"\bdocs/|\w\.md\b")
+    sources = (ROOT / "src").rglob("*.py")
+    assert [path.name for path in sources if cites.search(path.read_text("utf-8"))] == []
