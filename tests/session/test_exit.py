@@ -45,9 +45,19 @@ next(kept := items())
 assert computing.wait(60)
 sys.exit(3)
 """
+# The load outlasts both the block's wait and the exit's usual one.
+LEFT_EARLY = """
+import gradientmail.patterns.shared_queue
+
+queues = sys.modules["gradientmail.patterns.shared_queue"]
+queues.CLOSE_SECONDS = 0.1
+with queues.shared_queue({"a": 7}, mailbox=gm.MemoryMailbox(), learner_id="a", load=compute):
+    assert computing.wait(60)
+sys.exit(3)
+"""
 
 
-@pytest.mark.parametrize("work", [MERGING, LOADING], ids=["merge", "load"])
+@pytest.mark.parametrize("work", [MERGING, LOADING, LEFT_EARLY], ids=["merge", "load", "left"])
 def test_an_exit_during_background_work_does_not_abort(work):
     line = [sys.executable, "-c", START + work]
     done = subprocess.run(line, capture_output=True, text=True, check=False, timeout=120)

@@ -929,3 +929,26 @@ def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, droppe
         until(lambda: session._member.handoff.arrivals)
         session.step(samples=1)
     assert [(one.steps, one.of) for one in heard.of(events.StepsDropped)] == dropped
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_blocked_callback_does_not_hold_up_leaving(fails, monkeypatch):
+    monkeypatch.setattr("gradientmail.session.host.LEAVE_SECONDS", 0.1)
+    monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 0.1)
+    armed, inside, freed, threads = (*(threading.Event() for _ in range(3)), set())
+
+    def blocks(_):
+        if armed.is_set():
+            threads.add(threading.current_thread())
+            inside.set()
+            freed.wait(30)
+
+    options = {"poll_interval": 0.01, "lease_every": 0.05, "lease_timeout": 0.2}
+    session = gm.Session(net(), gm.MemoryMailbox(), callbacks=[blocks], **options)
+    with contextlib.suppress(KeyError), session:
+        armed.set()
+        assert inside.wait(30)
+        if fails:
+            raise KeyError
+    freed.set()
+    assert threading.current_thread() not in threads

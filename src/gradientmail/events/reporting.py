@@ -62,15 +62,35 @@ def checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:
     return found
 
 
+BLOCKED_SECONDS = 0.2
+
+
 class Announcer:
     """Calls the callbacks. If one raises, the error is logged and the others still run."""
 
     def __init__(self, callbacks: tuple[Callback, ...]) -> None:
         self._log = EventLog()
         self._callbacks = [self._log if one is log_events else one for one in callbacks]
+        self._running: set[object] = set()
+        """A token for each call under way, on any thread."""
 
     def __call__(self, event: Event) -> None:
         """Hand ``event`` to every callback, in order."""
+        self._running.add(token := object())
+        try:
+            self._call(event)
+        finally:
+            self._running.discard(token)
+
+    def unless_blocked(self, *events: Event) -> None:
+        """Announce, unless a callback stays in an earlier call: it would block this thread too."""
+        earlier, ends = set(self._running), time.monotonic() + BLOCKED_SECONDS
+        while earlier & self._running and time.monotonic() < ends:
+            time.sleep(0.01)
+        for event in () if earlier & self._running else events:
+            self(event)
+
+    def _call(self, event: Event) -> None:
         for callback in self._callbacks:
             try:
                 callback(event)

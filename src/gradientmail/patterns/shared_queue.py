@@ -29,8 +29,10 @@ from gradientmail.runtime import exiting
 from gradientmail.runtime.loop_thread import WAKE_SECONDS
 from gradientmail.session.arguments import count_of, reopened, store_at, store_in_use
 
+LOAD_SECONDS = 120.0
+"""After a block without an error, the program's exit waits this many seconds for a ``load``."""
 CLOSE_SECONDS = 5.0
-"""A clean exit waits this many seconds for a running ``load``, then abandons its thread."""
+"""The end of a block without an error waits this many seconds for a running ``load``."""
 READ_AHEAD = 16
 """To get past the units that others have taken, a node reads up to this many claims at once."""
 
@@ -220,7 +222,7 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
             self._store.stop()
             self._thread.join(CLOSE_SECONDS if kind is None else STOP_SECONDS)
         finally:
-            exiting.stop(self._thread)
+            exiting.stop(self._thread, seconds=LOAD_SECONDS if kind is None else CLOSE_SECONDS)
 
     @override
     def __next__(self) -> T:

@@ -10,17 +10,17 @@ import threading
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import CancelledError
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 EXIT_SECONDS = 5.0
-"""The exit waits at most this many seconds for all stopped threads together."""
+"""By default, the exit waits at most this many seconds for a stopped thread."""
 
-_stopped: WeakSet[threading.Thread] = WeakSet()
+_stopped: WeakKeyDictionary[threading.Thread, float] = WeakKeyDictionary()
 
 
-def stop(*threads: threading.Thread) -> None:
+def stop(*threads: threading.Thread, seconds: float = EXIT_SECONDS) -> None:
     """Set the flag of ``until_stopped`` for ``threads``, and have the exit wait for them."""
-    _stopped.update(threads)
+    _stopped.update(dict.fromkeys(threads, seconds))
 
 
 def until_stopped[T](items: Iterable[T]) -> Iterator[T]:
@@ -34,6 +34,6 @@ def until_stopped[T](items: Iterable[T]) -> Iterator[T]:
 
 @atexit.register  # at import, so that it runs after the hooks that end open sessions
 def _join_stopped() -> None:
-    ends = time.monotonic() + EXIT_SECONDS
-    for thread in tuple(_stopped):
-        thread.join(max(ends - time.monotonic(), 0.0))
+    began = time.monotonic()
+    for thread, seconds in tuple(_stopped.items()):
+        thread.join(max(began + seconds - time.monotonic(), 0.0))

@@ -21,6 +21,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.events import (
     Closed,
     ClosingWaits,
+    Event,
     GaveUp,
     MailboxCaution,
     NeverClosed,
@@ -266,14 +267,14 @@ class Host:
                 failed = self.thread.call(self.node.fetcher.bring_newest(), handoff.patience)
             except TimeoutError:
                 error = f"they did not arrive within {handoff.patience:g} s"
-                self._announce(TaskFailed(task="fetch", error=error, repeated=False))
+                self._announce.unless_blocked(TaskFailed(task="fetch", error=error, repeated=False))
             learner.take_news()
         learner.settle()
         if failed is not None:
             raise failed
         run = self._checkpoint.run
         if event := lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen):
-            self._announce(event)
+            self._announce.unless_blocked(event)
         self._stop(clean=True)
 
     def _finish_rounds(self) -> bool:
@@ -287,7 +288,9 @@ class Host:
             waited, most = time.monotonic() - since, handoff.patience
             unread = rounds[0] <= handoff.unreadable
             if waited > most:
-                self._announce(GaveUp(rounds=rounds, waited_seconds=most, unreadable=unread))
+                self._announce.unless_blocked(
+                    GaveUp(rounds=rounds, waited_seconds=most, unreadable=unread)
+                )
                 return False
             if waited > WARN_SHARE * most and not has_warned:
                 has_warned = True
@@ -338,11 +341,13 @@ class Host:
         """Announce the last events. A callback that hangs must not keep the program from ending."""
 
         def announce() -> None:
+            last = list[Event]()
             while self.handoff.events:
-                self._announce(self.handoff.events.popleft())
+                last.append(self.handoff.events.popleft())
             if self._has_joined:
                 name, seen = self.learner.name, self.learner.rounds_seen
-                self._announce(Closed(learner=name, rounds_seen=seen, clean=clean))
+                last.append(Closed(learner=name, rounds_seen=seen, clean=clean))
+            self._announce.unless_blocked(*last)
 
         if not at_exit:
             announce()
