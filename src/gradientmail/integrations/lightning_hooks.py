@@ -15,6 +15,12 @@ from gradientmail.integrations.membership import NO_DEEPSPEED, Membership
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 
+REFUSED_STRATEGIES = {
+    "deepspeed": NO_DEEPSPEED,
+    "fsdp": "GradientMailCallback does not work with FSDPStrategy (FSDP1), whose shards look like "
+    "whole tensors. Use ModelParallelStrategy with fully_shard (FSDP2), or DDP",
+}
+
 
 class LightningHooks:
     """A Lightning callback without the base class, which differs between the packages."""
@@ -85,8 +91,9 @@ class LightningHooks:
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Forget the state of an earlier call. The trainer loads its checkpoint after this."""
         self._state = dict[str, Any]()
-        if stage == "fit" and getattr(trainer.strategy, "strategy_name", "") == "deepspeed":
-            raise ValueError(NO_DEEPSPEED)
+        strategy = getattr(trainer.strategy, "strategy_name", "")
+        if stage == "fit" and strategy in REFUSED_STRATEGIES:
+            raise ValueError(REFUSED_STRATEGIES[strategy])
         self._trainer = weakref.ref(trainer)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
@@ -96,7 +103,10 @@ class LightningHooks:
         self._losses.clear()
         self._outdated, self._has_trained = frozenset[int](), False
         self._global_step = trainer.global_step
-        self._member.join(pl_module.get_submodule(self._submodule), ranks=trainer.world_size)
+        model, mesh = pl_module.get_submodule(self._submodule), pl_module.device_mesh
+        is_parallel = "tensor_parallel" in (getattr(mesh, "mesh_dim_names", None) or ())
+        sharing = mesh["tensor_parallel"].size() if is_parallel else 1
+        self._member.join(model, ranks=trainer.world_size, sharing=sharing)
         state, self._state = self._state, dict[str, Any]()
         if state:
             self._member.restore(state)

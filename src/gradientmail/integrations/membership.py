@@ -62,7 +62,7 @@ class Membership:
         self._options: dict[str, Any] = {**options, "callbacks": callbacks}
         self._samples: int | Tensor = 0
         self._metrics: dict[str, float] = {}
-        self._ranks = 1
+        self._ranks, self._counts = 1, True
         self.session: Session | None = None
         """The open session; None before and after the training."""
 
@@ -77,11 +77,15 @@ class Membership:
         member._is_stripped = True
         return member
 
-    def join(self, model: nn.Module, *, ranks: int) -> None:
-        """Open the session. If the trainer has several ``ranks``, they are one node."""
+    def join(self, model: nn.Module, *, ranks: int, sharing: int = 1) -> None:
+        """Open the session. If the trainer has several ``ranks``, they are one node.
+
+        Each batch goes to ``sharing`` consecutive ranks, of which the first counts it.
+        """
         if self._is_stripped:
             raise ValueError(STRIPPED)
         self._samples, self._ranks = 0, ranks
+        self._counts = sharing == 1 or dist.get_rank() % sharing == 0
         self._metrics.clear()
         options = self._options | {"callbacks": (*self._options["callbacks"], self._note)}
         if ranks > 1:
@@ -137,7 +141,8 @@ class Membership:
 
     def count(self, batch: object) -> None:
         """Add a micro-batch to the next step. The sum stays on the batch's device until then."""
-        self._samples = self._samples + self._counter(batch)
+        if self._counts:
+            self._samples = self._samples + self._counter(batch)
 
     def step(self, loss: object, *, skipped: bool = False) -> None:
         """End an optimizer step over the batches counted since the last one."""
@@ -145,7 +150,7 @@ class Membership:
         if self.session is not None and not skipped:
             # Count a step even if its batches had no labels. It still moves the parameters, and all
             # ranks must count the same steps.
-            self.session.step(samples=max(int(samples), 1), loss=loss)
+            self.session.step(samples=max(int(samples), 1) if self._counts else 0, loss=loss)
 
     @property
     def stopping(self) -> bool:

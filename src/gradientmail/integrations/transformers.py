@@ -84,7 +84,7 @@ class GradientMailCallback(TrainerCallback):
                 "the trials of a hyperparameter search would all train one run; search without "
                 "GradientMailCallback"
             )
-        self._member.join(trainer.model, ranks=args.world_size)
+        self._member.join(trainer.model, ranks=args.world_size, sharing=_sharing(trainer))
         self._attach(trainer)
         if checkpoint is not None:
             self._saved_at = state.global_step
@@ -216,6 +216,14 @@ class GradientMailCallback(TrainerCallback):
             # There is no time to wait for rounds.
             self._member.abandon()
         return result
+
+
+def _sharing(trainer: Any) -> int:
+    """The number of ranks that get the same batch, by tensor and context parallelism."""
+    if (sizes := getattr(trainer.accelerator, "parallelism_config", None)) is not None:
+        return sizes.tp_size * sizes.cp_size
+    plugin = getattr(trainer.accelerator.state, "torch_tp_plugin", None)  # older Accelerate
+    return 1 if plugin is None else plugin.tp_size
 
 
 def _write(path: Path, state: Mapping[str, Any] | None) -> None:
