@@ -35,7 +35,6 @@ _LATER_WRAPPERS = (
     ("torch.optim.swa_utils", "AveragedModel", "module"),
     ("timm.utils.model_ema", "ModelEmaV2", "module"),
     ("timm.utils.model_ema", "ModelEmaV3", "module"),
-    ("deepspeed.runtime.engine", "DeepSpeedEngine", "module"),
 )
 """The wrappers whose attributes are part of the old names."""
 

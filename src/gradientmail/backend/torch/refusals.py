@@ -17,14 +17,34 @@ _USE_FSDP2 = (
     "Shard the model with torch.distributed.fsdp.fully_shard (FSDP2; in Accelerate fsdp_version=2, "
     "in Lightning ModelParallelStrategy), or replicate it with DistributedDataParallel alone"
 )
+_DEEPSPEED = (
+    "belongs to DeepSpeed, whose optimizer would write its own copy of the parameters over every "
+    f"commit. {_USE_FSDP2}"
+)
+_FSDP1 = f"is sharded by FullyShardedDataParallel (FSDP1). {_USE_FSDP2}"
+_PIECE = f"is a piece of a sharded tensor, but not a DTensor. {_USE_FSDP2}"
+
+_WRAPPERS = (
+    ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel", _FSDP1),
+    ("deepspeed.runtime.engine", "DeepSpeedEngine", _DEEPSPEED),
+)
+"""For each refused wrapper: the Python module that defines it, its class name, and the reason."""
+
+_MARKS = {
+    "_fsdp_flattened": _FSDP1,
+    "_hp_mapping": _DEEPSPEED,  # ZeRO 1 and 2
+    "ds_tensor": _DEEPSPEED,  # ZeRO 3
+    "_st_info": _PIECE,  # DDP over tensor parallelism
+}
+"""The attributes that wrappers set on parameters. They show a wrapper around the given model."""
 
 
 def check_module(prefix: str, module: Any) -> None:
-    """Refuse a trainable scripted module, and FSDP1, whose shards look like whole tensors."""
+    """Refuse a trainable scripted module, and a wrapper that keeps the true weights elsewhere."""
     where = f"the module {prefix.removesuffix('.')}" if prefix else "the model"
-    fsdp = sys.modules.get("torch.distributed.fsdp.fully_sharded_data_parallel")
-    if fsdp is not None and isinstance(module, fsdp.FullyShardedDataParallel):
-        raise ValueError(f"{where} is sharded by FullyShardedDataParallel (FSDP1). {_USE_FSDP2}")
+    for home, name, reason in _WRAPPERS:
+        if home in sys.modules and isinstance(module, getattr(sys.modules[home], name, ())):
+            raise ValueError(f"{where} {reason}")
     is_scripted = isinstance(module, torch.jit.ScriptModule)
     if is_scripted and any(one.requires_grad for one in module.parameters()):
         raise ValueError(
@@ -43,10 +63,12 @@ def tensor_spec(name: str, tensor: Any, kind: Kind) -> TensorSpec:
         raise ValueError(
             f"{what} is {tensor.dtype}. Convert it to float32, float16 or bfloat16, or {leave_out}"
         )
-    # DeepSpeed's ZeRO 3, and DDP over tensor parallelism, mark their shards with these attributes.
-    is_marked = hasattr(tensor, "_st_info") or hasattr(tensor, "ds_tensor")
-    if not is_sharded(tensor) and (is_marked or "torch.distributed." in type(tensor).__module__):
-        raise ValueError(f"{what} is a piece of a sharded tensor, but not a DTensor. {_USE_FSDP2}")
+    if not is_sharded(tensor):
+        for mark, reason in _MARKS.items():
+            if hasattr(tensor, mark):
+                raise ValueError(f"{what} {reason}")
+        if "torch.distributed." in type(tensor).__module__:
+            raise ValueError(f"{what} {_PIECE}")
     if tensor.device.type == "meta":
         raise ValueError(
             f"{what} is on the meta device and has no values. Load its weights first, and offload "

@@ -44,6 +44,8 @@ def piece_of(name: str, tensor: Any) -> Piece:
             f"{name!r} has a partial placement, so that no rank holds its values. Redistribute it "
             "to Shard or Replicate before the session"
         )
+    if not hasattr(tensor, "__create_chunk_list__"):
+        raise ValueError(f"{name!r} is sharded (a DTensor), which needs PyTorch 2.5 or later")
     shape = tuple(local(tensor).shape)
     chunk, *more = tensor.__create_chunk_list__()  # the hook that torch.distributed.checkpoint uses
     if more or len(shape) != tensor.dim() or (all(shape) and tuple(chunk.sizes) != shape):
