@@ -10,6 +10,7 @@ import mlx.nn
 import numpy as np
 import pytest
 import torch
+from tests.backend.devices import simulated
 from tests.forked import output_of
 from torch import nn
 
@@ -18,7 +19,7 @@ from gradientmail.backend import backend_for
 from gradientmail.backend.mlx import MlxBackend
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.backend.torch.cuda_copies import pinned_memory
+from gradientmail.backend.torch.cuda_copies import PinnedPool
 
 
 class Own(nn.Sequential):
@@ -74,23 +75,15 @@ def test_backends_are_found_by_name(name: str) -> None:
     assert kind is getattr(gradientmail.backend, name)
 
 
-def test_pinned_memory_lives_as_long_as_its_views(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a model on CUDA; here the memory is ordinary, and all else the same."""
-    asked: list[tuple[int, bool]] = []
-    empty = torch.empty
-
-    def pinned(size: int, *, pin_memory: bool, dtype: torch.dtype, device: str) -> torch.Tensor:
-        asked.append((size, pin_memory))
-        return empty(size, dtype=dtype, device=device)
-
-    monkeypatch.setattr(torch, "empty", pinned)
-    views = [pinned_memory(torch, 5_000_000)[10:30] for _ in range(4)]
+def test_pinned_memory_lives_as_long_as_its_views() -> None:
+    """They outlive even their pool."""
+    with simulated("cuda") as gpu:
+        views = [PinnedPool(torch, gpu.device).take(5_000_000)[10:30] for _ in range(4)]
     for index, view in enumerate(views):
         view[:] = bytes([index]) * 20
     assert [bytes(view) for view in views] == [bytes([index]) * 20 for index in range(4)]
     assert (views[0].format, views[0].readonly) == ("B", False)
-    assert asked == [(5_000_000, True)] * 4
-    assert pinned_memory(torch, 0).nbytes == 1
+    assert gpu.pinned == 4 * 2**23
 
 
 def run_python(code: str) -> str:

@@ -88,12 +88,16 @@ class Parameters(ABC):
         Any thread may call this. It may be slow.
         """
 
+    def stage_on_host(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
+        """Like ``stage``, for arrays that may wait long: take no device memory, if possible."""
+        return self.stage(arrays)
+
     @abstractmethod
     def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
         """Write ``mixing·θ + (1−mixing)·Θ`` into the parameters θ, where Θ is ``staged``.
 
         Training thread. It writes in place: storage, ``requires_grad`` and optimizer state stay as
-        they are, and autograd does not notice. It does not wait for the device.
+        they are, and autograd does not notice. It waits for the device only to copy from the host.
         """
 
     def carry_over(

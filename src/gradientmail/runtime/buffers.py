@@ -220,6 +220,10 @@ class BufferPool:
         _lent[number] = ref(self), memory, block, start, start + size
         return memoryview(_Lease(number))
 
+    def footprint(self, nbytes: int) -> int:
+        """The memory that a buffer of ``nbytes`` takes from the system, for estimates."""
+        return nbytes
+
     def trim(self) -> None:
         """Give all unused memory back to the system."""
         with self._lock:

@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 import torch
 import torch.distributed as dist
+from tests.backend.devices import simulated
 from tests.session.ranks.launch import launched, on_ranks, until
 from tests.session.ranks.models import (
     QUICK,
@@ -52,13 +53,11 @@ def count_up(model, session, **numbers):
     time.sleep(0.001)
 
 
-def carried(carry, has_room, overlap_steps):
-    model, heard, seen = zeros(), [], []
+def carried(carry, overlap_steps, model=None):
+    model, heard, seen = model or zeros(), [], []
     algorithm = lockstep(sync_every=16, overlap_steps=overlap_steps, **AVERAGING)
-    options = QUICK | {"callbacks": [heard.append], "carry": carry}
+    options = QUICK | {"callbacks": [heard.append], "carry": carry, "group": dist.group.WORLD}
     with gm.Session(model, Slow(), algorithm=algorithm, **options) as session:
-        if dist.get_rank() and not has_room:
-            session._member._rank.part.own.is_on_device = lambda _: False
         while session.rounds_seen < 6:
             count_up(model, session)
             seen.append(session.rounds_seen)
@@ -70,15 +69,22 @@ def carried(carry, has_room, overlap_steps):
 
 @pytest.mark.parametrize("overlap_steps", [None, 3])
 def test_with_all_steps_carried_over_no_rank_loses_one(overlap_steps):
-    (found, seen, late), other = on_ranks(2, carried, 1.0, True, overlap_steps)
+    (found, seen, late), other = on_ranks(2, carried, 1.0, overlap_steps)
     assert late > 0
     assert set(found) == {len(seen)}
     assert other[:2] == (found, seen)
 
 
-def test_if_one_rank_has_no_room_to_carry_over_none_does():
-    (found, seen, _), other = on_ranks(2, carried, 1.0, False, None)
-    assert max(found) < len(seen)
+def carried_beside_a_full_gpu():
+    with simulated("cuda") as gpu:
+        gpu.room = 0 if dist.get_rank() else math.inf
+        return carried(1.0, 3, gpu.model(torch.zeros(3), torch.zeros(2, 2)))
+
+
+def test_a_rank_whose_gpu_is_full_carries_over_like_the_others():
+    (found, seen, late), other = on_ranks(2, carried_beside_a_full_gpu)
+    assert late > 0
+    assert set(found) == {len(seen)}
     assert other[:2] == (found, seen)
 
 
@@ -355,6 +361,9 @@ def refused(folder):
             gm.Session(model, mailbox, **QUICK | {"group": world} | options)
 
     check(ValueError, "FSDP1.*fully_shard", FullyShardedDataParallel(net(), device_id=cpu))
+    for original in (False, True):
+        root = FullyShardedDataParallel(net(), device_id=cpu, use_orig_params=original)
+        check(ValueError, "FSDP1.*fully_shard", root.module)
     check(ValueError, "partial placement.*Shard or Replicate", placed(Partial()))
     check(ValueError, "interleave", placed(_StridedShard(0, split_factor=2)))
     check(ValueError, "Pipeline stages.*fully_shard", PipelineStage(net(), rank, 2, cpu))

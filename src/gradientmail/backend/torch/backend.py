@@ -3,7 +3,6 @@
 import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
 from typing import override
 
 from gradientmail.backend.base import Backend, Combination
@@ -18,7 +17,7 @@ from gradientmail.backend.torch.chunks import (
     scratch,
     torch,
 )
-from gradientmail.backend.torch.cuda_copies import pinned_memory
+from gradientmail.backend.torch.cuda_copies import PinnedPool
 from gradientmail.backend.torch.formats import DECODERS, ENCODERS, convert
 from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.sums import ROWS_FROM, RowSums, exact_dot
@@ -66,8 +65,9 @@ class TorchBackend(Backend):
         if not isinstance(model, torch.nn.Module):
             raise TypeError(f"a model is a torch.nn.Module, not a {type(model).__qualname__}")
         parameters = ModuleParameters(model, averaged=averaged)
-        if self._pinned is None and any(one.is_cuda for one in parameters.tensors().values()):
-            self._pinned = BufferPool(allocate=partial(pinned_memory, torch))
+        gpu = next((one.device for one in parameters.tensors().values() if one.is_cuda), None)
+        if self._pinned is None and gpu is not None:
+            self._pinned = PinnedPool(torch, gpu)
         return parameters
 
     def pool(self) -> BufferPool:

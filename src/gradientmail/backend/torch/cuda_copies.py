@@ -20,7 +20,11 @@ context there. That takes hundreds of MB, on a GPU that may belong to another pr
 
 import ctypes
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
+
+from gradientmail.events.reporting import logger
+from gradientmail.runtime.buffers import BufferPool
 
 
 class DeviceCopies:
@@ -102,9 +106,44 @@ class DeviceCopies:
             tensor.record_stream(stream)
 
 
-def pinned_memory(torch: Any, nbytes: int) -> memoryview:
-    """Allocate pinned host memory, which a CUDA device can read and write asynchronously."""
-    block = torch.empty(max(nbytes, 1), dtype=torch.uint8, device="cpu", pin_memory=True)
-    memory: Any = (ctypes.c_ubyte * block.numel()).from_address(block.data_ptr())
-    memory.block = block  # the view keeps the ctypes array alive, which keeps the tensor
-    return memoryview(memory).cast("B")
+class PinnedPool(BufferPool):
+    """Pinned host memory, which a CUDA device can read and write asynchronously.
+
+    Once the system refuses to pin more, as WSL2 does early, the pool grows by ordinary memory.
+    """
+
+    def __init__(self, torch: Any, device: Any) -> None:
+        """``device`` is one that the process uses anyway, since pinning needs a context."""
+        super().__init__(allocate=_Pinning(torch, device).allocate)
+
+    def footprint(self, nbytes: int) -> int:
+        """PyTorch rounds each pinned block up to a power of two."""
+        return 1 << (nbytes - 1).bit_length()
+
+
+class _Pinning:
+    """Allocates a pool's blocks. It does not refer to the pool, which a cycle would keep alive."""
+
+    def __init__(self, torch: Any, device: Any) -> None:
+        self._torch, self._device, self._pins = torch, device, True
+
+    def allocate(self, nbytes: int) -> memoryview:
+        block = self._block(nbytes)
+        memory: Any = (ctypes.c_ubyte * nbytes).from_address(block.data_ptr())
+        memory.block = block  # the view keeps the ctypes array alive, which keeps the tensor
+        return memoryview(memory).cast("B")
+
+    def _block(self, nbytes: int) -> Any:
+        empty = partial(self._torch.empty, nbytes, dtype=self._torch.uint8, device="cpu")
+        if self._pins:
+            try:
+                with self._torch.cuda.device(self._device):
+                    return empty(pin_memory=True)
+            except RuntimeError as error:
+                self._pins = False
+                logger.warning(
+                    "no more host memory can be pinned (%s). Training goes on with ordinary "
+                    "memory, so step waits while a snapshot leaves the GPU",
+                    str(error).partition("\n")[0],
+                )
+        return empty()

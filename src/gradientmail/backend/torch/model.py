@@ -25,6 +25,8 @@ each separate call would launch a kernel or release the GIL."""
 class TorchParameters(Parameters):
     """Parameters and buffers on any devices. Copies from and to CUDA devices use side streams.
 
+    Only the training thread touches any other device.
+
     Every read and write looks up ``parameter.data`` again, because ``model.to(...)`` replaces it.
     Writing to ``data`` leaves autograd's version counters alone, so a commit between a forward and
     a backward pass does not make the backward pass fail.
@@ -76,8 +78,11 @@ class TorchParameters(Parameters):
             parameters, hosts = map(list, zip(*pairs, strict=True))
             if device.type == "cuda":
                 waits.append(self._copies_of(device).download(parameters, hosts))
-            else:
+            elif device.type == "cpu":
                 self._torch._foreach_copy_(hosts, parameters)
+            else:
+                for parameter, host in pairs:  # MPS copies only to multiples of 4 bytes
+                    host.copy_(parameter.cpu() if host.data_ptr() % 4 else parameter)
 
         def wait_for_all() -> None:
             for wait in waits:
@@ -97,9 +102,9 @@ class TorchParameters(Parameters):
                 staged.update(zip(names, uploaded, strict=True))
         return staged
 
-    def is_on_device(self, staged: Mapping[str, Array]) -> bool:
-        """Whether every staged array is on the device of its parameter."""
-        return all(array.device == self._tensor(name).device for name, array in staged.items())
+    def stage_on_host(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
+        """Return the arrays as they are. They go to their devices one by one when they are used."""
+        return dict(arrays)
 
     def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
         """Write ``mixing·θ + (1−mixing)·Θ`` in place."""
@@ -120,23 +125,21 @@ class TorchParameters(Parameters):
     def carry_over(
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
     ) -> bool:
-        """Write ``Θ + share·(θ − origin)``. If a device lacks room, write Θ and return False."""
+        """Write ``Θ + share·(θ − origin)``. The result does not depend on where the arrays are."""
         trained = staged.keys() - self._buffers.keys()
         new, old = (
             self._by_device({name: arrays[name] for name in staged if name in trained})
             for arrays in (staged, origin)
         )
-        both = (*new.items(), *old.items())
-        if any(source.device != device for device, pairs in both for _, source in pairs):
-            self.apply(staged)
-            return False
         self.apply({name: staged[name] for name in staged if name not in trained})
         for device, pairs in new.items():
             self._keep_until_read(source for _, source in (*pairs, *old[device]))
             together = []
             for pair, before in zip(pairs, old[device], strict=True):
                 (theta, commit), (_, start) = stored_once(*pair), stored_once(*before)
-                if device.type == "cpu" and theta.numel() >= TWO_PASSES_FROM:
+                if start.device != device or commit.device != device:
+                    self._carry_alone(theta, start, commit, share)
+                elif device.type == "cpu" and theta.numel() >= TWO_PASSES_FROM:
                     _uninterrupted(
                         partial(theta.sub_, start),
                         partial(self._torch.add, commit, theta, alpha=share, out=theta),
@@ -144,13 +147,27 @@ class TorchParameters(Parameters):
                 else:
                     together.append((theta, start, commit))
             if together:
-                written, origins, commits = map(list, zip(*together, strict=True))
-                _uninterrupted(
-                    partial(self._torch._foreach_sub_, written, origins),
-                    partial(self._torch._foreach_mul_, written, share),
-                    partial(self._torch._foreach_add_, written, commits),
-                )
+                self._carry_together(together, share)
         return True
+
+    def _carry_alone(self, theta: Array, start: Array, commit: Array, share: float) -> None:
+        """Carry one tensor over on its device or, if that has no room, on the host."""
+        try:
+            moved = theta, start.to(theta.device), commit.to(theta.device)
+        except self._torch.cuda.OutOfMemoryError:
+            # This rounds as CUDA does. On the CPU, ``_foreach_mul_`` would round ``share`` too.
+            theta.copy_(commit.cpu() + share * (theta.cpu() - start.cpu()))
+        else:
+            self._carry_together([moved], share)
+
+    def _carry_together(self, triples: Iterable[tuple[Array, Array, Array]], share: float) -> None:
+        """Carry over each ``(θ, origin, Θ)``. All tensors are on one device."""
+        written, origins, commits = map(list, zip(*triples, strict=True))
+        _uninterrupted(
+            partial(self._torch._foreach_sub_, written, origins),
+            partial(self._torch._foreach_mul_, written, share),
+            partial(self._torch._foreach_add_, written, commits),
+        )
 
     def add_number(self, total: Any, value: Any) -> Any:
         """Add on the tensor's device, without waiting for it."""
@@ -164,6 +181,10 @@ class TorchParameters(Parameters):
         number = number.reshape(()).float()
         # Clone the first value, because the user's training loop may reuse its tensor.
         return number.clone() if total is None else number + total
+
+    def readable(self, total: Any) -> Any:
+        """Read a sum now, unless it is on CUDA. On MPS, another thread's read can abort."""
+        return total if getattr(total, "is_cuda", False) else float(total)
 
     def _keep_until_read(self, staged: Iterable[Array]) -> None:
         """Keep CUDA's allocator from reusing staged arrays before the current stream has read them.
@@ -184,10 +205,13 @@ class TorchParameters(Parameters):
         for name, tensor in self.tensors().items():
             if tensor.numel():
                 by_device[tensor.device][name] = tensor.data
-        for named in by_device.values():
-            norms = self._torch._foreach_norm(list(named.values()), math.inf)  # noqa: SLF001
-            finite = self._torch.stack([norm.float() for norm in norms]).isfinite().tolist()
-            found += [name for name, good in zip(named, finite, strict=True) if not good]
+        for device, named in by_device.items():
+            if device.type in ("cpu", "cuda"):
+                norms = self._torch._foreach_norm(list(named.values()), math.inf)  # noqa: SLF001
+                finite = self._torch.stack([norm.float() for norm in norms]).isfinite()
+            else:  # there a maximum may skip NaN
+                finite = self._torch.stack([data.isfinite().all() for data in named.values()])
+            found += [name for name, good in zip(named, finite.tolist(), strict=True) if not good]
         return sorted(found)
 
     def _by_device(self, arrays: Mapping[str, Array]) -> dict[Any, list[tuple[Array, Array]]]:

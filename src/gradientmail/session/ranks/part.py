@@ -12,6 +12,7 @@ from gradientmail.backend.torch.shards import Piece, resharding
 from gradientmail.events import Callback, Event, log_events
 from gradientmail.events.reporting import Announcer
 from gradientmail.learner.metrics import add_metrics
+from gradientmail.runtime.buffers import HOST
 from gradientmail.schema import BITS
 from gradientmail.session.arguments import bound
 from gradientmail.session.ranks.layout import Holding, Hop, Layout
@@ -80,7 +81,8 @@ class Part:
         """Release all copies."""
         self._snapshots.clear()
         self._staged.clear()
-        self.backend.pool().trim()
+        for pool in (self.backend.pool(), HOST):
+            pool.trim()
 
     def let_go(self) -> None:
         """Drop the model. It fills a device, and its wrapper may keep a process group alive."""
@@ -149,17 +151,18 @@ class Part:
             view.copy_(slot)
         return {name: (float(total), count) for name, (total, count) in sums.items()}
 
-    def scatter(self, number: int, names: Sequence[str], whole: Arrays | None = None) -> bool:
-        """Copy this rank's pieces of ``whole`` to its devices; return whether they all fit."""
+    def scatter(
+        self, number: int, names: Sequence[str], on_host: bool, whole: Arrays | None = None
+    ) -> None:
+        """Stage this rank's pieces of ``whole``. Those that wait ``on_host`` are not pinned."""
         hops = list(self._layout.scattering(names, self._link.index))
         own = [(name, self._pieces[name]) for name in names]
-        slots = self._slots([*own, *((hop.name, hop.piece) for hop in hops)], whole)
+        slots = self._slots([*own, *((hop.name, hop.piece) for hop in hops)], whole, on_host)
         for view, slot in _strided(slots, whole):
             slot.copy_(view)
         self._move(hops, slots)
-        staged = self.own.stage({name: slots[name, piece] for name, piece in own})
-        self._staged[number] = staged
-        return self.own.is_on_device(staged)
+        stage = self.own.stage_on_host if on_host else self.own.stage
+        self._staged[number] = stage({name: slots[name, piece] for name, piece in own})
 
     def ping(self) -> None:
         """Do nothing: the order and its answers show that all ranks are alive."""
@@ -169,7 +172,9 @@ class Part:
             [Transfer(hop.tag, slots[hop.name, hop.piece], hop.source, hop.target) for hop in hops]
         )
 
-    def _slots(self, keys: Sequence[tuple[str, Piece]], whole: Arrays | None) -> Slots:
+    def _slots(
+        self, keys: Sequence[tuple[str, Piece]], whole: Arrays | None, unpinned: bool = False
+    ) -> Slots:
         """A slot for each key: a view of ``whole`` if that is contiguous, else new memory.
 
         All new slots share one buffer.
@@ -182,7 +187,8 @@ class Part:
             if (name, piece) not in slots
         }
         *starts, end = accumulate((size + -size % ALIGNMENT for size in sizes.values()), initial=0)
-        buffer = self.backend.pool().take(end) if end else memoryview(b"")
+        pool = HOST if unpinned else self.backend.pool()
+        buffer = pool.take(end) if end else memoryview(b"")
         for ((name, piece), size), start in zip(sizes.items(), starts, strict=True):
             memory = buffer[start : start + size]
             slots[name, piece] = self.backend.array(memory, self._dtypes[name], piece.shape)

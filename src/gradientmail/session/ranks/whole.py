@@ -30,7 +30,6 @@ class _Staged(dict[str, Array]):
     """A handle on the pieces that the ranks have staged. Dropping it releases the pieces."""
 
     number: int
-    is_on_device: bool
 
 
 class WholeParameters(Parameters):
@@ -114,11 +113,17 @@ class WholeParameters(Parameters):
 
     def stage(self, arrays: Arrays) -> Arrays:
         """Send every rank its pieces, and have it stage them on its device."""
+        return self._scatter(arrays, on_host=False)
+
+    def stage_on_host(self, arrays: Arrays) -> Arrays:
+        """Send every rank its pieces, which it keeps in host memory."""
+        return self._scatter(arrays, on_host=True)
+
+    def _scatter(self, arrays: Arrays, *, on_host: bool) -> Arrays:
         staged = _Staged(arrays)
         staged.number = next(self._numbers)
         weakref.finalize(staged, self._unused.append, staged.number)
-        answers = self._order_in_background(Part.scatter, staged.number, list(staged), whole=staged)
-        staged.is_on_device = all(answers)
+        self._order_in_background(Part.scatter, staged.number, list(staged), on_host, whole=staged)
         return staged
 
     def apply(self, staged: Arrays, *, mixing: float = 0.0) -> None:
@@ -126,15 +131,9 @@ class WholeParameters(Parameters):
         self._order(Part.apply, cast("_Staged", staged).number, mixing)
 
     def carry_over(self, staged: Arrays, origin: Arrays, share: float) -> bool:
-        """As ``Parameters.carry_over``, on all ranks.
-
-        If any rank's device lacks room for the staged tensors, all ranks write only Θ, because
-        replicas must stay equal.
-        """
+        """As ``Parameters.carry_over``, on all ranks."""
         new, old = cast("_Staged", staged), cast("_Staged", origin)
-        if new.is_on_device and old.is_on_device:
-            return all(self._order(Part.carry_over, new.number, old.number, share))
-        return super().carry_over(staged, origin, share)
+        return all(self._order(Part.carry_over, new.number, old.number, share))
 
     def ping(self) -> None:
         """Raise ``SessionClosed`` if a rank has left, or does not answer within the timeout."""

@@ -1,0 +1,148 @@
+"""A GPU of any kind that whole sessions can use: tensors in host memory that obey a device's rules.
+
+Everything happens at once here. ``test_cuda_copies.py`` has a stand-in whose streams are late.
+"""
+
+import math
+import threading
+import weakref
+from collections import Counter
+from contextlib import contextmanager, nullcontext
+from unittest.mock import patch
+
+import torch
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+_plain_to, _plain_empty = torch.Tensor.to, torch.empty
+
+
+class Gpu:
+    """What has happened on the device, and its limits."""
+
+    def __init__(self, kind):
+        self.device = torch.device(kind, int(kind == "cuda"))  # not the one a thread begins with
+        self.threads = set()
+        """Those that have computed or copied on the device."""
+        self.held = self.most = 0
+        """The bytes that were copied to the device and are still there, and their peak."""
+        self.room = self.pinnable = math.inf
+        self.pinned, self._cached = 0, Counter()
+        self.contexts, self._current = set(), threading.local()
+
+    def upload(self, tensor):
+        if self.held + tensor.nbytes > self.room:
+            raise torch.cuda.OutOfMemoryError("CUDA out of memory")
+        self.threads.add(threading.current_thread())
+        there = tensor.clone().as_subclass(OnGpu)
+        self._count(tensor.nbytes)
+        weakref.finalize(there, self._count, -tensor.nbytes)
+        return there
+
+    def _count(self, nbytes):
+        self.held += nbytes
+        self.most = max(self.most, self.held)
+
+    def empty(self, *arguments, pin_memory=False, **options):
+        """Pins as PyTorch does: in powers of two, for ever, and with a context on a device."""
+        block = _plain_empty(*arguments, **options)
+        if pin_memory:
+            self.contexts.add(getattr(self._current, "index", 0))
+            size = 1 << (block.nbytes - 1).bit_length()
+            if self._cached[size]:
+                self._cached[size] -= 1
+            elif self.pinned + size > self.pinnable:
+                raise RuntimeError("CUDA error: out of memory")
+            else:
+                self.pinned += size
+            weakref.finalize(block, self._cached.update, [size])
+        return block
+
+    @contextmanager
+    def selected(self, device):
+        before, self._current.index = getattr(self._current, "index", 0), device.index
+        try:
+            yield
+        finally:
+            self._current.index = before
+
+    def model(self, *tensors):
+        """A module with these parameters, which do not count as held."""
+        return torch.nn.ParameterList(one.clone().as_subclass(OnGpu) for one in tensors)
+
+
+class OnGpu(torch.Tensor):
+    gpu: Gpu
+    is_cpu = False
+    device = property(lambda self: self.gpu.device)
+    is_cuda = property(lambda self: self.gpu.device.type == "cuda")
+
+    def record_stream(self, stream):
+        assert self.is_cuda
+
+    def to(self, device):
+        return self.cpu() if torch.device(device).type == "cpu" else self
+
+    def cpu(self):
+        return _plain_empty(self.shape, dtype=self.dtype).copy_(self.detach())
+
+    @classmethod
+    def __torch_function__(cls, function, types, arguments=(), options=None):
+        options, name = options or {}, function.__name__
+        given = [one for one in tree_leaves((arguments, options)) if isinstance(one, torch.Tensor)]
+        with torch._C.DisableTorchFunctionSubclass():
+            if name not in ("__get__", "__set__"):
+                cls.gpu.threads.add(threading.current_thread())
+                cls._check(name, arguments, given)
+            if name == "_foreach_norm" and cls.gpu.device.type != "cuda":  # the maximum skips NaN
+                arguments = [one.nan_to_num(0, math.inf) for one in arguments[0]], *arguments[1:]
+            if name == "_foreach_mul_":  # unlike the CPU's, it does not round the factor
+                return [one.copy_(one.float() * arguments[1]) for one in arguments[0]]
+
+            def placed(one):
+                return one if any(one is other for other in given) else one.as_subclass(cls)
+
+            result = function(*arguments, **options)
+            is_plain = isinstance(result, torch.Size)
+            return result if is_plain else tree_map_only(torch.Tensor, placed, result)
+
+    @classmethod
+    def _check(cls, name, arguments, given):
+        if name not in ("copy_", "_foreach_copy_"):
+            if any(one.dim() and not isinstance(one, cls) for one in given):
+                raise RuntimeError("Expected all tensors to be on the same device")
+        elif cls.gpu.device.type == "mps":
+            hosts = [one for one in tree_leaves(arguments[0]) if not isinstance(one, cls)]
+            if any(one.data_ptr() % 4 for one in hosts):
+                raise RuntimeError("Unaligned blit request")
+
+
+class Done:
+    """A stream or an event that has nothing to wait for."""
+
+    def __init__(self, *_, **__):
+        pass
+
+    def query(self, *_):
+        return True
+
+    record = synchronize = wait_stream = wait_event = query
+
+
+@contextmanager
+def simulated(kind):
+    """Within the block, ``tensor.to(kind)`` works."""
+    gpu = OnGpu.gpu = Gpu(kind)
+
+    def to(tensor, *arguments, **options):
+        target = arguments[0] if arguments else None
+        if isinstance(target, str | torch.device) and torch.device(target).type == kind:
+            return gpu.upload(tensor)
+        return _plain_to(tensor, *arguments, **options)
+
+    streams = dict.fromkeys(("Stream", "Event", "current_stream"), Done)
+    with (
+        patch.object(torch.Tensor, "to", to),
+        patch.object(torch, "empty", gpu.empty),
+        patch.multiple(torch.cuda, device=gpu.selected, stream=nullcontext, **streams),
+    ):
+        yield gpu
