@@ -76,6 +76,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     url = f"{URL_HELP}; omit it to get only the estimates"
     add("url", nargs="?", help=url)
     add("--json", action="store_true", help="print one JSON object")
+    device = "check a PyTorch device instead, such as cuda or mps: train there and on the CPU"
+    add("--device", metavar="NAME", help=device)
     large = "size of the test payload (default: 64)"
     add("--large", type=amount, default=64, metavar="MIB", help=large)
     add("--keys", type=amount, default=1100, help="keys to list (default: 1100)")
@@ -136,6 +138,8 @@ def _seconds(text: str) -> float:
 
 async def run(arguments: argparse.Namespace) -> int:
     """Examine the store, if there is one, and print the findings and the estimates."""
+    if arguments.device is not None:
+        return await _run_on_device(arguments)
     url, plan = arguments.url, _plan(arguments, Plan())
     prices = Prices(**{name: getattr(arguments, f"price_{name}") for name in PRICES})
     scratch = _scratch(arguments.scratch)
@@ -165,6 +169,34 @@ async def run(arguments: argparse.Namespace) -> int:
         print(*_lines_of_store(found), *(lines if found.usable else ()), sep="\n")
         print(f"\n{found.verdict}")
     return FINE if found.usable else FAULTY
+
+
+async def _run_on_device(arguments: argparse.Namespace) -> int:
+    if arguments.url is not None or arguments.given:
+        raise ValueError("--device checks only the device: leave out the url and the run's options")
+    from gradientmail.commands.devices import examine_device
+
+    findings = await examine_device(arguments.device, arguments.seconds)
+    states = {one.state for one in findings}
+    usable = states == {"ok"}
+    verdict = "Training on this device gives the CPU's results."
+    if not usable:
+        verdict = (
+            "This device cannot be used." if "fault" in states else "Not every check has ended."
+        )
+    if arguments.json:
+        fields = {"device": arguments.device, "usable": usable, "verdict": verdict}
+        print(json.dumps({**fields, "findings": [asdict(one) for one in findings]}))
+    else:
+        print(*_lines_of_findings(findings), f"\n{verdict}", sep="\n")
+    return FINE if usable else FAULTY
+
+
+def _lines_of_findings(findings: list[Finding]) -> Iterator[str]:
+    yield from table([(one.check, one.state, one.detail) for one in findings])
+    for advice in dict.fromkeys(one.advice for one in findings if one.advice):
+        concerned = ", ".join(one.check for one in findings if one.advice == advice)
+        yield f"\n{concerned}: {advice}."
 
 
 # The store
@@ -221,10 +253,7 @@ def _existing(folder: Path) -> Path:
 
 
 def _lines_of_store(found: Examination) -> Iterator[str]:
-    yield from table([(one.check, one.state, one.detail) for one in found.findings])
-    for advice in dict.fromkeys(one.advice for one in found.findings if one.advice):
-        concerned = ", ".join(one.check for one in found.findings if one.advice == advice)
-        yield f"\n{concerned}: {advice}."
+    yield from _lines_of_findings(found.findings)
     if found.latency:
         rows = [(one.operation, f"{one.median:.1f}", f"{one.p95:.1f}") for one in found.latency]
         yield ""

@@ -1,0 +1,103 @@
+"""``doctor --device`` passes a sound device, and says what is wrong with another."""
+
+import threading
+
+import pytest
+import torch
+from tests.backend.devices import OnGpu, simulated
+from tests.session.models import no_threads_left
+
+from gradientmail.backend.torch.model import TorchParameters
+from gradientmail.commands import devices
+
+CHECKS = ["device", "NaN", "float32", "bfloat16", "float16", "4-bit"]
+
+
+@pytest.fixture
+def one_case(monkeypatch):
+    monkeypatch.setattr(devices, "CASES", {"4-bit": devices.CASES["4-bit"]})
+    monkeypatch.setattr(devices, "SHAPES", {"matrix": (8, 8), "odd": (3,), "row": (9,), "z": ()})
+
+
+def on_the_gpu(monkeypatch, name, broken):
+    """Replace a method of ``TorchParameters`` for the models that are not on the CPU."""
+    sound = getattr(TorchParameters, name)
+
+    def method(self, *arguments):
+        is_there = any(isinstance(one, OnGpu) for one in self.tensors().values())
+        return (broken if is_there else sound)(self, *arguments)
+
+    monkeypatch.setattr(TorchParameters, name, method)
+
+
+def test_the_cpu_gives_its_own_results(cli):
+    ended = cli("doctor --device cpu --json")
+    assert (ended.status, ended.json["usable"]) == (0, True)
+    findings = ended.json["findings"]
+    assert [(one["check"], one["state"]) for one in findings] == [(one, "ok") for one in CHECKS]
+    assert all("within 0.00%" in one["detail"] for one in findings[2:])
+
+
+@pytest.mark.usefixtures("one_case")
+@pytest.mark.parametrize("kind", ["cuda", "mps"])
+def test_a_sound_gpu_passes(cli, kind):
+    with simulated(kind) as gpu:
+        ended = cli(f"doctor --device {kind}")
+    assert ended.status == 0, ended.out
+    assert str(gpu.device) in ended.out
+
+
+def drops_steps(self, staged, *_):
+    self.apply(staged)
+    return True
+
+
+def fails(*_):
+    raise RuntimeError("an illegal memory access")
+
+
+@pytest.mark.usefixtures("one_case")
+@pytest.mark.parametrize(
+    ("method", "broken", "check", "words"),
+    [
+        ("carry_over", drops_steps, "4-bit", "'matrix' of node a in training differs"),
+        ("readable", lambda *_: 1.0, "4-bit", "the recorded loss differs"),
+        ("not_finite", lambda _: [], "NaN", "[] count as not finite"),
+        ("capture", fails, "4-bit", "RuntimeError: an illegal memory access"),
+        ("readable", lambda *_: "unreadable", "4-bit", "publish failed"),
+    ],
+)
+def test_it_says_what_differs(cli, monkeypatch, method, broken, check, words):
+    on_the_gpu(monkeypatch, method, broken)
+    with no_threads_left(), simulated("mps"):
+        ended = cli("doctor --device mps --json")
+    (fault,) = (one for one in ended.json["findings"] if one["state"] != "ok")
+    assert (ended.status, fault["check"], fault["state"]) == (1, check, "fault")
+    assert words in fault["detail"]
+
+
+@pytest.mark.usefixtures("one_case")
+def test_a_device_that_hangs_is_given_up(cli, monkeypatch):
+    released = threading.Event()
+    monkeypatch.setattr(devices, "_find_nan", lambda _: released.wait())
+    monkeypatch.setattr(devices, "END_SECONDS", 0.0)
+    try:
+        ended = cli("doctor --device cpu --seconds 0.2")
+    finally:
+        released.set()
+    assert ended.status == 1
+    assert "allow more with --seconds" in ended.out
+
+
+@pytest.mark.skipif(torch.backends.mps.is_available(), reason="there is such a device")
+def test_a_missing_device_is_a_fault(cli):
+    ended = cli("doctor --device mps --json")
+    assert ended.status == 1
+    assert [(one["check"], one["state"]) for one in ended.json["findings"]] == [("device", "fault")]
+
+
+@pytest.mark.parametrize("line", ["--device gpu", "--device ''", "run --device cpu"])
+def test_a_wrong_command_line(cli, line):
+    ended = cli(f"doctor {line}")
+    assert (ended.status, ended.out) == (2, "")
+    assert "--device" in ended.err
