@@ -18,7 +18,7 @@ import statistics
 import sys
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,8 @@ from quality_plot import plot
 from quality_stack import Stack
 
 import gradientmail as gm
-from gradientmail.algorithm.merge import Fold, contribution_weight
+from gradientmail.algorithm import guard, rules
+from gradientmail.algorithm.merge import Fold
 from gradientmail.algorithm.outer import FragmentState, OuterStep, Transition
 from gradientmail.algorithm.precision import decode_tensors, encode_difference, fp32_array
 from gradientmail.algorithm.schedule import Schedule
@@ -74,7 +75,7 @@ class Case:
     momentum_warmup: int = 60
     sync_warmup: int = 10
     carry: float = 0.5
-    flush_on_close: bool = False
+    flush_on_close: bool = True
 
     def algorithm(self) -> gm.DiLoCo:
         """The options that the library takes."""
@@ -92,7 +93,7 @@ class Case:
 
 
 BASE = Case()
-OLD = replace(BASE, momentum_warmup=0, sync_warmup=0, carry=0.0)
+OLD = replace(BASE, momentum_warmup=0, sync_warmup=0, carry=0.0, flush_on_close=False)
 """The options as the papers have them."""
 STUDIES: dict[str, list[Case]] = {
     "short": [
@@ -108,7 +109,7 @@ STUDIES: dict[str, list[Case]] = {
         replace(BASE, late=10),
         replace(BASE, late=10, carry=0.0),
         replace(BASE, late=10, carry=1.0),
-        replace(BASE, flush_on_close=True),
+        replace(BASE, flush_on_close=False),
     ],
     "exchange": [
         BASE,
@@ -163,6 +164,11 @@ class Learner:
         return arrays
 
 
+def length_of(arrays: Iterable[Array]) -> float:
+    """The norm over several arrays."""
+    return math.sqrt(sum(map(BACKEND.sum_of_squares, arrays)))
+
+
 def blank(fragment: Fragment, payload: str) -> dict[str, Array]:
     """Arrays for one of a fragment's payloads."""
     layout = getattr(fragment, payload)
@@ -177,7 +183,7 @@ class Flight:
     round: int
     theta: Mapping[str, Array]
     snapshots: list[Mapping[str, Array]]
-    short: bool = False
+    carry: float
 
 
 @dataclass
@@ -196,6 +202,7 @@ class Exchange:
         self.schedule = Schedule(self.case.sync_every, len(self.fragments), warmup)
         self.states = [FragmentState(self.learners[0].copy_of(f), {}) for f in self.fragments]
         self.anchors = [state.theta for state in self.states]
+        self.usual: list[guard.Move | None] = [None] * len(self.fragments)
         self.written_at = [0] * len(self.fragments)
         self.rounds_seen = self.last = -1
         self.published_at = 0
@@ -207,11 +214,24 @@ class Exchange:
             self.last, self.published_at = self.last + 1, step
             number = self.schedule.fragment(self.last)
             snapshots = [one.copy_of(self.fragments[number]) for one in self.learners]
-            self.states[number] = self.closed(number, final=False)
+            self.states[number] = self.closed(number, step, final=False)
             theta = self.states[number].theta
-            short = self.schedule.is_short(self.last, step - self.written_at[number])
-            self.flying.append(Flight(step + self.case.late, self.last, theta, snapshots, short))
+            carry = self.carry(step - self.written_at[number])
+            self.flying.append(Flight(step + self.case.late, self.last, theta, snapshots, carry))
             self.deliver(step)
+
+    def carry(self, steps: int) -> float:
+        """The share of their late steps that learners keep in the last round, of ``steps``."""
+        case, is_short = self.case, self.schedule.is_short(self.last, steps)
+        commits, late = self.last // len(self.fragments), case.late / (steps + case.late)
+        return rules.carry(
+            self.algorithm,
+            case.carry,
+            commits,
+            late=late,
+            learners=case.learners,
+            is_short=is_short,
+        )
 
     def due(self) -> float:
         """The step at which a learner publishes next."""
@@ -233,7 +253,7 @@ class Exchange:
             number = self.schedule.fragment(flight.round)
             self.anchors[number], self.rounds_seen = flight.theta, flight.round
             self.written_at[number] = flight.arrives
-            carry = 0.0 if flight.short else self.case.carry
+            carry = 1.0 if step == math.inf and self.case.flush_on_close else flight.carry
             for learner, snapshot in zip(self.learners, flight.snapshots, strict=True):
                 staged = learner.parameters.stage(flight.theta)
                 if carry:
@@ -241,19 +261,40 @@ class Exchange:
                 else:
                     learner.parameters.apply(staged)
 
-    def closed(self, number: int, *, final: bool) -> FragmentState:
+    def closed(self, number: int, step: int, *, final: bool) -> FragmentState:
         """The outer step over every learner's delta."""
-        fragment, algorithm = self.fragments[number], self.algorithm
+        fragment, algorithm, old = self.fragments[number], self.algorithm, self.states[number]
+        deltas = [self.delta(learner, number) for learner in self.learners]
+        lengths = [length_of(delta.values()) for delta in deltas]
         fold = Fold(algorithm.merge, fragment.specs, BACKEND, HOST.take)
-        for learner in self.learners:
-            fold.add(self.delta(learner, number), contribution_weight(BATCH, 1))
+        scales = (
+            self.scales(number, step, lengths) if algorithm.momentum_warmup else [1.0] * len(deltas)
+        )
+        for delta, scale in zip(deltas, scales, strict=True):
+            if scale:
+                fold.add(delta, 1.0, scale=scale)
+        commits = self.last // len(self.fragments)
+        beta = algorithm.momentum_after(commits)
+        if algorithm.momentum_warmup and old.outer:
+            kept = length_of(old.momentum(spec.name) for spec in fragment.specs)
+            mean = math.sumprod(lengths, scales) / fold.count
+            beta = rules.momentum(beta, old=kept, deltas=mean, learners=fold.count)
         new = FragmentState(blank(fragment, "theta"), blank(fragment, "outer"))
-        old, update = self.states[number], blank(fragment, "update")
-        change = Transition(old, fold.merged().deltas, new, update, final)
-        momentum = algorithm.momentum_after(self.last // len(self.fragments))
-        step = OuterStep(algorithm.outer_lr, momentum, algorithm.commit_dtype)
-        step(BACKEND, fragment.specs, change, HOST.take)
+        change = Transition(old, fold.merged().deltas, new, blank(fragment, "update"), final)
+        outer = OuterStep(rules.outer_lr(algorithm, commits), beta, algorithm.commit_dtype)
+        outer(BACKEND, fragment.specs, change, HOST.take)
         return new
+
+    def scales(self, number: int, step: int, lengths: list[float]) -> list[float]:
+        """The guard's factors. All learners are healthy, so one below 1 is printed."""
+        steps, usual = max(step - self.written_at[number], 1), self.usual[number]
+        moves = {str(i): guard.Move(one, steps, steps, step) for i, one in enumerate(lengths)}
+        elements = sum(spec.count for spec in self.fragments[number].specs)
+        found = list(guard.scales(moves, usual, elements=elements, suspects=()).values())
+        self.usual[number] = guard.next_usual(list(moves.values()), found, usual)
+        if min(found) < 1:
+            print(f"the guard scales by {found} at step {step}")
+        return found
 
     def delta(self, learner: Learner, number: int) -> Mapping[str, Array]:
         """``anchor − θ`` as it comes out of the mailbox, through the run's precision."""
@@ -266,11 +307,12 @@ class Exchange:
         fresh = functools.partial(fp32_array, BACKEND, take=HOST.take)
         return decode_tensors(BACKEND, sent, dtype, fragment.specs, fresh)
 
-    def finish(self) -> None:
+    def finish(self, step: int) -> None:
         """Give the first learner the last commits; ``flush_on_close`` adds a round for each."""
         self.deliver(math.inf)
         for number, state in enumerate(self.states):
-            theta = (self.closed(number, final=True) if self.case.flush_on_close else state).theta
+            flushes = self.case.flush_on_close
+            theta = (self.closed(number, step, final=True) if flushes else state).theta
             self.learners[0].parameters.apply(self.learners[0].parameters.stage(theta))
 
 
@@ -290,7 +332,7 @@ def train(case: Case) -> list[float]:
         for exchange in exchanges:
             exchange.after_step(step)
     for exchange in exchanges:
-        exchange.finish()
+        exchange.finish(steps)
     return [held_out_loss(run[0]) for run in runs]
 
 

@@ -23,7 +23,7 @@ import sys
 import sysconfig
 import time
 import zlib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -36,8 +36,6 @@ from bars import Progress, Row, follow, stop
 
 CONTEXT, BATCH, WARMUP, LEARNING_RATE = 64, 8, 50, 2e-3
 PARTS = 16  # the text is split into this many parts; each learner trains on one
-# No outer momentum: the run is too short for it to build up.
-ALGORITHM = gm.DiLoCo(sync_every=48, fragments=4, outer_lr=1.0, outer_momentum=0.0)
 
 
 @dataclass(frozen=True)
@@ -170,9 +168,7 @@ def learn_together(options: Options, pipe: Connection) -> None:
 
     with gm.Session(
         model,
-        algorithm=replace(ALGORITHM, sync_warmup=10),  # shorter rounds at first
         mailbox=box,
-        poll_interval=0.1,
         lease_every=2.0,
         lease_timeout=8.0,
         callbacks=(notice,),

@@ -26,16 +26,6 @@ from gradientmail.integrations.transformers import GradientMailCallback
 from gradientmail.patterns.barrier import Barrier
 
 NODES, CONTEXT, BATCH, HELD_OUT = 2, 64, 2, 48
-# No outer momentum: the run is too short for it to build up.
-ALGORITHM = gm.DiLoCo(
-    sync_every=12,
-    fragments=2,
-    overlap_steps=0,
-    quorum_size=NODES,
-    outer_lr=1.0,
-    outer_momentum=0.0,
-    flush_on_close=True,
-)
 
 type Rows = list[dict[str, torch.Tensor]]
 
@@ -88,7 +78,7 @@ class BeginTogether(transformers.TrainerCallback):
 
     def __init__(self, mailbox: Path, learner_id: str) -> None:
         """``learner_id`` is the id of this node's session."""
-        self.barrier = Barrier(mailbox=mailbox, learner_id=learner_id, poll_interval=0.2)
+        self.barrier = Barrier(mailbox=mailbox, learner_id=learner_id)
 
     def on_train_begin(self, *_, **__) -> None:  # noqa: ANN002, ANN003
         """In so short a run, the first node could otherwise finish before the second begins."""
@@ -116,11 +106,7 @@ def train(options: argparse.Namespace, node: int, folder: Path, *, alone: bool) 
     trainer.remove_callback(transformers.PrinterCallback)
     if not alone:
         torch.set_num_threads(max(1, (os.cpu_count() or 1) // NODES))
-        trainer.add_callback(
-            GradientMailCallback(
-                folder / "run", algorithm=ALGORITHM, learner_id=name, poll_interval=0.2
-            )
-        )
+        trainer.add_callback(GradientMailCallback(folder / "run", learner_id=name))
         trainer.add_callback(BeginTogether(folder / "run", name))
     trainer.train()
     return trainer.model

@@ -22,13 +22,12 @@ import argparse
 import math
 import sys
 import time
-from dataclasses import replace
 
 import torch
 from torch import nn
 
 import gradientmail as gm
-from byte_lm import ALGORITHM, BATCH, CONTEXT, ByteModel, draw, held_out_loss, source_text
+from byte_lm import BATCH, CONTEXT, ByteModel, draw, held_out_loss, source_text
 from gradientmail import events
 from gradientmail.patterns.barrier import Barrier
 
@@ -85,16 +84,16 @@ def train(
     optimizer: torch.optim.Optimizer,
     options: argparse.Namespace,
 ) -> None:
-    """An ordinary training loop plus ``session.step``. It ends when the run has enough rounds."""
+    """An ordinary training loop plus ``session.step``. It ends when the run has enough samples."""
     text = source_text(options.rank, options.world)
     generator = torch.Generator().manual_seed(1000 * session.rounds_seen + options.rank)
-    rounds = options.steps * ALGORITHM.fragments // ALGORITHM.sync_every
+    samples = options.steps * options.world * BATCH * CONTEXT
     shown = time.monotonic()
     steps = 0
-    # This counts the run's rounds, so a learner that joins late starts partway through.
-    while (begun := session.rounds_seen + 1) < rounds:
+    # This counts the run's samples, so a learner that joins late starts partway through.
+    while (done := session.samples_seen / samples) < 1:
         steps += 1
-        decay = 0.55 + 0.45 * math.cos(math.pi * begun / rounds)
+        decay = 0.55 + 0.45 * math.cos(math.pi * done)
         optimizer.param_groups[0]["lr"] = LEARNING_RATE * decay * min(1, steps / WARMUP)
         loss = model(draw(text, BATCH, generator))
         optimizer.zero_grad()
@@ -104,7 +103,7 @@ def train(
         session.step(samples=BATCH * CONTEXT, loss=loss)
         if time.monotonic() - shown > SHOW_SECONDS:
             shown = time.monotonic()
-            say(f"{steps} steps here, {begun} of {rounds} rounds, {loss.item():.2f} bits per byte")
+            say(f"{steps} steps here, {done:.0%} of the run, {loss.item():.2f} bits per byte")
 
 
 def parse_options() -> argparse.Namespace:
@@ -153,12 +152,8 @@ def main() -> int:
     try:
         with gm.Session(
             model,
-            # A round waits for every live learner, so that no learner's steps are wasted.
-            # Without sync_warmup all rounds are equally long, so `train` can count in rounds.
-            algorithm=replace(ALGORITHM, quorum_size=options.world),
             mailbox=gm.open_mailbox(options.mailbox),
             learner_id=learner,
-            poll_interval=0.5,
             lease_every=5.0,
             lease_timeout=20.0,
             callbacks=(events.log_events, tell),
@@ -176,8 +171,6 @@ def main() -> int:
         return 130
     except gm.GradientMailError as error:
         say(f"{type(error).__name__}: {error}")
-        if isinstance(error, gm.RunConfigMismatch) and "quorum_size" in str(error):
-            say("quorum_size is --world: give the one that the run was begun with")
         return 1
     say(
         f"done after {rounds} rounds: {held_out_loss(model):.2f} bits per byte of text that nobody "

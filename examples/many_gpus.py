@@ -25,8 +25,6 @@ import gradientmail as gm
 from torch_learner import BATCH, NextByte
 from windows import draw, read_text
 
-ALGORITHM = gm.DiLoCo(sync_every=100, fragments=2, outer_momentum=0.5)
-
 
 def start_ranks() -> torch.device:
     """Join the process group. Return this rank's GPU if every rank has one, else the CPU."""
@@ -75,8 +73,6 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
         model,
         options.mailbox,
         group=dist.group.WORLD,
-        algorithm=ALGORITHM,
-        poll_interval=0.05,
         callbacks=[gm.events.log_events, report],
     ) as session:
         ranks, first = dist.get_world_size(), session.rounds_seen + 1
@@ -98,7 +94,7 @@ def main() -> None:
     parser.add_argument("mailbox", help="the folder or bucket of the run")
     parser.add_argument("--fsdp", action="store_true", help="shard the model; default: DDP")
     parser.add_argument(
-        "--rounds", type=int, default=200, help="train until the run has this many rounds"
+        "--rounds", type=int, default=1000, help="train until the run has this many rounds"
     )
     options = parser.parse_args()
     if not dist.is_torchelastic_launched():

@@ -12,9 +12,6 @@ from windows import draw, read_text
 
 BATCH = 64
 SESSION: dict[str, Any] = {
-    # With quorum_size=2 a round waits for the other learner, as long as that learner is live.
-    "algorithm": gm.DiLoCo(sync_every=20, fragments=2, quorum_size=2, outer_momentum=0.5),
-    "poll_interval": 0.1,
     "lease_every": 2.0,
     "lease_timeout": 10.0,
 }
@@ -57,7 +54,7 @@ def main(train: Callable[[argparse.Namespace], None], about: str) -> None:
     parser = argparse.ArgumentParser(description=about.partition("\n")[0])
     add = parser.add_argument
     add("folder", help="the folder of an existing or a new run")
-    add("--rounds", type=int, default=100, help="train until the run has this many rounds")
+    add("--rounds", type=int, default=300, help="train until the run has this many rounds")
     add("--learners", type=int, default=1, help="begin when this many learners have joined")
     try:
         train(parser.parse_args())

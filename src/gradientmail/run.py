@@ -1,9 +1,19 @@
 """The constants of a run: its schema, its fragments, its options, and every payload's layout."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from gradientmail.algorithm.diloco import DiLoCo, has_exact_buffers, with_fragments, with_warmups
+from gradientmail.algorithm import rules
+from gradientmail.algorithm.diloco import (
+    DiLoCo,
+    has_exact_buffers,
+    has_rules,
+    with_fragments,
+    with_warmups,
+)
+from gradientmail.algorithm.merge import contribution_weight
+from gradientmail.algorithm.outer import FragmentState, OuterStep
 from gradientmail.algorithm.partition import partition
 from gradientmail.algorithm.precision import (
     QUANTIZED,
@@ -16,8 +26,9 @@ from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend.base import Array, Backend
 from gradientmail.errors import ProtocolError, RunConfigMismatch, SchemaMismatch
 from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.exchange.records import Manifest
+from gradientmail.exchange.records import Manifest, Participant, RoundRecord
 from gradientmail.exchange.sealing import Payload
+from gradientmail.runtime.exiting import until_stopped
 from gradientmail.schema import Schema, TensorSpec, schema_differences, schema_digest
 
 
@@ -59,6 +70,10 @@ class Run:
         """``algorithm`` is the parsed form of the manifest's options."""
         self.manifest = manifest
         self.algorithm = algorithm
+        self.has_rules = has_rules(manifest.algorithm)
+        """False for a run of the published design, or of an earlier version: see ``rules``."""
+        self.awaits_slow_links = self.has_rules and algorithm.overlap_steps is None
+        """With ``overlap_steps``, a longer round would make all learners wait."""
         self.schema = manifest.schema
         self.averaged = frozenset(manifest.averaged)
         """The tensors that are buffers. A commit sets them to their weighted mean."""
@@ -87,6 +102,52 @@ class Run:
         With ``overlap_steps=0`` there are none, and ``mixing`` already keeps a share of all steps.
         """
         return 0.0 if self.algorithm.mixing or self.algorithm.overlap_steps == 0 else wanted
+
+    def carry_at(self, wanted: float, record: RoundRecord, *, late: float) -> float:
+        """The share that it keeps at a commit that lacks the share ``late`` of its steps."""
+        steps = max((one.steps for one in record.participants), default=0)
+        is_short, learners = self.schedule.is_short(record.round, steps), len(record.participants)
+        if not self.has_rules:
+            return 0.0 if is_short else wanted
+        return rules.carry(
+            self.algorithm,
+            wanted,
+            record.version - 1,
+            late=late,
+            learners=learners,
+            is_short=is_short,
+        )
+
+    def outer_step(self, commits: int, momentum: float | None = None) -> OuterStep:
+        """The step of the trained tensors after ``commits`` commits, with a record's momentum."""
+        options = self.algorithm
+        lr = rules.outer_lr(options, commits) if self.has_rules else options.outer_lr
+        beta = options.momentum_after(commits) if momentum is None else momentum
+        return OuterStep(lr, beta, options.commit_dtype)
+
+    def momentum(
+        self, backend: Backend, round_: int, old: FragmentState, parts: Sequence[Participant]
+    ) -> float | None:
+        """The β for a round's record, given the fragment's state before it."""
+        if not self.has_rules:
+            return None
+        beta = self.algorithm.momentum_after(self.schedule.version(round_) - 1)
+        specs = self.trained(self.fragments[self.schedule.fragment(round_)]) if beta else ()
+        kept = (old.momentum(spec.name) for spec in until_stopped(specs))
+        length = math.sqrt(math.fsum(backend.sum_of_squares(x) for x in kept if x is not None))
+        merged = [one for one in parts if one.scale]
+        total = sum(one.weight for one in merged)
+        deltas = sum(one.weight / total * one.scale * (one.length or 0.0) for one in merged)
+        return rules.momentum(beta, old=length, deltas=deltas, learners=len(merged))
+
+    def weight(self, tokens: int, steps: int) -> float:
+        """The weight of a contribution; 0 if it has no samples or no steps."""
+        weight = contribution_weight(tokens, steps)
+        return float(tokens) if weight and self.algorithm.weights == "samples" else weight
+
+    def trained(self, fragment: Fragment) -> list[TensorSpec]:
+        """The fragment's tensors without the averaged buffers."""
+        return [spec for spec in fragment.specs if spec.name not in self.averaged]
 
 
 def planned(schema: Schema, algorithm: DiLoCo) -> tuple[Fragment, ...]:
@@ -144,6 +205,9 @@ def matching_run(
     tensors = len(schema)
     if algorithm is not None and algorithm.fragments > tensors == run.algorithm.fragments:
         algorithm = with_fragments(algorithm, tensors)  # both ask for one fragment per tensor
+    if algorithm is not None and run.has_rules and run.algorithm.flush_on_close:
+        # A program may give one node no options, and another one the defaults of its time.
+        algorithm = replace(algorithm, flush_on_close=True)
     if algorithm is not None and (lines := algorithm.differences(run.algorithm)):
         shown = "\n  ".join(lines)
         raise RunConfigMismatch(

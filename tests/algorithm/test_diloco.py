@@ -29,6 +29,7 @@ DEFAULTS: dict[str, Any] = {
     "flush_on_close": False,
     "momentum_warmup": None,
     "sync_warmup": None,
+    "weights": "samples**2/steps",
 }
 
 NO_COUNTS: list[Any] = [0, -1, True, False, 1.0, 2.5, "3", math.nan, math.inf, [], 2**53 + 1]
@@ -61,6 +62,7 @@ BAD: dict[str, list[Any]] = {
     "commit_dtype": ["bf16", "F8_E8M0", "F8", 16, False, {}, math.inf],
     "flush_on_close": [None, 0, 1, "yes", math.nan],
     "momentum_warmup": [x for x in NO_COUNTS if x is False or x != 0],
+    "weights": [None, "tokens", 1],
     "sync_warmup": [x for x in NO_COUNTS if x is False or x != 0],
 }
 every_bad_value = pytest.mark.parametrize(
@@ -190,7 +192,8 @@ def test_json_is_the_wire_format() -> None:
         "mixing": 0.0,
         "quorum_size": 1,
         "outer_lr": 0.7,
-        "outer_momentum": {"limit": 0.9, "warmup": 60},
+        "outer_momentum": {"limit": 0.9, "warmup": 60, "needs": "version 0.2.0 or newer"},
+        "rules": 2,
         "merge": {"kind": "rda", "direct_pattern": "embed"},
         "partition": {"kind": "by_bytes"},
         "global_batch_size": None,
@@ -260,7 +263,7 @@ def test_the_momentum_grows_with_the_commits_of_a_fragment() -> None:
 
 def test_a_run_whose_momentum_is_constant_is_joined_by_default_options() -> None:
     """It was created by version 0.1.0, or for nodes of it."""
-    old = DiLoCo(100, 8).to_json() | {"outer_momentum": 0.9, "sync_every": 100}
+    old = DiLoCo(100, 8, momentum_warmup=0).to_json()
     run = DiLoCo.from_json(old)
     assert run.momentum_after(0) == 0.9
     assert run.to_json() == old
@@ -272,9 +275,8 @@ def test_a_run_whose_momentum_is_constant_is_joined_by_default_options() -> None
     ]
 
 
-def test_a_momentum_of_zero_has_no_warmup() -> None:
+def test_a_momentum_of_zero_fits_any_warmup() -> None:
     row = DiLoCo(100, 8, outer_momentum=0.0, momentum_warmup=30).to_json()
-    assert row["outer_momentum"] == 0.0
     assert (
         DiLoCo(100, 8, outer_momentum=0.0, momentum_warmup=9).differences(DiLoCo.from_json(row))
         == []

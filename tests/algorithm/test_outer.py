@@ -120,13 +120,13 @@ def test_parts_of_a_step_write_what_the_whole_one_does(
         }
         for _ in range(2)
     )
-    for outer, those in outer_steps(algorithm, specs, averaged, 7):
+    for outer, those in outer_steps(trained(algorithm, 7), specs, averaged):
         new = FragmentState(arrays(whole["theta"]), arrays(whole["outer"]))
         change = Transition(old.given(), deltas, new, arrays(whole["update"]), final)
         outer(backend, those, change, take)
     new = FragmentState(arrays(parted["theta"]), arrays(parted["outer"]))
     change = Transition(old.given(), deltas, new, arrays(parted["update"]), final)
-    parts = outer_parts.OuterParts(algorithm, averaged, backend, specs, change, take, commits=7)
+    parts = outer_parts.OuterParts(trained(algorithm, 7), averaged, backend, specs, change, take)
     written: dict[str, dict[str, int]] = {name: {} for name in whole}
     for part in (*parts.moves, *parts.follows):
         assert part.write() == ()
@@ -157,13 +157,12 @@ def test_contributions_are_let_go_when_all_has_moved(backend: Backend) -> None:
     contribution = weakref.ref(deltas["w"][0][1])
     old = State({"w": put(backend, torch.ones(64))}, {}).given()
     parts = outer_parts.OuterParts(
-        DiLoCo(sync_every=1, fragments=1, in_flight=1, commit_dtype="F4"),
+        OuterStep(0.7, 0.9, "F4"),
         (),
         backend,
         specs,
         Transition(old, deltas, FragmentState(theta, outer), update, final=False),
         take,
-        commits=0,
     )
     del deltas
     assert contribution() is not None
@@ -193,7 +192,7 @@ def test_what_one_range_drives_beyond_is_held_in_all(
         arrays(blank(backend, update_specs(specs, commit_dtype))),
         final=False,
     )
-    parts = outer_parts.OuterParts(algorithm, (), backend, specs, change, take, commits=60)
+    parts = outer_parts.OuterParts(trained(algorithm, 60), (), backend, specs, change, take)
     named = []
     for part in (*parts.moves, *parts.follows):
         named.append(part.write())
@@ -407,3 +406,7 @@ def test_what_is_in_range_is_not_held(backend: Backend) -> None:
     old = theta_zero(backend, specs)
     _, names = held(backend, specs, old, terms(backend, 1.0, draw(3)), BETA)
     assert names == ()
+
+
+def trained(algorithm, commits):
+    return OuterStep(algorithm.outer_lr, algorithm.momentum_after(commits), algorithm.commit_dtype)

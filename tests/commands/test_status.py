@@ -44,6 +44,8 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
         "tokens_per_second": pytest.approx(8),
         "metrics": {"accuracy": 0.5, "loss": 2.61},
         "rejected": [],
+        "merged_share": pytest.approx(0.5, abs=0.03),
+        "scaled": 0,
     }
     numbers = {
         "parameters": 6,

@@ -21,6 +21,8 @@ OTHERWISE = {
         "sync_every=100": "sync_every=None",  # still 100, unless there are more fragments
         "fragments": "fragments=None",
     },
+    # Still 1 for a bucket. A folder or memory is polled more often while rounds are quick.
+    "gradientmail:Session": {"poll_interval=1.0": "poll_interval=None"},
     # Still 8, unless --sync-every is less, which was refused.
     "gradientmail.commands doctor --fragments": {"8": "None"},
 }

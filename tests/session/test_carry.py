@@ -115,7 +115,7 @@ def test_a_flush_has_all_steps_made_while_the_last_commits_were_under_way(fragme
 
 def test_a_state_saved_in_the_step_of_a_commit_has_the_carried_steps() -> None:
     box = Gated()
-    model, session = counting(box, 0.5, fragments=1)
+    model, session = counting(box, 0.5, fragments=1, momentum_warmup=0)
     with session:
         count(model, session, 15)
         box.is_open = True

@@ -863,7 +863,7 @@ def closed_in_flight(**options):
     class Held(WrappedMailbox):
         async def around(self, call, act):
             while call.key.startswith("blobs/rounds/0"):
-                if session._member.handoff.is_flushing:
+                if session._member.learner._is_flushing:
                     break
                 await asyncio.sleep(0.01)
             return await act()

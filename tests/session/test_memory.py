@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Awaitable, Buffer, Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, override
 
 import numpy as np
@@ -31,6 +32,7 @@ from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.round_buffers import RoundBuffers
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.watch.progress import Progress
 from gradientmail.verification import verify
 
 BACKEND = NumpyBackend()
@@ -125,7 +127,8 @@ class Round:
             run=self.run,
             exchange=self.exchange,
             # A collector looks at what it is given.
-            **dict.fromkeys(("watch", "identity", "pacing", "versions", "observe", "failures")),
+            watch=SimpleNamespace(progress=Progress(self.exchange, 1)),
+            **dict.fromkeys(("identity", "pacing", "versions", "observe", "failures")),
             scratch=None,
             backend=BACKEND,
             clock=MonotonicClock(),

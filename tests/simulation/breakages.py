@@ -24,6 +24,7 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.learner.handoff import Outgoing
 from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.run import Run
 from gradientmail.syncer import deltas
 from gradientmail.syncer.closing import closer, collecting, sweeping
 from gradientmail.syncer.closing.collecting import Collector
@@ -42,6 +43,7 @@ type Patch = Callable[[pytest.MonkeyPatch], None]
 LINK = Connection(latency_seconds=0.2, jitter_seconds=0.3)
 TWO = DiLoCo(sync_every=4, fragments=2, quorum_size=2)
 FAST = DiLoCo(sync_every=4, fragments=2)
+UNGUARDED = replace(TWO, momentum_warmup=0)
 
 
 def plan(
@@ -121,12 +123,8 @@ def _accepts(reason: str) -> Patch:
 
 def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     _accepts("zero_steps")(monkeypatch)
-    whole = collecting.contribution_weight
-
-    def weight(tokens: int, steps: int) -> float:
-        return whole(tokens, steps) or 1.0
-
-    monkeypatch.setattr(collecting, "contribution_weight", weight)
+    whole = Run.weight
+    monkeypatch.setattr(Run, "weight", lambda *counts: whole(*counts) or 1.0)
 
 
 def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -157,7 +155,7 @@ def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
     class Credulous(Fold):
-        def add(self, arrays: Any, weight: float, measured: Any = None) -> bool:
+        def add(self, arrays: Any, weight: float, measured: Any, **_: Any) -> bool:
             super().add(arrays, weight, measured)
             return True
 
@@ -374,11 +372,12 @@ def blocks_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def weighs_by_tokens_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    def weight(tokens: int, steps: int) -> float:
-        del steps
-        return float(tokens)
+    whole = Collector.participants
 
-    monkeypatch.setattr(collecting, "contribution_weight", weight)
+    def participants(self: Collector) -> tuple[Any, ...]:
+        return tuple(replace(one, weight=float(one.tokens)) for one in whole(self))
+
+    monkeypatch.setattr(Collector, "participants", participants)
 
 
 def _commits(change: Callable[[RoundRecord], RoundRecord]) -> Patch:
@@ -408,7 +407,7 @@ def at(seconds: float, kind: Any, node: int, lasting: float = 10.0, **how: Any) 
 
 
 LATE = Plan(
-    FAST,
+    replace(FAST, momentum_warmup=0),
     tuple(
         NodePlan(f"n{n}", step_seconds=1.0 + 0.13 * n, connection=Connection(0.4, 0.8))
         for n in range(4)
@@ -449,10 +448,10 @@ BREAKAGES = [
     Breakage("never sweeps thoroughly", never_sweeps_thoroughly, "tidy", TAKEOVER),
     Breakage("skips the base version", _accepts("stale"), "bases", plan(TWO, 2, *VANDALS)),
     Breakage("skips the schema", _accepts("schema"), "bases", plan(TWO, 2, *VANDALS)),
-    Breakage("skips the zero-step check", counts_zero_steps, "bases", plan(TWO, 2, *VANDALS)),
+    Breakage("skips the zero-step check", counts_zero_steps, "bases", plan(UNGUARDED, 2, *VANDALS)),
     Breakage("counts a late snapshot", counts_late_snapshots, "commits", LATE),
     Breakage("skips the hash", skips_the_hash, "snapshots", plan(TWO, 2, *VANDALS)),
-    Breakage("merges NaN", merges_what_is_not_finite, "commits", plan(TWO, 2, *VANDALS)),
+    Breakage("merges NaN", merges_what_is_not_finite, "commits", plan(UNGUARDED, 2, *VANDALS)),
     Breakage("applies a delta twice", applies_a_delta_twice, "commits", plan(TWO)),
     Breakage("folds its own delta twice", folds_its_own_twice, "commits", plan(TWO)),
     Breakage("drops momentum on takeover", drops_momentum_on_takeover, "commits", TAKEOVER),

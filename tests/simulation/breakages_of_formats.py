@@ -184,10 +184,8 @@ def swaps_two_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
 def gives_buffers_momentum(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the verification's outer step, too."""
 
-    def steps(algorithm: DiLoCo, specs: Any, averaged: object, commits: int) -> Any:
+    def steps(trained: OuterStep, specs: Any, averaged: object) -> Any:
         del averaged
-        momentum = algorithm.momentum_after(commits)
-        trained = OuterStep(algorithm.outer_lr, momentum, algorithm.commit_dtype)
         return [(trained, list(specs))]
 
     monkeypatch.setattr(outer_parts, "outer_steps", steps)

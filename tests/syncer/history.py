@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
+import pytest
 from safetensors.numpy import load
 from tests.syncer.worlds import Archive, World, model_of, train_until, values
 
@@ -106,13 +107,26 @@ def check_history(archive: Archive) -> list[dict[str, Any]]:
             assert row["weight"] == row["tokens"] ** 2 / row["steps"]
             assert snapshot["base_version"] == record["version"] - 1
         deltas = [payload(archive, snapshot["payload"]) for snapshot in snapshots]
-        delta = merged(deltas, [row["weight"] for row in record["participants"]], options)
+        rows, lengths = record["participants"], list(map(length_of, deltas))
+        scales = [row.get("scale", 1.0) for row in rows]
+        weights = [row["weight"] * (scale > 0) for row, scale in zip(rows, scales, strict=True)]
+        weights = weights if any(weights) else [1.0] * len(rows)
+        scaled = [{n: s * x for n, x in d.items()} for d, s in zip(deltas, scales, strict=True)]
+        delta = merged(scaled, weights, options)
+        beta, lr = momentum_of(options, record["version"] - 1), options["outer_lr"]
+        if "rules" in options:
+            assert [row["length"] for row in rows] == pytest.approx(lengths, rel=1e-5)
+            longest = (
+                0.8 * np.count_nonzero(scales) ** 0.5 * mean(np.multiply(lengths, scales), weights)
+            )
+            beta *= min(1, longest / (length_of(momentum[p]) or 1e-300))
+            early = max(1 - 3 * (record["version"] - 1) / options["outer_momentum"]["warmup"], 0)
+            lr += 0.3 * early * (lr == 0.7)
         new_theta, outer = payload(archive, record["theta"]), payload(archive, record["outer"])
         final = all(snapshot["final"] for snapshot in snapshots)
         for name, old in theta[p].items():
             m, expected = momentum[p][name], old - delta[name]
             if not final:
-                beta, lr = momentum_of(options, record["version"] - 1), options["outer_lr"]
                 m = beta * m + delta[name]
                 expected = old - lr * (delta[name] + beta * m)
             assert_near(new_theta[name], expected)
@@ -120,6 +134,10 @@ def check_history(archive: Archive) -> list[dict[str, Any]]:
         theta[p] = new_theta
         momentum[p] = {name: outer[f"momentum.{name}"] for name in new_theta}
     return found
+
+
+def length_of(arrays: Arrays) -> float:
+    return float(np.linalg.norm([np.linalg.norm(one) for one in arrays.values()]))
 
 
 def momentum_of(options: dict[str, Any], commits: int) -> float:

@@ -141,9 +141,9 @@ def test_what_the_store_gave_is_what_is_merged_and_held(monkeypatch: pytest.Monk
     held = dict[str, Mapping[str, torch.Tensor]]()
     add = Fold.add
 
-    def adds(self: Fold, arrays: Mapping[str, torch.Tensor], *args: Any) -> bool:
+    def adds(self: Fold, arrays: Mapping[str, torch.Tensor], *args: Any, **how) -> bool:
         merged.append(arrays)
-        return add(self, arrays, *args)
+        return add(self, arrays, *args, **how)
 
     def see(node: SimulatedNode) -> None:
         if node.settings.learner == "other":

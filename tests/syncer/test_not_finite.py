@@ -296,7 +296,7 @@ def test_huge_finite_contributions_leave_the_run_finite() -> None:
     """Whatever a learner sends that is finite, the committed parameters and momentum are."""
 
     async def main() -> None:
-        world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2, quorum_size=2))
+        world = World(DiLoCo(sync_every=4, fragments=2, quorum_size=2, momentum_warmup=0))
         node = world.node("a")
         await node.join()
         for number in range(6):

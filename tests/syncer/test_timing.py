@@ -8,7 +8,7 @@ from gradientmail.learner.step_time import StepTime
 from gradientmail.syncer import timing
 from gradientmail.syncer.timing import Pace, Rhythm
 
-PACE = Pace(poll=0.5, gap=10, ahead=20, step=1.0, quorum=2.0, sync=1.0, transfer=3.0)
+PACE = Pace(poll=0.5, slow_poll=0.5, gap=10, ahead=20, step=1.0, quorum=2.0, sync=1.0, transfer=3.0)
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,8 @@ def test_grace(changes, expected):
 def test_each_wait_covers_the_one_before():
     assert timing.grace(PACE, patient=True) == 10 + 1.5 + 1
     assert timing.takeover(PACE) == 2 + 3 + 2 * 12.5
-    assert timing.takeover(replace(PACE, poll=2.0, step=0.1)) == 60
+    assert timing.takeover(replace(PACE, slow_poll=2.0, step=0.1)) == 60
+    assert timing.takeover(replace(PACE, awaits=True)) == timing.takeover(PACE) + 40
     assert timing.leave(PACE, 120) == 150
 
 

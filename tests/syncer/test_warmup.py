@@ -81,7 +81,7 @@ def test_late_steps_are_kept_where_the_periods_cannot_be_short(step_seconds, kep
     """A round takes three polls at least, which quick steps make a whole ``sync_every``."""
 
     async def main() -> None:
-        world = World(DiLoCo(sync_every=60, fragments=2, sync_warmup=10))
+        world = World(DiLoCo(sync_every=60, fragments=2, sync_warmup=10, momentum_warmup=0))
         node = world.node("a", connection=Connection(step_seconds), step_seconds=step_seconds)
         node.settings = replace(node.settings, carry=1.0)
         await whole_life(node, 300)

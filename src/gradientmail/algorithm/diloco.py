@@ -24,6 +24,11 @@ LARGEST_COUNT = 2**53
 MOMENTUM_WARMUP = 60
 """The ``momentum_warmup`` of new runs, in commits of a fragment."""
 
+OUTER_LR = 0.7
+
+RULES = 2
+"""Marks the manifest of a run that follows ``rules`` and ``guard``."""
+
 LARGEST_SYNC_WARMUP = 1000
 """``sync_warmup`` may be at most this large, since every node keeps a list of warmup periods."""
 
@@ -108,12 +113,15 @@ class DiLoCo:
     mixing: the share of its own parameters that a learner keeps when it writes a commit into its
         model, in [0, 1).
     quorum_size: the number of contributions that a round needs to close.
-    outer_lr, outer_momentum: η > 0 and β in [0, 1) of the outer Nesterov step.
+    outer_lr, outer_momentum: η > 0 and β in [0, 1) of the outer Nesterov step. A run's first
+        commits have an η of up to 1, unless ``outer_lr`` differs from its default. β is lowered
+        while the momentum is much longer than the deltas.
     sync_warmup: makes a run exchange more often at first. The period in which every fragment is
         exchanged once is then the number of steps so far divided by ``sync_warmup``, up to
         ``sync_every``. 0 turns this off. Default: 0 in a new run, else the existing run's value.
     momentum_warmup: β grows linearly from 0 to ``outer_momentum`` over this many commits of each
-        fragment. 0 turns this off. Default: 60 in a new run, else the existing run's value.
+        fragment. Default: 60 in a new run, else the existing run's value. 0 creates a run of the
+        published design: with constant η, β and ``carry``, no guard, and no wait for slow links.
     merge: how contributions become one delta.
     partition: how tensors are assigned to fragments.
     global_batch_size: the total that ``Session.batch_size`` divides among the live learners.
@@ -122,6 +130,8 @@ class DiLoCo:
     commit_dtype: the precision of the update that each commit carries. With None, commits carry
         only parameters.
     flush_on_close: whether a clean close first publishes the steps made since the last snapshot.
+    weights: a delta's weight in its round: "samples**2/steps", or "samples", which gives a node
+        with small batches its share.
     """
 
     sync_every: _Adapting = _UNSET
@@ -130,7 +140,7 @@ class DiLoCo:
     overlap_steps: int | None = None
     mixing: float = 0.0
     quorum_size: int = 1
-    outer_lr: float = 0.7
+    outer_lr: float = OUTER_LR
     outer_momentum: float = 0.9
     merge: Rda | WeightedMean = field(default_factory=Rda)
     partition: ByBytes | Strided = field(default_factory=ByBytes)
@@ -140,6 +150,7 @@ class DiLoCo:
     flush_on_close: bool = False
     momentum_warmup: int | None = None
     sync_warmup: int | None = None
+    weights: str = "samples**2/steps"
 
     __setstate__ = set_fields
 
@@ -154,10 +165,10 @@ class DiLoCo:
             object.__setattr__(self, name, _fraction(name, getattr(self, name), *bounds))
         _check_kind("merge", self.merge, (Rda, WeightedMean))
         _check_kind("partition", self.partition, (ByBytes, Strided))
-        for name in _DTYPES:
+        for name, values in _WORDS.items():
             value = getattr(self, name)
-            if not (value is None or isinstance(value, str)) or value not in PAYLOAD_DTYPES:
-                allowed = ", ".join(map(repr, PAYLOAD_DTYPES))
+            if not (value is None or isinstance(value, str)) or value not in values:
+                allowed = ", ".join(map(repr, values))
                 raise ValueError(f"{name}={value!r} is not one of {allowed}")
         if not isinstance(self.flush_on_close, bool):
             raise ValueError(f"flush_on_close={self.flush_on_close!r} is neither True nor False")
@@ -212,7 +223,8 @@ class DiLoCo:
         An option with a warmup is written as a JSON object instead of a number, so versions that do
         not know warmups refuse the run. If the run averages buffers, a 16-, 8- or 4-bit
         ``delta_dtype`` or ``commit_dtype`` is also written as an object. That object keeps the
-        buffers in F32: see ``has_exact_buffers``.
+        buffers in F32: see ``has_exact_buffers``. Version 0.1.0 ignores unknown options, so a run
+        that has any also says in ``outer_momentum`` which version it needs.
         """
         row = {option.name: getattr(self, option.name) for option in fields(DiLoCo)}
         for name, warmup in _WARMUPS.items():
@@ -222,6 +234,14 @@ class DiLoCo:
         for name in _DTYPES:
             if has_buffers and row[name] not in (None, "F32"):
                 row[name] = {"parameters": row[name], "buffers": "F32"}
+        for name in _LATER:
+            if row[name] == getattr(DiLoCo(), name):
+                del row[name]
+        if warmup := self._of_new_run("momentum_warmup"):
+            row["rules"] = RULES
+        if row.keys() & {"rules", *_LATER}:
+            needs = "version 0.2.0 or newer"
+            row["outer_momentum"] = {"limit": self.outer_momentum, "warmup": warmup, "needs": needs}
         return row | {"merge": _choice_json(self.merge), "partition": _choice_json(self.partition)}
 
     @classmethod
@@ -239,9 +259,9 @@ class DiLoCo:
         written = names - set(_WARMUPS.values())
         advice = ". If you have added it yourself, pass strict=False" if strict is None else ""
         if strict is None:
-            strict = written <= row.keys() and not names <= row.keys()
+            strict = written - set(_LATER) <= row.keys() and not names - set(_LATER) <= row.keys()
         if strict:
-            _check_known(row, written, advice=advice)
+            _check_known(row, written | ({"rules"} if has_rules(row) else set()), advice=advice)
         known = {key: row[key] for key in names & row.keys()}
         for name in ("sync_every", "fragments"):
             if known.get(name) is None:
@@ -252,9 +272,10 @@ class DiLoCo:
         for name, warmup in _WARMUPS.items():
             value, known[warmup] = known.get(name), known.get(warmup, 0)
             if isinstance(value, Mapping):
-                _check_known(value, {"limit", "warmup"}, f"{name}.")
+                _check_known(value, {"limit", "warmup", "needs"}, f"{name}.")
                 known[name] = value.get("limit")
-                stored = _count(f"{name}.warmup", value.get("warmup"), 1, none=False)
+                least = 0 if "needs" in value else 1
+                stored = _count(f"{name}.warmup", value.get("warmup"), least, none=False)
                 known[warmup] = row.get(warmup, stored)
         for name in _DTYPES:
             if isinstance(value := known.get(name), Mapping) and value.get("buffers") == "F32":
@@ -290,6 +311,11 @@ def with_warmups(options: DiLoCo) -> DiLoCo:
     return replace(options, **unset)
 
 
+def has_rules(row: Mapping[str, Any]) -> bool:
+    """Whether a manifest's ``algorithm`` is that of a run with the ``rules`` and the ``guard``."""
+    return row.get("rules") == RULES
+
+
 def has_exact_buffers(row: Mapping[str, Any]) -> bool:
     """Whether a manifest's ``algorithm`` keeps the changes of averaged buffers in F32.
 
@@ -299,6 +325,12 @@ def has_exact_buffers(row: Mapping[str, Any]) -> bool:
 
 
 _DTYPES = ("delta_dtype", "commit_dtype")
+
+_WORDS = {**dict.fromkeys(_DTYPES, PAYLOAD_DTYPES), "weights": ("samples**2/steps", "samples")}
+"""For each option that takes one of a few words: those words."""
+
+_LATER = ("weights",)
+"""The options that version 0.2.0 added. They are written only if they differ from the default."""
 
 _COUNTS = {
     "sync_every": (1, True),

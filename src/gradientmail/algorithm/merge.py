@@ -77,6 +77,10 @@ class Measured(NamedTuple):
     squares: Mapping[str, float]
     dots: Mapping[str, float]
 
+    def length(self, specs: Sequence[TensorSpec]) -> float:
+        """The norm over these tensors."""
+        return math.sqrt(math.fsum(self.squares[spec.name] for spec in specs))
+
 
 @dataclass(frozen=True, slots=True)
 class _Contribution:
@@ -85,6 +89,8 @@ class _Contribution:
     arrays: Mapping[str, Array]
     weight: float
     norms: Mapping[str, float]
+    scales: Mapping[str, float]
+    """The factor for each tensor. ``norms`` are those of the arrays, without it."""
 
     @property
     def length(self) -> float:
@@ -121,19 +127,26 @@ class Fold:
         self._direct = {
             spec.name: spec.name in averaged or _is_direct(merge, spec) for spec in self._specs
         }
+        self._averaged = averaged
         self._kept: list[_Contribution] = []
         self._dots: Mapping[str, float] = {}
         self._sums: _Sums | None = None
         self.count = 0
 
     def add(
-        self, arrays: Mapping[str, Array], weight: float, measured: Measured | None = None
+        self,
+        arrays: Mapping[str, Array],
+        weight: float,
+        measured: Measured | None = None,
+        *,
+        scale: float = 1.0,
     ) -> bool:
         """Fold in one contribution: F32, F16 or BF16 arrays by name, and its weight.
 
         The fold keeps the arrays of the first two contributions, and only reads them. The caller
         may reuse the arrays of later ones once this returns. ``measured``, if given, must come from
-        a call of ``measure`` after the last ``add``.
+        a call of ``measure`` after the last ``add``. The delta counts as multiplied by ``scale``,
+        from 0 to 1; that of an averaged buffer only if ``scale`` is 0.
 
         If a value is NaN or infinite, this returns False and changes nothing. Raises ``ValueError``
         for a weight outside ``WEIGHTS``.
@@ -149,7 +162,8 @@ class Fold:
         if not all(map(math.isfinite, squares.values())):
             return False
         norms = {name: math.sqrt(square) for name, square in squares.items()}
-        new = _Contribution(arrays, weight, norms)
+        scales = {name: 1.0 if scale and name in self._averaged else scale for name in norms}
+        new = _Contribution(arrays, weight, norms, scales)
         if self.keeps_next:
             self._dots = measured.dots
             self._kept.append(new)
@@ -244,10 +258,11 @@ class Fold:
         name = spec.name
         norms = [kept.norms[name] for kept in self._kept]
         arrays = [kept.arrays[name] for kept in self._kept]
-        radius = sum(share * norm for share, norm in zip(shares, norms, strict=True))
+        scaled = [share * kept.scales[name] for share, kept in zip(shares, self._kept, strict=True)]
+        radius = sum(share * norm for share, norm in zip(scaled, norms, strict=True))
         if self._direct[name]:
             headroom = _mean_headroom(name, radius, self.count)
-            return _terms([share * headroom for share in shares], norms, arrays)
+            return _terms([share * headroom for share in scaled], norms, arrays)
         scales = [share / max(norm, EPSILON) for share, norm in zip(shares, norms, strict=True)]
         lengths = [scale * norm for scale, norm in zip(scales, norms, strict=True)]
         square = sum(length**2 for length in lengths)
@@ -299,10 +314,10 @@ class _Sums:
         self._reference, share = reference, new.weight / reference
         length = new.length
         for name, norm in until_stopped(new.norms.items()):
-            unit = max(norm, EPSILON)
-            self._radii[name] = self._radii[name] * keep + share * norm
+            unit, scaled = max(norm, EPSILON), share * new.scales[name]
+            self._radii[name] = self._radii[name] * keep + scaled * norm
             self._most[name] = self._most[name] * keep + share * (norm / unit)
-            scale = share if self._direct[name] else share / unit
+            scale = scaled if self._direct[name] else share / unit
             # Update ``_totals`` last, because it may share memory with the first contribution.
             for out, kept, factor in (
                 (self._units[name], float(self._count > 0), 1.0 / length if norm else 0.0),

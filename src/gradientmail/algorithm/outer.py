@@ -11,7 +11,6 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.precision import (
     LARGEST,
     QUANTIZED,
@@ -253,19 +252,14 @@ class OuterStep:
 
 
 def outer_steps(
-    algorithm: DiLoCo, specs: Sequence[TensorSpec], averaged: Container[str], commits: int
+    trained: OuterStep, specs: Sequence[TensorSpec], averaged: Container[str]
 ) -> list[tuple[OuterStep, list[TensorSpec]]]:
     """Return two outer steps, each with its ``specs``: one for parameters and one for buffers.
-
-    ``commits`` counts the fragment's earlier commits; the momentum depends on it.
 
     Buffers are statistics and are not trained, so they are set to the learners' weighted mean
     (η = 1, β = 0). Momentum could push a running variance below zero.
     """
-    mean = OuterStep(1.0, 0.0, algorithm.commit_dtype, is_mean=True)
-    trained = OuterStep(
-        algorithm.outer_lr, algorithm.momentum_after(commits), algorithm.commit_dtype
-    )
+    mean = OuterStep(1.0, 0.0, trained.commit_dtype, is_mean=True)
     return [
         (trained, [spec for spec in specs if spec.name not in averaged]),
         (mean, [spec for spec in specs if spec.name in averaged]),

@@ -5,7 +5,6 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.outer import OuterStep, Transition, outer_steps
 from gradientmail.algorithm.precision import Take, outer_specs, theta_is_master, update_specs
 from gradientmail.backend.base import Backend
@@ -41,25 +40,23 @@ class OuterParts:
 
     def __init__(
         self,
-        algorithm: DiLoCo,
+        trained: OuterStep,
         averaged: Container[str],
         backend: Backend,
         specs: Sequence[TensorSpec],
         change: Transition,
         take: Take,
-        *,
-        commits: int,
     ) -> None:
-        """``specs`` are the fragment's tensors, and ``commits`` counts its earlier commits."""
+        """``specs`` are the fragment's tensors. ``trained`` moves those that are not averaged."""
         self.beyond: set[str] = set()
         """The names of the parameters clamped so far. The caller adds each part's result."""
         self.moves: deque[Part] = deque()
         """The parts that write masters and momenta. If theta is the master, they write theta."""
         self.follows: deque[Part] = deque()
         """The parts that write the update, and theta if it is not the master."""
-        dtype = algorithm.commit_dtype
+        dtype = trained.commit_dtype
         moved = replace(change, deltas={})  # lets the deltas be released before ``follows`` run
-        for outer, those in outer_steps(algorithm, specs, averaged, commits):
+        for outer, those in outer_steps(trained, specs, averaged):
             move = partial(_move, outer, backend, change)
             follow = partial(outer.follow, backend, change=moved, beyond=self.beyond, take=take)
             for some in _some_at_a_time(those):

@@ -172,7 +172,16 @@ def _table(learners: Sequence[LearnerStatus]) -> Iterator[Line]:
     absent = [one for one in learners if one.state in ("silent", "unknown", "left")]
     hidden = {one.learner for one in sorted(absent, key=lambda one: -one.share)[MOST_ABSENT:]}
     shown = [one for one in learners if one.learner not in hidden]
-    head = ("learner", "state", "rounds", "steps/s", "samples/s", "loss", "last seen")
+    head = (
+        "learner",
+        "state",
+        "rounds",
+        "steps merged",
+        "steps/s",
+        "samples/s",
+        "loss",
+        "last seen",
+    )
     colors = (None, *(COLORS.get(one.state) for one in shown))
     yield from map(Line, table([head, *map(_row, shown)]), colors)
     if hidden:
@@ -187,6 +196,7 @@ def _row(one: LearnerStatus) -> tuple[str, ...]:
         one.learner,
         one.state,
         f"{one.share:.0%}",
+        "-" if one.merged_share is None else f"{one.merged_share:.0%}",
         "-" if one.steps_per_second is None else f"{one.steps_per_second:.3g}",
         "-" if one.tokens_per_second is None else shown_rate(one.tokens_per_second),
         "-" if "loss" not in one.metrics else "NaN" if loss is None else f"{loss:.4g}",

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 
 from gradientmail.clock import Clock
-from gradientmail.diagnostics.attendance import Attendance, Solitude, Waiting
-from gradientmail.diagnostics.model import Agreement, Movement
+from gradientmail.diagnostics.attendance import Attendance, Departure, Solitude, Waiting
+from gradientmail.diagnostics.model import Agreement, Movement, Outliers
 from gradientmail.diagnostics.progress import Summary
 from gradientmail.events import Callback
 from gradientmail.run import Run
@@ -26,6 +26,8 @@ def observer(
         Attendance(settings.learner, clock),
         Solitude(settings.learner, mailbox),
         Waiting(run.algorithm.quorum_size, settings.poll_interval, clock),
+        Departure(len(run.fragments)),
+        Outliers(),
         Agreement(run),
         Movement(len(run.fragments)),
         Summary(len(run.fragments), clock, exchange_share),

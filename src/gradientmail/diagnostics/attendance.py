@@ -1,19 +1,22 @@
-"""Reports learners that miss rounds, hold them up, or train alone."""
+"""Reports learners that miss rounds, hold them up, train alone, or are gone for long."""
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from gradientmail.clock import Clock
-from gradientmail.events import Event, LearnerMissing, RoundWaits, TrainsAlone
+from gradientmail.events import Event, LearnerMissing, RoundWaits, TrainsAlone, TrainsWithout
 from gradientmail.events.base import together
 from gradientmail.events.reporting import is_due
+from gradientmail.exchange.records import RoundRecord
 from gradientmail.syncer.facts import DeltaSent, Fact, LeasesRead, QuorumLacking, RoundRead
 
 MISSED = 3
 """A live learner is reported after it has missed this many rounds in a row, then twice as many."""
 ALONE = 8
 """A learner is reported as alone if no other has appeared in this many rounds from the start."""
+REAL_SHARE, GONE_PERIODS = 0.1, 5
+"""A learner with this share of the samples is reported once it is gone for so many periods."""
 QUIET_SECONDS = 30.0
 """A round may wait this long without a warning, or 30 polls or three gaps if that is longer."""
 
@@ -108,6 +111,40 @@ class Solitude:
         elif self._rounds >= ALONE:
             yield TrainsAlone(learner=self._own, rounds=self._rounds, mailbox=self._mailbox)
             self._rounds = None
+
+
+class Departure:
+    """Reports once that the run trains on without a learner, unless another has taken its place."""
+
+    def __init__(self, fragments: int) -> None:
+        self._fragments, self._has_told = fragments, False
+        self._records: list[RoundRecord] = []
+        """Those of the present period."""
+        self._periods = deque[tuple[Counter[str], int]](maxlen=GONE_PERIODS + 2)
+        """Each period's samples by learner, and the most learners in one of its rounds."""
+
+    def observe(self, fact: Fact) -> Iterator[Event]:
+        """Yield the warning if ``fact`` makes it due."""
+        if self._has_told or not isinstance(fact, RoundRead):
+            return
+        self._records.append(fact.record)
+        if len(self._records) < self._fragments:
+            return
+        samples = Counter[str]()
+        for record in self._records:
+            samples.update({one.learner: one.tokens for one in record.participants})
+        self._periods.append((samples, max(len(one.participants) for one in self._records)))
+        self._records.clear()
+        # A learner's last period may be a short one, so the one before gives its share.
+        (then, learners), since = self._periods[0], list(self._periods)[2:]
+        if len(since) < GONE_PERIODS or since[-1][1] >= learners:
+            return
+        for learner, count in then.most_common():
+            share = count / (then.total() or 1)
+            if share >= REAL_SHARE and not any(learner in period for period, _ in since):
+                self._has_told = True
+                yield TrainsWithout(learner=learner, share=share, periods=GONE_PERIODS)
+                return
 
 
 class Waiting:

@@ -1,4 +1,4 @@
-"""Reports models that differ from the run's, stand still, or all move alike."""
+"""Reports models that differ from the run's, stand still, move alike or move too far."""
 
 from collections import deque
 from collections.abc import Iterator
@@ -10,6 +10,7 @@ from gradientmail.events import (
     BuffersQuantized,
     BuffersStayLocal,
     DeltasParallel,
+    DeltaTooLong,
     Event,
     ParametersStandStill,
     UntrainedPartsDiffer,
@@ -76,3 +77,22 @@ class Movement:
         self._unchanged = self._unchanged + 1 if is_same and record.steps and not fact.length else 0
         if is_due(self._unchanged, max(self._fragments, ALIKE)):
             yield ParametersStandStill(learner=record.learner, rounds=self._unchanged)
+
+
+class Outliers:
+    """Names each learner once whose delta the guard has scaled."""
+
+    def __init__(self) -> None:
+        self._named: set[str] = set()
+
+    def observe(self, fact: Fact) -> Iterator[Event]:
+        """Yield the warnings that ``fact`` makes due."""
+        if not isinstance(fact, RoundRead):
+            return
+        for one in fact.record.participants:
+            if one.scale < 1 and one.learner not in self._named:
+                self._named.add(one.learner)
+                number, length = fact.record.round, one.length or 0.0
+                yield DeltaTooLong(
+                    round=number, learner=one.learner, length=length, scale=one.scale
+                )

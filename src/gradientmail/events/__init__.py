@@ -42,6 +42,7 @@ from gradientmail.events.problems import (
     BuffersQuantized,
     DeltasParallel,
     DeltasUnequal,
+    DeltaTooLong,
     LayersNotInitialized,
     LearnerMissing,
     MailboxCaution,
@@ -61,6 +62,7 @@ from gradientmail.events.problems import (
     StoreUnavailable,
     TaskFailed,
     TrainsAlone,
+    TrainsWithout,
     UntrainedPartsDiffer,
 )
 from gradientmail.events.reporting import log_events
@@ -75,6 +77,7 @@ __all__ = [
     "Closed",
     "ClosingWaits",
     "Contribution",
+    "DeltaTooLong",
     "DeltasParallel",
     "DeltasUnequal",
     "Downloading",
@@ -120,6 +123,7 @@ __all__ = [
     "TookOver",
     "TrainingProgress",
     "TrainsAlone",
+    "TrainsWithout",
     "UntrainedPartsDiffer",
     "WaitingForCreator",
     "log_events",

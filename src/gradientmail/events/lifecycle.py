@@ -13,6 +13,7 @@ from gradientmail.events.base import (
     shown_names,
     shown_rate,
 )
+from gradientmail.runtime.pickles import set_fields
 
 
 @event_class(INFO)
@@ -88,7 +89,7 @@ class BuffersStayLocal(Event):
         )
 
 
-@event_class(INFO)
+@event_class(DEBUG)
 class SnapshotPublished(Event):
     """This learner's delta for one round is in the mailbox."""
 
@@ -165,10 +166,14 @@ class Contribution:
     steps: int
     tokens: int
     weight: float
-    """``tokens² / steps``; only ratios within the round matter."""
+    """By the run's ``weights``; only ratios within the round matter."""
+    scale: float = 1.0
+    """Below 1 if the delta was far longer than the others."""
+
+    __setstate__ = set_fields
 
 
-@event_class(INFO)
+@event_class(DEBUG)
 class RoundCommitted(Event):
     """This node closed a round: its record is in the mailbox."""
 
@@ -196,7 +201,7 @@ class RoundCommitted(Event):
         )
 
 
-@event_class(INFO)
+@event_class(DEBUG)
 class RoundSuperseded(Event):
     """Another node committed the round that this node was closing; this node adopts that commit."""
 
@@ -409,9 +414,13 @@ class Closed(Event):
     rounds_seen: int
     clean: bool
     """False when the ``with`` body raised or the interpreter exited without ``close``."""
+    merged_share: float | None = None
+    """The share of this session's steps that have reached a commit; None without steps."""
 
     def __str__(self) -> str:
         how = "left the run" if self.clean else "left the run without waiting"
-        if self.rounds_seen >= 0:
-            return f"{self.learner} {how} at round {self.rounds_seen}"
-        return f"{self.learner} {how}, before any commit had reached its model"
+        if self.rounds_seen < 0:
+            return f"{self.learner} {how}, before any commit had reached its model"
+        share = self.merged_share
+        merged = "" if share is None else f"; {share:.0%} of its steps have reached a commit"
+        return f"{self.learner} {how} at round {self.rounds_seen}{merged}"

@@ -224,6 +224,42 @@ class TrainsAlone(Event):
 
 
 @event_class(WARNING)
+class TrainsWithout(Event):
+    """The run has gone on for several periods without a learner that had a real share."""
+
+    learner: str
+    share: float
+    """Its share of the run's samples in its last period."""
+    periods: int
+
+    def __str__(self) -> str:
+        return (
+            f"the run has trained for {self.periods} periods without {self.learner}, which had "
+            f"{self.share:.0%} of its samples. If that node had data of its own kind, the model is "
+            "forgetting it: let all nodes train equally long, or share the data out evenly"
+        )
+
+
+@event_class(WARNING)
+class DeltaTooLong(Event):
+    """A learner's delta was far longer than the others, so it was scaled down or left out."""
+
+    round: int
+    learner: str
+    length: float
+    scale: float
+    """The factor with which the delta was merged; 0 if it was left out."""
+
+    def __str__(self) -> str:
+        what = f"scaled by {self.scale:.2f}" if self.scale else "left out"
+        return (
+            f"round {self.round}: the delta of {self.learner} is far longer than the others, so it "
+            f"is {what}. Check that node's learning rate and data; a node that joins late should "
+            "take its rate from session.samples_seen"
+        )
+
+
+@event_class(WARNING)
 class RoundWaits(Event):
     """A round that this node closes is waiting for live learners that send nothing usable."""
 
@@ -281,7 +317,7 @@ class LayersNotInitialized(Event):
         return f"some layers are still flagged as not initialized: {_shown(self.flags)}"
 
 
-_FLUSH = "For a short run, give DiLoCo flush_on_close=True"
+_FLUSH = "In a DiLoCo of your own, set flush_on_close=True"
 
 
 @event_class(WARNING)
@@ -332,7 +368,7 @@ class StepsDropped(Event):
     """No longer set."""
 
     def __str__(self) -> str:
-        fix = f"{_FLUSH}; for quick steps or a slow link, raise sync_every"
+        fix = f"For quick steps or a slow link, raise sync_every. {_FLUSH}"
         if self.exited:
             fix = "An exit skips the flush: leave the `with` block first, or call session.close()"
         return f"{self.steps} of {self.learner}'s {self.of} steps are in no commit. {fix}"

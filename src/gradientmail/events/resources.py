@@ -1,11 +1,11 @@
 """Events about a node's memory, its scratch folder, and the download when it joins."""
 
-from logging import INFO, WARNING
+from logging import DEBUG, INFO, WARNING
 
 from gradientmail.events.base import Event, event_class, shown_bytes
 
 
-@event_class(INFO)
+@event_class(DEBUG)
 class MemoryPlanned(Event):
     """An estimate, made before joining, of the host memory this node needs on top of its model."""
 

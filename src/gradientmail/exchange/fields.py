@@ -30,7 +30,7 @@ show = reprlib.Repr(maxstring=80, maxother=80, maxlist=4, maxdict=4, maxlevel=2)
 def canonical(value: object) -> bytes:
     r"""Encode ``value`` as JSON with sorted keys, no white space, and non-ASCII as ``\u`` escapes.
 
-    Dataclasses become objects. A field with a default is left out if it is empty. Raises
+    Dataclasses become objects. A field is left out if it has its default value. Raises
     ``ValueError`` for NaN and infinity, which JSON cannot express.
     """
     text = json.dumps(value, default=_plain, sort_keys=True, separators=(",", ":"), allow_nan=False)
@@ -42,7 +42,7 @@ def _plain(value: Any) -> dict[str, object]:
     if isinstance(value, Mapping):
         return dict(value)
     members = {field: getattr(value, field.name) for field in fields(value)}
-    return {field.name: x for field, x in members.items() if x or field.default is MISSING}
+    return {field.name: x for field, x in members.items() if x != field.default}
 
 
 def parse(data: Buffer, what: str, limit: int) -> object:

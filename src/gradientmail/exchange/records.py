@@ -1,7 +1,7 @@
 """The JSON objects of a run as frozen values, and their canonical bytes.
 
 Each field has the same name as in the wire format, and is annotated with the reader that checks it.
-A field with a default is optional: it is left out while it is empty, and older versions ignore it.
+A field with a default is optional: it is left out if it has that value. Older versions ignore it.
 
 A constructor raises ``ValueError`` if its members contradict each other, so that no node writes
 what another would refuse. Checks that need more than the record itself, such as whether its
@@ -260,6 +260,8 @@ class SnapshotRecord(_Record):
     """Means over the steps since the learner's last snapshot."""
     run: _RunId = ""
     """The manifest's ``run_id``; empty if an earlier version of the library wrote the record."""
+    upload_seconds: Annotated[float | None, or_default(number, None)] = None
+    """How long the payload's upload took."""
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or learner."""
@@ -273,7 +275,7 @@ class SnapshotRecord(_Record):
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """One learner's contribution to a commit; ``weight`` is ``tokens² / steps``, or 0."""
+    """One learner's contribution to a commit; ``weight`` is that of ``Run.weight``."""
 
     learner: _Learner
     local_step: _Count
@@ -281,6 +283,24 @@ class Participant:
     tokens: _Count
     weight: Annotated[float, number]
     metrics: _Metrics = ()
+    length: Annotated[float | None, number] = None
+    """The norm of the delta's trained tensors, as it came; None in a run without the guard."""
+    scale: Annotated[float, number] = 1.0
+    """The guard's factor for the delta. With 0 the delta is left out."""
+
+    @property
+    def merged_steps(self) -> int:
+        """The steps that have reached the commit."""
+        return self.steps if self.scale else 0
+
+
+@dataclass(frozen=True, slots=True)
+class Usual:
+    """A fragment's usual delta, as the guard's ``Move``."""
+
+    length: Annotated[float, number]
+    steps: Annotated[int, integer(1)]
+    tokens: Annotated[int, integer(1)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,6 +352,12 @@ class RoundRecord(_Record):
     """The samples that all learners have trained on so far."""
     run: _RunId = ""
     """The manifest's ``run_id``; empty if an earlier version of the library wrote the record."""
+    momentum: Annotated[float | None, number] = None
+    """The β of this outer step; None if the run's options alone decide it."""
+    usual: Annotated[Usual | None, annotated(Usual)] = None
+    """What the guard compares the fragment's next deltas with."""
+    awaited: Annotated[tuple[str, ...], sequence(_learner)] = ()
+    """The learners with slow links, for which the next round stays open longer."""
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""
@@ -345,6 +371,12 @@ class RoundRecord(_Record):
     def part_of(self, learner: str) -> Participant | None:
         """What the commit holds of ``learner``; None if it is not in it."""
         return next((part for part in self.participants if part.learner == learner), None)
+
+    @property
+    def samples_so_far(self) -> int:
+        """``samples``; in a run that version 0.1.0 began, an estimate from this round's batches."""
+        batches = sum(one.tokens // max(one.steps, 1) for one in self.participants)
+        return self.step * batches if self.samples is None else self.samples
 
     @property
     def payloads(self) -> tuple[Ref, ...]:

@@ -45,8 +45,7 @@ class LightningHooks:
                 returns its count.
             submodule: the attribute of the ``LightningModule`` that is the run's model, such as
                 ``"model"``. Default: the whole module.
-            options: passed to ``Session``. If ``algorithm`` is not given, a new run is created
-                with ``flush_on_close=True``.
+            options: passed to ``Session``.
 
         """
         if not isinstance(submodule, str | None):

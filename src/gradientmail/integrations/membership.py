@@ -4,7 +4,6 @@ import inspect
 import threading
 import weakref
 from collections.abc import Mapping
-from contextlib import suppress
 from multiprocessing import parent_process
 from multiprocessing.util import Finalize
 from pathlib import Path
@@ -13,8 +12,6 @@ from typing import Any, Self
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.errors import RunConfigMismatch
 from gradientmail.events import Event, log_events
 from gradientmail.events.metrics import ROUND, metrics_of
 from gradientmail.events.reporting import checked, logger
@@ -91,7 +88,7 @@ class Membership:
         if ranks > 1:
             options.setdefault("group", dist.group.WORLD)
         self._end_predecessor()
-        self.session = self._open(model, options)
+        self.session = Session(model, self._mailbox, **options)
         _joined.last = weakref.ref(self)
         if parent_process() is not None and threading.current_thread() is threading.main_thread():
             # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
@@ -105,17 +102,6 @@ class Membership:
         last: Membership | None = getattr(_joined, "last", lambda: None)()
         if last is not None and last.place == self.place:
             last.abandon()
-
-    def _open(self, model: nn.Module, options: dict[str, Any]) -> Session:
-        if options.get("algorithm") is None:
-            # Fine-tuning may end within ``sync_every`` steps, so a new run flushes the last steps
-            # on close. An existing run keeps its options.
-            tensors = sum(parameter.requires_grad for parameter in model.parameters())
-            new = DiLoCo(sync_every=100, fragments=min(8, tensors or 1), flush_on_close=True)
-            flushing: dict[str, Any] = options | {"algorithm": new}
-            with suppress(RunConfigMismatch):
-                return Session(model, self._mailbox, **flushing)
-        return Session(model, self._mailbox, **options)
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load a saved state. If it is unusable or from another run, warn and keep the commit."""

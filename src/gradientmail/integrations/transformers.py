@@ -51,8 +51,7 @@ class GradientMailCallback(TrainerCallback):
         count: how to count a batch. ``"auto"`` counts labelled tokens if the batch has them,
             else samples. ``"samples"`` always counts samples. A function gets the batch and
             returns its count.
-        options: passed to ``Session``. If ``algorithm`` is not given, a new run is created
-            with ``flush_on_close=True``.
+        options: passed to ``Session``.
 
     """
 

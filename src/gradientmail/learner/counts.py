@@ -57,6 +57,11 @@ class Counts:
         self.restored = tuple(steps for steps, _, _ in rows)
         self.step = self.resumed_at = step
 
+    def merged_share(self) -> float | None:
+        """The share of this session's steps that have reached a commit; None without steps."""
+        made = sum(self.made())
+        return min(sum(one.merged for one in self.fragments) / made, 1.0) if made else None
+
     def made(self) -> list[int]:
         """By fragment, the steps that this session could have got merged."""
         return [self.step - self.resumed_at + restored for restored in self.restored]

@@ -149,6 +149,8 @@ class Handoff:
 
     anchors: list[Version] = field(default_factory=list)
     """For each fragment, the commit last written into the model. The loop fills it at joining."""
+    samples: int = 0
+    """The run's samples in the anchors at joining."""
     outbox: deque[Outgoing] = field(default_factory=deque)
     events: deque[Event] = field(default_factory=deque)
     plan: Plan = field(default_factory=Plan)
@@ -156,8 +158,6 @@ class Handoff:
     """The share of the learner's time that ``step`` spends on the exchange."""
     publishing: int = -1
     """The round of the snapshot that the learner is copying, or of the last one that it copied."""
-    is_flushing: bool = False
-    """Whether the learner is leaving with ``flush_on_close``, and so wants to keep every step."""
     is_copying: bool = False
     """Whether ``step`` is reading or writing a fragment of the model."""
 

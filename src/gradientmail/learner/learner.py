@@ -14,6 +14,7 @@ from typing import NamedTuple
 from gradientmail.algorithm.schedule import least_gap
 from gradientmail.backend.base import Parameters
 from gradientmail.events import Aligned, ParametersNotFinite
+from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.counts import Counts
 from gradientmail.learner.due import NEVER, Standing, due_at, enough_others, next_round
 from gradientmail.learner.handoff import (
@@ -44,6 +45,7 @@ class Outlook(NamedTuple):
     rounds_seen: int = -1
     live: int = 1
     stopping: bool = False
+    samples_seen: int = 0
 
 
 class Learner:
@@ -68,6 +70,7 @@ class Learner:
         self.name, self._make_blank, self._carry = name, make_blank, run.carry(carry)
         self._poll_interval, self._now, self._blocks = poll_interval, now, blocks
         self.rounds_seen = rounds_held(handoff.anchors)
+        self._samples_seen, self._is_flushing = handoff.samples, False
         self.counts = Counts(len(run.fragments))
         self.step_time = StepTime()
         self.published_at = 0
@@ -153,7 +156,8 @@ class Learner:
     def outlook(self) -> Outlook:
         """The state of the run now."""
         stop, seen = self._handoff.stop_round, self.rounds_seen
-        return Outlook(seen, max(self._handoff.live, 1), stop is not None and seen >= stop)
+        stopping = stop is not None and seen >= stop
+        return Outlook(seen, max(self._handoff.live, 1), stopping, self._samples_seen)
 
     def gap(self) -> int:
         """Steps from the last published round to the next one, at the present pace."""
@@ -298,7 +302,7 @@ class Learner:
                 self._late += LATE_DECAY * (self.counts.step - at - self._late)
         mine, own = record.part_of(self.name), self.counts.fragments[p]
         taken, kept = (mine.steps, mine.tokens) if mine else (0, 0), self._algorithm.mixing
-        merged = arrival.merged + taken[0]
+        merged = arrival.merged + (mine.merged_steps if mine else 0)
         if arrival.version is None:  # unreadable, but the steps that it merged must not count again
             own.base_steps, own.base_tokens = own.base_steps + taken[0], own.base_tokens + taken[1]
             self.rounds_seen = max(self.rounds_seen, record.round)
@@ -307,14 +311,17 @@ class Learner:
         # hold the commit.
         origin, arrival.origin = arrival.origin, None
         if origin is not None and origin.anchor is anchors[p]:
-            taken = origin.steps, origin.tokens
-            carried = self._parameters.carry_over(arrival.staged, origin.staged, self._carry)
-            kept = self._carry if carried else 0.0
+            taken, kept = (origin.steps, origin.tokens), self._share_to_carry(record, origin.steps)
+        else:
+            origin = None
+        if origin is not None and kept:
+            kept *= self._parameters.carry_over(arrival.staged, origin.staged, kept)
         else:
             self._parameters.apply(arrival.staged, mixing=kept)
         anchors[p], own.merged = arrival.version, own.merged + merged
         replaced = self.counts.restart(p, taken=taken, kept=kept)
         self.rounds_seen = max(self.rounds_seen, record.round)  # a retried commit arrives late
+        self._samples_seen = max(self._samples_seen, record.samples_so_far)
         event = Aligned(
             round=record.round,
             fragment=p,
@@ -323,6 +330,11 @@ class Learner:
             waited_seconds=self._waited,
         )
         self._handoff.announce(event)
+
+    def _share_to_carry(self, record: RoundRecord, merged: int) -> float:
+        """How much of the steps after the ``merged`` ones stays. A flush keeps all of them."""
+        late = 1 - merged / max(self.counts.unmerged(record.fragment)[0], 1)
+        return 1.0 if self._is_flushing else self._run.carry_at(self._carry, record, late=late)
 
     def _repair(self, repair: Repair) -> None:
         """Restore every fragment that is not finite from its anchor, and publish the round again.
@@ -404,8 +416,7 @@ class Learner:
         self._handoff.is_copying = False  # a signal handler may have interrupted a step
         self._send()
         if self._algorithm.flush_on_close:
-            self._carry = 1.0 if self._carry else 0.0
-            self._handoff.is_flushing = True
+            self._is_flushing = True
             self.take_news()  # or final snapshots would be spent on rounds that have closed
 
     def publish_last(self) -> tuple[int, ...]:

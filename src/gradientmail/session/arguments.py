@@ -3,7 +3,7 @@
 import operator
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import partial, wraps
 from pathlib import Path
 
@@ -18,6 +18,7 @@ from gradientmail.exchange.records import MOST_METRICS, is_metric
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.listing import located
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
+from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.overdue import reported_if_overdue
 from gradientmail.mailbox.urls import open_mailbox, path_of
 from gradientmail.runtime import open_sessions
@@ -27,6 +28,9 @@ from gradientmail.syncer.settings import Settings
 
 MOST_SAMPLES = 2**40
 """A step may have at most this many samples. Sums of larger counts would not fit into a record."""
+
+QUICK_POLL = 0.02
+"""The shortest default time between polls."""
 
 MOST_SECONDS = 1e300
 """A duration may be at most this many seconds, so that sums of durations stay finite."""
@@ -127,9 +131,17 @@ def scratch_of(scratch: object) -> Where:
     return "auto" if scratch == "auto" else Path(name).expanduser().absolute()
 
 
+def for_store(settings: Settings, store: Mailbox) -> Settings:
+    """Only a folder or memory is polled quickly. Requests to other stores may cost money."""
+    is_free = isinstance(store, FilesystemMailbox | MemoryMailbox)
+    return settings if is_free else replace(settings, quick_poll=None)
+
+
 def options_for(schema: Schema) -> DiLoCo:
     """The options of a new run whose creator passed none."""
-    return DiLoCo(sync_every=100, fragments=min(8, len(schema)), sync_warmup=10)
+    return DiLoCo(
+        sync_every=100, fragments=min(8, len(schema)), sync_warmup=10, flush_on_close=True
+    )
 
 
 def store_at(
@@ -246,7 +258,7 @@ def in_the_runs_names[T](parameters: Parameters, attempt: Callable[[], T]) -> T:
 
 def settings_of(
     learner_id: str | None,
-    poll_interval: float,
+    poll_interval: float | None,
     lease_every: float,
     lease_timeout: float,
     compression: str,
@@ -261,7 +273,8 @@ def settings_of(
     timeout = seconds_of("lease_timeout", lease_timeout)
     return Settings(
         learner=default_learner_id() if learner_id is None else check_learner_id(learner_id),
-        poll_interval=seconds_of("poll_interval", poll_interval),
+        poll_interval=1.0 if poll_interval is None else seconds_of("poll_interval", poll_interval),
+        quick_poll=QUICK_POLL if poll_interval is None else None,
         # A lease that is renewed too late would look like a crash.
         lease_every=min(seconds_of("lease_every", lease_every), timeout / 2),
         lease_timeout=timeout,

@@ -43,6 +43,7 @@ from gradientmail.session.arguments import (
     check_arguments,
     check_finite,
     check_formats,
+    for_store,
     in_the_runs_names,
     options_for,
     reopened,
@@ -116,13 +117,13 @@ class Host:
             name=node.settings.learner,
             make_blank=partial(Blank.of, backend=self._backend, take=self._pool.take),
             carry=node.settings.carry,
-            poll_interval=node.settings.poll_interval,
+            poll_interval=node.settings.shortest_poll,
         )
         self._checkpoint = Checkpoint(run, learner, handoff.anchors, self.parameters, self._backend)
         self.step, self.note, self._has_joined = learner.step, learner.note, True
         for event in model_warnings(self.parameters, run, request.buffers):
             handoff.announce(event)
-        return Terms(learner.name, run.algorithm, node.settings.poll_interval)
+        return Terms(learner.name, run.algorithm, node.settings.shortest_poll)
 
     def _start(self, request: Request) -> None:
         """Check the arguments, bind the model, and start the loop thread."""
@@ -132,6 +133,7 @@ class Host:
         self.store = store = reopened(
             store_at(request.mailbox, announce=announce), announce=announce
         )
+        settings = for_store(settings, store)
         if leader is None:
             self._backend = backend_for(request.model)
             self.parameters = bound(self._backend, request.model, request.buffers)
@@ -346,7 +348,8 @@ class Host:
                 last.append(self.handoff.events.popleft())
             if self._has_joined:
                 name, seen = self.learner.name, self.learner.rounds_seen
-                last.append(Closed(learner=name, rounds_seen=seen, clean=clean))
+                share = self.learner.counts.merged_share()
+                last.append(Closed(learner=name, rounds_seen=seen, clean=clean, merged_share=share))
             self._announce.unless_blocked(*last)
 
         if not at_exit:

@@ -50,12 +50,13 @@ class Session:
             are updated in place, except that an MLX module gets new arrays.
         mailbox: the store that holds the run, or an address that ``open_mailbox`` accepts.
         algorithm: the run's options. Default: those of the existing run. A new run gets
-            ``DiLoCo(sync_every=100, fragments=8, sync_warmup=10)``, with no more fragments than
-            the model has tensors.
+            ``DiLoCo(sync_every=100, fragments=8, sync_warmup=10, flush_on_close=True)``, with no
+            more fragments than the model has tensors.
         learner_id: 1 to 64 characters from ``a-z``, ``0-9`` and ``-``, unique among the run's live
             nodes. A restarted node may reuse its id. Default: the host name plus a suffix that is
             new for each process. A ``group`` keeps its id when ``torchrun`` restarts its ranks.
         poll_interval: seconds between polls of the mailbox. Shorter ones cost more requests.
+            Default: 1; in a folder or in memory, down to 0.02 while the rounds are quick.
         backend: computes the rounds that this node closes. Default: the model's own framework, on
             the host; ``TorchDeviceBackend()`` computes on a CUDA device.
         compression: ``"off"`` or ``"zstd"``, for this node's uploads.
@@ -65,8 +66,8 @@ class Session:
         buffers: ``"average"`` exchanges floating-point buffers, such as batch norm's, by weighted
             mean. ``"local"`` keeps them local, with a warning. All nodes must pass the same value.
         carry: a learner keeps training while a commit is on its way. When the commit arrives, the
-            learner keeps this share (0 to 1) of those steps. ``carry`` has no effect if the run has
-            ``mixing`` or ``overlap_steps=0``.
+            learner keeps this share (0 to 1) of those steps. With the default, it keeps all of them
+            at a run's first commits. No effect if the run has ``mixing`` or ``overlap_steps=0``.
         scratch: a folder on a local disk for the committed parameters and the outer state, so that
             they take no host memory. ``"auto"`` uses the system's temporary folder if the model is
             large and the folder has room. None keeps everything in memory.
@@ -94,7 +95,7 @@ class Session:
         *,
         algorithm: DiLoCo | None = None,
         learner_id: str | None = None,
-        poll_interval: float = 1.0,
+        poll_interval: float | None = None,
         backend: Backend | None = None,
         compression: Literal["off", "zstd"] = "off",
         lease_every: float = 60.0,
@@ -192,6 +193,14 @@ class Session:
         return self._member.outlook.rounds_seen
 
     @property
+    def samples_seen(self) -> int:
+        """The samples of all learners in the commits that the model holds.
+
+        A learning rate that follows it is right for a node that joins late, too.
+        """
+        return self._member.outlook.samples_seen
+
+    @property
     def stopping(self) -> bool:
         """Whether the model holds the round at which ``gradientmail stop`` ends the run.
 
@@ -244,7 +253,7 @@ class Session:
     def close(self) -> None:
         """Leave the run: wait for this learner's rounds in flight, then load the newest commit.
 
-        Steps since a fragment's last snapshot are dropped, unless ``flush_on_close`` is set. The
+        In a run without ``flush_on_close``, steps since a fragment's last snapshot are dropped. The
         wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout, or later on
         a slow link or beside a node with a longer lease. Closing twice is not an error.
 

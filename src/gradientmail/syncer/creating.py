@@ -89,7 +89,7 @@ async def find_run(
                 break
         elif beats and creator and is_due(polls, FIRST_REPORT_POLLS):
             announce(WaitingForCreator(learner=creator, uploads=count))
-        await clock.sleep(poll_interval)
+        await clock.sleep(min(settings.shortest_poll * polls, poll_interval))
     return None
 
 

@@ -184,6 +184,8 @@ class Node:
             run, exchange, watch.progress, backend, scratch=scratch, clock=clock, announce=announce
         )
         self._handoff.anchors, self._created, self.watch = anchors, list[Payload](), watch
+        held = watch.progress.history.get(rounds_held(anchors)) or watch.progress.latest
+        self._handoff.samples = 0 if held is None else held.samples_so_far
         newest = [(one.number, one.payload) for one in anchors]
         self.context = Context(
             settings=self.settings,

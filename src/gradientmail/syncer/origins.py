@@ -35,17 +35,11 @@ class Origins:
     def stage(self, record: RoundRecord) -> Origin | None:
         """Find the origin for a commit and stage it for the model. Runs on a worker thread.
 
-        Returns None if the unmerged steps are to be dropped. That happens in three cases:
-
-        * ``carry`` is 0.
-        * A commit since the anchor may have merged a snapshot that this node no longer has. Carried
-          steps could then count twice.
-        * The warmup has shortened the round. The model then trains better without these steps. A
-          flush keeps them, since no training follows.
+        Returns None if the unmerged steps are to be dropped. That happens if ``carry`` is 0, or if
+        a commit since the anchor may have merged a snapshot that this node no longer has. Carried
+        steps could then count twice.
         """
-        steps = max((one.steps for one in record.participants), default=0)
-        is_short = self._node.run.schedule.is_short(record.round, steps)
-        if not self.keeps_snapshots or (is_short and not self._handoff.is_flushing):
+        if not self.keeps_snapshots:
             return None
         anchor, sent = self._handoff.anchors[record.fragment], self._sent.get(record.fragment)
         for commit in (*self._between(anchor.number, record), record):
@@ -64,7 +58,9 @@ class Origins:
     def merged_steps(self, record: RoundRecord) -> int:
         """The learner's steps in the known commits between its anchor and ``record``."""
         commits = filter(None, self._between(self._handoff.anchors[record.fragment].number, record))
-        return sum(mine.steps for one in commits if (mine := one.part_of(self._node.learner)))
+        return sum(
+            mine.merged_steps for one in commits if (mine := one.part_of(self._node.learner))
+        )
 
     def _between(self, version: int, record: RoundRecord) -> list[RoundRecord | None]:
         """The fragment's commits after ``version`` and before ``record``; None if forgotten."""

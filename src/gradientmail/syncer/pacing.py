@@ -15,7 +15,7 @@ class Pacing:
     """Combines this node's own timings with those in the records. Used on the loop's thread."""
 
     def __init__(self, run: Run, watch: Watch, poll_interval: float) -> None:
-        self._run, self._poll = run, poll_interval
+        self._run, self._watch, self._slow_poll = run, watch, poll_interval
         self._progress, self._roster = watch.progress, watch.roster
         self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]
         self._syncs = deque[float](maxlen=RECENT)
@@ -32,6 +32,11 @@ class Pacing:
     def committed(self, seconds: float) -> None:
         """Note the time from closing a round until its record was stored."""
         self._syncs.append(seconds)
+
+    def is_worth_awaiting(self) -> bool:
+        """Whether this learner, having missed a round, should ask for more time."""
+        upload = max(filter(None, map(usual, self._uploads)), default=None)
+        return timing.is_worth_awaiting(self.pace(), upload=upload, step=self._own_step)
 
     def _transfer(self, part: Fragment) -> float:
         return timing.transfer(
@@ -63,13 +68,15 @@ class Pacing:
         ahead = min(run.algorithm.in_flight, len(run.fragments)) * gap
         overlap = run.algorithm.overlap_steps
         return Pace(
-            poll=self._poll,
+            poll=self._watch.poll,
+            slow_poll=self._slow_poll,
             gap=gap,
             ahead=ahead if overlap is None else min(ahead, overlap),
             step=step or known.step or 0.0,
             quorum=known.quorum or 0.0,
             sync=usual(self._syncs) or known.sync or 0.0,
             transfer=max(map(self._transfer, run.fragments)),
+            awaits=bool(self._progress.latest and self._progress.latest.awaited),
         )
 
     def slowest(self, step: float | None = None) -> Pace:

@@ -94,6 +94,7 @@ class Publisher:
         while node.watch.next_round <= number:
             if await node.attempt("publish", upload, number):
                 return
+        await node.attempt("publish", upload, number)  # only gives notice
 
     async def _delta(self, outgoing: Outgoing) -> Delta | None:
         """Compute the delta. If that fails, or the delta is not finite, request a new snapshot.
@@ -122,15 +123,19 @@ class Publisher:
 
     async def _upload(self, outgoing: Outgoing, sealed: Sealed, delta: Delta) -> None:
         node, number, began = self._node, outgoing.round, self._node.clock.now()
+        if node.watch.next_round > number:
+            await self._give_notice(self._record(outgoing, delta, sealed.ref, None))
+            return
         if not delta.not_finite:
             self._origins.keep(outgoing)
         payload = await node.exchange.store(sealed)
-        payload.squares = delta.squares
-        record, seconds = self._record(outgoing, delta, payload.ref), node.clock.now() - began
+        payload.squares, seconds = delta.squares, node.clock.now() - began
+        record = self._record(outgoing, delta, payload.ref, seconds)
         node.pacing.uploaded(outgoing.fragment, seconds)
         length = None if delta.squares is None else math.sqrt(sum(delta.squares.values()))
         node.observe(DeltaSent(record, seconds, length))
         if node.watch.next_round > number:  # closed meanwhile: no closer will read it
+            await self._give_notice(record)
             await node.exchange.delete((payload.ref.key,))
             return
         data = await self._put_record(record)
@@ -151,7 +156,14 @@ class Publisher:
         )
         node.announce(event)
 
-    def _record(self, outgoing: Outgoing, delta: Delta, payload: Ref) -> SnapshotRecord:
+    async def _give_notice(self, record: SnapshotRecord) -> None:
+        """Tell the closer that a round has closed before this link was done: see ``slow_links``."""
+        if self._node.run.awaits_slow_links and self._node.pacing.is_worth_awaiting():
+            await self._node.exchange.put_snapshot(record)
+
+    def _record(
+        self, outgoing: Outgoing, delta: Delta, payload: Ref, seconds: float | None
+    ) -> SnapshotRecord:
         return SnapshotRecord(
             learner=self._node.learner,
             round=outgoing.round,
@@ -166,6 +178,7 @@ class Publisher:
             payload=payload,
             metrics=delta.metrics,
             run=self._node.exchange.run_id,
+            upload_seconds=seconds,
         )
 
     async def _put_record(self, record: SnapshotRecord) -> bytes | None:

@@ -35,7 +35,7 @@ class Relay:
             (number, due_in), now = self._next_round(), node.clock.now()
             if number != planned:
                 planned, since = number, now
-            poll = node.settings.poll_interval
+            poll = node.watch.poll
             pause = timing.seeking_pause(poll, due_in=due_in, waited=now - since)
             node.watch.seek("learner", None if pause else number)
             self._report(number)

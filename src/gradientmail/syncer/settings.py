@@ -4,6 +4,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from gradientmail.algorithm.rules import CARRY
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -14,5 +16,15 @@ class Settings:
     lease_every: float = 60.0
     lease_timeout: float = 120.0
     compressed: bool = False
-    carry: float = 0.5
+    carry: float = CARRY
     scratch: Path | Literal["auto"] | None = None
+    quick_poll: float | None = None
+    """The shorter interval of a folder or of memory, for quick rounds; None if it is not used.
+
+    Timeouts and retries still count in ``poll_interval``.
+    """
+
+    @property
+    def shortest_poll(self) -> float:
+        """The time between polls in quick rounds."""
+        return self.quick_poll or self.poll_interval

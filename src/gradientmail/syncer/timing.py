@@ -14,6 +14,10 @@ FIRST_ROUNDS = 4
 """A node closes its first rounds patiently, so that they include all nodes that start with it."""
 SLOWEST_UPLOAD = 2**20
 """The bytes per second that a node expects of a link before it has timed an upload."""
+STRETCH = 4
+"""A round stays open for at most this many gaps for a learner with a slow link."""
+POLLS_A_ROUND = 64
+"""A store's own quick poll interval grows, so that a round has about this many polls at most."""
 LONGEST_PAUSE = 30.0
 """Polls are at most this far apart, unless ``poll_interval`` is longer."""
 
@@ -32,6 +36,7 @@ class Pace:
     """What a node knows of a round's durations. One that is unknown is 0."""
 
     poll: float
+    slow_poll: float
     gap: int
     """The steps from the round before to this one."""
     ahead: int
@@ -43,6 +48,8 @@ class Pace:
     """From closing a round until its commit is stored."""
     transfer: float
     """What this node's link needs for the round's deltas and its commit."""
+    awaits: bool = False
+    """Whether the round waits for a slow link."""
 
 
 def transfer(upload: float | None, *, delta_bytes: int, commit_bytes: int, learners: int) -> float:
@@ -70,10 +77,28 @@ def grace(pace: Pace, *, patient: bool) -> float:
     return min(max(slack / 2, least), pace.gap * pace.step)
 
 
+def stretch(pace: Pace) -> float:
+    """How long a round stays open after its quorum for a learner that is awaited."""
+    return STRETCH * pace.gap * pace.step
+
+
+def is_link_slow(pace: Pace, *, upload: float | None, step: float | None) -> bool:
+    """Whether the usual grace may be too short for a learner, because of its uploads."""
+    return (upload or 0.0) > max(step or 0.0, grace(pace, patient=False) / 2)
+
+
+def is_worth_awaiting(pace: Pace, *, upload: float | None, step: float) -> bool:
+    """Whether a learner that has missed a round owes that to its link, and could make a longer one.
+
+    A learner with slow steps adds too little to be waited for.
+    """
+    return step < pace.gap * pace.step / 2 if upload is None else step < upload < stretch(pace)
+
+
 def takeover(pace: Pace) -> float:
     """How long a follower waits for a record before it closes the round itself."""
     closing = pace.quorum + max(pace.sync, pace.transfer)
-    return max(30 * pace.poll, closing + 2 * longest_grace(pace))
+    return max(30 * pace.slow_poll, closing + 2 * longest_grace(pace) + pace.awaits * stretch(pace))
 
 
 def leave(pace: Pace, lease_timeout: float) -> float:
@@ -116,6 +141,12 @@ class Rhythm:
     def quiet(self, now: float) -> float:
         """The time for which no commit is expected yet."""
         return max(self.since + self.length - self.margin - now, 0.0)
+
+
+def poll(rhythm: Rhythm, now: float, *, quick: float, slow: float) -> float:
+    """The poll interval: ``quick`` while the rounds are, and up to ``slow`` when they are not."""
+    seconds = max(usual(rhythm.lengths or ()) or 0.0, now - rhythm.since)
+    return min(max(quick, seconds / POLLS_A_ROUND), slow)
 
 
 def poll_pause(rhythm: Rhythm, now: float) -> float:

@@ -85,8 +85,8 @@ def buffer_faults(
     names = [spec.name for spec in fragment.specs if spec.name in run.averaged]
     if not names or any(one.steps <= 0 for one in record.participants):
         return  # no buffers, or a violation that is reported elsewhere
-    weights = {one.learner: one.tokens**2 / one.steps for one in record.participants}
-    whole = sum(weights.values())
+    weights = {one.learner: one.weight if one.scale else 0.0 for one in record.participants}
+    whole = sum(weights.values()) or 1.0
     found = {who: delta_arrays(backend, run, fragment, one) for who, one in deltas.items()}
     states = before.arrays(backend), after.arrays(backend)
     for name in names:

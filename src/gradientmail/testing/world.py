@@ -137,7 +137,7 @@ class SimulatedNode:
             name=self.settings.learner,
             make_blank=make_blank,
             carry=self.settings.carry,
-            poll_interval=self.settings.poll_interval,
+            poll_interval=self.settings.shortest_poll,
             now=lambda: self._stepped_at,
             blocks=False,  # that would block the only thread, so ``train`` waits instead
         )

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 
 from gradientmail.algorithm.diloco import Rda
-from gradientmail.algorithm.merge import Fold, contribution_weight
+from gradientmail.algorithm.merge import Fold
 from gradientmail.algorithm.outer import (
     FragmentState,
     OuterStep,
@@ -30,7 +30,7 @@ from gradientmail.algorithm.precision import (
 )
 from gradientmail.backend.base import Array, Backend
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
-from gradientmail.exchange.records import SnapshotRecord
+from gradientmail.exchange.records import Participant, RoundRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, Run, arrays_over, payload_arrays
 from gradientmail.schema import TensorSpec
@@ -55,7 +55,7 @@ class Arithmetic:
         self._run = run
         self._backend = backend
         options = run.algorithm
-        self._gain = max(1.0, (1 + options.outer_momentum) * options.outer_lr)
+        self._gain = max(1.0, (1 + options.outer_momentum) * run.outer_step(0).lr)
         """The longest outer step, as a multiple of the round's merged delta."""
 
     # Recomputing the whole step, if the deltas still exist
@@ -67,22 +67,30 @@ class Arithmetic:
             run.algorithm.merge, fragment.specs, self._backend, memory, averaged=run.averaged
         )
 
-    def add(self, fold: Fold, fragment: Fragment, record: SnapshotRecord, delta: Payload) -> bool:
-        """Fold in one contribution; False if it has no weight or is not finite."""
-        weight = contribution_weight(record.tokens, record.steps)
-        dtype = self._run.algorithm.delta_dtype
-        arrays = payload_arrays(self._backend, delta)
-        blank = partial(fp32_array, self._backend, take=memory)
-        decoded = decode_tensors(self._backend, arrays, dtype, fragment.specs, blank)
-        return weight > 0 and fold.add(decoded, weight)
+    def add(self, fold: Fold, record: RoundRecord, part: Participant, delta: Payload) -> str | None:
+        """Fold in one contribution as the record lists it. Describe what is wrong with it."""
+        run, backend = self._run, self._backend
+        fragment = run.fragments[run.schedule.fragment(record.round)]
+        arrays, blank = payload_arrays(backend, delta), partial(fp32_array, backend, take=memory)
+        decoded = decode_tensors(backend, arrays, run.algorithm.delta_dtype, fragment.specs, blank)
+        weight, measured = run.weight(part.tokens, part.steps), fold.measure(decoded)
+        if not (weight > 0 and all(map(math.isfinite, measured.squares.values()))):
+            return "has no weight or is not finite"
+        length = measured.length(run.trained(fragment))
+        if part.length is not None and not math.isclose(length, part.length, rel_tol=MERGING):
+            return f"is {length:.6g} long, but the record says {part.length:.6g}"
+        if part.scale or not any(one.scale for one in record.participants):
+            fold.add(decoded, weight, measured, scale=part.scale)
+        return None
 
     def step_faults(
-        self, fragment: Fragment, old: Held, new: Held, fold: Fold, *, final: bool
+        self, record: RoundRecord, old: Held, new: Held, fold: Fold, *, final: bool
     ) -> Iterator[str]:
         """Recompute the outer step from ``old`` and ``fold``, and describe how ``new`` differs.
 
         A closer of an earlier version moves every buffer from its master. That result is accepted.
         """
+        fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
         before, after = old.arrays(self._backend), new.arrays(self._backend)
         update = {} if fragment.update is None else self._blank(fragment.update)[1]
         expected = FragmentState(self._blank(fragment.theta)[1], self._blank(fragment.outer)[1])
@@ -92,7 +100,7 @@ class Arithmetic:
             step(self._backend, [spec], change, memory)
             return self._apart(spec, before, after, expected, MERGING)
 
-        steps = self._steps(fragment, old.version)
+        steps = self._steps(fragment, old.version, record.momentum)
         for step, spec in ((step, spec) for step, specs in steps for spec in specs):
             if spec.count == 1 and isinstance(self._run.algorithm.merge, Rda):
                 continue  # version 0.1.0 merged these differently; ``trace_faults`` checks them
@@ -104,24 +112,30 @@ class Arithmetic:
         buffer = layout.blank(memory)
         return buffer, arrays_over(self._backend, buffer, layout)
 
-    def _steps(self, fragment: Fragment, commits: int) -> list[tuple[OuterStep, list[TensorSpec]]]:
-        run = self._run
-        return outer_steps(run.algorithm, fragment.specs, run.averaged, commits)
+    def _steps(
+        self, fragment: Fragment, commits: int, momentum: float | None
+    ) -> list[tuple[OuterStep, list[TensorSpec]]]:
+        trained = self._run.outer_step(commits, momentum)
+        return outer_steps(trained, fragment.specs, self._run.averaged)
 
     # Old and new state, compared without the deltas
 
-    def trace_faults(self, fragment: Fragment, old: Held, new: Held) -> Iterator[str]:
+    def trace_faults(self, record: RoundRecord, old: Held, new: Held) -> Iterator[str]:
         """Describe how ``new`` contradicts ``old``, without knowing the deltas.
 
         The momentum reveals the merged delta, ``Δ = m' − β·m``, which must lead from the old master
         to the new one. Two cases cannot be checked: a final round, which leaves the momentum
         unchanged, and a tensor that was clamped to fp32's range.
         """
-        backend = self._backend
+        backend, run = self._backend, self._run
+        fragment = run.fragments[run.schedule.fragment(record.round)]
         before, after = old.arrays(backend), new.arrays(backend)
+        beta = run.momentum(backend, record.round, before, record.participants)
+        if not math.isclose(beta or 0.0, record.momentum or 0.0, rel_tol=MERGING):
+            yield f"the recorded momentum is {record.momentum!r}, but the lengths give {beta!r}"
         if all(self._kept(before, after, spec) for spec in fragment.specs):
             return  # a final round, or one whose deltas were zero
-        steps = self._steps(fragment, old.version)
+        steps = self._steps(fragment, old.version, record.momentum)
         for outer, spec in ((outer, spec) for outer, specs in steps for spec in specs):
             taken, kept = after.momentum(spec.name), before.momentum(spec.name)
             if self._held(spec, taken) or self._held(spec, after.master(spec.name)):

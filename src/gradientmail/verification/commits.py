@@ -113,9 +113,9 @@ class Commits:
             return new
         self.counts["consistent" if fold is None else "recomputed"] += 1
         if fold is not None:
-            report("commits", arithmetic.step_faults(fragment, old, new, fold, final=final))
+            report("commits", arithmetic.step_faults(record, old, new, fold, final=final))
         # Run this check too: recomputing uses the closer's code, and would repeat its bugs.
-        report("commits", arithmetic.trace_faults(fragment, old, new))
+        report("commits", arithmetic.trace_faults(record, old, new))
         return new
 
     async def _merge(
@@ -136,9 +136,8 @@ class Commits:
                 continue
             snapshot, delta = found
             final = final and snapshot.final
-            if arithmetic and fold and not arithmetic.add(fold, fragment, snapshot, delta):
-                text = f"the delta of {one.learner} has no weight or is not finite"
-                self._tell(Violation("commits", record.key, text))
+            if arithmetic and fold and (fault := arithmetic.add(fold, record, one, delta)):
+                self._tell(Violation("commits", record.key, f"the delta of {one.learner} {fault}"))
                 return None, False
         return fold, final
 

@@ -11,7 +11,7 @@ INVARIANTS: Mapping[str, str] = MappingProxyType(
         "manifest": "there is one manifest, it can be read, and its initial payloads are there",
         "records": "one record a round, without a gap, each under its own key",
         "versions": "round r is of fragment r mod P and makes version r div P + 1",
-        "participants": "a commit lists who contributed, each once, with weight tokens² / steps",
+        "participants": "a commit lists who contributed, each once, with its weight and length",
         "payloads": "payloads that a record names exist until they may be swept, and hash to it",
         "snapshots": "a snapshot has its payload as long as its round is open",
         "bases": "a delta starts from the version that its commit replaces",

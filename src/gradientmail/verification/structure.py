@@ -4,7 +4,6 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from gradientmail.algorithm.merge import contribution_weight
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
@@ -40,22 +39,24 @@ def record_violations(run: Run, number: int, record: RoundRecord) -> Iterator[Vi
         )
     if (record.update is None) != (run.algorithm.commit_dtype is None):
         yield Violation("theta", key, "it must have an update if and only if commit_dtype is set")
-    yield from (Violation("participants", key, text) for text in _participant_faults(record))
+    yield from (Violation("participants", key, text) for text in _participant_faults(run, record))
 
 
-def _participant_faults(record: RoundRecord) -> Iterator[str]:
+def _participant_faults(run: Run, record: RoundRecord) -> Iterator[str]:
     if not record.participants:
         yield "nobody contributed"
     for one in record.participants:
-        weight = contribution_weight(one.tokens, one.steps)
+        weight = run.weight(one.tokens, one.steps)
         if weight <= 0 or one.weight != weight:
             counts = f"{one.tokens} tokens in {one.steps} steps"
             yield f"{one.learner} has weight {one.weight!r} for {counts}, expected {weight!r}"
+        if one.scale > 1 or (one.length is None) == run.has_rules:
+            yield f"{one.learner} has the length {one.length!r} and the scale {one.scale!r}"
     names = [one.learner for one in record.participants] + [who for who, _ in record.rejected]
     for learner, times in Counter(names).items():
         if times > 1:
             yield f"{learner} is listed {times} times"
-    cosine, few = record.cosine, len(record.participants) < 2
+    cosine, few = record.cosine, sum(one.scale > 0 for one in record.participants) < 2
     if (cosine is None) != few or (cosine is not None and abs(cosine) > 1):
         yield f"cosine {cosine!r} of {len(record.participants)} contributions"
 

@@ -90,7 +90,9 @@ def test_a_rank_whose_gpu_is_full_carries_over_like_the_others():
 
 def half_carried():
     model, heard, steps = zeros(), [], 0
-    algorithm = lockstep(sync_every=16, fragments=1, overlap_steps=3, **AVERAGING)
+    algorithm = lockstep(
+        sync_every=16, fragments=1, overlap_steps=3, momentum_warmup=0, **AVERAGING
+    )
     options = QUICK | {"callbacks": [heard.append]}
     with gm.Session(model, Slow(), algorithm=algorithm, **options) as session:
         while session.rounds_seen < 4:

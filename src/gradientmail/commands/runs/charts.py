@@ -15,6 +15,7 @@ from gradientmail.commands.runs.bill import (
     monthly_dollars,
     plan_of,
 )
+from gradientmail.commands.runs.learners import merged_share
 from gradientmail.commands.runs.records import mean_metrics, newest_rated
 from gradientmail.events.base import counted, shown_bytes
 from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
@@ -76,7 +77,7 @@ def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, o
         "presence_note": f"The {len(names)} of {len(counts)} learners that were in the most rounds"
         if more
         else "A line for each learner",
-        "learners": [_learner(name, records) for name in names],
+        "learners": [_learner(name, records, len(run.fragments)) for name in names],
     }
 
 
@@ -88,15 +89,16 @@ def _metrics(records: Sequence[RoundRecord]) -> list[tuple[str, list[float | Non
     return [(name, _rounded([one.get(name) for one in means])) for name in names]
 
 
-def _learner(name: str, records: Sequence[RoundRecord]) -> dict[str, object]:
+def _learner(name: str, records: Sequence[RoundRecord], fragments: int) -> dict[str, object]:
     presence: list[str] = []
     losses: list[float | None] = []
     for record in records:
-        part = next((part for part in record.participants if part.learner == name), None)
+        part = record.part_of(name)
         rejected = any(learner == name for learner, _ in record.rejected)
-        presence.append("1" if part is not None else "x" if rejected else "0")
+        presence.append("1" if part and part.scale else "x" if part or rejected else "0")
         losses.append(None if part is None else dict(part.metrics).get(LOSS))
-    return {"name": name, "presence": "".join(presence), "loss": _rounded(losses)}
+    share = merged_share([(one, part) for one in records if (part := one.part_of(name))], fragments)
+    return {"name": name, "presence": "".join(presence), "loss": _rounded(losses), "merged": share}
 
 
 def _traffic(run: Run, record: RoundRecord) -> tuple[int, int]:

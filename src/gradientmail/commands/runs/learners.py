@@ -39,6 +39,10 @@ class LearnerStatus:
     """Seconds since its last sign of life. Clock skew between machines affects this."""
     rejected: tuple[str, ...]
     """Why its snapshots were rejected in the newest rounds."""
+    merged_share: float | None
+    """The share of its steps that have reached the newest commits; None while that is unknown."""
+    scaled: int
+    """In how many of the newest rounds the guard has scaled its delta down or left it out."""
 
 
 async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]:
@@ -54,7 +58,7 @@ async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]
 
 
 def learners_of(
-    records: Sequence[RoundRecord], beats: Mapping[str, Beat], now: float
+    records: Sequence[RoundRecord], beats: Mapping[str, Beat], now: float, fragments: int
 ) -> tuple[LearnerStatus, ...]:
     """The learners that hold a lease or appear in ``records``, sorted by id."""
     merged: dict[str, list[tuple[RoundRecord, Participant]]] = {}
@@ -65,7 +69,15 @@ def learners_of(
         for learner, reason in record.rejected:
             rejected.setdefault(learner, []).append(reason)
     return tuple(
-        _learner(who, merged.get(who, []), rejected.get(who, []), beats.get(who), records, now)
+        _learner(
+            who,
+            merged.get(who, []),
+            rejected.get(who, []),
+            beats.get(who),
+            records,
+            now,
+            fragments=fragments,
+        )
         for who in sorted({*beats, *merged, *rejected})
     )
 
@@ -77,6 +89,8 @@ def _learner(
     beat: Beat | None,
     records: Sequence[RoundRecord],
     now: float,
+    *,
+    fragments: int,
 ) -> LearnerStatus:
     rounds = [record.round for record, _ in merged]
     lease = beat or Beat()
@@ -101,7 +115,27 @@ def _learner(
         metrics={name: value for _, part in merged for name, value in part.metrics},
         seen_seconds=None if seen is None else max(now - seen, 0.0),
         rejected=tuple(dict.fromkeys(rejected)),
+        merged_share=merged_share(merged, fragments)
+        if merged or len(possible) <= FEW_ROUNDS
+        else 0.0,
+        scaled=sum(part.scale < 1 for _, part in merged),
     )
+
+
+def merged_share(merged: Contributions, fragments: int) -> float | None:
+    """Steps merged ÷ steps made, over all fragments; None if ``merged`` spans under a period."""
+    if not merged or merged[-1][0].round - merged[0][0].round < fragments:
+        return None
+    made, before = 0, merged[0][1].local_step
+    first, last = dict[int, int](), dict[int, int]()
+    for record, part in merged:
+        made += part.local_step - before if part.local_step >= before else part.steps  # a restart
+        before, last[record.fragment] = part.local_step, made
+        first.setdefault(record.fragment, made - part.steps)
+    # A fragment is merged a period after its steps at the latest, unless rounds were missed.
+    period = made * fragments / (merged[-1][0].round - merged[0][0].round)
+    spans = (max(last.get(p, 0) - first.get(p, 0), made - period) for p in range(fragments))
+    return min(sum(part.merged_steps for _, part in merged) / max(sum(spans), 1), 1.0)
 
 
 def _steps_per_second(merged: Contributions, joined: float) -> float | None:

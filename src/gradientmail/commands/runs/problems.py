@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from gradientmail.commands.base import shown_seconds
 from gradientmail.commands.runs.learners import LearnerStatus
 from gradientmail.commands.runs.state import Status
-from gradientmail.events.base import shown_names
+from gradientmail.events.base import counted, shown_names
 
 STALL_ROUNDS, STALL_SECONDS = 5, 60.0
 """A run has stalled if no commit has come for so many usual rounds, and so many seconds."""
@@ -63,6 +63,11 @@ def _attendance(status: Status) -> Iterator[Problem]:
         if one.rejected:
             reasons = ", ".join(one.rejected)
             yield Problem(f"Snapshots of {one.learner} are rejected ({reasons}): look at its log")
+        if one.scaled:
+            yield Problem(
+                f"Deltas of {one.learner} are far longer than the others, and were scaled down or "
+                f"left out in {counted(one.scaled, 'recent round')}: check its learning rate"
+            )
     if late := [one for one in present if one.state == "late" and not one.rejected]:
         yield Problem(
             f"Most of the newest rounds closed without {_named(late)}. Unless that was a pause, "

@@ -82,7 +82,7 @@ async def read_status(exchange: Exchange, run: Run, now: float) -> Status:
     older = await read_records(exchange, range(0, recent.start, 1 + recent.start // OLDER))
     leases = await exchange.keys(layout.LEASES)
     beats = await read_beats(exchange, leases)
-    learners = learners_of(records, beats, now)
+    learners = learners_of(records, beats, now, len(run.fragments))
     present = (beats[one.learner] for one in learners if one.state not in ("left", "silent"))
     joined_at = min((beat.since or 0.0 for beat in present), default=0.0)
     seconds = _round_seconds(records, joined_at)

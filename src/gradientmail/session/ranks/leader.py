@@ -74,7 +74,7 @@ class Leader(Rank):
             steps = steps_to_meeting(due_in, self._gap, learner.step_seconds)
             now = learner.outlook()
             try:
-                self._skipped = steps, now.rounds_seen, now.live, now.stopping
+                self._skipped = steps, now.rounds_seen, now.live, now.stopping, now.samples_seen
                 self.link.training.send(self._skipped)
             except BaseException as error:  # such as Ctrl-C: the message may or may not be sent
                 self.leave(error)

@@ -111,7 +111,7 @@ class Closer:
                 if everyone:
                     watch.snapshots.forget_others(number)
                 self._tell_what_lacks(collector)
-                quorum_at, pause = None, self._node.settings.poll_interval
+                quorum_at, pause = None, watch.poll
             elif quorum_at is None:
                 quorum_at = now
                 await self._look_around(collector)
@@ -152,6 +152,13 @@ class Closer:
         return number - self._first_round < timing.FIRST_ROUNDS
 
     def _grace(self, collector: Collector) -> float:
+        """How long the round stays open after its quorum, unless every live learner reports."""
+        latest, missing = self._watch.progress.latest, self._watch.roster.live - collector.reported
+        is_awaited = latest is not None and not missing.isdisjoint(latest.awaited)
+        stretch = timing.stretch(self._node.pacing.pace()) if is_awaited else 0.0
+        return max(self._usual_grace(collector), stretch)
+
+    def _usual_grace(self, collector: Collector) -> float:
         if self._is_new(collector.number):
             return timing.grace(self._node.pacing.pace(collector.step_seconds()), patient=True)
         algorithm, pace = self._node.run.algorithm, self._node.pacing.pace()
@@ -215,7 +222,7 @@ class Closer:
     async def _fill(self, number: int, merged: Flag, enough: Flag) -> None:
         """Wait for ``merged``, then collect the next round's snapshots until ``enough`` is set."""
         await wait_any(merged, enough)
-        collector, poll = self._collector(number), self._node.settings.poll_interval
+        collector, poll = self._collector(number), self._watch.poll
         self._watch.seek("next round", number)
         try:
             while not enough.is_set():
@@ -238,7 +245,9 @@ def _committed(record: RoundRecord, sync_seconds: float) -> RoundCommitted:
         fragment=record.fragment,
         version=record.version,
         contributions=tuple(
-            Contribution(learner=p.learner, steps=p.steps, tokens=p.tokens, weight=p.weight)
+            Contribution(
+                learner=p.learner, steps=p.steps, tokens=p.tokens, weight=p.weight, scale=p.scale
+            )
             for p in record.participants
         ),
         rejected=record.rejected,

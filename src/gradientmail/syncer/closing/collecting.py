@@ -5,16 +5,18 @@ An accepted snapshot is called a contribution. To fold one in is to add it to th
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import astuple
 from functools import partial
 from statistics import fmean
 
-from gradientmail.algorithm.merge import Fold, Measured, contribution_weight
+from gradientmail.algorithm import guard
+from gradientmail.algorithm.merge import Fold, Measured
 from gradientmail.algorithm.precision import decode_tensors
 from gradientmail.backend.base import Array
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.events import SnapshotRejected
 from gradientmail.exchange import layout
-from gradientmail.exchange.records import Participant, SnapshotRecord, expect_key
+from gradientmail.exchange.records import Participant, SnapshotRecord, Usual, expect_key
 from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, payload_arrays
 from gradientmail.syncer.closing.round_buffers import RoundBuffers
@@ -61,6 +63,11 @@ class Collector:
         """The payload keys in all readable snapshot records, whether accepted or rejected."""
         self._judged: dict[str, bytes] = {}
         """The last record judged, by learner. After a rejection a learner may send a new one."""
+        self._lengths: dict[str, float] = {}
+        self._scales: dict[str, float] = {}
+        """The guard's factors below 1. They are known only when the collection ends."""
+        self.usual: Usual | None = None
+        """The fragment's usual delta after this round."""
         self._node = node
         self._begin_merge()
 
@@ -87,14 +94,17 @@ class Collector:
 
     def participants(self) -> tuple[Participant, ...]:
         """The accepted contributions, sorted by learner."""
+        run = self._node.run
         return tuple(
             Participant(
                 learner=learner,
                 local_step=record.local_step,
                 steps=record.steps,
                 tokens=record.tokens,
-                weight=contribution_weight(record.tokens, record.steps),
+                weight=run.weight(record.tokens, record.steps),
                 metrics=record.metrics,
+                length=self._lengths[learner] if run.has_rules else None,
+                scale=self._scales.get(learner, 1.0),
             )
             for learner, record in sorted(self.accepted.items())
         )
@@ -126,21 +136,46 @@ class Collector:
     async def settle(self) -> bool:
         """End the collection. Return False if another node has committed the round and swept it.
 
-        The first two contributions are summed before a third is fetched, to free their memory. That
-        sum is rounded differently from the usual merge of two, but the same contributions must
-        always give the same bytes. So if the third was rejected, the two are fetched and merged
-        again. If one of them is gone while the round is still open, raises ``PayloadCorrupt``.
+        Deltas are merged as they come, so that memory stays constant. If the guard then scales one,
+        they are fetched and merged again. So they are if the first two were summed to make room for
+        a third that was rejected: that sum is rounded differently from the usual merge of two, but
+        the same contributions must always give the same bytes. If a delta is gone while the round
+        is still open, raises ``PayloadCorrupt``.
         """
-        if self.fold.sums_too_few:
-            accepted = self._begin_anew()
-            for learner, record in accepted.items():
-                if (verdict := await self._fold_in(record)) is not None:
-                    if not await self._node.exchange.readable_round(self.number):
-                        raise PayloadCorrupt(verdict[1])
-                    self._begin_anew()
-                    return False
-                self.accepted[learner] = record
+        if self._node.run.has_rules:
+            self._guard()
+        if not (self._scales or self.fold.sums_too_few):
+            return True
+        accepted = self._begin_anew()
+        # If all are left out, one stays with its scale of 0, which makes the merged delta zero.
+        for learner in [who for who in accepted if self._scales.get(who, 1.0)] or [min(accepted)]:
+            if (verdict := await self._fold_in(accepted[learner])) is not None:
+                if not await self._node.exchange.readable_round(self.number):
+                    raise PayloadCorrupt(verdict[1])
+                self._scales.clear()
+                self._begin_anew()
+                return False
+        self.accepted = accepted
         return True
+
+    def _guard(self) -> None:
+        """Compare the deltas with each other and with the fragment's last round."""
+        run, progress = self._node.run, self._node.watch.progress
+        moves = {
+            who: guard.Move(self._lengths[who], one.steps, one.tokens, one.local_step)
+            for who, one in self.accepted.items()
+        }
+        last = progress.newest(self.fragment.index)
+        usual = guard.Move(*astuple(last.usual)) if last and last.usual else None
+        period = filter(None, map(progress.newest, range(len(run.fragments))))
+        suspects = {
+            one.learner for record in period for one in record.participants if one.scale < 1
+        }
+        elements = sum(spec.count for spec in run.trained(self.fragment))
+        scales = guard.scales(moves, usual, elements=elements, suspects=suspects)
+        self._scales = {who: scale for who, scale in scales.items() if scale < 1}
+        usual = guard.next_usual(list(moves.values()), list(scales.values()), usual)
+        self.usual = None if usual is None else Usual(usual.length, usual.steps, usual.tokens)
 
     def _begin_anew(self) -> dict[str, SnapshotRecord]:
         """Restart the merge with no contributions, and return those that had been accepted."""
@@ -189,11 +224,12 @@ class Collector:
         if found is None:
             return "missing", f"{record.payload.key} does not exist"
         payload, (arrays, measured) = found
-        add = partial(
-            self.fold.add, arrays, contribution_weight(record.tokens, record.steps), measured
-        )
+        run, scale = self._node.run, self._scales.get(record.learner, 1.0)
+        weight = run.weight(record.tokens, record.steps)
+        add = partial(self.fold.add, arrays, weight, measured, scale=scale)
         if not (add() if self.fold.keeps_next else await self._node.offload(add)):
             return "corrupt", f"{record.payload.key} holds values that are not finite"
+        self._lengths[record.learner] = measured.length(run.trained(self.fragment))
         self.buffers.hold(payload, is_first=self.fold.count == 1)
         if not self.fold.holds_contributions:
             self.buffers.release_own()

@@ -17,6 +17,7 @@ from gradientmail.run import arrays_over
 from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.outer_state import Held
+from gradientmail.syncer.closing.slow_links import awaited
 from gradientmail.syncer.context import Context
 
 MOST_COUNTED = 2**53
@@ -43,6 +44,7 @@ class _Step:
     """By payload name, the buffer that is being written and how much of it has been hashed."""
     parts: OuterParts
     cosine: float | None
+    momentum: float | None
 
 
 async def make_commit(
@@ -79,6 +81,9 @@ async def make_commit(
         closed_at=node.clock.wall(),
         samples=_samples(node, collector),
         run=node.exchange.run_id,
+        momentum=step.momentum,
+        usual=collector.usual,
+        awaited=awaited(node, collector),
     )
     if clamped := tuple(sorted(step.parts.beyond)):
         node.announce(ParametersOutOfRange(round=number, tensors=clamped))
@@ -94,10 +99,10 @@ def _prepare(node: Context, collector: Collector, state: Held) -> _Step:
     old, new = state.arrays(backend), FragmentState(out["theta"], out["outer"])
     change = Transition(old, merged.deltas, new, out.get("update", {}), final)
     run, take = node.run, node.take_for_round
-    parts = OuterParts(
-        run.algorithm, run.averaged, backend, specs, change, take, commits=state.version
-    )
-    return _Step(sealings, parts, merged.cosine)
+    beta = run.momentum(backend, collector.number, old, collector.participants())
+    trained = run.outer_step(state.version, beta)
+    parts = OuterParts(trained, run.averaged, backend, specs, change, take)
+    return _Step(sealings, parts, merged.cosine, beta)
 
 
 async def _take(node: Context, step: _Step, parts: deque[Part]) -> None:

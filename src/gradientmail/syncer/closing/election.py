@@ -60,7 +60,7 @@ class Election:
                 if again != claim:  # another node took over, so the timeout starts again
                     claim, began = again, self._node.clock.now()
                     continue
-            pause = self._node.settings.poll_interval
+            pause = self._node.watch.poll
             if looked and claim is not None:  # no need to poll: the watch signals a lost lease
                 ends = began + timing.takeover(self._node.pacing.slowest())
                 pause = max(pause, ends - self._node.clock.now())

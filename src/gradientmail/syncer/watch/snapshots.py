@@ -32,6 +32,7 @@ class Snapshots:
         """By round, the place in the rotation over its missing learners."""
         self.were_late = False
         """Whether the last listing held snapshots of rounds that were already committed."""
+        self._late: set[str] = set()
 
     def of(self, number: int) -> dict[str, bytes]:
         """The records of a round, by learner."""
@@ -62,10 +63,19 @@ class Snapshots:
             for number in [one for one in known if one < self._progress.next_round]:
                 del known[number]
 
+    def take_late(self) -> set[str]:
+        """The learners with snapshots that came too late, as listed since the last call."""
+        late, self._late = self._late, set[str]()
+        return late
+
     async def list(self, number: int) -> None:
         """List and read the round's records, including those of unknown learners."""
         listed = await self._exchange.snapshots(number - LISTED_ROUNDS)
         self.were_late = any(found < self._progress.next_round for found, _ in listed)
+        for found, who in listed:
+            record = self._progress.history.get(found)
+            if record and not record.part_of(who) and who not in dict(record.rejected):
+                self._late.add(who)
         seen = self.of(number)
         await self._ask(number, [who for at, who in listed if at == number and who not in seen])
 

@@ -69,7 +69,7 @@ class Watch:
             exchange, self.progress, self.roster, settings.learner, self.changed
         )
         self.stops = StopRequests(run.algorithm.in_flight)
-        self._rhythm = timing.Rhythm(settings.poll_interval, clock.now())
+        self._commits = timing.Rhythm(settings.shortest_poll, clock.now())
         self._poke = Signal()
         self._sought: dict[Seeker, int | None] = {}
         self._undisputed: int | None = None
@@ -85,9 +85,19 @@ class Watch:
         """The first round that is not committed, as far as this node knows."""
         return self.progress.next_round
 
+    @property
+    def poll(self) -> float:
+        """The seconds between polls now."""
+        quick, slow = self._settings.shortest_poll, self._settings.poll_interval
+        return timing.poll(self._commits, self._clock.now(), quick=quick, slow=slow)
+
+    @property
+    def _rhythm(self) -> timing.Rhythm:
+        return timing.Rhythm(self.poll, self._commits.since, self._commits.lengths)
+
     async def wait_past(self, number: int, seconds: float, *flags: Flag) -> None:
         """Wait a poll, or up to ``seconds`` while round ``number`` is open. A flag ends it."""
-        poll = self._settings.poll_interval
+        poll = self.poll
         ends = self._clock.now() + seconds - poll / 2
         while not await wait_or_sleep(self._clock, poll, *flags):
             if self.next_round > number or self._clock.now() >= ends:
@@ -107,7 +117,7 @@ class Watch:
     def hurry(self, number: int) -> None:
         """Poll more often, because the commit of round ``number`` is expected soon."""
         if number >= self.next_round:
-            self._hurried = number, self._clock.now() + HURRIED_POLLS * self._settings.poll_interval
+            self._hurried = number, self._clock.now() + HURRIED_POLLS * self.poll
             self._poke.set()
 
     # Leases
@@ -132,7 +142,7 @@ class Watch:
     async def look_for_newcomers(self) -> None:
         """List the leases if their last listing was over a poll before the open round began."""
         now = self._clock.now()
-        fresh = now - self._rhythm.since + self._settings.poll_interval
+        fresh = now - self._rhythm.since + self.poll
         if now - self._leases_listed > max(fresh, self._listing_seconds / LISTING_SHARE):
             await self.refresh_leases()
 
@@ -172,7 +182,7 @@ class Watch:
             number = self.next_round
             missing = len(self.snapshots.missing(number)) if self._is_closing(number) else 0
             # A closer that requests only one snapshot per poll can afford more polls.
-            return self._settings.poll_interval / (8 if 0 < missing <= SHARE else 4)
+            return self.poll / (8 if 0 < missing <= SHARE else 4)
         return timing.poll_pause(self._rhythm, now + self._lead())
 
     def _lead(self) -> float:
@@ -184,7 +194,7 @@ class Watch:
         if latest is None or self._sought.get("learner") != self.next_round:
             return 0.0
         closing = latest.grace_seconds + (latest.estimates.sync or 0.0)
-        return closing if closing > self._settings.poll_interval else 0.0
+        return closing if closing > self.poll else 0.0
 
     def _is_closing(self, number: int) -> bool:
         return number in (self._sought.get("closer"), self._sought.get("next round"))
@@ -239,7 +249,7 @@ class Watch:
         self._listeners.announce(seen(record))
         self.roster.observe_round(record)
         if not self._is_joining:
-            self._rhythm = self._rhythm.after_commit(self._clock.now())
+            self._commits = self._commits.after_commit(self._clock.now())
             self._listeners.observe(RoundRead(record, self.roster.present))
         self.stops.decide(record)
         self.changed.set()

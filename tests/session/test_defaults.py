@@ -1,0 +1,74 @@
+"""What a session without options does, and how its run meets other nodes and versions."""
+
+import json
+import logging
+
+import numpy as np
+import pytest
+
+import gradientmail as gm
+from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.syncer import timing
+
+
+def model():
+    return {name: np.zeros(50, np.float32) for name in "ab"}
+
+
+def test_a_short_run_keeps_all_steps_and_logs_little(tmp_path, caplog):
+    caplog.set_level(logging.INFO, "gradientmail")
+    own = model()
+    with gm.Session(own, tmp_path, learner_id="a") as session:
+        assert session.samples_seen == 0
+        for _ in range(30):
+            for name in own:
+                own[name] += 1
+            session.step(samples=4)
+    assert [float(values[0]) for values in own.values()] == pytest.approx([30, 30], rel=0.1)
+    assert session.samples_seen == 120
+    assert len([one for one in caplog.records if one.levelno == logging.INFO]) <= 4
+    assert "100% of its steps" in caplog.messages[-1]
+    with gm.Session(model(), tmp_path) as late:
+        assert late.samples_seen == 120
+
+
+def test_the_former_defaults_join_a_run_without_options(tmp_path):
+    gm.Session(model(), tmp_path).close()
+    with gm.Session(model(), tmp_path, algorithm=gm.DiLoCo(100, 8, sync_warmup=10)) as session:
+        assert session.algorithm.flush_on_close
+
+
+class Remote(WrappedMailbox):
+    async def around(self, call, act):
+        return await act()
+
+
+def test_only_a_folder_or_memory_is_polled_quickly(tmp_path):
+    def poll(mailbox, **options):
+        with gm.Session(model(), mailbox, **options) as session:
+            return session._terms.poll_interval
+
+    found = poll(tmp_path), poll(gm.MemoryMailbox()), poll(Remote(gm.MemoryMailbox()))
+    assert (*found, poll(tmp_path, poll_interval=0.5)) == (0.02, 0.02, 1.0, 0.5)
+
+
+@pytest.mark.parametrize(("length", "waited", "poll"), [(1, 0, 0.02), (32, 0, 0.5), (1, 99, 1.0)])
+def test_quick_polls_slow_down_with_the_rounds(length, waited, poll):
+    rhythm = timing.Rhythm(0.02, 0.0, (length, length))
+    assert timing.poll(rhythm, waited, quick=0.02, slow=1.0) == poll
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"outer_momentum": 0.0}, {"momentum_warmup": 0, "weights": "samples"}]
+)
+def test_older_versions_cannot_read_a_new_rule_as_a_number(options):
+    row = json.loads(json.dumps(gm.DiLoCo(**options).to_json()))
+    assert "0.2.0" in row["outer_momentum"]["needs"]
+    assert gm.DiLoCo.from_json(row) == gm.DiLoCo(**options)
+    with pytest.raises(ValueError, match="newer version"):
+        gm.DiLoCo.from_json(row | {"rules": 3})
+
+
+def test_the_published_design_writes_nothing_new():
+    row = gm.DiLoCo(momentum_warmup=0).to_json()
+    assert (row["outer_momentum"], row.keys() & {"rules", "weights"}) == (0.9, set())
