@@ -1,5 +1,6 @@
 """Models on GPUs that behave as PyTorch's sources say."""
 
+import json
 import math
 import threading
 
@@ -7,7 +8,6 @@ import pytest
 import torch
 from tests.backend.devices import simulated
 from tests.session.models import QUICK
-from tests.session.ranks.models import records
 
 import gradientmail as gm
 from gradientmail.backend import TorchBackend
@@ -45,7 +45,8 @@ def test_only_the_training_thread_touches_a_device_other_than_cuda(kind, tmp_pat
         model, loss = gpu.model(torch.zeros(4), torch.zeros(4)), torch.tensor(2.5).to(kind)
         with gm.Session(model, tmp_path, algorithm=CARRYING, **QUICK) as session:
             count_up(model, session, 5, loss=loss)
-    means = [dict(one["participants"][0]["metrics"]) for one in records(tmp_path)]
+    records = [json.loads(path.read_bytes()) for path in tmp_path.glob("rounds/*.json")]
+    means = [dict(one["participants"][0]["metrics"]) for one in records]
     assert means == [{"loss": 2.5}] * 2
     assert gpu.threads == {threading.current_thread()}
 

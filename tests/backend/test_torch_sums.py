@@ -93,7 +93,7 @@ def formats(count: int) -> list[tuple[str, torch.Tensor, torch.Tensor]]:
     """Quantized formats, with memory for so many elements and for their scales."""
     blocks = -(-count // 32)
     e2m1 = torch.zeros(16 * blocks, dtype=torch.uint8), torch.zeros(blocks, dtype=torch.uint8)
-    e4m3 = torch.zeros(count, dtype=torch.float8_e4m3fn), torch.zeros(())
+    e4m3 = torch.zeros(count).to(torch.float8_e4m3fn), torch.zeros(())
     return [("F4", *e2m1), ("F8_E4M3", *e4m3)]
 
 
