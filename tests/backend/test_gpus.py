@@ -3,14 +3,18 @@
 import json
 import math
 import threading
+import time
+from dataclasses import replace
 
 import pytest
 import torch
 from tests.backend.devices import simulated
-from tests.session.models import QUICK
+from tests.session.models import QUICK, Events
 
 import gradientmail as gm
 from gradientmail.backend import TorchBackend
+from gradientmail.events import MemoryPlanned
+from gradientmail.syncer.scratch import budget
 
 KINDS = ["cuda", "mps", "xpu"]
 CARRYING = gm.DiLoCo(
@@ -96,6 +100,37 @@ def test_what_waits_on_the_host_goes_to_the_device_tensor_by_tensor():
         assert (values(model), gpu.most) == ({11}, 2 * own["0"].nbytes)
 
 
+def paused(folder, group=None):
+    """Rounds of all four fragments pass a node by, after it has made one step.
+
+    Returns the peak on its GPU in the pause and in the next step, in fragments, and its values.
+    """
+    algorithm = replace(CARRYING, sync_every=8, fragments=4)
+    with simulated("cuda") as gpu:
+        model = gpu.model(*(torch.zeros(100) for _ in range(4)))
+        with gm.Session(
+            model, folder, algorithm=algorithm, carry=1, group=group, **QUICK
+        ) as session:
+            count_up(model, session, 1)
+            gpu.most = gpu.held
+            if group is None or not group.rank():
+                others = torch.nn.ParameterList(torch.zeros(100) for _ in range(4))
+                with gm.Session(others, folder, learner_id="busy", carry=1, **QUICK) as busy:
+                    count_up(others, busy, 9)
+                host = getattr(session._member, "_host", session._member)
+                while len(host.handoff.arrivals) < 4:
+                    time.sleep(0.01)
+            if group is not None:
+                torch.distributed.barrier(group)
+            in_pause = gpu.most
+            count_up(model, session, 1)
+            return in_pause / 400, gpu.most / 400, values(model)
+
+
+def test_a_paused_node_holds_one_commit_and_its_origin_on_the_gpu(tmp_path):
+    assert paused(tmp_path) == (2, 2, {4, 6, 8, 10})
+
+
 def large(gpu):
     """Each payload is a little over a power of two, as with layers of 1024 by 1024."""
     return gpu.model(*(torch.zeros(2**16) for _ in range(2)))
@@ -119,3 +154,22 @@ def test_where_pinning_is_limited_a_node_warns_once_and_trains(pinnable, caplog)
     assert gpu.pinned == pinnable
     (warning,) = (one.getMessage() for one in caplog.records if one.levelname == "WARNING")
     assert "CUDA error: out of memory" in warning
+
+
+@pytest.mark.parametrize("scratch", [False, True])
+def test_the_estimate_of_memory_covers_what_is_pinned(scratch, tmp_path, monkeypatch):
+    monkeypatch.setattr(budget, "REPORTED_FROM", 0)
+    plans = {}
+    for kind in ("mps", "cuda"):
+        heard, folder = Events(), tmp_path / "scratch" if scratch else None
+        options = QUICK | {"algorithm": CARRYING, "callbacks": [heard], "scratch": folder}
+        with simulated(kind) as gpu:
+            model = large(gpu)
+            with gm.Session(model, tmp_path / kind, **options) as session:
+                count_up(model, session, 13)
+        (plans[kind],) = heard.of(MemoryPlanned)
+    pinned, plain = plans["cuda"], plans["mps"]
+    assert pinned.closer_bytes == pytest.approx(2 * plain.closer_bytes, rel=0.01)
+    assert pinned.follower_bytes == pytest.approx(2 * plain.follower_bytes, rel=0.01)
+    assert pinned.scratch_bytes == plain.scratch_bytes
+    assert 0 < gpu.pinned <= pinned.closer_bytes

@@ -24,6 +24,9 @@ type Array = Any
 type Combination = Sequence[tuple[float, Array]]
 """The tensor ``Σ cᵢ·xᵢ``, as a sequence of terms. An empty sequence stands for the zero tensor."""
 
+type Stage = Callable[[Mapping[str, Array]], Mapping[str, Array]]
+"""``Parameters.stage`` or ``Parameters.stage_on_host``."""
+
 type Sums = Mapping[str, tuple[Any, int]]
 """Maps each metric's name to the sum of its values and their count."""
 

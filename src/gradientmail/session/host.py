@@ -5,7 +5,7 @@ Joining and leaving need both, so the training thread calls into the loop here a
 """
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -35,7 +35,7 @@ from gradientmail.learner.handoff import Blank, Handoff
 from gradientmail.learner.learner import Learner, Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.store import folder_of
-from gradientmail.run import Run, arrays_over, matching_run, planned
+from gradientmail.run import Fragment, Run, arrays_over, matching_run, planned
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.session.arguments import (
@@ -179,10 +179,10 @@ class Host:
             self._check_formats(wanted)
         if (manifest := call(node.exchange.manifest())) is not None:
             run = matching(manifest)
-            return run, self._open_scratch(Budget.of_run(run.fragments, run.algorithm.in_flight))
+            return run, self._open_scratch(run.fragments, run.algorithm)
         algorithm = wanted or options_for(parameters.schema)
         fragments = planned(parameters.schema, algorithm)
-        scratch = self._open_scratch(Budget.of_run(fragments, algorithm.in_flight))
+        scratch = self._open_scratch(fragments, algorithm)
         open_sessions.give_way_to(self.identity)
         manifest = call(node.find(max(fragment.theta.nbytes for fragment in fragments)))
         return matching(manifest or self._create(algorithm, scratch)), scratch
@@ -191,9 +191,9 @@ class Host:
         for backend in {self._backend, self._merging}:
             check_formats(backend, self.parameters.schema, algorithm)
 
-    def _open_scratch(self, budget: Budget) -> Scratch | None:
+    def _open_scratch(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> Scratch | None:
         opening = open_scratch(
-            budget,
+            Budget.of_run(fragments, algorithm.in_flight, self._pool.footprint),
             self.node.settings.scratch,
             memory=self._pool.take,
             gives_way=self.thread.gives_way,

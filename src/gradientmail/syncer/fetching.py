@@ -139,11 +139,15 @@ class Fetcher:
             version.arrays.update(await node.offload(payload_arrays, node.backend, version.payload))
 
     def _stage(self, record: RoundRecord, payload: Payload) -> tuple[Version, Arrival]:
-        """Put a commit's arrays on the model's devices. Runs on a worker thread."""
-        arrays = payload_arrays(self._node.backend, payload)
-        version, staged = Version(record.version, payload, arrays), self._parameters.stage(arrays)
+        """Put a commit's arrays on the model's devices. Runs on a worker thread.
+
+        Behind another arrival they stay on the host, or a pause would fill the devices.
+        """
+        arrays, parameters = payload_arrays(self._node.backend, payload), self._parameters
+        stage = parameters.stage_on_host if self._handoff.arrivals else parameters.stage
+        version, staged = Version(record.version, payload, arrays), stage(arrays)
         # A skipped commit may have merged this learner's steps, so carrying could count them twice.
-        origin = None if record.fragment in self._left_out else self._origins.stage(record)
+        origin = None if record.fragment in self._left_out else self._origins.stage(record, stage)
         return version, Arrival(record, version, staged, origin, self._origins.merged_steps(record))
 
     def _post(self, arrival: Arrival) -> None:

@@ -223,7 +223,7 @@ class Node:
     async def start(self, parameters: Parameters, merging: Backend) -> None:
         """Start the background tasks. ``merging`` computes the rounds that this node closes."""
         node, handoff, woken = self.context, self._handoff, self.woken
-        blanks, origins = Blanks(node, handoff), Origins(node, handoff, parameters)
+        blanks, origins = Blanks(node, handoff), Origins(node, handoff)
         publisher = Publisher(node, handoff, blanks, origins, woken)
         relay = Relay(node, handoff, blanks, publisher, woken)
         self.fetcher = Fetcher(node, handoff, parameters, blanks, origins, woken)

@@ -3,7 +3,7 @@
 With ``carry``, the learner keeps a share of its movement since the origin when a commit arrives.
 """
 
-from gradientmail.backend.base import Parameters
+from gradientmail.backend.base import Stage
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.handoff import Handoff, Origin, Outgoing
 from gradientmail.syncer.context import Context
@@ -12,8 +12,8 @@ from gradientmail.syncer.context import Context
 class Origins:
     """Keeps each uploaded snapshot until its commit arrives. Used on the loop's thread."""
 
-    def __init__(self, node: Context, handoff: Handoff, parameters: Parameters) -> None:
-        self._node, self._handoff, self._parameters = node, handoff, parameters
+    def __init__(self, node: Context, handoff: Handoff) -> None:
+        self._node, self._handoff = node, handoff
         self.keeps_snapshots = node.run.carry(node.settings.carry) > 0
         self._sent: dict[int, Outgoing] = {}
         """By fragment, this learner's newest snapshot."""
@@ -32,7 +32,7 @@ class Origins:
         """Release all snapshots."""
         self._sent.clear()
 
-    def stage(self, record: RoundRecord) -> Origin | None:
+    def stage(self, record: RoundRecord, stage: Stage) -> Origin | None:
         """Find the origin for a commit and stage it for the model. Runs on a worker thread.
 
         Returns None if the unmerged steps are to be dropped. That happens if ``carry`` is 0, or if
@@ -51,9 +51,8 @@ class Origins:
                 return None
             if (sent.round, sent.local_step) != (commit.round, mine.local_step):
                 return None
-            staged = self._parameters.stage(sent.blank.arrays)
-            return Origin(anchor, staged, mine.steps, mine.tokens)
-        return Origin(anchor, self._parameters.stage(anchor.arrays), steps=0, tokens=0)
+            return Origin(anchor, stage(sent.blank.arrays), mine.steps, mine.tokens)
+        return Origin(anchor, stage(anchor.arrays), steps=0, tokens=0)
 
     def merged_steps(self, record: RoundRecord) -> int:
         """The learner's steps in the known commits between its anchor and ``record``."""

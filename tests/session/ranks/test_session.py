@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 import torch
 import torch.distributed as dist
+from tests.backend import test_gpus
 from tests.backend.devices import simulated
 from tests.session.ranks.launch import launched, on_ranks, until
 from tests.session.ranks.models import (
@@ -86,6 +87,14 @@ def test_a_rank_whose_gpu_is_full_carries_over_like_the_others():
     assert late > 0
     assert set(found) == {len(seen)}
     assert other[:2] == (found, seen)
+
+
+def paused_on_gpus(folder):
+    return test_gpus.paused(folder, dist.group.WORLD)
+
+
+def test_each_rank_of_a_paused_node_holds_one_commit_and_its_origin_on_its_gpu(tmp_path):
+    assert on_ranks(2, paused_on_gpus, tmp_path) == [(2, 2, {4, 6, 8, 10})] * 2
 
 
 def half_carried():

@@ -1,9 +1,9 @@
 """Estimates the host memory of a node, and chooses its scratch folder."""
 
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, Self
 
@@ -36,18 +36,26 @@ class Budget:
     delta: int
     fp32: int
     in_flight: int
+    rounded: Self | None = None
+    """The same sizes in memory, where an allocator may round them up. Files are not rounded."""
 
     @classmethod
-    def of_run(cls, fragments: Sequence[Fragment], in_flight: int) -> Self:
-        """The budget of a node in a run with these fragments."""
-        return cls(
-            anchors=sum(one.theta.nbytes for one in fragments),
-            outer=sum(one.outer.nbytes for one in fragments),
-            theta=max(one.theta.nbytes for one in fragments),
-            delta=max(one.delta.nbytes for one in fragments),
-            fp32=max(one.fp32.nbytes for one in fragments),
-            in_flight=min(in_flight, len(fragments)),
-        )
+    def of_run(
+        cls, fragments: Sequence[Fragment], in_flight: int, footprint: Callable[[int], int] = int
+    ) -> Self:
+        """The budget of a node in a run with these fragments; see ``BufferPool.footprint``."""
+
+        def sized(size: Callable[[int], int]) -> Self:
+            return cls(
+                anchors=sum(size(one.theta.nbytes) for one in fragments),
+                outer=sum(size(one.outer.nbytes) for one in fragments),
+                theta=max(size(one.theta.nbytes) for one in fragments),
+                delta=max(size(one.delta.nbytes) for one in fragments),
+                fp32=max(size(one.fp32.nbytes) for one in fragments),
+                in_flight=min(in_flight, len(fragments)),
+            )
+
+        return replace(sized(int), rounded=sized(footprint))
 
     @property
     def working(self) -> int:
@@ -61,6 +69,8 @@ class Budget:
 
     def follower(self, files: MappedFiles | None) -> int:
         """Bytes of unevictable memory that this node needs while another node is the closer."""
+        if self.rounded is not None:
+            return self.rounded.follower(files)
         # Each round in flight holds a copy of its fragment and a delta. A commit may also arrive.
         transit = self.in_flight * (self.theta + self.delta) + self.theta
         if files is None:
@@ -69,6 +79,8 @@ class Budget:
 
     def closer(self, files: MappedFiles | None) -> int:
         """Bytes of unevictable memory that this node needs while it is the closer."""
+        if self.rounded is not None:
+            return self.rounded.closer(files)
         always = self.follower(files) + 2 * self.delta  # other learners' deltas in the merge
         if files is None:
             return always + 2 * self.fp32 + self.outer
