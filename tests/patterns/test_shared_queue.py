@@ -21,7 +21,8 @@ import gradientmail as gm
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.patterns.shared_queue import SharedQueue, claim_unit, shared_queue
+from gradientmail.patterns.claims import claim_unit
+from gradientmail.patterns.shared_queue import SharedQueue, shared_queue
 from gradientmail.testing.faults import FaultyMailbox, fail_nth
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual

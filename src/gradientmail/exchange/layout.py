@@ -37,6 +37,9 @@ BLOBS_INIT = "blobs/init/"
 BLOBS_ROUNDS = "blobs/rounds/"
 BLOBS_SNAPSHOTS = "blobs/snapshots/"
 UNITS = "units/"
+QUEUE = "queue/"
+QUEUE_OPEN = "queue/open/"
+QUEUE_DONE = "queue/done/"
 BARRIERS = "barriers/"
 
 RAW_EXT = ".safetensors"
@@ -65,6 +68,7 @@ _STOP = re.compile(r"leases/_stop/(round|samples)-([0-9]{1,18})\.json")
 _INIT_BLOB = re.compile(rf"blobs/init/{_SHORT}/{_STORED}")
 _ROUND_BLOB = re.compile(rf"blobs/rounds/{_LONG}/{_STORED}")
 _SNAPSHOT_BLOB = re.compile(rf"blobs/snapshots/{_LONG}/{_LEARNER}/{_STORED}")
+_MARKER = re.compile(rf"queue/open/{_LEARNER}/(0|[1-9][0-9]{{0,8}})(-free)?/([^/]+)")
 
 
 # Names
@@ -287,9 +291,40 @@ def parse_blob_key(key: str) -> BlobKey | None:
 # Patterns
 
 
-def unit_key(unit: str) -> str:
-    """The key of the claim on a unit of a shared queue. The id is normalized to NFC."""
-    return check_key(UNITS + unicodedata.normalize("NFC", check_name(unit, "unit id")))
+def unit_name(unit: str) -> str:
+    """The id of a shared queue's unit as it stands in keys: normalized to NFC."""
+    return unicodedata.normalize("NFC", check_name(unit, "unit id"))
+
+
+def unit_key(unit: str, generation: int = 0) -> str:
+    """The key of a claim on a unit. Each time that it is given out again is a new generation."""
+    return check_key((f"{QUEUE}claims/{generation}/" if generation else UNITS) + unit_name(unit))
+
+
+def done_key(unit: str) -> str:
+    """The key that marks a unit as finished."""
+    return check_key(QUEUE_DONE + unit_name(unit))
+
+
+@dataclass(frozen=True, slots=True)
+class Marker:
+    """Says that ``holder`` may own a generation of a unit, and has not finished it."""
+
+    holder: str
+    generation: int
+    unit: str
+
+
+def marker_key(marker: Marker, *, free: bool = False) -> str:
+    """The key of a marker, or of the second one by which its holder gives the unit up."""
+    folder = f"{check_learner_id(marker.holder)}/{marker.generation}{'-free' * free}/"
+    return check_key(QUEUE_OPEN + folder + unit_name(marker.unit))
+
+
+def parse_marker_key(key: str) -> tuple[Marker, bool] | None:
+    """The marker in a key, and whether the key gives its unit up."""
+    match = _MARKER.fullmatch(unicodedata.normalize("NFC", key))
+    return (Marker(match[1], int(match[2]), match[4]), bool(match[3])) if match else None
 
 
 def arrivals_prefix(name: str) -> str:

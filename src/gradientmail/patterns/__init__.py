@@ -4,5 +4,6 @@
 * ``shared_queue``: units of work that each go to one node.
 
 Both are blocking calls that also work inside a running event loop. They need no session. If the
-node has a session, that session keeps renewing its lease while these calls wait.
+node has a session, that session keeps renewing its lease while these calls wait, and the queue
+gives the units of dead nodes out again.
 """

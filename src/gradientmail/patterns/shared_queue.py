@@ -1,40 +1,39 @@
 """A queue that nodes share: each unit of work goes to one of them.
 
-A node claims a unit by creating ``units/{unit}`` with its learner id as the body. Claims are never
-removed, so a node that restarts with the same id gets its units again.
+A node without a session only claims its units (``claims``). One with a session also records which
+of them it has finished, and takes over those of the dead (``ledger``).
 """
 
-import asyncio
 import atexit
 import os
 import queue
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Generator, Iterator, Mapping
+from concurrent.futures import wait
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import NoReturn, Self, override
 
-from gradientmail.clock import Clock
-from gradientmail.errors import ProtocolError
+from gradientmail.events.reporting import called
 from gradientmail.exchange import layout
-from gradientmail.mailbox.base import Mailbox, get_at_most
+from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import STOP_SECONDS, Store
-from gradientmail.patterns.spelling import if_storable
-from gradientmail.runtime import exiting
+from gradientmail.patterns.claims import claim_next, claim_unit
+from gradientmail.patterns.ledger import Ledger
+from gradientmail.runtime import exiting, open_sessions
 from gradientmail.runtime.loop_thread import WAKE_SECONDS
+from gradientmail.runtime.open_sessions import OpenSession
 from gradientmail.session.arguments import count_of, reopened, store_at, store_in_use
 
 LOAD_SECONDS = 120.0
 """After a block without an error, the program's exit waits this many seconds for a ``load``."""
 CLOSE_SECONDS = 5.0
-"""The end of a block without an error waits this many seconds for a running ``load``."""
-READ_AHEAD = 16
-"""To get past the units that others have taken, a node reads up to this many claims at once."""
+"""The end of a block without an error waits this long for the store, and for a running ``load``."""
 
 
 def shared_queue[V, T](
@@ -48,13 +47,20 @@ def shared_queue[V, T](
     """Return a context manager that claims units for this node, loads them, and yields the items.
 
     Units are claimed one at a time, in the order of the mapping, by whichever node comes first. A
-    background thread loads up to ``prefetch`` items ahead. The iterator ends when nothing is left
-    to claim; other nodes may still be working. Units that were claimed but not consumed stay
-    claimed, and a later node with the same ``learner_id`` gets them again.
+    background thread loads up to ``prefetch`` items ahead.
+
+    Inside a session with this ``learner_id`` and ``mailbox``, a unit is finished when the loop asks
+    for the next one. If the node leaves the block or loses its lease, its unfinished units are
+    given out again. So the iterator waits at its end while other nodes hold units, unless the
+    run's ``quorum_size`` needs this node. It ends once the session is stopping or closed, and the
+    unit in hand then stays unfinished.
+
+    Without such a session, the iterator ends when nothing is left to claim. Its units stay claimed,
+    and a later node with the same ``learner_id`` gets them all again.
 
     Args:
         units: maps each unit's id to the argument for ``load``. Ids must be the same on all nodes;
-            arguments, such as paths, may differ. An id can be claimed only once in a run, so give
+            arguments, such as paths, may differ. An id is given out only once in a run, so give
             each epoch its own ids. In a folder, an id may usually have 255 bytes of UTF-8.
         mailbox: where the run is. While it cannot be reached, claims are retried.
         learner_id: this node's id.
@@ -80,67 +86,6 @@ def shared_queue[V, T](
     learner = layout.check_learner_id(learner_id)
     store = store_in_use(mailbox) or reopened(store_at(mailbox))
     return SharedQueue(dict(units), store, learner, load, count_of("prefetch", prefetch), mailbox)
-
-
-async def claim_unit(mailbox: Mailbox, clock: Clock, unit: str, learner: str) -> bool:
-    """Try to claim a unit; return whether it now belongs to this learner.
-
-    The claim is read back even if the put returned False, because the existing claim may be this
-    learner's own. It may come from a request whose answer was lost, or from an earlier process with
-    this id.
-    """
-    key, as_it_is = layout.unit_key(unit), layout.UNITS + unit
-    if as_it_is != key:  # version 0.1.0 does not normalize ids, so both spellings are claimed
-        if (is_ours := await _is_held_by(mailbox, key, learner)) is not None:
-            return is_ours
-        with if_storable(unit):
-            if not await _claim(mailbox, clock, as_it_is, learner):
-                return False
-    return await _claim(mailbox, clock, key, learner)
-
-
-async def _claim(mailbox: Mailbox, clock: Clock, key: str, learner: str) -> bool:
-    while True:
-        await mailbox.put_if_absent(key, learner.encode())
-        if (is_ours := await _is_held_by(mailbox, key, learner)) is not None:
-            return is_ours
-        await clock.sleep(1.0)  # the claim was deleted after the put, so the unit is free again
-
-
-async def claim_next(
-    mailbox: Mailbox, clock: Clock, pending: deque[str], learner: str
-) -> str | None:
-    """Remove units from the front of ``pending`` until one can be claimed; None if none can.
-
-    After a lost claim, the next units are probably taken too, such as for a node that joins late.
-    Their claims are only read, in batches that double in size.
-    """
-
-    async def is_taken(unit: str) -> bool:
-        with suppress(ValueError):  # an id that the store cannot hold is reported in its turn
-            return await _is_held_by(mailbox, layout.unit_key(unit), learner) is False
-        return False
-
-    while pending:
-        if await claim_unit(mailbox, clock, unit := pending.popleft(), learner):
-            return unit
-        width, free = 1, list[str]()
-        while pending and not free:
-            batch = [pending.popleft() for _ in range(min(width, len(pending)))]
-            taken = await asyncio.gather(*map(is_taken, batch))
-            free = [one for one, is_lost in zip(batch, taken, strict=True) if not is_lost]
-            width = min(2 * width, READ_AHEAD)
-        pending.extendleft(reversed(free))
-    return None
-
-
-async def _is_held_by(mailbox: Mailbox, key: str, learner: str) -> bool | None:
-    """Whether the claim ``key`` is this learner's; None if there is no such claim."""
-    try:
-        holder = await get_at_most(mailbox, key, len(learner.encode()))
-    except ProtocolError:  # longer than this learner's id, so another learner has it
-        return False
-    return None if holder is None else bytes(holder) == learner.encode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,9 +115,12 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
         self._learner = learner
         self._load = load
         self._room = threading.Semaphore(prefetch)
-        self._ready: queue.SimpleQueue[tuple[T] | _End] = queue.SimpleQueue()
+        self._ready: queue.SimpleQueue[tuple[str, T] | _End] = queue.SimpleQueue()
         self._lock = threading.Lock()
-        self._claiming: Future[str | None] | None = None
+        self._session: OpenSession | None = None
+        self._ledger: Ledger | None = None
+        self._in_hand: list[str] = []
+        """The units that were yielded since the last request for an item."""
         self._closed = False
         self._process = os.getpid()
         self._store: Store | None = None
@@ -186,10 +134,17 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
                 "a shared queue can be entered only once; make a new one for each `with` block"
             )
         name = f"gradientmail-queue-{self._learner}"
-        self._store = Store(store_in_use(self._address) or self._mailbox, name)
+        mailbox = store_in_use(self._address) or self._mailbox
+        self._store = store = Store(mailbox, name)
+        self._session = session = _session_of(self._learner, mailbox, self._address)
+        if session is not None and session.peers is not None and _is_same(session.store, mailbox):
+            self._ledger = Ledger(store, self._units, self._learner, session.peers)
+        units = self._claimed(store)
+        if session is not None and session.board is not None:
+            units = session.board.share(self._units, units, self._has_ended)
         # A daemon, so that a loader that hangs does not keep the process alive.
         self._thread = threading.Thread(
-            target=self._fill, args=(self._store,), name=f"{name}-load", daemon=True
+            target=self._fill, args=(units,), name=f"{name}-load", daemon=True
         )
         self._thread.start()
         atexit.register(self._end_at_exit)
@@ -206,28 +161,38 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Stop claiming and end the threads. Waits a limited time for a running ``load``."""
+        """Free the unfinished units, and end the threads. It waits only a limited time."""
         if self._is_finalizing():  # a generator has kept the queue open, and its threads are frozen
             return
         if self._store is None or self._thread is None or self._process != os.getpid():
             return
         atexit.unregister(self._end_at_exit)
         with self._lock:
-            self._closed = True
-            if self._claiming is not None:
-                self._claiming.cancel()
+            was_closed, self._closed = self._closed, True
         self._room.release()
         self._ready.put(_End(None))  # wakes a thread that waits for an item
+        seconds = CLOSE_SECONDS if kind is None else STOP_SECONDS
         try:
-            self._store.stop()
-            self._thread.join(CLOSE_SECONDS if kind is None else STOP_SECONDS)
+            try:
+                if self._ledger is not None and not was_closed:
+                    with suppress(Exception):  # the end of the lease frees the units too
+                        self._store.call(self._ledger.leave(), seconds)
+            finally:
+                self._store.stop()
+            self._thread.join(seconds)
         finally:
             exiting.stop(self._thread, seconds=LOAD_SECONDS if kind is None else CLOSE_SECONDS)
 
     @override
     def __next__(self) -> T:
-        """Wait for the next item and take it."""
+        """Count the last item as finished; wait for the next one and take it."""
         self._check_usable()
+        if self._session is not None and self._session.is_stopping():
+            raise StopIteration  # the loop may have broken off its unit
+        with self._lock:
+            finished, self._in_hand = self._in_hand, list[str]()
+            if finished and self._ledger is not None and not self._closed:
+                self._ledger.finish(finished)
         outcome = None
         while outcome is None:
             with suppress(queue.Empty):
@@ -239,7 +204,9 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
                 raise StopIteration
             raise outcome.error
         self._room.release()
-        return outcome[0]
+        with self._lock:
+            self._in_hand.append(outcome[0])
+        return outcome[1]
 
     def _check_usable(self) -> None:
         if self._process != os.getpid():
@@ -262,25 +229,55 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
 
     # The background thread
 
-    def _fill(self, store: Store) -> None:
+    def _fill(self, units: Generator[str]) -> None:
         error: BaseException | None = None
         try:
-            for item in self._items(store):
-                self._ready.put((item,))
-                del item
+            with closing(units):
+                for loaded in self._items(units):
+                    self._ready.put(loaded)
+                    del loaded
         except BaseException as raised:
             error = raised
         self._ready.put(_End(error))
 
-    def _items(self, store: Store) -> Iterator[T]:
-        """Claim and load units. A ``StopIteration`` from ``load`` becomes a ``RuntimeError``."""
-        pending = deque(self._units)
-        while pending:
+    def _items(self, units: Iterator[str]) -> Iterator[tuple[str, T]]:
+        """Load the units. A ``StopIteration`` from ``load`` becomes a ``RuntimeError``."""
+        self._room.acquire()
+        for unit in units:
+            yield unit, self._load(self._units[unit])
             self._room.acquire()
+
+    def _claimed(self, store: Store) -> Generator[str]:
+        """Claim a unit whenever one is asked for."""
+        claim = partial(claim_unit, store.mailbox, store.clock, learner=self._learner)
+        plain = partial(claim_next, store.mailbox, deque(self._units), self._learner, claim)
+        while True:
             with self._lock:  # never submit to a loop that ``__exit__`` is stopping
-                if self._closed:
+                if self._has_ended():
                     return
-                work = claim_next(store.mailbox, store.clock, pending, self._learner)
-                self._claiming = store.submit(work)
-            if (unit := self._claiming.result()) is not None:
-                yield self._load(self._units[unit])
+                claiming = store.submit(plain() if self._ledger is None else self._ledger.next())
+            while not (claiming.done() or self._has_ended()):
+                wait([claiming], WAKE_SECONDS)
+            if self._has_ended() or (unit := claiming.result()) is None:
+                return
+            yield unit
+
+    def _has_ended(self) -> bool:
+        """Whether to give out no more units. A first rank knows it before ``stopping`` is true."""
+        if self._closed or (session := self._session) is None:
+            return self._closed
+        return session.is_stopping() or (session.peers is not None and session.peers.is_ending())
+
+
+def _session_of(learner: str, mailbox: Mailbox, address: object) -> OpenSession | None:
+    """The open session of this learner in this mailbox.
+
+    Only a group's first rank has a mailbox to compare, so any group with this id will do otherwise.
+    """
+    own = [one for one in open_sessions.all_open() if one.learner_id == learner]
+    here = [one for one in own if _is_same(one.store, mailbox) or one.address == address]
+    return next(iter(here or [one for one in own if one.board is not None]), None)
+
+
+def _is_same(store: object, mailbox: Mailbox) -> bool:
+    return store is mailbox or called(store) == called(mailbox) != ""

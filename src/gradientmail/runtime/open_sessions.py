@@ -6,10 +6,37 @@ learner id of an older one, the older one checks its lease at once, not at its n
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterable, Iterator
+from concurrent.futures import Future
 from dataclasses import dataclass
+from typing import Protocol
 
 from gradientmail.runtime.fork_safety import lock_over_forks
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Peers:
+    """What a node's background thread knows of the run. It stays current without ``step``."""
+
+    quorum_size: int
+    lease_timeout: float
+    poll: float
+    live: Callable[[], frozenset[str]]
+    """The learners whose leases had not timed out at the last listing."""
+    list_leases: Callable[[], Future[None]]
+    next_round: Callable[[], int]
+    is_ending: Callable[[], bool]
+    """Whether the node has failed, or its next steps would find it stopping."""
+
+
+class Board(Protocol):
+    """Passes the units of a shared queue from a group's first rank to the others."""
+
+    def share(
+        self, ids: Iterable[str], claimed: Iterator[str], has_ended: Callable[[], bool]
+    ) -> Generator[str]:
+        """The first rank's ``claimed`` units of the queue of ``ids``."""
+        ...
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -23,7 +50,13 @@ class OpenSession:
     """The session's argument ``mailbox``."""
     store: object
     """The mailbox that the session has opened there; None on a rank that uses none."""
+    peers: Peers | None
+    """None on a rank that uses no mailbox."""
+    board: Board | None
+    """None outside a group."""
     poll_interval: float
+    is_stopping: Callable[[], bool]
+    """Whether ``Session.stopping`` is true, or the session is closed."""
     give_way: Callable[[], None]
     """Closes the session at once, because another one takes over the model."""
     check_lease: Callable[[], None]

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import open_sessions
+from gradientmail.runtime.open_sessions import Board, Peers
 from gradientmail.session.host import Host
 from gradientmail.session.member import Request, Terms
 
@@ -19,9 +20,11 @@ class FollowingMember:
 
     least_samples = 0
     store: Mailbox | None = None
+    peers: Peers | None = None
 
     def __init__(self, request: Request, rank: "Rank") -> None:
         self._rank, self.identity = rank, frozenset({id(request.model)})
+        self.board: Board | None = rank.board
         self.step, self.note = rank.step, rank.part.note
 
     def join(self) -> Terms:
@@ -67,9 +70,11 @@ class LeadingMember:
     """The first rank. It runs a host on the whole model."""
 
     least_samples = 0
+    peers: Peers | None = None
 
     def __init__(self, request: Request, rank: "Leader") -> None:
         self._rank, self._host = rank, Host(request, rank)
+        self.board: Board | None = rank.board
         self.step, self.note = rank.step, rank.part.note
         self.identity, self.store = self._host.identity, self._host.store
 
@@ -77,6 +82,7 @@ class LeadingMember:
         """Create the run, or load its newest commits into the models of all ranks."""
         terms = self._rank.meet("Session", self._lead)
         self.identity, self.store = self._host.identity, self._host.store
+        self.peers = self._host.peers
         return terms
 
     def _lead(self) -> Terms:

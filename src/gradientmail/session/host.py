@@ -38,6 +38,7 @@ from gradientmail.mailbox.filesystem.store import folder_of
 from gradientmail.run import Fragment, Run, arrays_over, matching_run, planned
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.loop_thread import LoopThread
+from gradientmail.runtime.open_sessions import Board, Peers
 from gradientmail.session.arguments import (
     bound,
     check_arguments,
@@ -75,6 +76,8 @@ class Host:
     step: Callable[[int], None]
     note: Callable[[Mapping[str, object]], None]
     learner: Learner
+    peers: Peers | None = None
+    board: Board | None = None
 
     def __init__(self, request: Request, leader: "Leader | None" = None) -> None:
         """Nothing runs yet. With a ``leader``, the model is that of all its ranks."""
@@ -121,9 +124,27 @@ class Host:
         )
         self._checkpoint = Checkpoint(run, learner, handoff.anchors, self.parameters, self._backend)
         self.step, self.note, self._has_joined = learner.step, learner.note, True
+        self.peers = self._peers(run)
         for event in model_warnings(self.parameters, run, request.buffers):
             handoff.announce(event)
         return Terms(learner.name, run.algorithm, node.settings.shortest_poll)
+
+    def _peers(self, run: Run) -> Peers:
+        handoff, watch, settings = self.handoff, self.node.context.watch, self.node.settings
+
+        def is_ending() -> bool:
+            last = handoff.stop_round
+            return handoff.failure is not None or (last is not None and watch.next_round > last)
+
+        return Peers(
+            quorum_size=run.algorithm.quorum_size,
+            lease_timeout=settings.lease_timeout,
+            poll=settings.shortest_poll,
+            live=lambda: watch.roster.live,
+            list_leases=lambda: self.thread.submit(watch.refresh_leases()),
+            next_round=lambda: watch.next_round,
+            is_ending=is_ending,
+        )
 
     def _start(self, request: Request) -> None:
         """Check the arguments, bind the model, and start the loop thread."""

@@ -14,6 +14,7 @@ from gradientmail.backend.base import Backend
 from gradientmail.events import Callback
 from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.runtime.open_sessions import Board, Peers
 from gradientmail.syncer.settings import Settings
 
 
@@ -46,6 +47,9 @@ class Member(Protocol):
     """The ``id`` of the model and of each parameter."""
     store: Mailbox | None
     """The mailbox, if this process uses it."""
+    peers: Peers | None
+    """What the node knows of the run, if this process uses the mailbox."""
+    board: Board | None
     least_samples: int
     """The fewest samples that a step may have in this process."""
 

@@ -26,7 +26,7 @@ OURS = (
     layout.BLOBS,
 )
 """The prefixes of all keys that are verified."""
-NOT_OURS = (layout.UNITS, layout.BARRIERS)
+NOT_OURS = (layout.UNITS, layout.QUEUE, layout.BARRIERS)
 """The prefixes of the keys that ``gradientmail.patterns`` writes. These are not verified."""
 
 

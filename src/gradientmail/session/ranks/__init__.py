@@ -14,6 +14,7 @@ call of the session.
     part.py        one rank's part of the model
     layout.py      which rank holds which piece of a tensor, and each piece's route
     link.py        orders, answers and tensors over two private gloo groups
+    board.py       gives all ranks the units of a shared queue
     rendezvous.py  how the ranks find each other
 
 Only ``membership.py`` can be imported without PyTorch.

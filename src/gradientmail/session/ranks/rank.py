@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 from gradientmail.learner.learner import Outlook
+from gradientmail.session.ranks.board import Board
 from gradientmail.session.ranks.link import Link
 from gradientmail.session.ranks.part import Part
 
@@ -56,7 +57,7 @@ class Rank(ABC):
     """One process of a multi-process node. Used on the training thread."""
 
     def __init__(self, link: Link, part: Part) -> None:
-        self.link, self.part = link, part
+        self.link, self.part, self.board = link, part, Board(link)
         self.outlook = Outlook()
         """The state of the run as of the last meeting, the same on all ranks."""
         self._steps_left = 0

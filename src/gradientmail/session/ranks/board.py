@@ -1,0 +1,65 @@
+"""Gives all ranks of a node the units of a shared queue, as the leader has claimed them.
+
+The queue's threads run beside the training, so they use the group's store and not the meetings.
+"""
+
+import hashlib
+import time
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import suppress
+from itertools import count, repeat
+
+from gradientmail.session.ranks.link import Link
+from gradientmail.session.ranks.rendezvous import turns
+
+POLL_SECONDS = 0.05
+END = "/"
+"""No unit has this id."""
+
+
+class Board:
+    """The leader posts each queue's units under numbered keys, and the followers read them."""
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+        self._opened = Counter[str]()
+
+    def share(
+        self, ids: Iterable[str], claimed: Iterator[str], has_ended: Callable[[], bool]
+    ) -> Generator[str]:
+        """The leader's ``claimed`` units of the queue of ``ids``. Followers claim nothing."""
+        digest = hashlib.sha256(END.join(sorted(ids)).encode()).hexdigest()[:16]
+        self._opened[digest] += 1
+        prefix = f"queue/{digest}/{self._opened[digest]}"
+        keys = (f"{prefix}/{number}" for number in count())
+        return self._read(keys, has_ended) if self._link.index else self._post(keys, claimed)
+
+    def _post(self, keys: Iterator[str], claimed: Iterator[str]) -> Generator[str]:
+        self._link.members.store.set(next(keys), "open")
+        try:
+            for unit in claimed:
+                self._link.members.store.set(next(keys), unit)
+                yield unit
+        finally:
+            with suppress(RuntimeError):  # the process that served the store has ended
+                self._link.members.store.set(next(keys), END)
+
+    def _read(self, keys: Iterator[str], has_ended: Callable[[], bool]) -> Generator[str]:
+        link = self._link
+
+        def read(waiting: Iterator[None]) -> str:
+            key = next(keys)
+            for _ in waiting:
+                if has_ended():
+                    break
+                link.check()
+                if (store := link.members.store).check([key]):
+                    return store.get(key).decode()
+                time.sleep(POLL_SECONDS)
+            return END
+
+        opening = f"rank {link.members.ranks[0]} to open a shared_queue with the same ids"
+        read(turns(POLL_SECONDS, link.members.timeout, opening))
+        while (unit := read(repeat(None))) != END:
+            yield unit
