@@ -3,6 +3,7 @@
 import copy
 import inspect
 import pickle
+import signal
 from contextlib import suppress
 from pathlib import Path
 
@@ -169,6 +170,18 @@ def test_gradientmail_stop_ends_the_training(steps, least):
     trainer = fitted(GradientMailCallback(RUN, **LOCKSTEP), ask, max_epochs=100, min_steps=least)
     assert (least or 12) <= len(steps) == trainer.global_step < 300
     assert same(saved(trainer.checkpoint_callback.best_model_path), commit(Module()))
+
+
+def test_a_signal_ends_the_training_with_a_checkpoint():
+    def send(trainer, *_):
+        if trainer.global_step == 4:
+            signal.raise_signal(signal.SIGTERM)
+
+    callback = GradientMailCallback(RUN, stop_on=[signal.SIGTERM], **LOCKSTEP)
+    trainer = fitted(callback, LambdaCallback(on_train_batch_start=send), max_epochs=100)
+    assert trainer.global_step == sum(part["steps"] for part in kit.participants()) == 5
+    assert same(saved(trainer.checkpoint_callback.best_model_path), commit(Module()))
+    assert callback.stop_signal == signal.SIGTERM
 
 
 @trap

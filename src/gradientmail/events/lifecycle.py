@@ -386,10 +386,17 @@ class GaveUp(Event):
     waited_seconds: float
     unreadable: bool = False
     """Whether the first of the rounds is committed, but this node fails to read the commit."""
+    signalled: bool = False
+    """Whether the time after a signal of ``stop_on`` has run out."""
 
     def __str__(self) -> str:
         what = "no commit could be read" if self.unreadable else "nothing was committed"
         rounds = _rounds(self.rounds)
+        if self.signalled:
+            return (
+                f"after the signal this node has waited {self.waited_seconds:.0f} s, and leaves "
+                f"without {rounds}. What it has uploaded can still be merged"
+            )
         return f"{what} for {self.waited_seconds:.0f} s; this node leaves without {rounds}"
 
 

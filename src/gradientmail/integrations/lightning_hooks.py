@@ -87,6 +87,11 @@ class LightningHooks:
         """The open session; None before and after the training."""
         return self._member.session
 
+    @property
+    def stop_signal(self) -> int | None:
+        """The signal of ``stop_on`` that has ended the last training, if any."""
+        return self._member.stop_signal
+
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Forget the state of an earlier call. The trainer loads its checkpoint after this."""
         self._state = dict[str, Any]()

@@ -62,6 +62,8 @@ class Membership:
         self._ranks, self._counts = 1, True
         self.session: Session | None = None
         """The open session; None before and after the training."""
+        self.stop_signal: int | None = None
+        """The signal of ``stop_on`` that has ended the last training."""
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy has not joined."""
@@ -81,7 +83,7 @@ class Membership:
         """
         if self._is_stripped:
             raise ValueError(STRIPPED)
-        self._samples, self._ranks = 0, ranks
+        self._samples, self._ranks, self.stop_signal = 0, ranks, None
         self._counts = sharing == 1 or dist.get_rank() % sharing == 0
         self._metrics.clear()
         options = self._options | {"callbacks": (*self._options["callbacks"], self._note)}
@@ -140,7 +142,7 @@ class Membership:
 
     @property
     def stopping(self) -> bool:
-        """Whether ``gradientmail stop`` has ended the run."""
+        """Whether ``gradientmail stop`` or a signal of ``stop_on`` ends the training."""
         return self.session is not None and self.session.stopping
 
     def close(self) -> None:
@@ -148,7 +150,7 @@ class Membership:
         session, self.session = self.session, None
         if session is not None:
             session.close()
-            self._metrics[ROUND] = session.rounds_seen
+            self._metrics[ROUND], self.stop_signal = session.rounds_seen, session.stop_signal
 
     def abandon(self, error: BaseException | None = None) -> None:
         """Leave the run at once; the model stays as it is. The other ranks report ``error``."""

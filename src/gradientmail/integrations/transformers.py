@@ -70,6 +70,11 @@ class GradientMailCallback(TrainerCallback):
         """The open session; None before and after the training."""
         return self._member.session
 
+    @property
+    def stop_signal(self) -> int | None:
+        """The signal of ``stop_on`` that has ended the last training, if any."""
+        return self._member.stop_signal
+
     # The trainer's events
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -137,6 +142,9 @@ class GradientMailCallback(TrainerCallback):
         getattr(optimizer, "eval", lambda: None)()
         self._member.close()
         control.should_training_stop = True
+        if self.stop_signal:  # an evaluation could take the time that the checkpoint needs
+            control.should_evaluate, control.should_save = False, args.save_strategy != "no"
+            return
         if args.eval_strategy == "steps" and state.global_step >= (args.eval_delay or 0):
             control.should_evaluate = True
         if args.save_strategy == "steps":

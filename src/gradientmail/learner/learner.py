@@ -46,6 +46,7 @@ class Outlook(NamedTuple):
     live: int = 1
     stopping: bool = False
     samples_seen: int = 0
+    signal: int | None = None
 
 
 class Learner:
@@ -94,6 +95,8 @@ class Learner:
         """The calls that are using the model. A signal handler may interrupt one with another."""
         self._settled: tuple[Version, ...] = ()
         self.has_left = False
+        self.signal: int | None = None
+        """The signal of ``stop_on`` that has come. Any thread may set it, through ``hurry``."""
 
     # Every step
 
@@ -136,7 +139,7 @@ class Learner:
                 if not self.has_left and self.counts.step >= self._due_at():
                     self.step_time.mark(self.counts.step, entered)
                     self._publish(final=False)
-            while self._blocks and self.is_ahead() and not self.has_left:
+            while self._blocks and self.is_ahead() and not (self.has_left or self.signal):
                 began = self._now()
                 self._handoff.wait(1.0)
                 self.note_wait(self._now() - began)
@@ -155,9 +158,9 @@ class Learner:
 
     def outlook(self) -> Outlook:
         """The state of the run now."""
-        stop, seen = self._handoff.stop_round, self.rounds_seen
-        stopping = stop is not None and seen >= stop
-        return Outlook(seen, max(self._handoff.live, 1), stopping, self._samples_seen)
+        stop, seen, signal = self._handoff.stop_round, self.rounds_seen, self.signal
+        stopping = signal is not None or (stop is not None and seen >= stop)
+        return Outlook(seen, max(self._handoff.live, 1), stopping, self._samples_seen, signal)
 
     def gap(self) -> int:
         """Steps from the last published round to the next one, at the present pace."""
@@ -287,7 +290,7 @@ class Learner:
             return
         pair = (outgoing.round, outgoing.local_step)
         if pair not in self._published:
-            self._published = (*self._published, pair)[-self._algorithm.in_flight :]
+            self._published = (*self._published, pair)[-self._most_in_flight() :]
         self._last_published, self.published_at = pair
         self._furthest = max(self._furthest, self._last_published)
         self._handoff.post(outgoing)
@@ -411,21 +414,28 @@ class Learner:
 
     # Leaving
 
+    def hurry(self, signal: int) -> None:
+        """The process will soon be killed: wait no more in ``step``, and flush when leaving."""
+        self.signal = self.signal or signal
+
+    def _most_in_flight(self) -> int:
+        """After a signal, all fragments go out without waiting: others can merge them later."""
+        return len(self._run.fragments) if self.signal else self._algorithm.in_flight
+
     def begin_to_leave(self) -> None:
-        """Take no more steps. With ``flush_on_close``, commits keep all steps from now on."""
+        """Take no more steps. In a flush, commits keep all steps from now on."""
         self._handoff.is_copying = False  # a signal handler may have interrupted a step
         self._send()
-        if self._algorithm.flush_on_close:
+        if self._algorithm.flush_on_close or self.signal:
             self._is_flushing = True
             self.take_news()  # or final snapshots would be spent on rounds that have closed
 
     def publish_last(self) -> tuple[int, ...]:
         """Publish what can go out now, and return the rounds in flight. Repeat while there are any.
 
-        That is a final snapshot of each fragment if the run has ``flush_on_close``, and any
-        snapshot that was lost.
+        That is a final snapshot of each fragment in a flush, and any snapshot that was lost.
         """
-        flush = self._algorithm.flush_on_close
+        flush = self._is_flushing
         self._finals = {number for number in self._finals if number <= self._last_published}
         while True:
             standing = self._standing()
@@ -433,7 +443,9 @@ class Learner:
             if flush and self._carry:  # carried steps also count as training
                 bases = tuple(one.base_steps for one in self.counts.fragments)
                 standing = replace(standing, overwritten_at=bases)
-            due = due_at(standing, self._schedule, self._algorithm.in_flight, closing=True)
+            # Copies that wait for the link would only take memory.
+            most = self._algorithm.in_flight if self._handoff.outbox else self._most_in_flight()
+            due = due_at(standing, self._schedule, most, closing=True)
             if self.counts.step < due or not (is_owed or next_round(standing) <= self._furthest):
                 return self.in_flight()
             self._publish(final=flush)

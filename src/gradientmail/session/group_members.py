@@ -49,6 +49,10 @@ class FollowingMember:
         del state
         self._rank.meet("load_state_dict", _nothing)
 
+    def hurry(self, signal: int) -> None:
+        """Keep the signal for the leader's next ping."""
+        self._rank.part.signal = signal
+
     def check_closable(self) -> None:
         """A follower waits for no thread of its own."""
 
@@ -104,6 +108,10 @@ class LeadingMember:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Resume all ranks from a saved state."""
         self._rank.meet("load_state_dict", lambda: self._host.restore(state))
+
+    def hurry(self, signal: int) -> None:
+        """Note the signal. The ranks learn of it at their next meeting."""
+        self._host.hurry(signal)
 
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""

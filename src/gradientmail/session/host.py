@@ -4,6 +4,7 @@ A node has two halves, the ``Learner`` on the training thread and the ``Node`` o
 Joining and leaving need both, so the training thread calls into the loop here and waits for it.
 """
 
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -64,6 +65,10 @@ LEAVE_SECONDS = 30.0
 """Seconds that a clean exit waits for the store to finish a commit and delete the lease."""
 ABANDON_SECONDS = 0.8
 """Seconds that an exit by exception waits for the store to delete the lease."""
+HURRIED_SECONDS = 20.0
+"""After a signal of ``stop_on``, ``close`` waits this long for its rounds. Clouds give 30 s."""
+HURRIED_CALL_SECONDS = 2.0
+"""It then waits this long for the newest commits, and again for the deletion of the lease."""
 WARN_SHARE = 0.2
 """``close`` warns once it has waited this share of its patience for a commit."""
 CLOSED = "this session is closed; make a new Session to keep training"
@@ -134,7 +139,8 @@ class Host:
 
         def is_ending() -> bool:
             last = handoff.stop_round
-            return handoff.failure is not None or (last is not None and watch.next_round > last)
+            is_over = last is not None and watch.next_round > last
+            return is_over or handoff.failure is not None or self.learner.signal is not None
 
         return Peers(
             quorum_size=run.algorithm.quorum_size,
@@ -273,6 +279,13 @@ class Host:
 
     # Leaving
 
+    def hurry(self, signal: int) -> None:
+        """Note a signal of ``stop_on``."""
+        self.learner.hurry(signal)
+
+    def _limited(self, seconds: float) -> float:
+        return min(seconds, HURRIED_CALL_SECONDS) if self.learner.signal else seconds
+
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""
         self.thread.check_waitable()
@@ -286,10 +299,11 @@ class Host:
         self.parameters.check()  # so that no commit goes into tensors that the model has dropped
         moved_unseen = self._checkpoint.has_moved_unseen()
         if self._finish_rounds() or handoff.unreadable >= 0:
+            patience = self._limited(handoff.patience)
             try:
-                failed = self.thread.call(self.node.fetcher.bring_newest(), handoff.patience)
+                failed = self.thread.call(self.node.fetcher.bring_newest(), patience)
             except TimeoutError:
-                error = f"they did not arrive within {handoff.patience:g} s"
+                error = f"they did not arrive within {patience:g} s"
                 self._announce.unless_blocked(TaskFailed(task="fetch", error=error, repeated=False))
             learner.take_news()
         learner.settle()
@@ -305,7 +319,15 @@ class Host:
         learner, handoff = self.learner, self.handoff
         learner.begin_to_leave()
         since, seen, has_warned = time.monotonic(), learner.rounds_seen, False
+        signalled_at = math.inf
         while rounds := learner.publish_last():
+            if learner.signal:
+                signalled_at = min(signalled_at, time.monotonic())
+            if time.monotonic() > signalled_at + HURRIED_SECONDS:
+                self._announce.unless_blocked(
+                    GaveUp(rounds=rounds, waited_seconds=HURRIED_SECONDS, signalled=True)
+                )
+                return False
             if learner.rounds_seen != seen:
                 since, seen = time.monotonic(), learner.rounds_seen
             waited, most = time.monotonic() - since, handoff.patience
@@ -320,7 +342,7 @@ class Host:
                 handoff.announce(
                     ClosingWaits(rounds=rounds, at_most_seconds=most, unreadable=unread)
                 )
-            handoff.wait(0.5)
+            handoff.wait(0.05 if learner.signal else 0.5)
             learner.take_news()
         return True
 
@@ -350,7 +372,7 @@ class Host:
             return
         self._is_running = False
         try:
-            self._sign_off(LEAVE_SECONDS if clean else ABANDON_SECONDS, finish=clean)
+            self._sign_off(self._limited(LEAVE_SECONDS) if clean else ABANDON_SECONDS, finish=clean)
         except (KeyboardInterrupt, SystemExit):  # a signal ends the wait; delete the lease anyway
             self._sign_off(ABANDON_SECONDS, finish=False)
             raise

@@ -80,6 +80,10 @@ class Member(Protocol):
         """Resume from a saved state."""
         ...
 
+    def hurry(self, signal: int) -> None:
+        """Note a signal of ``stop_on``. It only sets a flag."""
+        ...
+
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""
         ...

@@ -16,7 +16,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.events import Callback, log_events
 from gradientmail.events.reporting import checked
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.runtime import open_sessions
+from gradientmail.runtime import open_sessions, stop_signals
 from gradientmail.runtime.loop_thread import is_background_thread
 from gradientmail.runtime.open_sessions import OpenSession
 from gradientmail.session.arguments import (
@@ -75,6 +75,9 @@ class Session:
             that the model is sharded over, if it has ``DTensor`` parameters. All ranks make the
             session and call its methods together. Only the first rank uses the mailbox, and its
             options apply. On the other ranks, callbacks get only ``ParametersNotFinite``.
+        stop_on: signals, such as ``(signal.SIGTERM,)``, that make ``stopping`` true while the
+            session is open. ``close`` then publishes the last steps, and takes at most 25 s.
+            Needs the main thread. In a group, a signal at any rank stops all.
 
     Raises:
         SchemaMismatch: the run there trains a model with other parameters.
@@ -105,6 +108,7 @@ class Session:
         carry: float = 0.5,
         scratch: str | Path | None = "auto",
         group: object = None,
+        stop_on: Iterable[int] = (),
     ) -> None:
         """Join the run. Blocks until the model holds its newest parameters."""
 
@@ -122,6 +126,7 @@ class Session:
             callbacks=checked(callbacks),
             settings=settings,
         )
+        signals = stop_signals.checked(stop_on)
         self._model = model  # held, so that no other object gets its id
         self._closed_because = ""
         self._entry: OpenSession | None = None
@@ -130,6 +135,7 @@ class Session:
             self._terms = self._member.join()
             self._step: Callable[[int], None] = self._member.step
             self._register(mailbox)
+            stop_signals.listen(self._member.hurry, signals)
         except BaseException as error:  # also Ctrl-C: the caller gets no session to close
             self._end(error)
             raise
@@ -205,11 +211,17 @@ class Session:
 
     @property
     def stopping(self) -> bool:
-        """Whether the model holds the round at which ``gradientmail stop`` ends the run.
+        """Whether to leave the training loop. If you stay, ``step`` still works.
 
-        Leave the training loop once this is true. If you stay, ``step`` still works.
+        It is true after a signal of ``stop_on``, and once the model holds the round at which
+        ``gradientmail stop`` ends the run.
         """
         return self._member.outlook.stopping
+
+    @property
+    def stop_signal(self) -> int | None:
+        """The signal of ``stop_on`` that has come, if any. It stays readable after ``close``."""
+        return self._member.outlook.signal
 
     @property
     def batch_size(self) -> int | None:
@@ -260,6 +272,8 @@ class Session:
         wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout, or later on
         a slow link or beside a node with a longer lease. Closing twice is not an error.
 
+        After a signal of ``stop_on`` it flushes in any run, and takes at most 25 s.
+
         Raises:
             PayloadCorrupt: a commit is unreadable. The model holds the newest readable commits.
             ValueError: the model has lost parameters, for example because an adapter was merged.
@@ -288,7 +302,10 @@ class Session:
         open_sessions.closed(self._entry)
         atexit.unregister(self._end_at_exit)
         self._model = self._entry = None  # the session outlives its block
-        self._member.abort(error, never_closed=never_closed)
+        try:
+            self._member.abort(error, never_closed=never_closed)
+        finally:
+            stop_signals.forget(self._member.hurry)
 
     def _end_at_exit(self) -> None:
         if self._entry is not None and self._closed_because != FORKED:

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import signal
 import time
 from unittest.mock import patch
 
@@ -324,6 +325,23 @@ def sharing_work(folder):
 
 def test_the_ranks_count_once_at_a_barrier_and_get_the_same_units_of_work(tmp_path):
     assert on_ranks(2, sharing_work, tmp_path) == [(1, list(range(8)))] * 2
+
+
+def signalled(folder, rank):
+    model, steps = zeros(), 0
+    with gm.Session(model, folder, stop_on=[signal.SIGTERM], carry=1.0, **QUICK) as session:
+        while not session.stopping:
+            count_up(model, session)
+            steps += 1
+            if (dist.get_rank(), steps) == (rank, 5):
+                signal.raise_signal(signal.SIGTERM)
+    return steps, session.stop_signal
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_signal_at_any_rank_stops_all_at_the_same_step(tmp_path, rank):
+    first, second = on_ranks(2, signalled, tmp_path, rank)
+    assert first == second == (first[0], signal.SIGTERM)
 
 
 def one_is_slow(folder):

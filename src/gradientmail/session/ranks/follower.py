@@ -38,8 +38,7 @@ class Follower(Rank):
         while not isinstance(first, Opening):
             if call == "step":
                 channel.expect()
-                steps, seen, live, stopping, samples = first
-                return Ending(call, Outlook(seen, live, bool(stopping), samples), steps, [])
+                return Ending(call, Outlook(*first[1]), first[0], [])
             first = channel.receive(awaited)  # ignore a Skip sent early for the next step
         if first.call != call:
             raise RuntimeError(

@@ -20,7 +20,7 @@ That is hundreds of times the duration of a meeting that has nothing to do.
 MEETINGS_IN_GAP = 4
 """At least this many meetings are scheduled per round, because only a meeting applies a commit."""
 PING_SECONDS = 1.0
-"""Seconds between the leader's checks that all followers are alive."""
+"""Seconds between the leader's checks that all followers are alive, and have got no signal."""
 
 
 class Leader(Rank):
@@ -60,7 +60,7 @@ class Leader(Rank):
         if self._skipped is None:
             self.meet("step", self._learner.act)
         else:
-            self._steps_left, self.outlook = self._skipped[0], Outlook(*self._skipped[1:])
+            self._steps_left, self.outlook = self._skipped[0], Outlook(*self._skipped[1])
             self._skipped = None
 
     def _skip_meeting(self) -> None:
@@ -72,9 +72,8 @@ class Leader(Rank):
         due_in = learner.steps_to_count() - self._steps_left
         if due_in > 0:
             steps = steps_to_meeting(due_in, self._gap, learner.step_seconds)
-            now = learner.outlook()
             try:
-                self._skipped = steps, now.rounds_seen, now.live, now.stopping, now.samples_seen
+                self._skipped = steps, tuple(learner.outlook())
                 self.link.training.send(self._skipped)
             except BaseException as error:  # such as Ctrl-C: the message may or may not be sent
                 self.leave(error)
@@ -125,7 +124,8 @@ class Leader(Rank):
         with suppress(SessionClosed):
             while True:
                 self.link.watch(PING_SECONDS)
-                self.parameters.ping()
+                if signal := self.parameters.ping():
+                    self._learner.hurry(signal)
         if self._on_loss is not None and not self.link.parting:
             self._on_loss(self.link.lost())
 

@@ -49,6 +49,7 @@ class Part:
     """
 
     own: ModuleParameters
+    signal: int | None = None
 
     def __init__(
         self, link: Link, model: object, buffers: object, callbacks: Iterable[Callback]
@@ -164,8 +165,9 @@ class Part:
         stage = self.own.stage_on_host if on_host else self.own.stage
         self._staged[number] = stage({name: slots[name, piece] for name, piece in own})
 
-    def ping(self) -> None:
-        """Do nothing: the order and its answers show that all ranks are alive."""
+    def ping(self) -> int | None:
+        """The signal of ``stop_on`` that this rank got. The answer also shows that it is alive."""
+        return self.signal
 
     def _move(self, hops: Iterable[Hop], slots: Slots) -> None:
         self._link.background.move(

@@ -12,7 +12,7 @@ from gradientmail.session.ranks.part import Part
 type Call = Literal["Session", "step", "state_dict", "load_state_dict", "close", "align"]
 """A call that all ranks make together."""
 
-type Skip = tuple[int, int, int, bool, int]
+type Skip = tuple[int, tuple[Any, ...]]
 """The message that cancels a step's meeting. Followers do not answer it.
 
 It holds the number of steps until the next meeting, then the fields of ``Outlook``. This is the

@@ -135,10 +135,11 @@ class WholeParameters(Parameters):
         new, old = cast("_Staged", staged), cast("_Staged", origin)
         return all(self._order(Part.carry_over, new.number, old.number, share))
 
-    def ping(self) -> None:
-        """Raise ``SessionClosed`` if a rank has left, or does not answer within the timeout."""
-        if not self._background.locked():  # a running transfer detects a lost rank too
-            self._order_in_background(Part.ping)
+    def ping(self) -> int | None:
+        """A follower's stop signal. Raises ``SessionClosed`` if a rank has left, or is silent."""
+        if self._background.locked():  # a running transfer detects a lost rank too
+            return None
+        return next(filter(None, self._order_in_background(Part.ping)), None)
 
     def dismiss(self) -> None:
         """End the followers' background threads, after the transfer that is under way."""

@@ -1,0 +1,68 @@
+"""Catches the signals of ``stop_on`` while a session wants them, and then gives them back."""
+
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+type Listener = Callable[[int], None]
+
+_listeners: dict[Listener, frozenset[int]] = {}
+_earlier: dict[int, Any] = {}
+"""By signal, what handled it before."""
+
+
+def checked(stop_on: Iterable[int]) -> frozenset[int]:
+    """The signals in ``stop_on``, if this thread can catch them."""
+    try:
+        numbers = frozenset(map(signal.Signals, stop_on))
+    except (TypeError, ValueError):
+        raise TypeError(
+            f"stop_on must hold signals, as in stop_on=(signal.SIGTERM,), not {stop_on!r}"
+        ) from None
+    if fatal := [one.name for one in numbers if one.name in ("SIGKILL", "SIGSTOP")]:
+        raise ValueError(f"stop_on holds {fatal[0]}, which no process can catch")
+    if numbers and threading.current_thread() is not threading.main_thread():
+        raise ValueError("stop_on needs the main thread: Python catches signals only there")
+    return numbers
+
+
+def listen(listener: Listener, numbers: frozenset[int]) -> None:
+    """Pass these signals to ``listener``, which may only set flags."""
+    _listeners[listener] = numbers
+    for number in numbers:
+        if (earlier := signal.signal(number, _catch)) is not _catch:
+            _earlier[number] = signal.SIG_DFL if earlier is None else earlier
+
+
+def forget(listener: Listener) -> None:
+    """Give back the signals that nobody else listens to, unless the program has taken them."""
+    for number in _listeners.pop(listener, ()):
+        if not _listening_to(number) and signal.getsignal(number) is _catch:
+            with suppress(ValueError):  # not on the main thread: ``_catch`` will do it
+                signal.signal(number, _earlier[number])
+
+
+def _listening_to(number: int) -> list[Listener]:
+    return [one for one, numbers in _listeners.copy().items() if number in numbers]
+
+
+def _catch(number: int, _frame: object) -> None:
+    listeners = _listening_to(number)
+    for listener in listeners:
+        listener(number)
+    if not listeners:
+        signal.signal(number, _earlier[number])
+        signal.raise_signal(number)
+
+
+def _forget_all() -> None:
+    """A forked child has no session, and ``terminate`` must still end it."""
+    for listener in tuple(_listeners):
+        forget(listener)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_all)
