@@ -230,6 +230,20 @@ def test_one_script_on_every_machine_goes_on_after_a_kill(tmp_path: Path) -> Non
     assert re.search(r"^\d\d:\d\d:\d\d SchemaMismatch: ", text, re.MULTILINE), text
 
 
+def test_the_spot_node_resumes_after_sigterm_and_finishes_every_shard(tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    node = (EXAMPLES / "spot.py", run, "--node", 0, "--checkpoints", tmp_path, "--steps", 5)
+    with script(*node, "--shards", 10_000) as first:
+        first.until((tmp_path / "node-0.pt").exists)
+        first.send_signal(signal.SIGTERM)
+        assert first.wait() == 143
+    shards = len(list(run.glob("units/*"))) + 2
+    with script(*node, "--shards", shards) as second:
+        assert second.wait() == 0
+        assert "resumes" in second.stdout
+    assert len(list(run.glob("queue/done/*"))) == shards
+
+
 def test_options_that_no_learner_can_have_are_named() -> None:
     for name, *options in (["byte_lm.py"], ["learner.py", "memory://x"]):
         with script(EXAMPLES / name, *options, "--width", "100") as wrong:
@@ -237,7 +251,7 @@ def test_options_that_no_learner_can_have_are_named() -> None:
             assert wrong.stderr.endswith("--width must be a multiple of 32, not 100\n")
 
 
-@pytest.mark.parametrize("example", ["byte_lm", "learner", "mlx_learner", "torch_learner"])
+@pytest.mark.parametrize("example", ["byte_lm", "learner", "mlx_learner", "spot", "torch_learner"])
 def test_help_is_shown_in_any_locale(example: str) -> None:
     with script(EXAMPLES / f"{example}.py", "--help") as done:
         assert done.wait() == 0
