@@ -3,6 +3,7 @@
     python benchmarks/link.py --short                  a tiny model, to see that everything works
     python benchmarks/link.py                          2 and 4 nodes at 20, 100 and 1000 Mbit/s
     python benchmarks/link.py --report docs/link.svg   run nothing: the table and the plot
+    python benchmarks/link.py --traffic                the period that 20 Mbit/s up, 100 down allow
 
 Every node has a network namespace, a shaped link and, if there are enough, a core of its own. An S3
 server (SeaweedFS) runs in another namespace. The clock starts when all nodes have joined. The loss
@@ -21,6 +22,7 @@ Other libraries run in environments of their own, which need torch and numpy too
 
 import argparse
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -32,6 +34,7 @@ from collections.abc import Generator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
+import link_traffic
 import torch
 from link_network import DEVICE, HUB, Network, NoNetworkError, network
 from link_node import BUCKET, METHODS, ByteModel, Job, draw, source_text
@@ -55,6 +58,8 @@ PATIENCE_SECONDS = 300.0
 """How long a case may take beyond its training."""
 LONGEST_STEP_SECONDS = 30.0
 """The time allowed for each of ``--steps``."""
+JOINING_MBIT = 10_000
+"""With ``--traffic``, the links are this quick until all nodes have joined."""
 NO_NETWORK = 77
 """The exit code where namespaces cannot be made."""
 
@@ -124,7 +129,7 @@ def store(net: Network) -> Generator[int]:
 
 def measure(net: Network, port: int, method: str, mbit: int, args: argparse.Namespace) -> Result:
     """Train with one method over links of one speed."""
-    net.shape(mbit)
+    net.shape(mbit, args.down or mbit)
     python = getattr(args, ENVIRONMENTS[method]) if method in ENVIRONMENTS else sys.executable
     environment = CREDENTIALS | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": DEVICE}
     if method != "published":
@@ -201,6 +206,49 @@ def run(args: argparse.Namespace) -> int:
     return failed
 
 
+def measure_traffic(
+    net: Network, port: int, method: str, mbit: int, args: argparse.Namespace
+) -> str:
+    """The table's row for one method: the time of a period, and the busiest node's bits in it."""
+    environment = CREDENTIALS | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT / "src")}
+    environment["AWS_ENDPOINT_URL"] = f"http://{HUB}:{port}"
+    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as running:
+        folder, ranks = Path(name), range(net.nodes)
+        url, commands = f"s3://{BUCKET}/{folder.name}", {}
+        for rank in ranks:
+            job = json.dumps(asdict(link_traffic.Traffic(method, rank, args.parameters, url)))
+            commands[rank] = [link_traffic.__file__, job]
+        if method.endswith("merge"):
+            commands["merge"] = ["-m", "gradientmail", "merge", url]
+        net.shape(JOINING_MBIT, JOINING_MBIT)
+        for place, command in commands.items():
+            running.callback(net.stop, place)
+            log = folder / f"node-{place}.log"
+            net.start(place, [sys.executable, *command], environment | {"TMPDIR": name}, log)
+        wait_for([folder / f"ready-{rank}" for rank in ranks], net, PATIENCE_SECONDS)
+        net.shape(mbit, args.down or mbit)
+        (folder / "go").touch()
+        files = [folder / f"result-{rank}" for rank in ranks]
+        wait_for(files, net, PATIENCE_SECONDS + 200e-6 * args.parameters / mbit)
+        if args.verbose:
+            for log in sorted(folder.glob("*.log")):
+                print(log.read_text("utf-8", "replace"), end="", file=sys.stderr)
+        seconds, *traffic = zip(*(json.loads(file.read_bytes()) for file in files), strict=True)
+    up, down = (8 * max(one) / args.parameters for one in traffic)
+    case = f"| {method} | {net.nodes} | {mbit} / {args.down or mbit} "
+    return f"{case}| {statistics.mean(seconds):.1f} s | {up:.1f} | {down:.1f} |"
+
+
+def run_traffic(args: argparse.Namespace) -> None:
+    """Print a row for every case, as it ends."""
+    print("| commits | nodes | Mbit/s up / down | period | most bits up | most bits down |")
+    print("|---" * 6 + "|")
+    for nodes in args.nodes:
+        with network(nodes) as net, store(net) as port:
+            for mbit, method in itertools.product(args.mbit, link_traffic.METHODS):
+                print(measure_traffic(net, port, method, mbit, args), flush=True)
+
+
 def positive(text: str) -> int:
     """A whole number over 0."""
     if int(text) < 1:
@@ -217,6 +265,9 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--methods", nargs="+", choices=METHODS, help="default: all that can run")
     parser.add_argument("--nodes", nargs="+", type=int, choices=range(2, 9), default=[2, 4])
     parser.add_argument("--mbit", nargs="+", type=positive, default=[20, 100, 1000])
+    parser.add_argument("--down", type=positive, help="Mbit/s to each node (default: as --mbit)")
+    parser.add_argument("--traffic", action="store_true", help="steps paced by the clock")
+    parser.add_argument("--parameters", type=positive, default=25_000_000, help="with --traffic")
     parser.add_argument("--seconds", type=positive, default=360, help="of a case (default: 360)")
     parser.add_argument("--steps", type=positive, help="the length of a case, instead of seconds")
     parser.add_argument("--marks", type=positive, default=12, help="evaluations in a case")
@@ -231,6 +282,10 @@ def parse_options() -> argparse.Namespace:
         parser.set_defaults(methods=["alone", "gradientmail", "ddp"], nodes=[2], mbit=[20])
         parser.set_defaults(seconds=4, marks=2, width=32, depth=1)
         parser.set_defaults(results=Path("runs/link-short.jsonl"))
+    if parser.parse_args().traffic:
+        parser.set_defaults(mbit=[20], down=100)
+    elif down := parser.parse_args().down:
+        parser.set_defaults(results=Path(f"runs/link-down-{down}.jsonl"))
     args = parser.parse_args()
     missing = {method for method, option in ENVIRONMENTS.items() if not getattr(args, option)}
     args.methods = args.methods or [method for method in METHODS if method not in missing]
@@ -244,6 +299,9 @@ def main() -> int:
     args, failed = parse_options(), 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the namespaces are removed
     try:
+        if args.traffic:
+            run_traffic(args)
+            return 0
         if args.report:
             args.report.write_text(plot(read(args.results)), "utf-8")
         else:

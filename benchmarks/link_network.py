@@ -7,6 +7,7 @@ import contextlib
 import os
 import signal
 import subprocess
+import time
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,21 +29,21 @@ def address(rank: int) -> str:
 
 @dataclass
 class Network:
-    """A hub and its nodes. A place is a node's rank, or ``"hub"``."""
+    """A hub and its nodes. A place is a node's rank, ``"hub"``, or ``"merge"``, in the hub."""
 
     nodes: int
     started: dict[int | str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     def name(self, place: int | str) -> str:
         """The name of a place's namespace."""
-        return f"gradientmail-{os.getpid()}-{place}"
+        return f"gradientmail-{os.getpid()}-{'hub' if place == 'merge' else place}"
 
-    def shape(self, mbit: int) -> None:
-        """Limit every node to so many Mbit/s in each direction."""
-        limit = f"root tbf rate {mbit}mbit burst {max(64, mbit)}kb latency 100ms"
+    def shape(self, up: int, down: int) -> None:
+        """Limit what every node sends and receives to so many Mbit/s."""
         for rank in range(self.nodes):
-            _run(f"tc -n {self.name(rank)} qdisc replace dev {DEVICE} {limit}")
-            _run(f"tc -n {self.name('hub')} qdisc replace dev port{rank} {limit}")
+            for place, device, mbit in (rank, DEVICE, up), ("hub", f"port{rank}", down):
+                limit = f"root tbf rate {mbit}mbit burst {max(64, mbit)}kb latency 100ms"
+                _run(f"tc -n {self.name(place)} qdisc replace dev {device} {limit}")
 
     def start(
         self, place: int | str, command: Sequence[str], environment: Mapping[str, str], log: Path
@@ -97,3 +98,17 @@ def _run(command: str) -> None:
         raise NoNetworkError(f"{error.filename} is missing: install iproute2") from None
     except subprocess.CalledProcessError as error:
         raise NoNetworkError(f"`{command}` failed: {error.stderr.strip()}") from None
+
+
+def publish(name: str, text: str) -> None:
+    """Write a file that others see whole or not at all."""
+    draft = Path(f"{name}.draft")
+    draft.write_text(text, "utf-8")
+    draft.replace(name)
+
+
+def wait_for(name: str) -> str:
+    """The text of a file, once another node has published it."""
+    while not Path(name).exists():
+        time.sleep(0.02)
+    return Path(name).read_text("utf-8")

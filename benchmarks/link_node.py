@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import torch
-from link_network import DEVICE, HUB, address
+from link_network import DEVICE, HUB, address, publish, wait_for
 from torch import distributed, nn
 
 import gradientmail as gm
@@ -155,20 +155,6 @@ METHODS: dict[str, Callable[[Job, Loop], None]] = {
     "hivemind": hivemind,
     "published": mail,
 }
-
-
-def publish(name: str, text: str) -> None:
-    """Write a file that others see whole or not at all."""
-    draft = Path(f"{name}.draft")
-    draft.write_text(text, "utf-8")
-    draft.replace(name)
-
-
-def wait_for(name: str) -> str:
-    """The text of a file, once another node has published it."""
-    while not Path(name).exists():
-        time.sleep(0.02)
-    return Path(name).read_text("utf-8")
 
 
 def traffic() -> int:

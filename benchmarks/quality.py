@@ -76,6 +76,8 @@ class Case:
     sync_warmup: int = 10
     carry: float = 0.5
     flush_on_close: bool = True
+    crash: bool = False
+    """Whether the outer state is lost half-way, as when the closer of a thin run dies."""
 
     def algorithm(self) -> gm.DiLoCo:
         """The options that the library takes."""
@@ -129,12 +131,17 @@ STUDIES: dict[str, list[Case]] = {
             replace(BASE, late=10, sync_every=100, fragments=8),
         )
     ],
+    "thin": [
+        replace(BASE, batches=14_400, late=10, delta_dtype=dtype, commit_dtype=dtype, crash=crash)
+        for dtype, crash in ((None, False), ("F4", False), ("F4", True))
+    ],
 }
 VARIED = {
     "short": ("late", "momentum_warmup", "sync_warmup"),
     "rules": ("late", "momentum_warmup", "sync_warmup", "carry", "flush_on_close"),
     "exchange": ("merge", "delta_dtype", "commit_dtype", "sync_every"),
     "long": ("late", "sync_every", "learning_rate"),
+    "thin": ("commit_dtype", "crash"),
 }
 """What the cases of a study differ in, besides the number of learners."""
 
@@ -210,6 +217,8 @@ class Exchange:
     def after_step(self, step: int) -> None:
         """Close what is due, and let the learners have the commits that have arrived."""
         self.deliver(step)
+        if self.case.crash and step == self.case.batches // self.case.learners // 2:
+            self.states = [FragmentState(state.theta, {}) for state in self.states]
         while step >= self.due():
             self.last, self.published_at = self.last + 1, step
             number = self.schedule.fragment(self.last)
@@ -348,7 +357,7 @@ def cases(study: str | None) -> Iterator[Case]:
 
     The long ones run when they are asked for.
     """
-    wanted = [study] if study else [name for name in STUDIES if name != "long"]
+    wanted = [study] if study else [name for name in STUDIES if name not in ("long", "thin")]
     chosen = [case for name in wanted for case in STUDIES[name]]
     yield from dict.fromkeys(chosen)
 

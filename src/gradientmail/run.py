@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from gradientmail.algorithm import rules
+from gradientmail.algorithm import history, rules
 from gradientmail.algorithm.diloco import (
     DiLoCo,
     has_exact_buffers,
@@ -74,6 +74,8 @@ class Run:
         """False for a run of the published design, or of an earlier version: see ``rules``."""
         self.awaits_slow_links = self.has_rules and algorithm.overlap_steps is None
         """With ``overlap_steps``, a longer round would make all learners wait."""
+        self.is_thin = algorithm.full_every is not None
+        """Whether most commits store only their update: see ``syncer/chains.py``."""
         self.schema = manifest.schema
         self.averaged = frozenset(manifest.averaged)
         """The tensors that are buffers. A commit sets them to their weighted mean."""
@@ -139,6 +141,25 @@ class Run:
         total = sum(one.weight for one in merged)
         deltas = sum(one.weight / total * one.scale * (one.length or 0.0) for one in merged)
         return rules.momentum(beta, old=length, deltas=deltas, learners=len(merged))
+
+    def older_versions(self, newest: int) -> Sequence[int]:
+        """The versions before ``newest − 1`` that a fragment keeps."""
+        every = self.algorithm.keep_every
+        every = every if self.has_rules else every or 0
+        return history.older_versions(newest, every, unit=self.algorithm.full_every or 1)
+
+    def kept_rounds(self, last: int) -> list[int]:
+        """The ends of the older periods whose whole model is kept after round ``last``."""
+        count = len(self.fragments)
+        newest = (self.schedule.commits(fragment, last) for fragment in (0, count - 1))
+        ahead, behind = map(self.older_versions, newest)
+        return [version * count - 1 for version in behind if version in ahead]
+
+    def stored_bytes(self, record: RoundRecord) -> int:
+        """The bytes that a closer uploads for a commit like this, on average."""
+        total, every = sum(ref.size for ref in record.payloads), self.algorithm.full_every
+        theta, outer = record.theta.size, record.outer.size
+        return total if every is None else total - outer - theta + theta // every
 
     def weight(self, tokens: int, steps: int) -> float:
         """The weight of a contribution; 0 if it has no samples or no steps."""

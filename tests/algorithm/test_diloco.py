@@ -30,6 +30,8 @@ DEFAULTS: dict[str, Any] = {
     "momentum_warmup": None,
     "sync_warmup": None,
     "weights": "samples**2/steps",
+    "keep_every": None,
+    "full_every": None,
 }
 
 NO_COUNTS: list[Any] = [0, -1, True, False, 1.0, 2.5, "3", math.nan, math.inf, [], 2**53 + 1]
@@ -62,6 +64,8 @@ BAD: dict[str, list[Any]] = {
     "commit_dtype": ["bf16", "F8_E8M0", "F8", 16, False, {}, math.inf],
     "flush_on_close": [None, 0, 1, "yes", math.nan],
     "momentum_warmup": [x for x in NO_COUNTS if x is False or x != 0],
+    "keep_every": [-1, 1.5, "1"],
+    "full_every": [0, 1.5, 16],
     "weights": [None, "tokens", 1],
     "sync_warmup": [x for x in NO_COUNTS if x is False or x != 0],
 }

@@ -66,7 +66,7 @@ def test_the_guard_leaves_healthy_rounds_alone(lengths, how):
 
 
 def test_the_guard_scales_the_long_and_leaves_out_the_absurd():
-    assert scaled([1, 1, 1, 4, 7]) == [1, 1, 1, 0.25, 0]
+    assert scaled([1, 1, 1, 5, 9]) == [1, 1, 1, 0.2, 0]
     assert scaled([1, 100]) == scaled([1, 100], usual=None) == [1, 0]
     assert scaled([100], suspects={"0"}) == [0]
     assert scaled([1] * 999 + [100]) == [1] * 999 + [0]
@@ -74,7 +74,13 @@ def test_the_guard_scales_the_long_and_leaves_out_the_absurd():
 
 @pytest.mark.parametrize(
     ("lengths", "factors", "usual"),
-    [([0.5, 100], [1, 0], 0.5), ([0.01, 1.1], [1, 1], 1), ([5, 6, 7], [1] * 3, 6), ([99], [0], 2)],
+    [
+        ([0.5, 100], [1, 0], 0.5),
+        ([0.01, 1.1], [1, 1], 1),
+        ([5, 6, 7], [1] * 3, 6),
+        ([99], [1], 2),
+        ([99], [0], 1.05),
+    ],
 )
 def test_the_usual_delta_follows_the_healthy(lengths, factors, usual):
     assert guard.next_usual(list(map(move, lengths)), factors, move(1.0)).length == usual

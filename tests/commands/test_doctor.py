@@ -1,6 +1,7 @@
 """The doctor over stores that keep their promises, and over one for each way of breaking one."""
 
 import asyncio
+import re
 from collections.abc import Awaitable, Buffer, Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -321,7 +322,7 @@ def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     ended = cli(f"doctor not/there {QUICK}")
     assert (ended.status, list(Path().iterdir())) == (0, [])
-    assert "a month of training: $31.96" in ended.out
+    assert "a month of training: $31.99" in ended.out
 
 
 def test_the_run_at_the_address_is_priced_unless_flags_say_otherwise(cli, monkeypatch):
@@ -363,6 +364,28 @@ def test_what_lowers_the_bill(change):
         sum(monthly_dollars(x, Prices()).values()) for x in (replace(usual, **change), usual)
     ]
     assert dollars[0] < dollars[1]
+
+
+@pytest.mark.parametrize(
+    ("flags", "period", "is_thin", "with_merge"),
+    [
+        ("--uplink 20 --downlink 100", 657, True, 266),
+        ("--uplink 1000", 100, True, None),
+        ("--uplink 1e4", 100, False, None),
+    ],
+)
+def test_a_link_gets_its_options(cli, flags, period, is_thin, with_merge):
+    said = cli(f"doctor --params 1B --nodes 4 {flags}").out
+    options = eval(re.search(r"algorithm=(.*)", said)[1], {"gm": gm})
+    assert (options.sync_every, options.full_every == 16) == (period, is_thin)
+    assert (f"sync_every={with_merge} will do" in said) == bool(with_merge)
+
+
+def test_thin_commits_spare_the_closers_link(cli):
+    flags = "doctor --params 1B --precision F4 --commit-precision F4 --json"
+    fat, thin = (cli(f"{flags} {x}").json["link_megabits"] for x in ("", "--full-every 16"))
+    assert (fat["closer"], thin["closer"]) == pytest.approx((1045, 105))
+    assert cli("doctor --full-every 16").status == cli("doctor --downlink 5").status == 2
 
 
 def test_egress_is_what_the_nodes_read():

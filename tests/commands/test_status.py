@@ -63,7 +63,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert status.pop("losses")[0] == status.pop("loss_trend")[0] == [0, 3.0]
     assert [status.pop(x) for x in ("metrics", "stop", "damaged")] == [{"accuracy": 0.5}, None, []]
     times = {"created_at", "committed_at", "joined_at"}
-    assert status.keys() == {"options", "created_by", "learners", *times}
+    assert status.keys() == {"options", "created_by", "learners", "kept", *times}
     text = cli("status run").out
     assert all(x in text for x in ("sync_every=20, delta_dtype='F16'", "360 rounds", "loss 2.615"))
 

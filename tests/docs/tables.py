@@ -18,7 +18,8 @@ from types import ModuleType
 import gradientmail as gm
 from gradientmail.commands import COMMANDS
 from gradientmail.commands.base import shown_seconds
-from gradientmail.commands.runs.bill import Plan, link_megabits
+from gradientmail.commands.runs.bill import Plan
+from gradientmail.commands.runs.links import choices
 from gradientmail.exchange import records
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -113,7 +114,8 @@ def command(module: ModuleType) -> str:
         if one.dest != "url":
             rows.append(argument(one))
     about = textwrap.fill(parser.description.partition(" Exit status")[0], 100)
-    return f"`{' '.join(usage)}`\n\n{about}\n\n{table(('argument', 'meaning'), rows)}"
+    flags = [table(("argument", "meaning"), rows)] if rows else []
+    return "\n\n".join([f"`{' '.join(usage)}`", about, *flags])
 
 
 def record_fields() -> str:
@@ -138,15 +140,14 @@ def record_fields() -> str:
 
 
 def periods() -> str:
-    """The time in which the closer's link carries every fragment's round."""
-    links = {"50 Mbit/s": 50, "1 Gbit/s": 1000, "10 Gbit/s": 10_000}
-    models = {"10 M": (10**7, 8), "100 M": (10**8, 8), "1 B": (10**9, 24), "7 B": (7 * 10**9, 24)}
+    """The shortest periods that ``doctor`` finds."""
+    links = {"20 up, 100 down": (20, 100), "1,000": (1000, 1000), "10,000": (10_000, 10_000)}
     rows = []
-    for name, (parameters, fragments) in models.items():
-        plan = Plan(nodes=4, parameters=parameters, fragments=fragments)
-        megabits = max(link_megabits(plan)) * plan.round_seconds * fragments
-        rows.append((name, str(fragments), *(shown_seconds(megabits / x) for x in links.values())))
-    return table(("parameters", "`fragments`", *links), rows)
+    for name, parameters in {"100 M": 10**8, "1 B": 10**9, "7 B": 7 * 10**9}.items():
+        for link, speeds in links.items():
+            found = choices(Plan(nodes=4, parameters=parameters), *speeds)
+            rows.append((name, link, *(shown_seconds(one.seconds) for one in found)))
+    return table(("parameters", "Mbit/s", "defaults", "thin", "thin, with `merge`"), rows)
 
 
 PARTS: dict[str, Callable[[], str]] = {

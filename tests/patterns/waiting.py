@@ -37,14 +37,19 @@ def keys(box: gm.Mailbox, prefix: str = "") -> list[str]:
     return list(asyncio.run(box.list(prefix)))
 
 
+_earlier: set[threading.Thread] = set()
+"""What ran before the test, such as an idle thread of an earlier test's bucket."""
+
+
 def threads() -> list[threading.Thread]:
-    """Those of patterns that run. An earlier test's bucket may still have an idle thread."""
-    ours = (t for t in threading.enumerate() if t.name.startswith("gradientmail-"))
-    return [t for t in ours if not t.name.startswith("gradientmail-s3-")]
+    """The library's threads that the test has started, and that still run."""
+    new = set(threading.enumerate()) - _earlier
+    return [one for one in new if one.name.startswith("gradientmail-")]
 
 
 @contextmanager
 def no_threads_left() -> Iterator[None]:
     """Fail if a pattern's thread outlives the body, but for a moment."""
+    _earlier.update(threading.enumerate())
     yield
     until(lambda: not threads())

@@ -14,6 +14,7 @@ from tests.forked import Forked
 from tests.processes import node_process
 from tests.processes.stores import store_at
 
+from gradientmail.algorithm.history import older_versions
 from gradientmail.mailbox.base import Mailbox
 
 PATIENCE = 100.0
@@ -139,7 +140,13 @@ def left_behind(root: Path, fragments: int = 2) -> list[str]:
             case ["blobs", "snapshots", number, *_] if number.isdigit():
                 gone = int(number) <= last
             case ["blobs", "rounds", number, _] if number.isdigit():
-                gone = int(number) <= last - 2 * fragments
+                version, fragment = divmod(int(number), fragments)
+                kept = older_versions((last - fragment) // fragments + 1, None)
+                record = json.loads(
+                    (root / f"rounds/{min(int(number), last):010d}.json").read_bytes()
+                )
+                is_kept = version + 1 in kept and record["theta"]["key"] == "/".join(parts)
+                gone = int(number) <= last - 2 * fragments and not is_kept
             case _:
                 gone = False
         if gone:

@@ -1,6 +1,7 @@
 """What the learners do that tests run as processes."""
 
 import time
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -9,6 +10,7 @@ import gradientmail as gm
 from gradientmail.events import Event, TaskFailed
 
 ALGORITHM = gm.DiLoCo(sync_every=4, fragments=2, in_flight=2)
+THIN = replace(ALGORITHM, delta_dtype="F4", commit_dtype="F4", full_every=4)
 
 
 def learn(
@@ -30,11 +32,10 @@ def learn(
 
     with gm.Session(
         model,
-        algorithm=ALGORITHM,
         mailbox=mailbox,
         learner_id=learner,
         callbacks=[tell],
-        **settings,
+        **{"algorithm": ALGORITHM} | settings,
     ) as session:
         print(f"joined {session.rounds_seen}", flush=True)
         goal = session.rounds_seen + rounds if rounds else 10**9

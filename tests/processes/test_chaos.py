@@ -52,13 +52,23 @@ def suffer(folder: Path, store: Store, seed: int, seconds: float) -> None:
         assert [one for one in now.violations if not planted(one, count)] == []
         whole = asyncio.run(verify(chaos.history(), backend=backend, swept=False))
         assert whole.violations == ()
-        assert whole.recomputed == count
+        assert whole.recomputed == count or "thin" in store.description
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_over_a_folder(tmp_path: Path, chaos_seed: int, chaos_seconds: float) -> None:
     suffer(tmp_path, Folder(tmp_path / "run"), chaos_seed, chaos_seconds)
+
+
+@pytest.mark.soak
+@pytest.mark.full_size
+@pytest.mark.timeout(900)
+def test_with_thin_commits(tmp_path: Path, chaos_seed: int, chaos_seconds: float) -> None:
+    store = Folder(tmp_path / "run")
+    store.description["thin"] = "yes"
+    suffer(tmp_path, store, chaos_seed, chaos_seconds)
+    assert b'"full_every":4' in (store.folder / "manifest.json").read_bytes()
 
 
 @pytest.mark.soak

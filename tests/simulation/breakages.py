@@ -33,6 +33,7 @@ from gradientmail.syncer.closing.outer_state import Holding
 from gradientmail.syncer.closing.sweeping import Sweeper
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.publishing import Publisher
+from gradientmail.syncer.retention import Retention
 from gradientmail.syncer.watch import roster
 from gradientmail.syncer.watch.roster import Roster
 from gradientmail.testing.plans import Fault, NodePlan, Plan, Strike
@@ -78,8 +79,10 @@ def commits_over_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def sweeps_a_round_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = sweeping.stale
-    monkeypatch.setattr(sweeping, "stale", lambda key, number, p: whole(key, number + 1, p))
+    def early(run: Run, last: int, read: Any) -> Retention:
+        return Retention(run, last + 1, read)
+
+    monkeypatch.setattr(sweeping, "Retention", early)
 
 
 def sweeps_the_version_before(monkeypatch: pytest.MonkeyPatch) -> None:

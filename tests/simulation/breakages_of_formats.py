@@ -135,11 +135,12 @@ def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def rebuilds_on_any_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def rebuilt(self: versions.Versions, fragment: Any, record: Any) -> Payload | None:
+    async def rebuilt(self: versions.Versions, record: Any) -> Payload | None:
+        fragment = self._run.fragments[record.fragment]
         update = await self._exchange.fetch(record.update.payload, fragment.update)
         if update is None:
             return None
-        buffer = self._sum(fragment, self.held(fragment.index), update)
+        buffer = self._chains._sum(fragment, self.held(fragment.index), update)
         return self._exchange.hold(record.theta, buffer, fragment.theta)
 
     monkeypatch.setattr(versions.Versions, "_rebuilt", rebuilt)

@@ -206,6 +206,7 @@ def test_half_of_the_plans_have_other_formats_and_the_same_faults() -> None:
             other.algorithm,
             delta_dtype=plain.algorithm.delta_dtype,
             commit_dtype=plain.algorithm.commit_dtype,
+            full_every=None,
         )
         assert replace(other, formats=PLAIN, algorithm=kept) == plain
     changed = [other for _, other in plans]

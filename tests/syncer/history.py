@@ -10,7 +10,8 @@ import pytest
 from safetensors.numpy import load
 from tests.syncer.worlds import Archive, World, model_of, train_until, values
 
-from gradientmail.exchange.records import Estimates, Participant, Ref, RoundRecord
+from gradientmail.exchange.records import Estimates, Manifest, Participant, Ref, RoundRecord
+from gradientmail.run import read_run
 from gradientmail.testing.world import SimulatedNode
 
 type Arrays = dict[str, np.ndarray[Any, Any]]
@@ -168,7 +169,12 @@ def leftovers(archive: Archive) -> list[str]:
     """
     fragments = len(manifest(archive)["plan"])
     last = archive.rounds() - 1
-    kept = []
+    kept, run = [], read_run(Manifest.from_bytes(archive.ever["manifest.json"][0]))
+    older = {
+        records(archive)[p + (version - 1) * fragments]["theta"]["key"]
+        for p in range(fragments)
+        for version in run.older_versions((last - p) // fragments + 1)
+    }
     for key in archive.now():
         parts = key.split("/")
         match parts:
@@ -177,7 +183,7 @@ def leftovers(archive: Archive) -> list[str]:
             case ["blobs", "snapshots", number, *_]:
                 gone = int(number) <= last
             case ["blobs", "rounds", number, _]:
-                gone = int(number) <= last - 2 * fragments
+                gone = int(number) <= last - 2 * fragments and key not in older
             case _:
                 gone = False
         if gone:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Any, Literal, cast, override
 
 import numpy as np
@@ -120,9 +121,9 @@ def test_the_number_of_objects_stays_bounded() -> None:
         watching.cancel()
         assert world.archive.rounds() >= 70
         # manifest, its claim, 2 initial payloads; 2 payloads in each of 2P + 1 rounds; snapshots
-        # with payloads of two learners in two rounds in flight; leases, claims.
-        assert max(counts) <= 4 + 2 * 5 + 2 * 2 * 3 + 6
-        assert max(counts[100:]) <= max(counts[:50])
+        # with payloads of two learners in two rounds in flight; leases, claims; history.
+        assert max(counts) <= 4 + 2 * 5 + 2 * 2 * 3 + 6 + 2 * 3
+        assert max(counts[100:]) <= max(counts[:100])
         check_history(world.archive)
 
     run_virtual(main, limit_seconds=1000)
@@ -130,7 +131,7 @@ def test_the_number_of_objects_stays_bounded() -> None:
 
 def test_what_is_kept_is_exactly_what_the_spec_says() -> None:
     async def main() -> None:
-        world = World(ALGORITHM)
+        world = World(replace(ALGORITHM, keep_every=0))
         node = world.node("a")
         await node.join()
         await node.train(21)

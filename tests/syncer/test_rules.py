@@ -116,10 +116,10 @@ def test_a_long_delta_is_scaled_and_verify_checks_length_scale_and_momentum(heal
     world = World(replace(FLUSHING, momentum_warmup=1))
     for number in range(healthy):
         world.node(f"n{number}", change=moving(lambda _: 0.01))
-    world.node("quick", change=moving(lambda _: 0.06))
+    world.node("quick", change=moving(lambda _: 0.08))
     train(world, 100)
     found = check_history(world.archive)
-    assert found[4]["participants"][-1]["scale"] == pytest.approx(1 / 6, rel=0.1)
+    assert found[4]["participants"][-1]["scale"] == pytest.approx(1 / 8, rel=0.1)
     assert verified(world).violations == ()
     for member in (b'"scale":', b'"length":', b'"momentum":'):
 

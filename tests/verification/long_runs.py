@@ -20,7 +20,7 @@ def short_run() -> dict[str, bytes]:
     """What is left in the mailbox after 20 rounds of two nodes. Tests share it."""
 
     async def main() -> dict[str, bytes]:
-        world = World(DiLoCo(sync_every=4, fragments=2, quorum_size=2, sync_warmup=0), seed=1)
+        world = World(DiLoCo(4, 2, quorum_size=2, sync_warmup=0, keep_every=0), seed=1)
         await train_together([world.node(name) for name in "ab"], 40)
         return dict(world.archive._objects)
 

@@ -32,6 +32,9 @@ RULES = 2
 LARGEST_SYNC_WARMUP = 1000
 """``sync_warmup`` may be at most this large, since every node keeps a list of warmup periods."""
 
+LARGEST_FULL_EVERY = 1000
+"""A node that joins reads about this many updates of each fragment at most."""
+
 PAYLOAD_DTYPES = (None, "F32", "F16", "BF16", "F8_E4M3", "F4")
 """The values of ``delta_dtype`` and ``commit_dtype``.
 
@@ -132,6 +135,11 @@ class DiLoCo:
     flush_on_close: whether a clean close first publishes the steps made since the last snapshot.
     weights: a delta's weight in its round: "samples**2/steps", or "samples", which gives a node
         with small batches its share.
+    keep_every: keeps the model of every Nth period in the mailbox, for ``export --round`` and
+        ``fork``; 0 keeps none. Default: three older states, spaced ever wider; none with
+        ``momentum_warmup=0``.
+    full_every: makes commits thin. Each stores only its update in ``commit_dtype``, and every Nth
+        version of a fragment is also stored whole. The momentum stays with the node that merges.
     """
 
     sync_every: _Adapting = _UNSET
@@ -151,6 +159,8 @@ class DiLoCo:
     momentum_warmup: int | None = None
     sync_warmup: int | None = None
     weights: str = "samples**2/steps"
+    keep_every: int | None = None
+    full_every: int | None = None
 
     __setstate__ = set_fields
 
@@ -202,6 +212,11 @@ class DiLoCo:
                 f"in_flight={self.in_flight!r} must be at most {limit}={self.fragments!r}. Pass "
                 "in_flight=None for a default that fits fragments"
             )
+        if self.full_every and not (self.commit_dtype and self.full_every <= LARGEST_FULL_EVERY):
+            raise ValueError(
+                f"full_every={self.full_every!r} must be at most {LARGEST_FULL_EVERY}, and needs a "
+                'commit_dtype, such as "F4"'
+            )
         if (self.sync_warmup or 0) > LARGEST_SYNC_WARMUP:
             raise ValueError(
                 f"sync_warmup={self.sync_warmup!r} must be at most {LARGEST_SYNC_WARMUP}"
@@ -239,6 +254,8 @@ class DiLoCo:
                 del row[name]
         if warmup := self._of_new_run("momentum_warmup"):
             row["rules"] = RULES
+        elif self.keep_every == 0:  # as in all runs of the published design
+            del row["keep_every"]
         if row.keys() & {"rules", *_LATER}:
             needs = "version 0.2.0 or newer"
             row["outer_momentum"] = {"limit": self.outer_momentum, "warmup": warmup, "needs": needs}
@@ -291,6 +308,7 @@ class DiLoCo:
         """Return one line for each option whose value differs in ``other``, the run's options."""
         free = {warmup for warmup in _WARMUPS.values() if getattr(self, warmup) is None}
         free |= set() if self.outer_momentum else {"momentum_warmup"}
+        free |= set() if self.keep_every else {"keep_every"}
         return [
             f"{name}: {ours!r} here, {theirs!r} in the run"
             for name in (option.name for option in fields(DiLoCo) if option.name not in free)
@@ -329,7 +347,7 @@ _DTYPES = ("delta_dtype", "commit_dtype")
 _WORDS = {**dict.fromkeys(_DTYPES, PAYLOAD_DTYPES), "weights": ("samples**2/steps", "samples")}
 """For each option that takes one of a few words: those words."""
 
-_LATER = ("weights",)
+_LATER = ("weights", "keep_every", "full_every")
 """The options that version 0.2.0 added. They are written only if they differ from the default."""
 
 _COUNTS = {
@@ -341,6 +359,8 @@ _COUNTS = {
     "global_batch_size": (1, True),
     "momentum_warmup": (0, True),
     "sync_warmup": (0, True),
+    "keep_every": (0, True),
+    "full_every": (1, True),
 }
 """For each integer option: its minimum, and whether it may be None."""
 

@@ -3,8 +3,8 @@
 With ``L`` the length of a delta, and ``R`` the length to expect of it::
 
     R     = max(median over the round's other deltas, the fragment's usual delta)
-    scale = 1       if L ≤ 3·R
-            R / L   if L ≤ 6·R
+    scale = 1       if L ≤ 4·R
+            R / L   if L ≤ 8·R
             0       otherwise
 
 Learners that all change together raise each other's ``R``. A learner that goes on as before has the
@@ -16,12 +16,13 @@ from collections.abc import Container, Mapping, Sequence
 from statistics import median_high
 from typing import NamedTuple
 
-FAR, ABSURD = 3.0, 6.0
+FAR, ABSURD = 4.0, 8.0
 """A delta is scaled down beyond the first multiple of ``R``, and left out beyond the second."""
 FEW = 8
 """Lengths of few elements scatter widely. With ``n`` elements, the limits grow by ``FEW / n``."""
-GROWTH = 2.0
-"""A round of one learner lengthens the usual delta by at most this factor."""
+GROWTH, CREEP = 2.0, 1.05
+"""A round of one learner lengthens the usual delta by at most the first factor. If its delta was
+scaled, it is the second: a sick learner that outlasts the others stays out for many periods."""
 
 
 class Move(NamedTuple):
@@ -78,6 +79,8 @@ def next_usual(moves: Sequence[Move], factors: Sequence[float], usual: Move | No
     moving = [move for move in moves if move.length]
     if len(moving) == 1 and usual is not None:
         (own,) = moving
+        if min(factors) < 1:
+            return usual._replace(length=CREEP * usual.length)
         return Move(min(own.length, GROWTH * expected(own, usual)), own.steps, own.tokens)
     whole = [
         move for move, factor in zip(moves, factors, strict=True) if move.length and factor == 1

@@ -60,6 +60,14 @@ class Schedule:
         """The fragment's version once this round is committed. Its initial version is 0."""
         return round_ // self.fragments + 1
 
+    def commits(self, fragment: int, last: int) -> int:
+        """The fragment's version once round ``last`` is committed."""
+        return (last - fragment) // self.fragments + 1
+
+    def round_of(self, fragment: int, version: int) -> int:
+        """The round that makes this version of the fragment."""
+        return (version - 1) * self.fragments + fragment
+
     def due_step(self, round_: int) -> int:
         """Steps from the start of the run to the moment this round is due."""
         turn, place = divmod(round_, self.fragments)

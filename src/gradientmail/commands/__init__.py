@@ -16,12 +16,12 @@ import sys
 from collections.abc import Sequence
 
 import gradientmail
-from gradientmail.commands import doctor, export, report, status, stop, verify
+from gradientmail.commands import doctor, export, fork, merge, report, status, stop, verify
 from gradientmail.commands.base import FAULTY, INTERRUPTED, MISUSED, UNREACHED, UNREAD
 from gradientmail.errors import GradientMailError, MailboxUnavailable
 from gradientmail.runtime.lanes import Lanes
 
-COMMANDS = (doctor, status, report, export, stop, verify)
+COMMANDS = (doctor, status, report, export, fork, merge, stop, verify)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

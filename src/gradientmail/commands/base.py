@@ -7,10 +7,12 @@ import signal
 import sys
 import threading
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from gradientmail.errors import ProtocolError
+from gradientmail import backend as backends
+from gradientmail.backend.base import Backend
+from gradientmail.errors import MissingExtra, ProtocolError
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.urls import open_to_read
 from gradientmail.run import Run, read_run
@@ -83,6 +85,15 @@ async def find_run(exchange: Exchange, url: str) -> Run:
             f"there is no run in {url} yet: {creator} has begun to create it. Try again later"
         )
     raise ProtocolError(f"there is no run in {url}: pass the address that its sessions have")
+
+
+def any_backend() -> Backend:
+    """The arithmetic of NumPy, or else that of PyTorch; ``MissingExtra`` without both."""
+    with suppress(MissingExtra, ImportError):
+        return backends.NumpyBackend()
+    with suppress(MissingExtra, ImportError):
+        return backends.TorchBackend()
+    raise MissingExtra("numpy", "numpy")
 
 
 # The process and its output

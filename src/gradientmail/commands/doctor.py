@@ -27,7 +27,7 @@ from gradientmail.commands.base import (
     table,
     warn,
 )
-from gradientmail.commands.runs import bill
+from gradientmail.commands.runs import bill, links
 from gradientmail.commands.runs.bill import Plan, Prices
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
 from gradientmail.commands.stores.examining import (
@@ -50,6 +50,7 @@ from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, fil
 from gradientmail.syncer.scratch.mapped_files import MappedFiles
 
 type Scratch = Path | Literal["auto"] | None
+type Link = tuple[float, float] | None
 
 OPEN_SECONDS = 10.0
 """Opening a store may take this many seconds, or the time limit of the checks if that is longer."""
@@ -82,7 +83,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     add("--large", type=amount, default=64, metavar="MIB", help=large)
     add("--keys", type=amount, default=1100, help="keys to list (default: 1100)")
     add("--samples", type=amount, default=20, help="measurements of each latency (default: 20)")
-    add("--seconds", type=_seconds, default=120.0, help="time limit (default: 120)")
+    add("--seconds", type=_positive, default=120.0, help="time limit (default: 120)")
     _add_run_options(parser)
     prices = parser.add_argument_group("prices in dollars (default: AWS S3 Standard, us-east-1)")
     for name, what in PRICES.items():
@@ -106,8 +107,8 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
         ("--nodes", amount, usual.nodes, "machines that train"),
         ("--params", amount, usual.parameters, "parameters of the model, such as 350M"),
         ("--sync-every", amount, usual.sync_every, "as in DiLoCo"),
-        ("--step-seconds", _seconds, usual.step_seconds, "how long an optimizer step takes"),
-        ("--poll", _seconds, usual.poll, "poll_interval of the sessions, in seconds"),
+        ("--step-seconds", _positive, usual.step_seconds, "how long an optimizer step takes"),
+        ("--poll", _positive, usual.poll, "poll_interval of the sessions, in seconds"),
     ):
         add(flag, type=kind, default=default, help=f"{what} (default: %(default)g)")
     fewer = f"{usual.fragments}, or --sync-every if that is less"
@@ -119,6 +120,11 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
         ("--commit-precision", bill.BITS, f"dtype of commits, as commit_dtype ({own})"),
     ):
         add(flag, type=_dtype, choices=choices, help=text)
+    add("--full-every", type=amount, help="as in DiLoCo")
+    up = "what a node's link sends; prints the options to use"
+    add("--uplink", type=_positive, metavar="MBIT/S", help=up)
+    down = "what it receives (default: --uplink)"
+    add("--downlink", type=_positive, metavar="MBIT/S", help=down)
     scratch = "as in Session: a folder, auto or none (default: auto)"
     add("--scratch", default="auto", metavar="FOLDER", help=scratch)
 
@@ -129,11 +135,11 @@ def _dtype(text: str) -> str:
     return {"HALF": "F16", "F8": "F8_E4M3", "F8_E4M3FN": "F8_E4M3"}.get(name, name)
 
 
-def _seconds(text: str) -> float:
+def _positive(text: str) -> float:
     with suppress(ValueError):
         if 0 < (value := float(text)) < math.inf:
             return value
-    raise argparse.ArgumentTypeError(f"{text} is not a number of seconds over 0")
+    raise argparse.ArgumentTypeError(f"{text} is not a number over 0")
 
 
 async def run(arguments: argparse.Namespace) -> int:
@@ -142,11 +148,11 @@ async def run(arguments: argparse.Namespace) -> int:
         return await _run_on_device(arguments)
     url, plan = arguments.url, _plan(arguments, Plan())
     prices = Prices(**{name: getattr(arguments, f"price_{name}") for name in PRICES})
-    scratch = _scratch(arguments.scratch)
+    scratch, link = _scratch(arguments.scratch), _link(arguments)
     if url is None:
         if not arguments.given:  # a script whose $URL is empty must not report success
             raise ValueError("pass the url of a store, or describe a run, such as --params 7B")
-        fields, lines = _estimated(plan, prices, scratch)
+        fields, lines = _estimated(plan, prices, scratch, link)
         lines += ["", "No store was examined: pass its address for that."]
         print(json.dumps(fields) if arguments.json else "\n".join(lines))
         return FINE
@@ -159,7 +165,7 @@ async def run(arguments: argparse.Namespace) -> int:
         plan = _plan(arguments, stored)
     elif found.usable and arguments.given and (folder := path_of(url)):
         found.findings += _lack_of_room(Path(folder), plan)
-    fields, lines = _estimated(plan, prices, scratch)
+    fields, lines = _estimated(plan, prices, scratch, link)
     if arguments.json:
         findings = [asdict(one) for one in found.findings]
         latency = {one.operation: asdict(one) for one in found.latency}
@@ -266,7 +272,7 @@ def _lines_of_store(found: Examination) -> Iterator[str]:
 def _plan(arguments: argparse.Namespace, base: Plan) -> Plan:
     """``base`` with the flags that are given. Its other options make room for those."""
     given = {FIELDS.get(name, name): getattr(arguments, name) for name in arguments.given}
-    given.pop("scratch", None)
+    given = {name: given[name] for name in given.keys() - {"scratch", "uplink", "downlink"}}
     period = given.setdefault("sync_every", max(base.sync_every, given.get("fragments", 0)))
     given.setdefault("fragments", min(base.fragments, period))
     return replace(base, **given)
@@ -280,10 +286,23 @@ def _scratch(text: str) -> Scratch:
     return where
 
 
-def _estimated(plan: Plan, prices: Prices, scratch: Scratch) -> tuple[dict[str, object], list[str]]:
+def _link(arguments: argparse.Namespace) -> Link:
+    if arguments.downlink and not arguments.uplink:
+        raise ValueError("--downlink needs --uplink")
+    return arguments.uplink and (arguments.uplink, arguments.downlink or arguments.uplink)
+
+
+def _estimated(
+    plan: Plan, prices: Prices, scratch: Scratch, link: Link
+) -> tuple[dict[str, object], list[str]]:
     """The estimates as the fields of ``--json``, and as text."""
     costs, memory = bill.monthly_dollars(plan, prices), _memory(plan, scratch)
-    return _estimates(plan, costs, memory), list(_lines_of_estimates(plan, costs, memory))
+    fields, lines = _estimates(plan, costs, memory), list(_lines_of_estimates(plan, costs, memory))
+    if link is not None:
+        found = links.choices(plan, *link)
+        fields["choices"] = [asdict(one) for one in found]
+        lines += links.lines_of_advice(plan, found)
+    return fields, lines
 
 
 def _memory(plan: Plan, scratch: Scratch) -> MemoryPlanned:
@@ -331,7 +350,7 @@ def _lines_of_estimates(
     follower, closer = (max(round(rate), 1) for rate in bill.link_megabits(plan))
     yield (
         f"A node's link must carry {follower:,} Mbit/s, and that of the node that closes rounds "
-        f"{closer:,} Mbit/s.\nOn slower links, raise sync_every."
+        f"{closer:,} Mbit/s.\nFor slower links, --uplink finds the options."
     )
     parts = ", ".join(f"{name} {dollars:.2f}" for name, dollars in costs.items())
     yield f"Estimate for a month of training: ${sum(costs.values()):,.2f} ({parts}),"

@@ -27,6 +27,7 @@ from gradientmail.commands.runs.problems import Problem, problems_of
 from gradientmail.commands.runs.state import Status, read_status
 from gradientmail.errors import MailboxRefused, MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted, shown_rate
+from gradientmail.exchange.layout import is_merger
 
 WATCH_SECONDS = 10.0
 MOST_ABSENT = 20
@@ -130,6 +131,9 @@ def _lines(url: str, status: Status, now: float) -> Iterator[Line]:
     yield Line(f"{url}: {status.parameters:,} parameters in {fragments}, {created}")
     yield Line(f"options: {', '.join(_options(status))}")
     yield Line(", ".join(_pace(status, now)) if status.round >= 0 else "no round is committed yet")
+    if status.kept:
+        kept = (f"{n}" if loss is None else f"{n} (loss {loss:.4g})" for n, loss in status.kept)
+        yield Line(f"kept rounds, for export and fork: {', '.join(kept)}")
     if status.stop is not None:
         unit, number = status.stop
         point = f"round {number}" if unit == "round" else f"{number:,} samples"
@@ -192,6 +196,8 @@ def _table(learners: Sequence[LearnerStatus]) -> Iterator[Line]:
 
 def _row(one: LearnerStatus) -> tuple[str, ...]:
     loss = one.metrics.get("loss")
+    if is_merger(one.learner):
+        return (one.learner, one.state, *"-----", f"{shown_seconds(one.seen_seconds or 0.0)} ago")
     return (
         one.learner,
         one.state,

@@ -84,7 +84,7 @@ async def stop(
     text = f"after round {number}" if unit == "round" else f"after {number:,} samples"
     await exchange.mailbox.put_if_absent(key, b"{}")  # first, so that a request always exists
     await exchange.delete(one for one in leases if one.startswith(layout.STOPS) and one != key)
-    if not any(layout.beats_among(leases)):
+    if all(layout.is_merger(who) for who, _ in layout.beats_among(leases)):
         text += ". No learner is in the run now, so this ends the next job; --cancel withdraws it"
     elif record is not None and record.closed_at is None:
         text += ". A node of version 0.1.0 closed the newest round; such nodes ignore the request"

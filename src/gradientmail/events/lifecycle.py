@@ -143,6 +143,17 @@ class TookOver(Event):
         return f"round {self.round}: this node closes it{who}: {why}"
 
 
+@event_class(INFO)
+class HandedOver(Event):
+    """This node has passed the closing of rounds to a merger, or to a node with a quicker link."""
+
+    round: int
+    successor: str
+
+    def __str__(self) -> str:
+        return f"from round {self.round} on, {self.successor} closes the rounds"
+
+
 @event_class(WARNING)
 class SnapshotRejected(Event):
     """A learner's snapshot will not be merged into the round."""

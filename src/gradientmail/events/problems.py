@@ -254,8 +254,8 @@ class DeltaTooLong(Event):
         what = f"scaled by {self.scale:.2f}" if self.scale else "left out"
         return (
             f"round {self.round}: the delta of {self.learner} is far longer than the others, so it "
-            f"is {what}. Check that node's learning rate and data; a node that joins late should "
-            "take its rate from session.samples_seen"
+            f"is {what}. Check that node's learning rate and data; a node that is late or slow "
+            "should take its rate from session.samples_seen"
         )
 
 
@@ -372,6 +372,22 @@ class StepsDropped(Event):
         if self.exited:
             fix = "An exit skips the flush: leave the `with` block first, or call session.close()"
         return f"{self.steps} of {self.learner}'s {self.of} steps are in no commit. {fix}"
+
+
+@event_class(WARNING)
+class CheckpointOutdated(Event):
+    """``load_state_dict`` got a state from many periods ago, and the run's commits replace it."""
+
+    round: int
+    """The newest round that the state held."""
+    periods: int
+
+    def __str__(self) -> str:
+        return (
+            f"the checkpoint is {self.periods} periods old, so training goes on from the run's "
+            "newest commits and not from its weights. To go back, begin a new run with "
+            f"`gradientmail fork URL NEW_URL --round {max(self.round, 0)}`"
+        )
 
 
 @event_class(INFO)

@@ -85,6 +85,15 @@ class Exchange:
         """
         return await self._offload(self._seal, sealing, key_of, take or self.take)
 
+    async def keep(self, sealing: Sealing, key_of: Callable[[str, str], str]) -> Payload:
+        """Hash and hold a complete payload without storing it. It can be stored uncompressed."""
+        await self._offload(sealing.hash_until, sealing.buffer.nbytes)
+        digest = sealing.sha256.hexdigest()
+        ref = Ref(key_of(digest, layout.RAW_EXT), digest, sealing.buffer.nbytes)
+        payload = self.hold(ref, sealing.buffer, sealing.layout)
+        payload.sole = True
+        return payload
+
     def _seal(self, sealing: Sealing, key_of: Callable[[str, str], str], take: Take) -> Sealed:
         stored = sealing.buffer
         if self._extension == layout.ZSTD_EXT:

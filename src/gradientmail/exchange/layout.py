@@ -52,6 +52,7 @@ MAX_ROUND = 10**10 - 1
 MAX_COUNT = 10**9 - 1
 """The highest fragment or claim number that a key can hold."""
 
+_MERGER = "merge--"
 _ID = re.compile(r"[a-z0-9-]{1,64}")
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 _LONG = r"([0-9]{10})"
@@ -88,6 +89,16 @@ def check_learner_id(learner: str) -> str:
             f"learner_id {learner!r} is not 1 to 64 characters of a-z, 0-9 and '-'; choose another"
         )
     return learner
+
+
+def merger_id() -> str:
+    """An id for a node that only closes rounds. The id tells others so, without a request."""
+    return f"{_MERGER}{_drawn()}"
+
+
+def is_merger(learner: str) -> bool:
+    """Whether ``learner`` is the id of such a node."""
+    return learner.startswith(_MERGER)
 
 
 def default_learner_id() -> str:

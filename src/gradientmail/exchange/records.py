@@ -147,6 +147,17 @@ _spec = instance(TensorSpec, {"name": _name, "dtype": _dtype, "shape": _shape})
 
 
 @dataclass(frozen=True, slots=True)
+class Parent:
+    """The run that ``gradientmail fork`` began a run from."""
+
+    round: Annotated[int, integer(-1, layout.MAX_ROUND)]
+    samples: _Count
+    """The samples up to that round. The fork counts on from them."""
+    lineage: Annotated[tuple[str, ...], sequence(_token)]
+    """The ``checkpoint_id`` of that run, and of the runs that it was forked from."""
+
+
+@dataclass(frozen=True, slots=True)
 class Manifest(_Record):
     """A run's definition: its schema, fragments, options and initial parameters."""
 
@@ -165,6 +176,7 @@ class Manifest(_Record):
     """Names and fingerprints of the creator's tensors that are not exchanged."""
     created_at: _WallTime = None
     """Seconds since 1970 by the creator's clock."""
+    parent: Annotated[Parent | None, annotated(Parent)] = None
 
     def __post_init__(self) -> None:
         """Refuse a schema, plan and payloads that do not belong together."""
@@ -192,6 +204,17 @@ class Manifest(_Record):
         """Tells this run from one that was in the mailbox before it, or is created after it."""
         origin = [self.created_by, self.created_at, [ref.key for ref in self.init]]
         return hashlib.sha256(canonical(origin)).hexdigest()[:16]
+
+    @property
+    def checkpoint_id(self) -> str:
+        """Names the run in a node's saved state. A fork may begin with its parent's parameters."""
+        refs = "".join(ref.sha256 for ref in self.init) + (self.run_id if self.parent else "")
+        return hashlib.sha256(refs.encode()).hexdigest()
+
+    @property
+    def samples(self) -> int:
+        """The samples before the first round."""
+        return 0 if self.parent is None else self.parent.samples
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +285,8 @@ class SnapshotRecord(_Record):
     """The manifest's ``run_id``; empty if an earlier version of the library wrote the record."""
     upload_seconds: Annotated[float | None, or_default(number, None)] = None
     """How long the payload's upload took."""
+    uplink: Annotated[float | None, or_default(number, None)] = None
+    """The bytes a second that the learner's link has lately carried while it was uploading."""
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or learner."""
@@ -358,6 +383,10 @@ class RoundRecord(_Record):
     """What the guard compares the fragment's next deltas with."""
     awaited: Annotated[tuple[str, ...], sequence(_learner)] = ()
     """The learners with slow links, for which the next round stays open longer."""
+    whole: _Count = 0
+    """In a thin run, the fragment's newest version whose ``theta`` is known to be stored."""
+    without_momentum: Annotated[bool, boolean] = False
+    """Whether the outer state was lost, so that this step began from the parameters alone."""
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""
@@ -380,7 +409,7 @@ class RoundRecord(_Record):
 
     @property
     def payloads(self) -> tuple[Ref, ...]:
-        """The payloads of the parameters, the outer state and, if there is one, the update."""
+        """The parameters, the outer state and any update. A thin run may store only the last."""
         update = () if self.update is None else (self.update.payload,)
         return (self.theta, self.outer, *update)
 

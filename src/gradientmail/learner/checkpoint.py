@@ -6,19 +6,20 @@ steps. Any other fragment gets the newest commit, mixed with the saved parameter
 set. ``carry`` does not apply on loading: it needs the last snapshot, and the state has none.
 """
 
-import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from gradientmail.backend.base import Array, Backend, Parameters
-from gradientmail.events import StateRestored
+from gradientmail.events import CheckpointOutdated, StateRestored
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.handoff import Version
 from gradientmail.learner.learner import Learner
 from gradientmail.run import Fragment, Run, arrays_over
 
 COUNTS_BELOW = 2**62
+OLD_PERIODS = 4
+"""Loading a state warns if the run has gone on for this many periods since."""
 
 FORMAT = 1
 """The format version of a saved state. Later releases must still read older formats."""
@@ -65,7 +66,7 @@ class Checkpoint:
                 arrays.update(self._copied(fragment)[1])
         return {
             "format": FORMAT,
-            "run": self._run_id(),
+            "run": self.run.manifest.checkpoint_id,
             "learner": learner.name,
             "local_step": counts.step,
             "since_published": counts.step - learner.published_at,
@@ -82,10 +83,6 @@ class Checkpoint:
         self.parameters.capture(arrays)()
         return buffer, arrays
 
-    def _run_id(self) -> str:
-        refs = "".join(ref.sha256 for ref in self.run.manifest.init)
-        return hashlib.sha256(refs.encode()).hexdigest()
-
     def has_moved_unseen(self) -> bool:
         """Whether the model's parameters have changed although ``step`` was never called."""
         return not self.learner.counts.step and any(map(self._has_moved, self.run.fragments))
@@ -101,6 +98,33 @@ class Checkpoint:
         )
 
     # Restoring
+
+    def adopted(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """``state``; or, if it is of a run that this one was forked from, its counterpart here.
+
+        A fragment keeps its local steps if they began from this run's parameters.
+        """
+        _check("state", state, _STATE)
+        manifest = self.run.manifest
+        if manifest.parent is None or state["run"] not in manifest.parent.lineage:
+            return state
+        saved = {row.get("anchor"): row for row in state["fragments"] if isinstance(row, Mapping)}
+        rows, names = list[dict[str, Any]](), set[str]()
+        for fragment, version in zip(self.run.fragments, self.anchors, strict=True):
+            anchor = version.payload.ref.sha256
+            blank = dict(zip(_FRAGMENT, (0, anchor, 0, 0, 0), strict=True))
+            rows.append({**saved.get(anchor, blank), "version": version.number})
+            names |= {spec.name for spec in fragment.specs if anchor in saved}
+        arrays = {name: array for name, array in state["parameters"].items() if name in names}
+        own = {"run": manifest.checkpoint_id, "in_flight": list[int](), "fragments": rows}
+        return {**state, **own, "parameters": arrays}
+
+    def outdated(self, state: Mapping[str, Any]) -> CheckpointOutdated | None:
+        """The warning for a checked state that is many periods behind the run."""
+        versions = [row["version"] for row in state["fragments"]]
+        saved = min(version * len(versions) + p for p, version in enumerate(versions)) - 1
+        periods = (self.learner.rounds_seen - saved) // len(versions)
+        return CheckpointOutdated(round=saved, periods=periods) if periods >= OLD_PERIODS else None
 
     def replacing(self, state: Mapping[str, Any]) -> list[int]:
         """The rounds that may have merged steps of ``state``: the next one of each fragment.
@@ -162,7 +186,7 @@ class Checkpoint:
                 f"{state['in_flight']!r:.80}"
             )
         rows: list[dict[str, Any]] = state["fragments"]
-        if state["run"] != self._run_id() or len(rows) != len(self.run.fragments):
+        if state["run"] != self.run.manifest.checkpoint_id or len(rows) != len(self.run.fragments):
             raise ValueError(_ANOTHER_RUN)
         for p, (row, version) in enumerate(zip(rows, self.anchors, strict=True)):
             _check(f"state's fragment {p}", row, _FRAGMENT)

@@ -89,7 +89,13 @@ def _load(
         exchange.run_id, progress = manifest.run_id, Progress(exchange, len(run.fragments))
         versions = store.call(
             download_versions(
-                run, exchange, progress, backend, clock=store.clock, announce=log_events
+                run,
+                exchange,
+                progress,
+                backend,
+                offload=store.hash,
+                clock=store.clock,
+                announce=log_events,
             )
         )
         for event in model_warnings(parameters, run, buffers):

@@ -259,8 +259,11 @@ class Host:
         """Resume from a saved state, taking into account the commits made since it was saved."""
 
         def load() -> None:
-            history = self.thread.call(self.node.history(self._checkpoint.replacing(state)))
-            self.handoff.announce(self._checkpoint.restore(state, history))
+            own = self._checkpoint.adopted(state)
+            history = self.thread.call(self.node.history(self._checkpoint.replacing(own)))
+            self.handoff.announce(self._checkpoint.restore(own, history))
+            if warning := self._checkpoint.outdated(own):
+                self.handoff.announce(warning)
 
         self._undisturbed(load)
 

@@ -7,7 +7,8 @@ from gradientmail.backend.base import Backend
 from gradientmail.clock import Clock, Flag, Offload
 from gradientmail.events import Event
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.sealing import Payload
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.sealing import Payload, Sealed
 from gradientmail.run import Run
 from gradientmail.syncer.facts import Observe
 from gradientmail.syncer.failures import Failures
@@ -51,6 +52,15 @@ class Context:
     def take_for_round(self, nbytes: int) -> memoryview:
         """A buffer for the closer's work on one round, in the scratch folder if there is one."""
         return (self.scratch or self.exchange).take(nbytes)
+
+    async def record(self, number: int) -> RoundRecord | None:
+        """A round's record, from memory if it is recent; None if it is unreadable."""
+        return self.watch.progress.history.get(number) or await self.exchange.readable_round(number)
+
+    async def store(self, sealed: Sealed) -> Payload:
+        """Upload a payload, and time the link."""
+        with self.pacing.uplink.sending(sealed.ref.size):
+            return await self.exchange.store(sealed)
 
     async def attempt(
         self, task: str, work: Callable[[], Awaitable[object]], number: int, *flags: Flag

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 from gradientmail.backend.base import Backend
-from gradientmail.clock import Clock
+from gradientmail.clock import Clock, Offload
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.events import Downloading, Event, MailboxCaution
 from gradientmail.exchange import layout
@@ -14,6 +14,7 @@ from gradientmail.learner.handoff import Version
 from gradientmail.mailbox.download import Download
 from gradientmail.run import Fragment, Run, payload_arrays
 from gradientmail.runtime.daemon_calls import all_ended
+from gradientmail.syncer.chains import Chains, Missing
 from gradientmail.syncer.scratch.budget import DOWNLOADS
 from gradientmail.syncer.scratch.folder import Scratch
 from gradientmail.syncer.watch.progress import BEYOND, Progress
@@ -56,6 +57,7 @@ async def download_versions(
     progress: Progress,
     backend: Backend,
     *,
+    offload: Offload,
     scratch: Scratch | None = None,
     clock: Clock,
     announce: Callable[[Event], None],
@@ -67,8 +69,9 @@ async def download_versions(
     """
     downloads: dict[int, Download] = {}
     reports = asyncio.ensure_future(_report(run, progress, downloads, clock, announce))
+    chains = Chains(run, exchange, lambda: backend, offload)
     try:
-        versions = await _newest_versions(run, exchange, progress, backend, scratch, downloads)
+        versions = await _newest_versions(chains, progress, scratch, downloads)
     finally:
         reports.cancel()
     if damage := await exchange.damage_of(progress.next_round):
@@ -102,18 +105,14 @@ def _newest_ref(run: Run, progress: Progress, fragment: int) -> Ref:
 
 
 async def _newest_versions(
-    run: Run,
-    exchange: Exchange,
-    progress: Progress,
-    backend: Backend,
-    scratch: Scratch | None,
-    downloads: dict[int, Download],
+    chains: Chains, progress: Progress, scratch: Scratch | None, downloads: dict[int, Download]
 ) -> list[Version]:
     """If a payload is swept before it is fetched, read the new records and try again.
 
     The versions that are fetched already are kept, even if newer ones exist: see ``rounds_held``.
     """
-    versions: dict[int, Version] = {}
+    run, exchange, backend = chains.run, chains.exchange, chains.backend()
+    versions, missing = dict[int, Version](), dict[int, str]()
     limit = asyncio.Semaphore(DOWNLOADS)
 
     async def fetch(fragment: Fragment) -> None:
@@ -121,8 +120,10 @@ async def _newest_versions(
             record = progress.newest(fragment.index)
             ref = _newest_ref(run, progress, fragment.index)
             download = downloads[fragment.index] = Download()
-            payload = await exchange.fetch_surely(ref, fragment.theta, download)
-            if payload is None:
+            try:
+                payload = await chains.read(fragment, record, download)
+            except Missing as error:
+                missing[fragment.index] = str(error)
                 return
             download.parts = {0: ref.size}
             if scratch is not None:
@@ -143,7 +144,6 @@ async def _newest_versions(
         # A missing payload was swept if newer commits exist. Otherwise it is lost.
         await progress.catch_up()
         if progress.next_round == before:
-            missing = next(one.index for one in wanted if one.index not in versions)
-            ref = _newest_ref(run, progress, missing)
+            lost = next(missing[one.index] for one in wanted if one.index not in versions)
             damage = await exchange.damage_of(before)  # a damaged record would hide newer commits
-            raise PayloadCorrupt(f"{ref.key} is missing from the mailbox. {damage or REPAIR}")
+            raise PayloadCorrupt(f"{lost}. {damage or REPAIR}")

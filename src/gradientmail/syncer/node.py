@@ -181,11 +181,18 @@ class Node:
         listeners = Listeners(announce, observe, self.keeper.look_for_own)
         watch = Watch(exchange, clock, run, self.settings, identity, listeners)
         anchors = await download_versions(
-            run, exchange, watch.progress, backend, scratch=scratch, clock=clock, announce=announce
+            run,
+            exchange,
+            watch.progress,
+            backend,
+            offload=self._offload,
+            scratch=scratch,
+            clock=clock,
+            announce=announce,
         )
         self._handoff.anchors, self._created, self.watch = anchors, list[Payload](), watch
         held = watch.progress.history.get(rounds_held(anchors)) or watch.progress.latest
-        self._handoff.samples = 0 if held is None else held.samples_so_far
+        self._handoff.samples = run.manifest.samples if held is None else held.samples_so_far
         newest = [(one.number, one.payload) for one in anchors]
         self.context = Context(
             settings=self.settings,
@@ -193,7 +200,7 @@ class Node:
             exchange=exchange,
             watch=watch,
             identity=identity,
-            pacing=Pacing(run, watch, self.settings.poll_interval),
+            pacing=Pacing(run, watch, self.settings.poll_interval, clock.now),
             versions=Versions(
                 run,
                 newest,
@@ -227,11 +234,16 @@ class Node:
         publisher = Publisher(node, handoff, blanks, origins, woken)
         relay = Relay(node, handoff, blanks, publisher, woken)
         self.fetcher = Fetcher(node, handoff, parameters, blanks, origins, woken)
+        self.start_closing(merging)
+        self._serving += map(self._start, (relay.run(), publisher.run(), self.fetcher.run()))
+
+    def start_closing(self, merging: Backend) -> None:
+        """Start the tasks that a node needs even if it trains nothing."""
+        node = self.context
         self.closer = Closer(replace(node, backend=merging))
-        seen, where = rounds_held(handoff.anchors), called(self._mailbox)
+        seen, where = rounds_held(self._handoff.anchors), called(self._mailbox)
         self._announce(Joined(learner=node.learner, rounds_seen=seen, mailbox=where))
-        works = node.watch.run(self._failures), relay.run(), publisher.run(), self.fetcher.run()
-        self._serving = [self._start(work) for work in works]
+        self._serving = [self._start(node.watch.run(self._failures))]
         self._finishing = [(self._start(self.closer.run()), float("inf"))]
         if isinstance(self._mailbox, Cautious):
             telling = self._start(self._tell_cautions(self._mailbox))

@@ -1,11 +1,13 @@
 """Measures the durations that the formulas of ``timing`` need."""
 
 from collections import deque
+from collections.abc import Callable
 
 from gradientmail.exchange.records import Estimates
 from gradientmail.run import Fragment, Run
 from gradientmail.syncer import timing
 from gradientmail.syncer.timing import RECENT, Pace, usual
+from gradientmail.syncer.uplink import Uplink
 from gradientmail.syncer.watch.watch import Watch
 
 UNKNOWN = Estimates(step=None, quorum=None, sync=None)
@@ -14,7 +16,10 @@ UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 class Pacing:
     """Combines this node's own timings with those in the records. Used on the loop's thread."""
 
-    def __init__(self, run: Run, watch: Watch, poll_interval: float) -> None:
+    def __init__(
+        self, run: Run, watch: Watch, poll_interval: float, now: Callable[[], float]
+    ) -> None:
+        self.uplink = Uplink(now)
         self._run, self._watch, self._slow_poll = run, watch, poll_interval
         self._progress, self._roster = watch.progress, watch.roster
         self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]

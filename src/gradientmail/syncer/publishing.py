@@ -128,7 +128,7 @@ class Publisher:
             return
         if not delta.not_finite:
             self._origins.keep(outgoing)
-        payload = await node.exchange.store(sealed)
+        payload = await node.store(sealed)
         payload.squares, seconds = delta.squares, node.clock.now() - began
         record = self._record(outgoing, delta, payload.ref, seconds)
         node.pacing.uploaded(outgoing.fragment, seconds)
@@ -179,6 +179,7 @@ class Publisher:
             metrics=delta.metrics,
             run=self._node.exchange.run_id,
             upload_seconds=seconds,
+            uplink=self._node.pacing.uplink.rate,
         )
 
     async def _put_record(self, record: SnapshotRecord) -> bytes | None:

@@ -101,6 +101,16 @@ def takeover(pace: Pace) -> float:
     return max(30 * pace.slow_poll, closing + 2 * longest_grace(pace) + pace.awaits * stretch(pace))
 
 
+def holds_up(pace: Pace, upload_seconds: float) -> bool:
+    """Whether a closer that uploads so long in each round makes the rounds longer."""
+    return upload_seconds > 0.9 * pace.gap * pace.step > 0
+
+
+def handover(pace: Pace) -> float:
+    """How long a closer may upload before it names its successor: less than any ``takeover``."""
+    return 15 * pace.slow_poll + pace.gap * pace.step
+
+
 def leave(pace: Pace, lease_timeout: float) -> float:
     """How long ``close`` waits for the next commit."""
     return lease_timeout + takeover(pace)

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable, Sequence
 
-from gradientmail.algorithm.outer import apply_update
 from gradientmail.backend.base import Backend
 from gradientmail.clock import Offload
 from gradientmail.errors import PayloadCorrupt
@@ -12,7 +11,8 @@ from gradientmail.events.reporting import in_words
 from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.run import Fragment, Run, arrays_over, payload_arrays
+from gradientmail.run import Run
+from gradientmail.syncer.chains import Chains, Missing
 
 
 class Versions:
@@ -32,8 +32,8 @@ class Versions:
         announce: Callable[[Event], None],
     ) -> None:
         """``newest`` holds the number and the parameters of a version of each fragment."""
-        self._run, self._exchange, self._backend = run, exchange, backend
-        self._offload, self._announce = offload, announce
+        self._run, self._exchange, self._announce = run, exchange, announce
+        self._chains = Chains(run, exchange, lambda: backend, offload)
         self._newest = list(newest)
         self._reading = [asyncio.Lock() for _ in newest]
 
@@ -59,44 +59,28 @@ class Versions:
         """
         fragment, exchange = self._run.fragments[record.fragment], self._exchange
         async with self._reading[fragment.index]:
-            theta = (
-                exchange.held(record.theta)
-                or await self._rebuilt(fragment, record)
-                or await exchange.fetch(record.theta, fragment.theta)
-            )
-            if theta is not None:
-                self.put(record, theta)
-            elif await exchange.round(record.round + len(self._run.fragments)) is None:
-                raise PayloadCorrupt(f"{record.theta.key} is missing from the mailbox. {REPAIR}")
+            try:
+                theta = (
+                    exchange.held(record.theta)
+                    or await self._rebuilt(record)
+                    or await self._chains.read(fragment, record)
+                )
+            except Missing as error:
+                if await exchange.round(record.round + len(self._run.fragments)) is None:
+                    raise PayloadCorrupt(f"{error}. {REPAIR}") from None
+                return None
+            self.put(record, theta)
         return theta
 
-    async def _rebuilt(self, fragment: Fragment, record: RoundRecord) -> Payload | None:
-        """``Θ_old + update`` if that gives the committed bytes, else None."""
-        number, base = self._newest[fragment.index]
-        if record.update is None or fragment.update is None or number != record.version - 1:
+    async def _rebuilt(self, record: RoundRecord) -> Payload | None:
+        """The held version plus the updates since, if that is the shorter way and works."""
+        number, base = self._newest[record.fragment]
+        oldest = record.whole - 2 if self._run.is_thin else record.version - 1
+        if record.update is None or not oldest <= number < record.version:
             return None
         try:
-            update = await self._exchange.fetch(record.update.payload, fragment.update)
+            return await self._chains.advance(record, number, base)
         except PayloadCorrupt as error:
-            self._announce(TaskFailed(task="fetch", error=in_words(error), round=record.round))
+            if not isinstance(error, Missing):
+                self._announce(TaskFailed(task="fetch", error=in_words(error), round=record.round))
             return None
-        if update is None:
-            return None
-        buffer = await self._offload(self._sum, fragment, base, update)
-        if await self._exchange.sha256(buffer) != record.update.theta_digest:
-            return None
-        return self._exchange.hold(record.theta, buffer, fragment.theta)
-
-    def _sum(self, fragment: Fragment, base: Payload, update: Payload) -> memoryview:
-        backend, take = self._backend, self._exchange.take
-        buffer = fragment.theta.blank(take)
-        apply_update(
-            backend,
-            fragment.specs,
-            payload_arrays(backend, base),
-            payload_arrays(backend, update),
-            self._run.algorithm.commit_dtype,
-            arrays_over(backend, buffer, fragment.theta),
-            take,
-        )
-        return buffer

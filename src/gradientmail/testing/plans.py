@@ -157,6 +157,8 @@ def with_random_formats(plan: Plan, seed: int) -> Plan:
         delta_dtype=random.choice((None, None, "F32", "F16", "BF16", "F8_E4M3", "F4", "F4")),
         commit_dtype=random.choice((kept, kept, kept, "F16", "BF16", "F8_E4M3", "F4", "F4")),
     )
+    if algorithm.commit_dtype is not None:
+        algorithm = replace(algorithm, full_every=Random(f"thin {seed}").choice((None, 2, 5)))
     formats = Formats(
         parameters=random.choice(
             (("F32",), ("F32",), ("F16",), ("BF16",), ("BF16", "F32"), ("F32", "F16", "BF16"))

@@ -25,7 +25,7 @@ from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.run import Run, read_run
 from gradientmail.syncer.closing.collecting import judge
 from gradientmail.syncer.closing.outer_state import Held
-from gradientmail.syncer.closing.sweeping import stale
+from gradientmail.syncer.retention import Retention
 from gradientmail.testing.recomputing import buffer_faults, delta_fault, delta_sha256
 from gradientmail.testing.virtual_time import at_once
 from gradientmail.verification import INVARIANTS, Violation
@@ -273,9 +273,12 @@ class RecordingMailbox(MemoryMailbox):
             delta = self._hash_delta(number, one.learner)
             if delta is not None:
                 deltas[one.learner] = delta
-        for ref in record.payloads:
-            if ref.key not in self._objects:
-                self.tell("order", key, f"{ref.key} is not there yet")
+        self.records.append(record)
+        for needed in self._payloads_of(record, is_newest=True):
+            if needed not in self._objects:
+                self.tell("order", key, f"{needed} is not there yet")
+        if self.run.is_thin:
+            at_once(self._commits.check_kept(self.run.fragments[fragment], number))
         old = self._states.get(fragment)
         new = at_once(self._commits.check(record, old, complete=True))
         self._put(fragment, new)
@@ -283,10 +286,9 @@ class RecordingMailbox(MemoryMailbox):
             for text in buffer_faults(self._backend, self.run, record, deltas, old, new):
                 self.tell("buffers", key, text)
         self._expected = {at: one for at, one in self._expected.items() if at[0] > number}
-        self.records.append(record)
         self.committed_at = self._now()
         last, fragments = number, len(self.run.fragments)
-        for violation in leftover_violations(self._objects, last, fragments):
+        for violation in leftover_violations(self.leftovers(), last, fragments):
             self._tell_again(violation)
 
     def _hash_delta(self, number: int, learner: str) -> Payload | None:
@@ -311,8 +313,20 @@ class RecordingMailbox(MemoryMailbox):
         """The keys that no node needs any more, including planted ones."""
         if self.run is None:
             return []
-        fragments, last = len(self.run.fragments), len(self.records) - 1
-        return [key for key in self._objects if stale(key, last, fragments)]
+
+        async def read(number: int) -> RoundRecord:
+            return self.records[number]
+
+        return at_once(Retention(self.run, len(self.records) - 1, read).stale(self._objects))
+
+    def _payloads_of(self, record: RoundRecord, *, is_newest: bool) -> set[str]:
+        """The keys that it takes to read a version, and to go on from one of the two newest."""
+        assert self.run is not None
+        if not self.run.is_thin:
+            return {ref.key for ref in (record.payloads if is_newest else (record.theta,))}
+        chain = self.records[record.fragment : record.round + 1 : len(self.run.fragments)]
+        keys = {one.update.payload.key for one in chain[record.whole :] if one.update}
+        return keys | ({chain[record.whole - 1].theta.key} if record.whole else set())
 
     # Checks of deletes
 
@@ -343,9 +357,12 @@ class RecordingMailbox(MemoryMailbox):
             return "the run begins with it" if used else None
         if blob.index > last:
             return "its round is open"
-        if blob.kind == "snapshot" or blob.index <= last - 2 * len(run.fragments):
+        if blob.kind == "snapshot":
             return None
-        used = key in {ref.key for ref in self.records[blob.index].payloads}
+        versions = self.records[run.schedule.fragment(blob.index) :: len(run.fragments)]
+        older = [versions[version - 1] for version in run.older_versions(len(versions))]
+        used = any(key in self._payloads_of(one, is_newest=True) for one in versions[-2:])
+        used = used or any(key in self._payloads_of(one, is_newest=False) for one in older)
         return "its version may still be read" if used else None
 
     def beats_before(self, when: float) -> list[str]:

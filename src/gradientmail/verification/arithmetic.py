@@ -206,6 +206,18 @@ class Arithmetic:
 
     # Payloads that must match byte for byte
 
+    def updated(self, record: RoundRecord, old: Payload, update: Payload) -> Payload:
+        """The parameters that the record's ``update`` makes of ``old``."""
+        backend, fragment = (
+            self._backend,
+            self._run.fragments[self._run.schedule.fragment(record.round)],
+        )
+        buffer, theta = self._blank(fragment.theta)
+        before, arrays = payload_arrays(backend, old), payload_arrays(backend, update)
+        dtype = self._run.algorithm.commit_dtype
+        apply_update(backend, fragment.specs, before, arrays, dtype, theta, memory)
+        return Payload(record.theta, buffer, fragment.theta.slots)
+
     def theta_faults(
         self, fragment: Fragment, old: Held | None, new: Held, update: Payload | None, digest: str
     ) -> Iterator[str]:

@@ -7,7 +7,7 @@ from gradientmail.algorithm.merge import Fold
 from gradientmail.backend.base import Backend
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.payload import PayloadLayout
+from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.exchange.records import Participant, Ref, RoundRecord, SnapshotRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, Run
@@ -85,9 +85,10 @@ class Commits:
         must exist; otherwise deltas may have been swept.
         """
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
-        theta = await self._operand(record.theta, fragment.theta, "payloads")
-        outer = await self._operand(record.outer, fragment.outer, "payloads")
-        update = None
+        theta = outer = update = None
+        if not self._run.is_thin:  # else ``check_kept`` follows the updates
+            theta = await self._operand(record.theta, fragment.theta, "payloads")
+            outer = await self._operand(record.outer, fragment.outer, "payloads")
         if record.update is not None and fragment.update is not None:
             update = await self._operand(record.update.payload, fragment.update, "payloads")
         fold, final = await self._merge(record, fragment, complete=complete)
@@ -117,6 +118,45 @@ class Commits:
         # Run this check too: recomputing uses the closer's code, and would repeat its bugs.
         report("commits", arithmetic.trace_faults(record, old, new))
         return new
+
+    async def check_kept(self, fragment: Fragment, last: int) -> None:
+        """Check the fragment's older versions after round ``last``; if thin, the newest too."""
+        run, newest = self._run, self._run.schedule.commits(fragment.index, last)
+        for version in (*run.older_versions(newest), *[newest] * (run.is_thin and newest > 0)):
+            number = run.schedule.round_of(fragment.index, version)
+            if (record := await self._exchange.readable_round(number)) is None:
+                continue  # the check of the records reports it
+            if run.is_thin:
+                await self._check_chain(fragment, record)
+            else:
+                await self.payload(record.theta, fragment.theta, "payloads")
+
+    async def _check_chain(self, fragment: Fragment, record: RoundRecord) -> None:
+        """Check that the last whole version and the updates since lead to the record's digest."""
+        run, arithmetic = self._run, self._arithmetic
+        theta = (
+            None
+            if record.whole
+            else await self._operand(run.manifest.init[fragment.index], fragment.theta, "manifest")
+        )
+        for version in range(max(record.whole, 1), record.version + 1):
+            link = await self._exchange.readable_round(
+                run.schedule.round_of(fragment.index, version)
+            )
+            if link is None or link.update is None or fragment.update is None:
+                return
+            if version == record.whole:
+                theta = await self._operand(link.theta, fragment.theta, "payloads")
+                continue
+            update = await self._operand(link.update.payload, fragment.update, "payloads")
+            theta = (
+                arithmetic.updated(link, theta, update) if theta and update and arithmetic else None
+            )
+            if theta and {link.update.theta_digest, link.theta.sha256} != {
+                sha256_hex(theta.buffer)
+            }:
+                self._tell(Violation("theta", link.key, "the update does not lead to its digest"))
+                return
 
     async def _merge(
         self, record: RoundRecord, fragment: Fragment, *, complete: bool

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
-from gradientmail.syncer.closing.sweeping import round_of, stale
+from gradientmail.syncer.retention import round_of
 from gradientmail.verification.report import Violation
 
 MOST_BEATS = 8
@@ -39,6 +39,8 @@ def record_violations(run: Run, number: int, record: RoundRecord) -> Iterator[Vi
         )
     if (record.update is None) != (run.algorithm.commit_dtype is None):
         yield Violation("theta", key, "it must have an update if and only if commit_dtype is set")
+    if record.whole > record.version * run.is_thin:
+        yield Violation("theta", key, f"it names version {record.whole} as stored whole")
     yield from (Violation("participants", key, text) for text in _participant_faults(run, record))
 
 
@@ -72,12 +74,11 @@ def copy_violations(strays: Iterable[str]) -> Iterator[Violation]:
             yield Violation("records", key, text)
 
 
-def leftover_violations(keys: Iterable[str], last: int, fragments: int) -> Iterator[Violation]:
-    """A violation if sweeping has fallen behind; ``last`` is the newest committed round."""
+def leftover_violations(stale: Iterable[str], last: int, fragments: int) -> Iterator[Violation]:
+    """A violation if the ``stale`` keys are many; ``last`` is the newest committed round."""
     left: dict[int, list[str]] = {}
-    for key in keys:
-        if stale(key, last, fragments):
-            left.setdefault(round_of(key) or 0, []).append(key)
+    for key in stale:
+        left.setdefault(round_of(key) or 0, []).append(key)
     if len(left) > most_leftover_rounds(fragments):
         oldest = left[min(left)][0]
         yield Violation(

@@ -12,7 +12,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord, expect_key
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import Run, read_run
-from gradientmail.syncer.closing.sweeping import stale
+from gradientmail.syncer.retention import Retention
 from gradientmail.verification.commits import Commits
 from gradientmail.verification.reading import (
     FrozenMailbox,
@@ -225,6 +225,7 @@ class Verification:
                     old = await commits.check(record, old, complete=not self._swept)
                     if len(doubtful) > before:
                         self.suspects.add(record.key)
+            await commits.check_kept(fragment, last)
         await self._check_snapshots(run, commits, keys, last)
         last = await self._newest_from(last)  # nodes may have committed and swept meanwhile
         # Going back after damage leaves the payloads of up to P rounds without a record.
@@ -236,8 +237,11 @@ class Verification:
             )
             self._violations.append(Violation("records", key, text))
         if self._swept:
-            doubtful = [one for one in doubtful if not stale(one.key, last, len(run.fragments))]
-            doubtful += leftover_violations(keys, last, len(run.fragments))
+            retention = Retention(run, last, self._exchange.readable_round)
+            stale = await retention.stale(keys)
+            gone = {*stale, *await retention.stale(one.key for one in doubtful)}
+            doubtful = [one for one in doubtful if one.key not in gone]
+            doubtful += leftover_violations(stale, last, len(run.fragments))
         self._violations += doubtful
         return commits.counts
 

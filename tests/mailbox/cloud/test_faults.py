@@ -98,6 +98,19 @@ def test_a_silent_store_is_unavailable(url_at, proxy, monkeypatch):
         get(gm.open_mailbox(url_at(proxy.endpoint)), "a")
 
 
+@only_google
+def test_an_unanswered_upload_ends_and_the_next_one_may_take_longer(url_at, proxy, monkeypatch):
+    monkeypatch.setattr(bucket, "UPLOAD_SECONDS", (0.2, 600))
+    monkeypatch.setattr(bucket, "UPLOAD_RETRIES", 0)
+    box, (key, data) = gm.open_mailbox(url_at(proxy.endpoint)), payload(2**17)
+    assert put(box, "first", b"")
+    proxy.decide = always(Fault("delay", seconds=600))
+    with pytest.raises(MailboxUnavailable):
+        put(box, key, data)
+    proxy.decide = always(Fault("delay", seconds=0.5))
+    assert put(box, *payload(2**17 + 1))
+
+
 def test_a_large_payload_travels_in_parts_and_outlasts_a_failed_one(box, proxy, large):
     key, data = large
     proxy.decide = first(1, Fault("answer", 503), "PUT")

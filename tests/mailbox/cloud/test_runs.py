@@ -22,7 +22,7 @@ def test_a_run_from_a_folder_goes_on_and_outlives_a_kill(url, tmp_path, capsys):
         fleet.start("a", 4)
         fleet.ended("a")
         before = check_folder(fleet.root)
-    plain = cloud_address(url).connect(to_upload=True)  # copies as any other program would
+    plain = cloud_address(url).connect(60)  # copies as any other program would
     for path in filter(lambda one: one.is_file(), fleet.root.rglob("*")):
         plain.put(path.relative_to(fleet.root).as_posix(), path)
 
@@ -51,12 +51,12 @@ def test_the_doctor_finds_it_fit_and_leaves_it_as_it_was(url, sized, capsys, mon
     states = {x["check"]: x["state"] for x in json.loads(capsys.readouterr().out)["findings"]}
     assert set(states.values()) == {"ok"}
     assert {"create once", "many keys", "large object"} <= set(states)
-    assert cloud_address(url).connect(to_upload=False).list().collect() == []
+    assert cloud_address(url).connect().list().collect() == []
 
 
 @pytest.mark.parametrize("cloud", ["google"])
 def test_copies_reach_the_same_objects(url):
-    own = gm.CloudMailbox(cloud_address(url).connect(to_upload=False))
+    own = gm.CloudMailbox(cloud_address(url).connect())
     assert put(own, "a", b"1")
     for box in own, gm.open_mailbox(url):
         assert keys(box) == ["a"]

@@ -2,14 +2,18 @@
 
 import math
 import struct
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
+from functools import cache
 
+from gradientmail.clock import inline
+from gradientmail.commands.base import any_backend
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.sealing import Payload
-from gradientmail.run import Run
+from gradientmail.run import Fragment, Run
 from gradientmail.schema import TensorSpec, is_spectral
+from gradientmail.syncer.chains import Chains, Missing
 from gradientmail.syncer.watch.progress import Progress
 
 
@@ -19,6 +23,7 @@ class Commits:
     def __init__(self, exchange: Exchange, run: Run, wanted: int | None) -> None:
         self._exchange, self._run, self._wanted = exchange, run, wanted
         self._progress = Progress(exchange, len(run.fragments))
+        self._chains = Chains(run, exchange, cache(any_backend), inline)
         self.round = -1
         """The last round that the model includes; −1 for the initial parameters."""
         self.warnings: set[str] = set()
@@ -40,16 +45,29 @@ class Commits:
         if damage := await self._exchange.damage_of(newest + 1):
             self.warnings.add(damage)
 
-    async def read(self, write: Callable[[str, memoryview], None]) -> None:
-        """Pass each tensor's name and bytes to ``write``, holding one fragment at a time.
+    def go_back(self) -> None:
+        """After ``find``: choose the newest round up to the wanted one whose model is kept."""
+        newest = self._progress.next_round - 1
+        if self.round < newest - len(self._run.fragments):
+            self.round = max(
+                one for one in (-1, *self._run.kept_rounds(newest)) if one <= self.round
+            )
+
+    async def fragments(self) -> AsyncGenerator[tuple[Fragment, Payload]]:
+        """Yield each fragment with its parameters, in the order in which they will be swept.
 
         Raises ``ProtocolError`` if a record or a payload is damaged, missing or swept.
         """
-        fragments, names = self._run.fragments, {spec.name for spec in self._run.schema}
+        count = len(self._run.fragments)
+        for number in range(self.round + 1 - count, self.round + 1):
+            yield self._run.fragments[number % count], await self._theta(number)
+
+    async def read(self, write: Callable[[str, memoryview], None]) -> None:
+        """Pass each tensor's name and bytes to ``write``, holding one fragment at a time."""
+        names = {spec.name for spec in self._run.schema}
         units = {name for name in self._run.averaged if is_spectral(name, names)}
-        for number in range(self.round + 1 - len(fragments), self.round + 1):  # in order of sweeps
-            payload = await self._theta(number)
-            for spec in fragments[number % len(fragments)].specs:
+        async for fragment, payload in self.fragments():
+            for spec in fragment.specs:
                 data = payload.data(spec.name)
                 write(spec.name, _normalized(data, spec) if spec.name in units else data)
                 del data
@@ -58,29 +76,32 @@ class Commits:
     async def _theta(self, number: int) -> Payload:
         """The parameters that round ``number`` committed, or the initial ones if it is negative."""
         count = len(self._run.fragments)
-        fragment, ref = self._run.fragments[number % count], self._run.manifest.init[number % count]
-        if number >= 0:
-            if (record := await self._exchange.round(number)) is None:
-                raise ProtocolError(f"{layout.round_key(number)} is missing. {REPAIR}")
-            ref = record.theta
+        fragment, record = self._run.fragments[number % count], None
+        if number >= 0 and (record := await self._exchange.round(number)) is None:
+            raise ProtocolError(f"{layout.round_key(number)} is missing. {REPAIR}")
         while True:
             try:
-                if payload := await self._exchange.fetch_surely(ref, fragment.theta):
-                    return payload
+                return await self._chains.read(fragment, record)
+            except Missing as error:
+                missing = str(error)
             except PayloadCorrupt as error:
-                earlier = f". --round {number - 1} exports the model before it" * (number > 0)
+                earlier = f". --round {number - 1} reads the model before it" * (number > 0)
                 raise PayloadCorrupt(f"{error}. {REPAIR}{earlier}") from None
             await self._progress.catch_up()
-            newer = self._progress.newest(fragment.index)
-            if newer is None or newer.theta == ref:
-                damage = await self._exchange.damage_of(self._progress.next_round)
-                raise PayloadCorrupt(f"{ref.key} is missing from the mailbox. {damage or REPAIR}")
+            newer, last = self._progress.newest(fragment.index), self._progress.next_round - 1
+            kept = self._run.kept_rounds(last)
+            if (
+                newer is None
+                or newer == record
+                or (self._wanted is not None and self.round in (-1, *kept))
+            ):
+                damage = await self._exchange.damage_of(last + 1)
+                raise PayloadCorrupt(f"{missing}. {damage or REPAIR}")
             if self._wanted is not None:
-                raise PayloadCorrupt(
-                    f"round {self.round} is gone: parameters are kept for two rounds of each "
-                    f"fragment, here from round {self._progress.next_round - 1 - count} on"
-                )
-            ref = newer.theta
+                older = "".join(f"{one}, " for one in kept[-10:])
+                rounds = f"{older}{last - count} to {last}"
+                raise PayloadCorrupt(f"round {self.round} is gone; the kept rounds are {rounds}")
+            record = newer
             self.warnings.add("the run went on: some fragments are of later rounds")
 
 

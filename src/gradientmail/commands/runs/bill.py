@@ -34,6 +34,8 @@ class Plan:
     delta_dtype: str | None = None
     commit_dtype: str | None = None
     lease_every: float = 60.0
+    full_every: int | None = None
+    keep_every: int | None = None
 
     def __post_init__(self) -> None:
         """Refuse options that contradict each other. The parser has checked each one alone."""
@@ -42,6 +44,8 @@ class Plan:
                 f"fragments is at most sync_every, and {self.fragments} is more than "
                 f"{self.sync_every}"
             )
+        if self.full_every and not self.commit_dtype:
+            raise ValueError("thin commits need a --commit-precision, such as F4")
 
     @property
     def round_seconds(self) -> float:
@@ -52,6 +56,14 @@ class Plan:
     def outer_bytes(self) -> float:
         """Bytes of a fragment's outer state: the momentum, plus the fp32 master if Θ is rounded."""
         return self.fragment_bytes("F32") * (2 if self.commit_dtype or self.dtype != "F32" else 1)
+
+    @property
+    def commit_payloads(self) -> list[tuple[float, float]]:
+        """The bytes of each payload that commits store, and the share of commits that store it."""
+        theta, update = self.fragment_bytes(None), self.fragment_bytes(self.commit_dtype)
+        if self.full_every:
+            return [(update, 1), (theta, 1 / self.full_every)]
+        return [(theta, 1), (self.outer_bytes, 1), *[(update, 1)] * bool(self.commit_dtype)]
 
     def fragment_bytes(self, dtype: str | None) -> float:
         """Bytes of one fragment's payload in ``dtype``. None means the parameters' own dtype."""
@@ -73,6 +85,8 @@ def plan_of(run: Run, records: Sequence[RoundRecord]) -> Plan:
         dtype=max(run.schema, key=lambda spec: spec.count).dtype,
         delta_dtype=run.algorithm.delta_dtype,
         commit_dtype=run.algorithm.commit_dtype,
+        full_every=run.algorithm.full_every,
+        keep_every=run.algorithm.keep_every,
     )
 
 
@@ -113,11 +127,10 @@ def requests_of(plan: Plan) -> Requests:
     others, seconds = plan.nodes - 1, plan.round_seconds
     delta, theta = plan.fragment_bytes(plan.delta_dtype), plan.fragment_bytes(None)
     update = plan.fragment_bytes(plan.commit_dtype) if plan.commit_dtype else 0.0
-    outer = plan.outer_bytes
     beats = plan.nodes * seconds / plan.lease_every
-    payload_puts = plan.nodes * _puts(delta) + _puts(theta) + _puts(outer)
+    payload_puts = plan.nodes * _puts(delta) + sum(_puts(x) * n for x, n in plan.commit_payloads)
     # Records: one snapshot per node, the commit, and the claim on the next round.
-    puts = payload_puts + (_puts(update) if update else 0) + plan.nodes + 2 + beats
+    puts = payload_puts + plan.nodes + 2 + beats
     # Listings: one before each round closes, three for the thorough sweep every 4·P rounds,
     # and the listings of leases.
     leases = beats + (plan.nodes / 2 if 2 * seconds < plan.lease_every else 0)
@@ -132,7 +145,12 @@ def requests_of(plan: Plan) -> Requests:
         # snapshots and their deltas.
         + (CLOSER_RECORDS + looks * -(-others // 3) + 2 * others + others * _gets(delta))
     )
-    kept = 2 * (theta + outer + update) * plan.fragments + theta * plan.fragments
+    # A version of a thin run takes a whole one, and half of the updates until the next.
+    version = theta + update * (plan.full_every or 0) / 2
+    newest = version + update if plan.full_every else 2 * (theta + update)
+    outer = plan.outer_bytes * (1 if plan.full_every else 2)
+    older = 0 if plan.keep_every == 0 else OLDER_VERSIONS * version
+    kept = (theta + older + newest + outer) * plan.fragments
     return Requests(
         puts=puts,
         lists=lists,
@@ -143,6 +161,8 @@ def requests_of(plan: Plan) -> Requests:
     )
 
 
+OLDER_VERSIONS = 3
+"""A run keeps so many by default. With ``keep_every`` they grow without end."""
 SEEKS = 4.0
 """A follower polls this many times per round for others' snapshots, once a commit is due."""
 CLOSER_RECORDS = 3.0
@@ -161,15 +181,23 @@ def polls_of_round(plan: Plan) -> float:
     return sparse + min(SOONER_POLLS, seconds / poll) + HURRIED
 
 
+def follower_bytes(plan: Plan) -> tuple[float, float]:
+    """What a node that does not close rounds sends and receives in a round."""
+    return plan.fragment_bytes(plan.delta_dtype), plan.fragment_bytes(plan.commit_dtype)
+
+
+def closer_bytes(plan: Plan) -> tuple[float, float]:
+    """What a node that trains and closes rounds sends and receives in a round."""
+    delta = plan.fragment_bytes(plan.delta_dtype)
+    return delta + sum(x * n for x, n in plan.commit_payloads), (plan.nodes - 1) * delta
+
+
 def link_megabits(plan: Plan) -> tuple[float, float]:
     """The Mbit/s that a follower and the closer need to keep up with the rounds.
 
     Each figure is for the busier direction, upload or download.
     """
-    delta, theta = plan.fragment_bytes(plan.delta_dtype), plan.fragment_bytes(None)
-    update = plan.fragment_bytes(plan.commit_dtype) if plan.commit_dtype else 0.0
-    follower = max(delta, update or theta)
-    closer = max(delta + theta + update + plan.outer_bytes, (plan.nodes - 1) * delta)
+    follower, closer = max(follower_bytes(plan)), max(closer_bytes(plan))
     return 8e-6 * follower / plan.round_seconds, 8e-6 * closer / plan.round_seconds
 
 

@@ -19,7 +19,7 @@ SILENT_BEATS = 3
 FEW_ROUNDS = 4
 """A new learner may miss this many rounds before it counts as late."""
 
-type State = Literal["live", "starting", "late", "silent", "left", "unknown"]
+type State = Literal["live", "starting", "late", "silent", "left", "unknown", "merges"]
 type Contributions = Sequence[tuple[RoundRecord, Participant]]
 
 
@@ -93,7 +93,7 @@ def _learner(
     fragments: int,
 ) -> LearnerStatus:
     rounds = [record.round for record, _ in merged]
-    lease = beat or Beat()
+    lease, is_merger = beat or Beat(), layout.is_merger(who)
     joined = lease.since or 0.0
     # Once it is in a few rounds, or has left, the rounds of its startup no longer count as missed.
     first = rounds[0] if rounds and (beat is None or len(rounds) >= FEW_ROUNDS) else 0
@@ -108,7 +108,7 @@ def _learner(
     batch = sum(p.tokens for _, p in merged) / max(sum(p.steps for _, p in merged), 1)
     return LearnerStatus(
         learner=who,
-        state=_state(beat, rounds, possible, seen, now),
+        state=_merger_state(seen, now) if is_merger else _state(beat, rounds, possible, seen, now),
         share=len(rounds) / max(len(possible), 1),
         steps_per_second=speed,
         tokens_per_second=None if speed is None else speed * batch,
@@ -148,6 +148,10 @@ def _steps_per_second(merged: Contributions, joined: float) -> float | None:
     ]
     seconds = sum(seconds for seconds, _ in spans)
     return sum(steps for _, steps in spans) / seconds if seconds > 0 else None
+
+
+def _merger_state(seen: float | None, now: float) -> State:
+    return "silent" if now - (seen or now) > BEAT_SECONDS else "merges"
 
 
 def _state(

@@ -47,7 +47,7 @@ def _damage(status: Status) -> Iterator[Problem]:
 
 def _attendance(status: Status) -> Iterator[Problem]:
     present = [one for one in status.learners if one.state != "left"]
-    if not present and not status.stop_reached:
+    if all(one.state == "merges" for one in present) and not status.stop_reached:
         yield Problem(
             "Nobody trains now: all learners have left. If the run is finished, gradientmail "
             "export writes its model. If not, start its script again with the same address",
@@ -89,7 +89,7 @@ def _stragglers(status: Status) -> Iterator[Problem]:
 
 def _stall(status: Status, now: float) -> Iterator[Problem]:
     states = {one.state for one in status.learners}
-    if status.committed_at is None or not status.rounds_per_hour or states <= {"left"}:
+    if status.committed_at is None or not status.rounds_per_hour or states <= {"left", "merges"}:
         return
     usual, waited = 3600 / status.rounds_per_hour, now - status.committed_at
     longest = max(STALL_ROUNDS * usual, STALL_SECONDS)

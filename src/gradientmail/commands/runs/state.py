@@ -24,6 +24,7 @@ OLDER = 16
 """Up to this many older rounds are sampled for their losses."""
 YOUNG = 500
 """The cosines of a run's first rounds are read until the run reaches this round."""
+MOST_KEPT = 20
 OVERRUN = 8
 """Learners that read a stop request late may publish this many rounds after the stop."""
 
@@ -66,6 +67,8 @@ class Status:
     """When the first of the present learners joined; 0 if unknown."""
     loss_trend: tuple[tuple[int, float], ...]
     """The same as ``losses``."""
+    kept: tuple[tuple[int, float | None], ...]
+    """The newest older rounds whose whole model is kept, each with its mean loss."""
 
     @property
     def stop_reached(self) -> bool:
@@ -80,6 +83,7 @@ async def read_status(exchange: Exchange, run: Run, now: float) -> Status:
     recent = range(newest + 1)[-RECENT:]
     records = await read_records(exchange, recent)
     older = await read_records(exchange, range(0, recent.start, 1 + recent.start // OLDER))
+    kept = await read_records(exchange, run.kept_rounds(newest)[-MOST_KEPT:])
     leases = await exchange.keys(layout.LEASES)
     beats = await read_beats(exchange, leases)
     learners = learners_of(records, beats, now, len(run.fragments))
@@ -113,6 +117,7 @@ async def read_status(exchange: Exchange, run: Run, now: float) -> Status:
         damaged=await _damaged(exchange, recent, records),
         joined_at=joined_at,
         loss_trend=losses,
+        kept=tuple((one.round, mean_loss([one])) for one in kept),
     )
 
 

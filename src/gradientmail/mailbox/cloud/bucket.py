@@ -5,7 +5,9 @@ obstore's coroutines would call into Python from its own threads, also while the
 
 import re
 import threading
-from collections.abc import Callable, Container, Iterator
+import time
+from collections.abc import Callable, Container, Generator, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -18,7 +20,8 @@ from gradientmail.mailbox.transfers import Content
 
 SILENT_SECONDS = 30
 """A request fails after so many seconds without an answer, unless it uploads a large object."""
-LONGEST_SECONDS = 1800
+UPLOAD_SECONDS = (120, 480, 1800)
+"""A request of a large upload gets the first of these that is twice the last such upload's time."""
 UPLOAD_RETRIES = 6
 """obstore repeats the requests of large uploads, since the caller's retry would start over."""
 FILL_BYTES = 2**21
@@ -42,16 +45,16 @@ class Address:
         query = "&".join(f"{name}={value}" for name, value in options.items() if value)
         return f"{self.scheme}://{self.bucket}/{self.prefix}{query and '?'}{query}"
 
-    def connect(self, *, to_upload: bool) -> Any:
+    def connect(self, upload_seconds: float = 0) -> Any:
         """A new store, with the credentials that obstore finds now."""
         from obstore.store import AzureStore, GCSStore
 
-        client: dict[str, Any] = {"timeout": f"{LONGEST_SECONDS}s"}
-        if not to_upload:  # this timeout also counts the time in which a body is sent
+        client: dict[str, Any] = {"timeout": f"{upload_seconds or UPLOAD_SECONDS[-1]}s"}
+        if not upload_seconds:  # this timeout also counts the time in which a body is sent
             client["read_timeout"] = f"{SILENT_SECONDS}s"
         if self.endpoint:
             client["allow_http"] = self.endpoint.lower().startswith("http:")
-        retry = {"max_retries": UPLOAD_RETRIES if to_upload else 0}
+        retry = {"max_retries": UPLOAD_RETRIES if upload_seconds else 0}
         endpoint = self.endpoint and self.endpoint.rstrip("/")
         given: dict[str, Any] = {"base_url": endpoint}
         if self.scheme == "az":
@@ -77,27 +80,41 @@ class Bucket:
             raise TypeError("pass a store of obstore.store; open_mailbox takes a URL")
         self.where = str(store)
         self._store, self._errors = store, (BaseError, OSError, NotImplementedError)
-        self._connected: dict[bool, Any] = {}
+        self._connected: dict[float, Any] = {}
+        self._took: dict[int, float] = {}
+        """The seconds of the last large upload, by the bit length of its size."""
         self._lock = threading.Lock()
         self._answered = False
 
     def create(self, name: str, data: bytes, *, bulk: bool = False) -> bool:
         """Create an object in one request, the only kind of upload that takes a condition."""
         doing = f"putting {name!r}"
-        answer = self._call(
-            doing, lambda store: store.put(name, data, mode="create"), (409, 412), to_upload=bulk
-        )
+        with self._timed(len(data)) if bulk else nullcontext(0) as seconds:
+            answer = self._call(
+                doing, lambda store: store.put(name, data, mode="create"), (409, 412), seconds
+            )
         if isinstance(answer, Failure) and not self.exists(name):  # 409 has other meanings too
             raise self._error(doing, answer)
         return not isinstance(answer, Failure)
 
     def upload(self, name: str, parts: Iterator[bytes], part_bytes: int, width: int) -> None:
         """Write an object in parts, ``width`` at a time. If ``parts`` raises, none appears."""
-        self._call(
-            f"putting {name!r}",
-            lambda store: store.put(name, parts, chunk_size=part_bytes, max_concurrency=width),
-            to_upload=True,
-        )
+        with self._timed(part_bytes * width) as seconds:
+            self._call(
+                f"putting {name!r}",
+                lambda store: store.put(name, parts, chunk_size=part_bytes, max_concurrency=width),
+                upload_seconds=seconds,
+            )
+
+    @contextmanager
+    def _timed(self, nbytes: int) -> Generator[float]:
+        """Yield an upload's timeout. It grows after one has run out, as the link may be slow."""
+        size, began = nbytes.bit_length(), time.monotonic()
+        needed = 2 * self._took.get(size, 0.0)
+        try:
+            yield next((one for one in UPLOAD_SECONDS if one > needed), UPLOAD_SECONDS[-1])
+        finally:
+            self._took[size] = time.monotonic() - began
 
     def open(self, name: str, start: int, stop: int) -> Content | None:
         """Request a range of a payload, or all of another object; None if it is missing."""
@@ -160,11 +177,10 @@ class Bucket:
         doing: str,
         request: Callable[[Any], Any],
         expected: Container[int] = (),
-        *,
-        to_upload: bool = False,
+        upload_seconds: float = 0,
     ) -> Any:
         """Return the result of ``request(store)``, or a ``Failure`` that is ``expected``."""
-        store = self._connect(to_upload=to_upload)
+        store = self._connect(upload_seconds)
         try:
             answer = request(store)
         except self._errors as error:
@@ -178,17 +194,17 @@ class Bucket:
             raise self._error(doing, failure)
         return failure
 
-    def _connect(self, *, to_upload: bool) -> Any:
+    def _connect(self, upload_seconds: float) -> Any:
         if not isinstance(self._store, Address):
             return self._store
         with self._lock:
             connected = self._connected
             try:
-                if to_upload not in connected:
-                    connected[to_upload] = self._store.connect(to_upload=to_upload)
+                if upload_seconds not in connected:
+                    connected[upload_seconds] = self._store.connect(upload_seconds)
             except self._errors as error:
                 raise self._error("opening", Failure(401, Failure.of(error).words)) from None
-            return connected[to_upload]
+            return connected[upload_seconds]
 
     def _error(self, doing: str, failure: Failure) -> Exception:
         return failure.error(f"{doing} in {self.where}", answered=self._answered)

@@ -1,8 +1,8 @@
 """Closes rounds: collects and merges snapshots, commits, and sweeps.
 
 It imports no framework: the backend handles tensors, the exchange handles bytes, and the watch
-tracks the mailbox. The closer holds only payloads that the newest records refer to, so any node can
-take over after any commit.
+tracks the mailbox. Any node can take over after any commit: all that the closer holds is in the
+mailbox too, except for the outer state of a thin run.
 """
 
 import asyncio
@@ -17,7 +17,9 @@ from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.committing import Closing, make_commit
 from gradientmail.syncer.closing.election import Election
 from gradientmail.syncer.closing.outer_state import Holding
+from gradientmail.syncer.closing.succession import Succession
 from gradientmail.syncer.closing.sweeping import Sweeper
+from gradientmail.syncer.closing.wholes import Wholes
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.facts import QuorumLacking
 
@@ -40,6 +42,7 @@ class Closer:
         self._election = Election(node, self._stopping)
         self._holding = Holding(node)
         self._sweeper = Sweeper(node)
+        self._wholes, self._succession = Wholes(node), Succession(node)
         self.claim: tuple[int, int] | None = None
         """The claim that this node holds, as its round and its number within that round."""
         self._collectors: dict[int, Collector] = {}
@@ -60,19 +63,25 @@ class Closer:
             while not self._stopping.is_set():
                 number = self._watch.next_round
                 await self._node.attempt("close round", self._attend, number, self._stopping)
+            self._wholes.cancel()
+            await self._succession.pass_on(self._holding.unstored(), None)
             await self._sweeper.wait()
         finally:
-            self._sweeper.cancel()
+            for task in (self._sweeper, self._wholes, self._succession):
+                task.cancel()
 
     async def _attend(self) -> None:
         """Close the next round, or wait until another node has committed it."""
         number = self._watch.next_round
         if self.claim is None or self.claim[0] != number:
             self.claim = None
-            self.let_go()  # a follower holds no tensors for closing
+            self._collectors.clear()
             if (attempt := await self._election.wait(number)) is None:
+                if not self._stopping.is_set():
+                    self._holding.clear()  # a follower holds no tensors for closing
                 return
             self.claim = (number, attempt)
+            self._succession.begin()
             await self._sweeper.take_over(number)
         if self._watch.progress.blocked is not None:  # the watch reports that
             await self._watch.wait_past(number, 0.0, self._stopping)
@@ -199,7 +208,9 @@ class Closer:
         node, began = self._node, self._node.clock.now()
         number, fragment = closing.collector.number, closing.collector.fragment.index
         # This attempt consumes the old state, even if it fails.
-        record, held = await make_commit(node, closing, self._holding.pop(fragment), merged)
+        record, held = await make_commit(
+            node, closing, self._holding.pop(fragment), merged, self._wholes
+        )
         if not await node.identity.confirm(self._watch.progress.history.get(number - 1)):
             return
         stored = await node.exchange.commit(record)
@@ -215,7 +226,14 @@ class Closer:
         # Report the stored record. It may be another closer's, with the same payloads as ours but
         # more snapshots.
         node.announce(_committed(stored, sync_seconds))
-        if await self._election.claim_next(number + 1):
+        successor = self._succession.choose(stored, closing.collector.accepted)
+        if successor is None:
+            self._wholes.begin_if_due(stored, held.theta)
+        else:
+            self._wholes.cancel()
+            patience = timing.handover(node.pacing.pace())
+            await self._succession.pass_on(self._holding.unstored(), patience)
+        if await self._election.claim_next(number + 1, successor):
             self.claim = (number + 1, 1)
         await self._sweeper.begin(closing)
 

@@ -18,6 +18,7 @@ from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.outer_state import Held
 from gradientmail.syncer.closing.slow_links import awaited
+from gradientmail.syncer.closing.wholes import Wholes
 from gradientmail.syncer.context import Context
 
 MOST_COUNTED = 2**53
@@ -48,7 +49,7 @@ class _Step:
 
 
 async def make_commit(
-    node: Context, closing: Closing, state: Held, merged: Flag
+    node: Context, closing: Closing, state: Held, merged: Flag, wholes: Wholes
 ) -> tuple[RoundRecord, Held]:
     """Take the outer step and store its payloads; return the record and the new state.
 
@@ -57,6 +58,7 @@ async def make_commit(
     contributions are released and all payloads are computed. Uploads may still be running then.
     """
     collector, number, schedule = closing.collector, closing.collector.number, node.run.schedule
+    without_momentum = state.version > 0 and state.outer is None
     step = await node.offload(_prepare, node, collector, state)
     del state
     await _take(node, step, step.parts.moves)
@@ -64,6 +66,10 @@ async def make_commit(
     payloads, update = await _finish(node, number, step, merged), None
     if "update" in payloads:
         update = Update(payloads["update"].ref, await node.exchange.plain_sha256(payloads["theta"]))
+    whole = wholes.newest(schedule.fragment(number))
+    if node.run.is_thin and step.parts.beyond:  # clamped parameters do not follow from the update
+        await wholes.store(schedule.fragment(number), payloads["theta"])
+        whole = schedule.version(number)
     record = RoundRecord(
         round=number,
         step=schedule.due_step(number),
@@ -84,6 +90,8 @@ async def make_commit(
         momentum=step.momentum,
         usual=collector.usual,
         awaited=awaited(node, collector),
+        whole=whole,
+        without_momentum=without_momentum,
     )
     if clamped := tuple(sorted(step.parts.beyond)):
         node.announce(ParametersOutOfRange(round=number, tensors=clamped))
@@ -127,8 +135,10 @@ async def _finish(node: Context, number: int, step: _Step, merged: Flag) -> dict
     key_of = partial(layout.round_blob_key, number)
 
     async def send(name: str) -> tuple[str, Payload]:
+        if node.run.is_thin and name != "update":
+            return name, await node.exchange.keep(step.sealings[name], key_of)
         sealed = await node.exchange.seal(step.sealings[name], key_of, node.take_for_round)
-        return name, await node.exchange.store(sealed)
+        return name, await node.store(sealed)
 
     async def follow() -> list[tuple[str, Payload]]:
         await _take(node, step, step.parts.follows)
@@ -148,7 +158,7 @@ def _samples(node: Context, collector: Collector) -> int | None:
     the total grows by the samples in its snapshot.
     """
     progress, left = node.watch.progress, dict(collector.accepted)
-    total = 0 if progress.latest is None else progress.latest.samples
+    total = node.run.manifest.samples if progress.latest is None else progress.latest.samples
     if total is None:
         return None
     for number in sorted(progress.history, reverse=True):

@@ -1,15 +1,16 @@
 """The election of the node that closes a round.
 
 The holder of the newest claim closes the round. A closer that commits a round claims the next one
-at once, so it keeps the role as long as it lives. The other nodes wait for the round's record, and
-read the claims once to learn who the claimant is. A node takes over if the claimant's lease is gone
-or stale, or if no record has appeared within the takeover timeout, measured on its own clock.
+at once, so it keeps the role unless it names a successor. The other nodes wait for the round's
+record, and read the claims once to learn who the claimant is. A node takes over if the claimant's
+lease is gone or stale, or if no record has appeared within the takeover timeout, measured on its
+own clock.
 
 Claims only avoid duplicate work: if two nodes close one round, the first record created counts.
 """
 
 from gradientmail.clock import Flag, wait_or_sleep
-from gradientmail.events import RoundClaimed, TookOver
+from gradientmail.events import HandedOver, RoundClaimed, TookOver
 from gradientmail.syncer import timing
 from gradientmail.syncer.context import Context
 
@@ -26,13 +27,20 @@ class Election:
         self._closer: str | None = None
         """The learner that this node expects to close rounds; None while unknown."""
 
-    async def claim_next(self, number: int) -> bool:
-        """Claim the round after this node's own commit; False if another node claimed it first."""
-        held = await self._node.exchange.claim(number, 1, self._node.learner)
-        if held:
-            self._closer = self._node.learner
+    async def claim_next(self, number: int, successor: str | None = None) -> bool:
+        """Claim the round after this node's own commit, for itself or for a ``successor``.
+
+        Returns whether this node closes that round.
+        """
+        own = self._node.learner
+        if not await self._node.exchange.claim(number, 1, successor or own):
+            return False
+        self._closer = successor or own
+        if successor is None:
             self._node.announce(RoundClaimed(round=number, claim=1))
-        return held
+        else:
+            self._node.announce(HandedOver(round=number, successor=successor))
+        return successor is None
 
     async def wait(self, number: int) -> int | None:
         """Wait for this node's turn to close the round; return the number of its claim.
@@ -64,14 +72,17 @@ class Election:
             if looked and claim is not None:  # no need to poll: the watch signals a lost lease
                 ends = began + timing.takeover(self._node.pacing.slowest())
                 pause = max(pause, ends - self._node.clock.now())
+            # A takeover costs a thin run its momentum, so a pause in training must not cause one.
+            is_idle = self._node.run.is_thin and not self._node.watch.snapshots.of(number)
             await wait_or_sleep(self._node.clock, pause, changed, self._stopping)
+            began = self._node.clock.now() if is_idle else began
             if self._node.watch.next_round == number and (not looked or claim is None):
                 claim, looked = await self._node.exchange.last_claim(number), True
         return None
 
     def _reason(self, began: float, *, fresh: bool) -> str | None:
         """The reason to take over now, ``lease`` or ``silence``; None if there is none."""
-        if fresh or self._closer not in self._node.watch.roster.live:
+        if fresh or not self._node.watch.roster.lives(self._closer):
             return "lease"
         if self._node.clock.now() - began > timing.takeover(self._node.pacing.slowest()):
             return "silence"
@@ -88,7 +99,7 @@ class Election:
         previous = self._closer
         if reason == "lease" and previous not in (None, self._node.learner):
             await self._node.watch.refresh_leases()
-            if previous in self._node.watch.roster.live:
+            if self._node.watch.roster.lives(previous):
                 return claim, False
         newest = await self._node.exchange.last_claim(number)
         if newest != claim or self._node.watch.next_round != number:

@@ -69,6 +69,12 @@ class Holding:
         if self._node.scratch is not None:
             self._node.scratch.trim()
 
+    def unstored(self) -> list[tuple[RoundRecord, Payload]]:
+        """The outer states that only this node has, in the order in which rounds need them."""
+        newest = filter(None, map(self._node.watch.progress.newest, self._outers))
+        held = ((one, self._outers[one.fragment]) for one in sorted(newest, key=lambda x: x.round))
+        return [pair for pair in held if self._node.run.is_thin and pair[0].outer == pair[1].ref]
+
     async def read(self, number: int) -> bool:
         """Load the state for round ``number``, from the scratch folder or the mailbox if needed.
 
@@ -102,6 +108,8 @@ class Holding:
         try:
             download = Download(None if node.scratch is None else node.scratch.take)
             if (outer := await node.exchange.fetch(record.outer, fragment.outer, download)) is None:
+                if node.run.is_thin:  # its closer has died with it
+                    return None
                 raise PayloadCorrupt(f"{record.outer.key} is missing from the mailbox. {REPAIR}")
         except PayloadCorrupt as error:
             if record.round not in self._damaged:

@@ -1,8 +1,8 @@
 """Deletes objects that no node needs any more, so that only a run's records accumulate.
 
-``stale`` is the rule. After a commit the closer deletes the stale keys that it knows, which needs
-no listing. A thorough sweep lists the rest: late snapshots, leftovers of a crash, and the payloads
-of a closer that lost a race.
+``retention`` has the rule. After a commit the closer deletes the stale keys that it knows, which
+needs no listing. A thorough sweep lists the rest: late snapshots, leftovers of a crash, and the
+payloads of a closer that lost a race.
 """
 
 import asyncio
@@ -12,26 +12,10 @@ from gradientmail.exchange.exchange import LISTED_ROUNDS
 from gradientmail.exchange.lease import sweep_beats
 from gradientmail.syncer.closing.committing import Closing
 from gradientmail.syncer.context import Context
+from gradientmail.syncer.retention import Retention
 
 RACERS = 4
 """A sweep also deletes this many claims on the previous round, without listing them first."""
-
-
-def round_of(key: str) -> int | None:
-    """The round of a snapshot, a claim or a payload; None for an object that is never swept."""
-    if record := layout.parse_snapshot_key(key) or layout.parse_claim_key(key):
-        return record[0]
-    blob = layout.parse_blob_key(key)
-    return None if blob is None or blob.kind == "init" else blob.index
-
-
-def stale(key: str, number: int, fragments: int) -> bool:
-    """Whether ``key`` is no longer needed once round ``number`` is committed.
-
-    A round's snapshots and claims go with its commit. Its parameters stay for two more versions.
-    """
-    kept = 2 * fragments if key.startswith(layout.BLOBS_ROUNDS) else 0
-    return (own := round_of(key)) is not None and own + kept <= number
 
 
 class Sweeper:
@@ -70,7 +54,9 @@ class Sweeper:
     async def _sweep(self, closing: Closing) -> None:
         """If this fails, a later thorough sweep deletes what is left."""
         node, number = self._node, closing.collector.number
+        listed, self._listed = self._listed, None  # so that the next one lists all, if this fails
         await node.exchange.delete(await self._known_keys(closing))
+        self._listed = listed
         is_due = number - (self._listed or 0) >= 4 * self._fragments
         if is_due or node.watch.snapshots.were_late:
             await self._sweep_thoroughly(number)
@@ -79,19 +65,15 @@ class Sweeper:
             await node.watch.refresh_leases()
 
     async def _known_keys(self, closing: Closing) -> list[str]:
-        """The round's inputs, and the payloads of the commit two versions before it."""
+        """The round's inputs, and the payloads that its commit has made stale."""
         collector, number = closing.collector, closing.collector.number
         keys = [layout.snapshot_key(number, learner) for learner in sorted(collector.reported)]
         keys += sorted(collector.payload_keys)
         # A node that loses a race may create its claim late.
         keys += [layout.claim_key(number, attempt) for attempt in range(1, closing.claim + 2)]
         keys += [layout.claim_key(number - 1, n) for n in range(1, RACERS + 1) if number > 0]
-        if (expired := number - 2 * self._fragments) >= 0:
-            if record := self._node.watch.progress.history.get(expired):
-                keys += [ref.key for ref in record.payloads]
-            else:  # committed before this node joined
-                keys += await self._node.exchange.keys(layout.blobs_round_prefix(expired))
-        return [key for key in keys if stale(key, number, self._fragments)]
+        retention = Retention(self._node.run, number, self._node.record)
+        return [*await retention.stale(keys), *await retention.expired()]
 
     async def _sweep_thoroughly(self, number: int) -> None:
         """Delete all stale keys. Only a closer's first such sweep lists from round 0 on."""
@@ -100,7 +82,8 @@ class Sweeper:
             return
         since = (self._listed or 0) - 2 * self._fragments - LISTED_ROUNDS
         blobs = (layout.BLOBS_ROUNDS, layout.BLOBS_SNAPSHOTS) if since > 0 else (layout.BLOBS,)
+        retention = Retention(node.run, number, node.record)
         for prefix in (layout.SNAPSHOTS, *blobs, layout.CLAIMS):
             keys = await exchange.keys(prefix, since)
-            await exchange.delete(key for key in keys if stale(key, number, self._fragments))
+            await exchange.delete(await retention.stale(keys))
         self._listed = number

@@ -34,7 +34,7 @@ class Progress:
         self._on_record = on_record
         self.next_round = 0
         self.history: dict[int, RoundRecord] = {}
-        """Records by round. With P fragments, it holds the last P and up to P + 1 earlier ones."""
+        """Records by round. With P fragments, it holds the last P and up to 2P + 1 earlier ones."""
         self.blocked: ProtocolError | None = None
         """The error to report while an invalid object occupies the next round's key."""
 
@@ -178,7 +178,7 @@ class Progress:
     def _take_in(self, record: RoundRecord) -> None:
         self.history[record.round] = record
         self.next_round = record.round + 1
-        for number in [n for n in self.history if n < record.round - 2 * self._fragments]:
+        for number in [n for n in self.history if n < record.round - 3 * self._fragments]:
             del self.history[number]
         if self._on_record is not None:
             self._on_record(record)

@@ -21,13 +21,15 @@ class Roster:
     def __init__(
         self, learner: str, lease_timeout: float, announce: Callable[[Event], None]
     ) -> None:
-        """``learner`` is this node's id. It always counts as live."""
+        """``learner`` is this node's id. It always counts as live, unless it is a merger's."""
         self._learner = learner
         self._lease_timeout = lease_timeout
         self._announce = announce
         self.book = LeaseBook(lease_timeout)
-        self.live = frozenset({learner})
-        """The learners whose leases have not timed out."""
+        self._holders = frozenset({learner})
+        """All nodes whose leases have not timed out."""
+        self.live = frozenset[str]() if layout.is_merger(learner) else self._holders
+        """Those of them that are learners. A merger trains nothing, so no round waits for it."""
         self.present = self.live
         """The live learners, without those whose leases are left over."""
         self.others: tuple[str, ...] = ()
@@ -45,23 +47,37 @@ class Roster:
         known = {part.learner for record in records for part in record.participants}
         known |= {who for record in records for who, _ in record.rejected} | {self._learner}
         first = max((layout.parse_swept_key(key) or 0 for key in keys), default=0) + 1
-        beats = {who: self.book.newest_beat(who) for who in self.book.live() if who not in known}
+        beats = {
+            who: self.book.newest_beat(who)
+            for who in self.book.live()
+            if who not in known and not layout.is_merger(who)
+        }
         self._left_over = {who: n for who, n in beats.items() if records and (n or 0) > first}
         if self._left_over:
             self._announce(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
 
     def update(self) -> bool:
-        """Follow ``book``. Return whether ``live`` has changed."""
+        """Follow ``book``. Return whether a node has come or gone."""
         expiries = self.book.live()
         expiries.pop(self._learner, None)
         self.next_expiry = min(expiries.values(), default=math.inf)
         old = self._left_over.items()
         self._left_over = {who: beat for who, beat in old if self.book.newest_beat(who) == beat}
-        live = frozenset({*expiries, self._learner})
-        has_changed, present = live != self.live, live.difference(self._left_over)
+        holders = frozenset({*expiries, self._learner})
+        live = frozenset(who for who in holders if not layout.is_merger(who))
+        has_changed, present = holders != self._holders, live.difference(self._left_over)
         self._report_changes(present)
-        self.live, self.present, self.others = live, present, tuple(sorted(expiries))
+        self._holders, self.live, self.present = holders, live, present
+        self.others = tuple(sorted(live - {self._learner}))
         return has_changed
+
+    def lives(self, node: str | None) -> bool:
+        """Whether a learner or a merger holds a lease that has not timed out."""
+        return node in self._holders
+
+    def merger_beats(self) -> dict[str, int | None]:
+        """The newest beat of each live merger."""
+        return {who: self.book.newest_beat(who) for who in self._holders - self.live}
 
     def observe_round(self, record: RoundRecord) -> None:
         """The lease of a learner that is in a round is not left over."""

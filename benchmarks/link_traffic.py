@@ -1,0 +1,67 @@
+"""One node of ``link.py --traffic``. Its steps are paced by the clock, and cost next to nothing.
+
+The steps ask for shorter periods than any method gets through the link, so traffic sets the pace.
+"""
+
+import json
+import os
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from link_network import DEVICE, publish, wait_for
+
+import gradientmail as gm
+
+SYNC_EVERY, FRAGMENTS, STEP_SECONDS = 40, 8, 0.1
+SKIPPED_ROUNDS = 4
+METHODS = {"F4": (None, 1), "thin": (16, 4), "thin with merge": (16, 4)}
+"""``full_every``, and the periods to measure. In these, 2 of the 8 fragments are stored whole."""
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """The task of one node."""
+
+    method: str
+    rank: int
+    parameters: int
+    url: str
+
+
+def counters() -> np.ndarray:
+    """Seconds, and the bytes that this node's link has sent and received, with all headers."""
+    folder = Path("/sys/class/net", DEVICE, "statistics")
+    return np.array(
+        [time.monotonic(), *(int((folder / name).read_text()) for name in ("tx_bytes", "rx_bytes"))]
+    )
+
+
+def train(job: Traffic) -> None:
+    """Join, wait until the links are shaped, and step until the benchmark ends."""
+    parent, (full_every, periods) = os.getppid(), METHODS[job.method]
+    model = {f"w{i}": np.zeros(job.parameters // FRAGMENTS, np.float32) for i in range(FRAGMENTS)}
+    algorithm = gm.DiLoCo(
+        SYNC_EVERY, FRAGMENTS, delta_dtype="F4", commit_dtype="F4", full_every=full_every
+    )
+    session = gm.Session(model, job.url, algorithm=algorithm, learner_id=f"n{job.rank}")
+    publish(f"ready-{job.rank}", "")
+    wait_for("go")
+    random, marks = np.random.default_rng(job.rank), []
+    goals = [SKIPPED_ROUNDS, SKIPPED_ROUNDS + periods * FRAGMENTS]
+    while os.getppid() == parent:
+        time.sleep(STEP_SECONDS)
+        for values in model.values():  # a payload's size does not depend on its values
+            values[:1000] += random.standard_normal(1000, np.float32)
+        session.step(samples=1)
+        if len(marks) < 2 and session.rounds_seen >= goals[len(marks)]:
+            marks.append(np.append(counters(), session.rounds_seen / FRAGMENTS))
+            if len(marks) == 2:
+                *grown, passed = marks[1] - marks[0]
+                publish(f"result-{job.rank}", json.dumps([one / passed for one in grown]))
+
+
+if __name__ == "__main__":
+    train(Traffic(**json.loads(sys.argv[1])))

@@ -1,0 +1,184 @@
+"""``gradientmail fork URL NEW_URL``: a new run that begins from a kept state of another."""
+
+import argparse
+import ast
+import asyncio
+import tempfile
+import time
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import fields, replace
+from functools import partial
+from random import Random
+from typing import Any
+
+from gradientmail.algorithm.diloco import ByBytes, DiLoCo, Rda, Strided, WeightedMean
+from gradientmail.clock import MonotonicClock
+from gradientmail.commands.base import (
+    FINE,
+    URL_HELP,
+    Subcommands,
+    cancelled_by_signals,
+    customer_key,
+    find_run,
+    open_exchange,
+    round_number,
+    warn,
+)
+from gradientmail.commands.models.commits import Commits
+from gradientmail.errors import GradientMailError
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import Parent, Ref
+from gradientmail.exchange.sealing import Sealing
+from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.mailbox.urls import open_with_key
+from gradientmail.run import Fragment, Run, planned
+from gradientmail.syncer.joining import find_manifest
+from gradientmail.verification.reading import memory, reading_exchange
+
+CHOICES = {kind.__name__: kind for kind in (Rda, WeightedMean, ByBytes, Strided)}
+
+
+def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
+    """Add the parser of this subcommand."""
+    parser = subcommands.add_parser(
+        "fork",
+        help="begin a new run from a state of a run",
+        description="Create a run from the newest model of another, or from an older one that it "
+        "has kept, with fresh outer momentum. The old run does not change. One fragment at a time "
+        "is held in memory. A whole run is created, or none.",
+    )
+    parser.add_argument("url", help=URL_HELP)
+    parser.add_argument("new_url", help="where the new run will be")
+    parser.add_argument(
+        "--round", type=round_number, metavar="N", help="the newest kept state up to this round"
+    )
+    parser.add_argument(
+        "--set",
+        type=_option,
+        nargs="+",
+        action="extend",
+        default=[],
+        metavar="NAME=VALUE",
+        help="options of DiLoCo to change, as in sync_every=200 commit_dtype=F4 merge=WeightedMean",
+    )
+    return parser
+
+
+def _option(text: str) -> tuple[str, object]:
+    name, equals, value = text.partition("=")
+    names = [one.name for one in fields(DiLoCo)]
+    if not equals or name not in names:
+        raise argparse.ArgumentTypeError(f"{text!r} is not NAME=VALUE of: {', '.join(names)}")
+    if value.removesuffix("()") in CHOICES:
+        return name, CHOICES[value.removesuffix("()")]()
+    with suppress(ValueError, SyntaxError):
+        return name, ast.literal_eval(value.capitalize() if value.isalpha() else value)
+    return name, value
+
+
+async def run(arguments: argparse.Namespace) -> int:
+    """Copy the parameters, then create the manifest."""
+    source = await open_exchange(arguments.url)
+    old = await find_run(source, arguments.url)
+    options = _changed(old.algorithm, dict(arguments.set))
+    fragments = planned(old.schema, options)
+    commits = Commits(source, old, arguments.round)
+    await commits.find()
+    commits.go_back()
+    parent = await _parent(source, old, commits.round)
+    store = await asyncio.to_thread(open_with_key, arguments.new_url, customer_key())
+    target = reading_exchange(
+        RetryingMailbox(store, clock=MonotonicClock(), random=Random(), retries=5)
+    )
+    taken = ValueError(f"there is a run in {arguments.new_url}: pass an empty folder or prefix")
+    if await find_manifest(target) is not None:
+        raise taken
+    refs: dict[int, Ref] = {}
+    with cancelled_by_signals():
+        try:
+            await _copy(commits, old, fragments, target, refs)
+            manifest = replace(
+                old.manifest,
+                plan=tuple(tuple(spec.name for spec in one.specs) for one in fragments),
+                algorithm=options.to_json(has_buffers=bool(old.averaged)),
+                init=tuple(ref for _, ref in sorted(refs.items())),
+                created_at=time.time(),
+                parent=parent,
+            )
+            if (await target.create_manifest(manifest)).run_id != manifest.run_id:
+                raise taken
+        except BaseException:
+            await _remove_unused(target, list(refs.values()))
+            raise
+    for warning in sorted(commits.warnings):
+        warn(warning)
+    state = f"round {parent.round}" if parent.round >= 0 else "the initial parameters"
+    print(f"{arguments.new_url}: a new run from {state} of {arguments.url}")
+    return FINE
+
+
+def _changed(options: DiLoCo, changes: dict[str, Any]) -> DiLoCo:
+    """``options`` with ``changes``. One fragment allows only one round in flight."""
+    fitting: dict[str, Any] = {"in_flight": None} if changes.get("fragments") == 1 else {}
+    return replace(options, **(fitting | changes))
+
+
+async def _parent(source: Exchange, old: Run, number: int) -> Parent:
+    manifest, record = old.manifest, await source.round(number) if number >= 0 else None
+    lineage = manifest.checkpoint_id, *(manifest.parent.lineage if manifest.parent else ())
+    return Parent(number, manifest.samples if record is None else record.samples_so_far, lineage)
+
+
+async def _copy(
+    commits: Commits, old: Run, new: Sequence[Fragment], target: Exchange, refs: dict[int, Ref]
+) -> None:
+    """Store the initial parameters of each new fragment. ``refs`` gets each before its upload."""
+    is_cut_alike = [one.theta.slots for one in old.fragments] == [one.theta.slots for one in new]
+    buffers = _same_fragments(commits) if is_cut_alike else _other_fragments(commits, new)
+    async with aclosing(buffers):
+        async for fragment, buffer in buffers:
+            key_of = partial(layout.init_blob_key, fragment.index)
+            sealed = await target.seal(Sealing(buffer, fragment.theta), key_of)
+            refs[fragment.index] = sealed.ref
+            await target.store(sealed)
+            del buffer, sealed
+
+
+async def _same_fragments(commits: Commits) -> AsyncGenerator[tuple[Fragment, memoryview]]:
+    async for fragment, payload in commits.fragments():
+        buffer = payload.buffer
+        if payload.slots != fragment.theta.slots:  # another version's order of the tensors
+            buffer = fragment.theta.blank(memory)
+            for name, slot in fragment.theta.slots.items():
+                buffer[slot.start : slot.stop] = payload.data(name)
+        yield fragment, buffer
+        del payload, buffer
+
+
+async def _other_fragments(
+    commits: Commits, new: Sequence[Fragment]
+) -> AsyncGenerator[tuple[Fragment, memoryview]]:
+    """The tensors wait in a temporary file, since each new fragment may need all old ones."""
+    with tempfile.TemporaryFile() as file:
+        places: dict[str, int] = {}
+        async for old, payload in commits.fragments():
+            for spec in old.specs:
+                places[spec.name] = file.tell()
+                file.write(payload.data(spec.name))
+            del payload
+        for fragment in new:
+            buffer = fragment.theta.blank(memory)
+            for name, slot in fragment.theta.slots.items():
+                file.seek(places[name])
+                file.readinto(buffer[slot.start : slot.stop])
+            yield fragment, buffer
+            del buffer
+
+
+async def _remove_unused(target: Exchange, refs: Sequence[Ref]) -> None:
+    """Delete the uploads, unless a manifest names them: its creation may have gone unanswered."""
+    with suppress(GradientMailError, OSError):
+        manifest = await target.manifest()
+        await target.delete(ref.key for ref in refs if not (manifest and ref in manifest.init))

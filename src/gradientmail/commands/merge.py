@@ -1,0 +1,43 @@
+"""``gradientmail merge URL``: a node that trains nothing, and closes the rounds of a run."""
+
+import argparse
+import asyncio
+import logging
+
+from gradientmail.commands.base import (
+    FINE,
+    URL_HELP,
+    Subcommands,
+    any_backend,
+    cancelled_by_signals,
+    customer_key,
+)
+from gradientmail.events import log_events
+from gradientmail.events.reporting import Announcer, logger
+from gradientmail.mailbox.urls import open_with_key
+from gradientmail.session.merger import merge
+
+
+def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
+    """Add the parser of this subcommand."""
+    parser = subcommands.add_parser(
+        "merge",
+        help="close the rounds of a run, without training",
+        description="Merge the rounds of a run until Ctrl-C or SIGTERM, so that no learner has to "
+        "upload commits. Start it on a small machine beside the bucket, before or during the run. "
+        "It needs only NumPy. If it dies, a learner takes over.",
+    )
+    parser.add_argument("url", help=URL_HELP)
+    return parser
+
+
+async def run(arguments: argparse.Namespace) -> int:
+    """Log to standard error. A signal ends the command after the commit under way."""
+    backend = any_backend()
+    store = await asyncio.to_thread(open_with_key, arguments.url, customer_key())
+    logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
+    logger.setLevel(logging.INFO)
+    logger.info("looking for the run in %s", arguments.url)
+    with cancelled_by_signals():
+        await merge(store, backend, Announcer((log_events,)))
+    return FINE

@@ -1,0 +1,97 @@
+"""Reads a committed version of a fragment, whole or as an older version plus updates.
+
+In a thin run, a record names parameters that usually are not stored. They follow from the last
+whole version (``RoundRecord.whole``) and the updates since. Every node gets the same bytes, and
+checks them against the record's digest.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from gradientmail.algorithm.outer import apply_update
+from gradientmail.backend.base import Backend
+from gradientmail.clock import Offload
+from gradientmail.errors import PayloadCorrupt
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.payload import PayloadLayout
+from gradientmail.exchange.records import Ref, RoundRecord
+from gradientmail.exchange.sealing import Payload
+from gradientmail.mailbox.download import Download
+from gradientmail.run import Fragment, Run, arrays_over, payload_arrays
+
+
+class Missing(PayloadCorrupt):
+    """An object is not in the mailbox. If the run has gone on, a sweep may have deleted it."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(f"{key} is missing from the mailbox")
+
+
+@dataclass(frozen=True, slots=True)
+class Chains:
+    """Each method raises ``Missing``, or ``PayloadCorrupt`` with the key of a damaged object."""
+
+    run: Run
+    exchange: Exchange
+    backend: Callable[[], Backend]
+    """Called only if there are updates to add."""
+    offload: Offload
+
+    async def read(
+        self, fragment: Fragment, record: RoundRecord | None, download: Download | None = None
+    ) -> Payload:
+        """The parameters that ``record`` committed; without one, the initial parameters."""
+        base = record
+        if record is not None and self.run.is_thin and record.whole < record.version:
+            base = await self._record(fragment, record.whole) if record.whole else None
+        ref = self.run.manifest.init[fragment.index] if base is None else base.theta
+        if record is None or base is record:
+            return await self._fetch(ref, fragment.theta, download)
+        return await self.advance(
+            record, record.whole, await self._fetch(ref, fragment.theta, download)
+        )
+
+    async def advance(self, record: RoundRecord, version: int, theta: Payload) -> Payload:
+        """The parameters of ``record``, from ``theta`` of an older ``version``."""
+        fragment = self.run.fragments[record.fragment]
+        for number in range(version + 1, record.version + 1):
+            link = record if number == record.version else await self._record(fragment, number)
+            if link.update is None or fragment.update is None:
+                raise PayloadCorrupt(f"{link.key} names no update")
+            update = await self._fetch(link.update.payload, fragment.update)
+            buffer = await self.offload(self._sum, fragment, theta, update)
+            theta = Payload(link.theta, buffer, fragment.theta.slots)
+        if (
+            not record.update
+            or await self.exchange.sha256(theta.buffer) != record.update.theta_digest
+        ):
+            raise PayloadCorrupt(f"the updates do not lead to the parameters of {record.key}")
+        return self.exchange.hold(record.theta, theta.buffer, fragment.theta)
+
+    async def _record(self, fragment: Fragment, version: int) -> RoundRecord:
+        number = self.run.schedule.round_of(fragment.index, version)
+        if (record := await self.exchange.readable_round(number)) is None:
+            raise PayloadCorrupt(f"{layout.round_key(number)} is missing or damaged")
+        return record
+
+    async def _fetch(
+        self, ref: Ref, form: PayloadLayout, download: Download | None = None
+    ) -> Payload:
+        if (payload := await self.exchange.fetch_surely(ref, form, download)) is None:
+            raise Missing(ref.key)
+        return payload
+
+    def _sum(self, fragment: Fragment, base: Payload, update: Payload) -> memoryview:
+        backend, take = self.backend(), self.exchange.take
+        buffer = fragment.theta.blank(take)
+        apply_update(
+            backend,
+            fragment.specs,
+            payload_arrays(backend, base),
+            payload_arrays(backend, update),
+            self.run.algorithm.commit_dtype,
+            arrays_over(backend, buffer, fragment.theta),
+            take,
+        )
+        return buffer

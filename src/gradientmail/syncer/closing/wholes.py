@@ -1,0 +1,55 @@
+"""Stores whole versions of a thin run's fragments, beside the rounds.
+
+No round waits for such an upload. The fragment's next record names the version once it is stored,
+and only then are the updates before it swept. If a closer dies first, the next one finds the
+fragment overdue, and stores a later version.
+"""
+
+import asyncio
+from functools import partial
+
+from gradientmail.algorithm.history import last_due_whole
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.sealing import Payload, Sealed
+from gradientmail.syncer.context import Context
+
+
+class Wholes:
+    """Uploads one whole version at a time. Used on the loop's thread."""
+
+    def __init__(self, node: Context) -> None:
+        self._node = node
+        self._stored: dict[int, int] = {}
+        """By fragment, the newest version that this node has stored."""
+        self._task: asyncio.Future[bool] | None = None
+
+    def newest(self, fragment: int) -> int:
+        """The fragment's newest version that is known to be stored whole."""
+        last = self._node.watch.progress.newest(fragment)
+        return max(self._stored.get(fragment, 0), 0 if last is None else last.whole)
+
+    def begin_if_due(self, record: RoundRecord, theta: Payload) -> None:
+        """Begin to store this node's commit whole, if the fragment's turn has come."""
+        run = self._node.run
+        every, is_busy = run.algorithm.full_every, self._task is not None and not self._task.done()
+        if every is None or is_busy:
+            return
+        fragments = len(run.fragments)
+        due = last_due_whole(record.version, record.fragment, fragments=fragments, full_every=every)
+        if due > self.newest(record.fragment):
+            work = partial(self._store_committed, record, theta)
+            self._task = asyncio.ensure_future(self._node.attempt("store", work, record.round))
+
+    async def store(self, fragment: int, theta: Payload) -> None:
+        """Store a version of the fragment."""
+        form = self._node.run.fragments[fragment].theta
+        await self._node.store(Sealed(theta.ref, theta.buffer, theta.buffer, form))
+
+    async def _store_committed(self, record: RoundRecord, theta: Payload) -> None:
+        await self.store(record.fragment, theta)
+        self._stored[record.fragment] = record.version
+
+    def cancel(self) -> None:
+        """Abandon the upload under way."""
+        if self._task is not None:
+            self._task.cancel()

@@ -1,0 +1,90 @@
+"""The one rule for which objects of a run are still needed. The sweep and ``verify`` share it.
+
+A round's snapshots and claims go with its commit. Its payloads stay for two versions. After that,
+only the parameters of the run's older versions stay. In a thin run, each kept version also needs
+the whole version that its record names, and the updates since.
+"""
+
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Iterable
+
+from gradientmail.exchange import layout
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.run import Run
+
+type ReadRecord = Callable[[int], Awaitable[RoundRecord | None]]
+"""Returns a round's record; None if it is unreadable."""
+
+
+def round_of(key: str) -> int | None:
+    """The round of a snapshot, a claim or a payload; None for an object that is never swept."""
+    if record := layout.parse_snapshot_key(key) or layout.parse_claim_key(key):
+        return record[0]
+    blob = layout.parse_blob_key(key)
+    return None if blob is None or blob.kind == "init" else blob.index
+
+
+class Retention:
+    """What a run needs once round ``last`` is committed. A doubt keeps an object."""
+
+    def __init__(self, run: Run, last: int, read: ReadRecord) -> None:
+        """``read`` is called once at most for a round."""
+        self._run, self._last, self._read = run, last, read
+        self._records: dict[int, RoundRecord | None] = {}
+
+    async def stale(self, keys: Iterable[str]) -> list[str]:
+        """Those of ``keys`` that no node needs any more."""
+        found, payloads = list[str](), dict[int, list[str]]()
+        for key in keys:
+            if (number := round_of(key)) is None or number > self._last:
+                continue
+            if not key.startswith(layout.BLOBS_ROUNDS):
+                found.append(key)
+            elif number + 2 * len(self._run.fragments) <= self._last:
+                payloads.setdefault(number, []).append(key)
+        for number, those in payloads.items():
+            if not await self._is_kept(number):
+                found += those
+            elif len(those) > 1 and (record := await self._record(number)):
+                update = record.update.payload.key if self._run.is_thin and record.update else ""
+                found += [key for key in those if key not in (record.theta.key, update)]
+        return found
+
+    async def expired(self) -> list[str]:
+        """The payloads that the commit of round ``last`` has made stale. It needs no listing."""
+        schedule = self._run.schedule
+        fragment, newest = schedule.fragment(self._last), schedule.version(self._last)
+        dropped = [newest - 2] if newest > 2 else []
+        if self._run.algorithm.keep_every is None:
+            kept = self._run.older_versions(newest)
+            dropped += [one for one in self._run.older_versions(newest - 1) if one not in kept]
+        keys = list[str]()
+        for version in dropped:
+            for older in range(max(await self._chain_start(fragment, version), 1), version + 1):
+                number = schedule.round_of(fragment, older)
+                is_due = older == newest - 2 or not await self._is_kept(number)
+                if is_due and (record := await self._record(number)):
+                    keys += [ref.key for ref in record.payloads]
+        return await self.stale(dict.fromkeys(keys))
+
+    async def _is_kept(self, number: int) -> bool:
+        """Whether the next kept version is the one that this older round made, or needs it."""
+        schedule = self._run.schedule
+        fragment, version = schedule.fragment(number), schedule.version(number)
+        newest = schedule.commits(fragment, self._last)
+        kept = self._run.older_versions(newest)
+        index = bisect_left(kept, version)
+        later = kept[index] if index < len(kept) else newest - 1
+        return await self._chain_start(fragment, later) <= version
+
+    async def _chain_start(self, fragment: int, version: int) -> int:
+        """The oldest version whose payloads it takes to read ``version``."""
+        if not self._run.is_thin:
+            return version
+        record = await self._record(self._run.schedule.round_of(fragment, version))
+        return 0 if record is None else record.whole
+
+    async def _record(self, number: int) -> RoundRecord | None:
+        if number not in self._records:
+            self._records[number] = await self._read(number)
+        return self._records[number]

@@ -1,0 +1,40 @@
+"""Which older versions are kept, and whose turn it is to be stored whole."""
+
+import pytest
+
+from gradientmail.algorithm.history import last_due_whole, older_versions
+
+
+@pytest.mark.parametrize("unit", [1, 16])
+def test_at_most_three_are_kept_and_none_comes_back(unit):
+    before = set()
+    for newest in range(5000):
+        kept = set(older_versions(newest, None, unit=unit))
+        assert len(kept) <= 3
+        assert kept <= before | {newest - 2}
+        assert all(version % unit == 0 for version in kept)
+        before = kept
+
+
+def test_they_reach_far_back():
+    assert older_versions(35, None) == [16, 28, 32]
+    for newest in range(100, 100_000, 37):
+        oldest, middle, last = (1 - one / newest for one in older_versions(newest, None))
+        assert last < 0.08
+        assert 0.03 < middle < 0.26
+        assert 0.14 < oldest < 0.62
+
+
+def test_every_nth_or_none():
+    assert list(older_versions(31, 10)) == [10, 20]
+    assert list(older_versions(31, 0)) == []
+
+
+def test_fragments_take_turns():
+    due = [
+        (version, fragment)
+        for version in range(1, 17)
+        for fragment in range(4)
+        if last_due_whole(version, fragment, fragments=4, full_every=16) == version
+    ]
+    assert due == [(4, 3), (8, 2), (12, 1), (16, 0)]

@@ -1,0 +1,165 @@
+"""A run's history, and the ways back to it: ``status``, ``export --round`` and ``fork``."""
+
+import copy
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+import gradientmail as gm
+from gradientmail.exchange.exchange import Exchange
+
+PLAIN = {"sync_every": 2, "fragments": 2, "overlap_steps": 0, "outer_lr": 1.0, "outer_momentum": 0}
+THIN = {"commit_dtype": "BF16", "full_every": 4}
+
+
+def model():
+    return {name: np.zeros(size, np.float32) for name, size in {"a": 9, "b": 5, "c": 3}.items()}
+
+
+def count(session, own, steps):
+    for _ in range(steps):
+        for name in own:
+            own[name] += 1
+        session.step(samples=10, loss=float(own["a"][0]))
+
+
+def trained(steps=70, **options):
+    """Every value counts the steps. Returns the session's state after 41 steps."""
+    own = model()
+    with gm.Session(own, "run", algorithm=gm.DiLoCo(**PLAIN | options), learner_id="a") as session:
+        count(session, own, 41)
+        state = copy.deepcopy(session.state_dict())
+        count(session, own, steps - 41)
+    return state
+
+
+def start_of(address):
+    own = model()
+    assert gm.align(own, address) == -1
+    return [float(own[name][0]) for name in "abc"]
+
+
+@pytest.mark.parametrize(
+    ("options", "kept"),
+    [
+        ({}, [31, 55, 63]),
+        ({"keep_every": 10}, [19, 39, 59]),
+        ({"keep_every": 0}, []),
+        ({"momentum_warmup": 0}, []),
+        (THIN, [31, 63]),
+    ],
+)
+def test_status_lists_the_kept_rounds_and_export_takes_them(options, kept, cli):
+    trained(**options)
+    assert cli("status run --json").json["status"]["kept"] == [[n, n + 1] for n in kept]
+    for number in (*kept, 67):
+        assert cli(f"export run {number}.safetensors --round {number}").status == 0
+        assert load_file(f"{number}.safetensors")["c"][0] == number + 1
+    gone = cli("export run gone.safetensors --round 10")
+    assert gone.status == 1
+    assert "".join(f"{one}, " for one in kept) + "67 to 69" in gone.err
+    assert cli("verify run").status == 0
+    if "full_every" not in options:
+        assert len(list(Path("run/blobs/rounds").glob("*/*"))) == 2 * len(kept) + 8
+
+
+def test_verify_misses_a_kept_version(cli):
+    trained()
+    (lost,) = Path("run/blobs/rounds/0000000031").iterdir()
+    lost.write_bytes(b"")
+    assert lost.name in cli("verify run").out
+
+
+@pytest.mark.parametrize("options", [{}, THIN])
+@pytest.mark.parametrize(("flags", "last"), [("", 69), ("--round 40", 31), ("--round 3", -1)])
+def test_a_fork_begins_with_the_newest_kept_state_up_to_the_round(options, flags, last, cli):
+    trained(**options)
+    assert cli(f"fork run new {flags}").status == 0
+    assert start_of("new") == [max(last, 0), last + 1, last + 1]
+    with gm.Session(own := model(), "new") as session:
+        assert session.samples_seen == 10 * (last + 1)
+        count(session, own, 4)
+    assert session.samples_seen == 10 * (last + 5)
+    assert cli("verify new").status == 0
+
+
+def test_a_fork_takes_other_options(cli):
+    trained()
+    changes = (
+        "sync_every=200 fragments=3 --set delta_dtype=F4 merge=WeightedMean overlap_steps=none"
+    )
+    assert cli(f"fork run new --set {changes} flush_on_close=true").status == 0
+    assert start_of("new") == [69, 70, 70]
+    wanted = {"sync_every": 200, "fragments": 3, "overlap_steps": None, "flush_on_close": True}
+    expected = gm.DiLoCo(**PLAIN | wanted, delta_dtype="F4", merge=gm.WeightedMean())
+    assert (
+        gm.DiLoCo.from_json(json.loads(Path("new/manifest.json").read_text())["algorithm"])
+        == expected
+    )
+    for wrong in ("--set sync_every=0", "--round 99"):
+        assert cli(f"fork run other {wrong}").status == 2
+    assert not Path("other").exists()
+    assert cli("fork run new").status == 2
+    assert start_of("new") == [69, 70, 70]
+
+
+def test_a_fork_that_fails_leaves_nothing(cli, monkeypatch):
+    trained()
+
+    async def full(*_):
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(Exchange, "create_manifest", full)
+    assert cli("fork run new").status == 1
+    assert [one for one in Path("new").rglob("*") if one.is_file()] == []
+
+
+def test_an_old_checkpoint_warns_and_goes_on_in_forks(cli):
+    state, heard = trained(keep_every=20), []
+    with gm.Session(model(), "run", callbacks=[heard.append]) as session:
+        session.load_state_dict(state)
+    (warning,) = (one for one in heard if isinstance(one, gm.events.CheckpointOutdated))
+    assert "gradientmail fork URL NEW_URL --round 40" in str(warning)
+    assert cli("fork run new --round 40").status == cli("fork new newer").status == 0
+    for address in ("new", "newer"):
+        with gm.Session(own := model(), address, learner_id="a") as session:
+            session.load_state_dict(state)
+            assert [float(own[name][0]) for name in "ac"] == [39, 41]  # c keeps its local step
+            assert session.state_dict()["local_step"] == 41
+            count(session, own, 4)
+            forked = session.state_dict()
+    with gm.Session(model(), "run") as session, pytest.raises(ValueError, match="another run"):
+        session.load_state_dict(forked)
+
+
+def test_fork_and_merge_need_no_pytorch():
+    trained(**THIN)
+    code = "import sys; sys.modules['torch'] = None; from gradientmail.commands import main; main()"
+    subprocess.run([sys.executable, "-c", code, "fork", "run", "new"], check=True)
+    heard, own = [], model()
+    with subprocess.Popen(
+        [sys.executable, "-c", code, "merge", "new"], stderr=subprocess.PIPE, text=True
+    ) as merger:
+        try:
+            assert any("joined" in line for line in merger.stderr)
+            with gm.Session(own, "new", callbacks=[heard.append]) as session:
+                count(session, own, 30)
+            status = subprocess.run(
+                [sys.executable, "-c", code, "status", "new"],
+                capture_output=True,
+                text=True,
+                check=False,
+            )
+        finally:
+            merger.send_signal(signal.SIGTERM)
+        assert "left the run at round 29" in merger.stderr.read()
+    assert not [one for one in heard if isinstance(one, gm.events.RoundCommitted)]
+    assert own["c"][0] == 100
+    assert " merges " in status.stdout
+    assert [one for one in Path("new/leases").rglob("*") if one.is_file()] == []

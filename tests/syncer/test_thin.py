@@ -1,0 +1,254 @@
+"""Thin commits, and the closer's role going to the quickest link or to a merger."""
+
+import asyncio
+import json
+from dataclasses import replace
+from random import Random
+
+import numpy as np
+import pytest
+from tests.syncer.history import records
+from tests.syncer.worlds import World, happened, live_and_die, model_of, mortal, same, train_until
+
+from gradientmail import DiLoCo, events
+from gradientmail.backend import NumpyBackend
+from gradientmail.clock import inline
+from gradientmail.learner.handoff import Handoff
+from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.run import read_run
+from gradientmail.runtime.buffers import HOST
+from gradientmail.syncer.node import Node
+from gradientmail.syncer.settings import Settings
+from gradientmail.testing.virtual_time import VirtualClock, run_virtual
+from gradientmail.testing.world import train_together
+from gradientmail.verification import verify
+
+FAT = DiLoCo(sync_every=4, fragments=2, delta_dtype="F4", commit_dtype="F4", momentum_warmup=2)
+THIN = replace(FAT, full_every=4)
+
+
+async def check(world):
+    """The mailbox verifies, and a node that joins reaches the newest commits."""
+    report = await verify(world.archive, backend=NumpyBackend())
+    assert report.violations == ()
+    late = world.node("late")
+    await late.join()
+    found = records(world.archive)[-world.algorithm.fragments :]
+    assert {one.payload.ref.key for one in late.handoff.anchors} >= {
+        x["theta"]["key"] for x in found
+    }
+    await late.kill()
+    return late
+
+
+def test_thin_commits_train_the_same_bytes_and_keep_little():
+    async def main(options):
+        world = World(replace(options, overlap_steps=0, quorum_size=2))
+        await train_together([world.node("a"), world.node("b")], 200)
+        return world, await check(world)
+
+    (_, fat), (world, thin) = (run_virtual(lambda x=one: main(x)) for one in (FAT, THIN))
+    assert same(model_of(fat), model_of(thin))
+    found = records(world.archive)
+    stored = [one["round"] for one in found if one["theta"]["key"] in world.archive.ever]
+    assert stored[:4] == [3, 6, 11, 14]
+    assert [one["round"] for one in found if one["outer"]["key"] in world.archive.ever] == [98, 99]
+    assert len(world.archive.now("blobs/rounds/")) <= 4 * 2 * 6
+    assert not any("without_momentum" in one for one in found)
+
+
+@pytest.mark.parametrize("ending", ["close", "kill"])
+def test_the_outer_state_survives_leaving_and_a_record_says_when_it_does_not(ending):
+    async def main():
+        world = World(THIN)
+        first, second = world.node("a"), world.node("b")
+        await first.join()
+        await first.train(21)
+        await second.join()
+        await asyncio.sleep(3)
+        await getattr(first, ending)()
+        before = world.archive.rounds()
+        await train_until(second, lambda: world.archive.rounds() >= before + 20)
+        await second.close()
+        await check(world)
+        lost = [one["round"] for one in records(world.archive) if one.get("without_momentum")]
+        assert lost == ([] if ending == "close" else [before, before + 1])
+
+    run_virtual(main)
+
+
+def test_a_pause_in_training_does_not_cost_the_momentum():
+    async def life(node):
+        await node.join()
+        for _ in range(3):
+            await node.train(20)
+            await asyncio.sleep(300)
+        await node.kill()
+
+    async def main():
+        await asyncio.gather(life(world.node("a")), life(world.node("b")))
+
+    world = World(THIN)
+    run_virtual(main)
+    assert not [one for node in world.nodes for one in happened(node, events.TookOver)[:-1]]
+    assert not any("without_momentum" in one for one in records(world.archive))
+
+
+@pytest.mark.parametrize("strike", ["before", "after"])
+def test_a_kill_at_any_write_loses_no_committed_parameter(strike, sized):
+    options = replace(THIN, full_every=2)
+
+    async def main(at):
+        world = World(options)
+        dying = world.node("a", wrap=mortal(at, strike))
+        await live_and_die(dying, 24)
+        if world.archive.now("manifest.json"):
+            await check(world)
+            heir, goal = world.node("heir"), world.archive.rounds() + 10
+            await heir.join()
+            await train_until(heir, lambda: world.archive.rounds() >= goal)
+            await heir.close()
+            await check(world)
+            assert min(one.get("whole", 0) for one in records(world.archive)[-2:]) >= goal // 2 - 3
+        return dying.mailbox.calls
+
+    calls = run_virtual(lambda: main(10**9))
+    writes = [at for at, call in enumerate(calls, 1) if call.startswith(("put", "delete"))]
+    assert len(writes) > 60
+    for at in writes[:: sized(3, 1)]:
+        run_virtual(lambda at=at: main(at))
+
+
+def test_updates_stay_while_no_whole_version_can_be_stored():
+    class Stuck(WrappedMailbox):
+        async def put_if_absent(self, key, data, /):
+            if key.startswith("blobs/rounds/") and b".scale" not in bytes(data):
+                await asyncio.Event().wait()
+            return await super().put_if_absent(key, data)
+
+        async def around(self, call, act):
+            return await act()
+
+    async def main():
+        world = World(THIN)
+        node = world.node("a", wrap=Stuck)
+        await node.join()
+        await node.train(101)
+        await node.kill()
+        assert world.archive.rounds() == len(world.archive.now("blobs/rounds/")) == 50
+        await check(world)
+        lost = records(world.archive)[7]["update"]["payload"]["key"]
+        await world.archive.delete([lost])
+        assert {one.key for one in (await verify(world.archive)).violations} == {lost}
+
+    run_virtual(main)
+
+
+def link(bytes_per_second):
+    class Shared(WrappedMailbox):
+        """Uploads take turns."""
+
+        busy = asyncio.Lock()
+
+        async def put_if_absent(self, key, data, /):
+            if key.startswith("blobs/") and not key.startswith("blobs/init"):
+                async with self.busy:
+                    await asyncio.sleep(memoryview(data).nbytes / bytes_per_second)
+            return await super().put_if_absent(key, data)
+
+        async def around(self, call, act):
+            return await act()
+
+    return Shared
+
+
+def linked(options, *speeds):
+    """Each round should take 10 s. A fragment has 40 kB."""
+    world = World(replace(options, sync_every=20))
+    for number, speed in enumerate(speeds):
+        model = {name: np.zeros(10_000, np.float32) for name in "ab"}
+        draw = np.random.default_rng(number)
+
+        def change(model, _, draw=draw):
+            for values in model.values():
+                values[:64] += draw.standard_normal(64, np.float32)
+
+        world.node(f"n{number}", wrap=link(speed), model=model, change=change, poll=1.0)
+    return world
+
+
+async def run_linked(world, steps=600):
+    async def life(node, delay):
+        await asyncio.sleep(delay)
+        await node.join()
+        await node.train(steps)
+        await node.kill()
+
+    await asyncio.gather(*(life(node, 2 * i) for i, node in enumerate(world.nodes)))
+
+
+@pytest.mark.parametrize(
+    ("options", "speeds", "successors"),
+    [
+        (FAT, (8e3, 1e5, 1e6), ["n2"]),
+        (replace(FAT, full_every=16), (1e3, 1e5), ["n1"]),
+        (FAT, (4e3, 4e3, 5e3), []),  # nobody is clearly quicker
+        (FAT, (1e5, 1e7), []),  # closing holds nothing up
+    ],
+)
+def test_the_quickest_link_closes(options, speeds, successors):
+    world = linked(options, *speeds)
+    run_virtual(lambda: run_linked(world))
+    handed = [one.successor for node in world.nodes for one in happened(node, events.HandedOver)]
+    assert handed == successors
+    if successors:
+        assert world.archive.rounds() >= 45
+        assert not happened(world.nodes[0], events.TookOver)
+
+
+async def merger(world):
+    settings, heard = Settings("merge--1", 1.0, 5.0, 15.0), []
+    node = Node(
+        world.store.view(),
+        settings,
+        Handoff(wake=lambda: None),
+        clock=VirtualClock(),
+        random=Random(0),
+        offload=inline,
+        hashing=inline,
+        take=HOST.take,
+        announce=heard.append,
+    )
+    await node.enter(read_run(await node.exchange.manifest()), NumpyBackend(), lambda _: None)
+    await node.hold_lease()
+    node.start_closing(NumpyBackend())
+    return node, heard
+
+
+@pytest.mark.parametrize("options", [FAT, replace(FAT, full_every=16)])
+def test_a_merger_is_preferred_never_awaited_and_replaced_when_it_dies(options):
+    world = linked(replace(options, quorum_size=3, global_batch_size=60), 1e5, 1e5)
+    for node in world.nodes:  # its lease outlasts the takeover
+        node.settings = replace(node.settings, lease_timeout=200.0)
+
+    async def main():
+        training = asyncio.ensure_future(run_linked(world))
+        await asyncio.sleep(95)
+        node, heard = await merger(world)
+        await asyncio.sleep(200)
+        assert world.nodes[1].learner.outlook().live == 2
+        await node.abandon()
+        await training
+        return [one.round for one in heard if isinstance(one, events.RoundCommitted)]
+
+    closed, found = run_virtual(main), records(world.archive)
+    assert closed == list(range(closed[0], closed[0] + len(closed)))
+    assert (closed[0], len(closed)) == pytest.approx((10, 19), abs=1)
+    assert all(len(one["participants"]) == 2 and one["grace_seconds"] < 1 for one in found[:-1])
+    assert len(found) >= 53
+    assert sum(len(happened(node, events.HandedOver)) for node in world.nodes) == 1
+    lost = [one["round"] for one in found if one.get("without_momentum")]
+    assert lost == ([closed[-1] + 1, closed[-1] + 2] if options.full_every else [])
+    assert json.loads(world.archive.ever[f"claims/{closed[0]:010d}/001.json"][0]) == {
+        "learner": "merge--1"
+    }
