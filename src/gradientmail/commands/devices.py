@@ -1,7 +1,7 @@
 """``gradientmail doctor --device``: trains two nodes on a device and on the CPU, and compares them.
 
 Both runs should give the same numbers. Each commit arrives exactly one step after its snapshots.
-The gradients are elementwise, and all factors are powers of two, so all devices round alike.
+The gradients are elementwise, so devices differ only in their rounding.
 """
 
 import asyncio

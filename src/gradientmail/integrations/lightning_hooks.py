@@ -18,7 +18,8 @@ from gradientmail.session.session import Session
 REFUSED_STRATEGIES = {
     "deepspeed": NO_DEEPSPEED,
     "fsdp": "GradientMailCallback does not work with FSDPStrategy (FSDP1), whose shards look like "
-    "whole tensors. Use ModelParallelStrategy with fully_shard (FSDP2), or DDP",
+    "whole tensors. Use DDP, or fully_shard (FSDP2) with "
+    "ModelParallelStrategy(data_parallel_size=<all GPUs>, tensor_parallel_size=1)",
 }
 
 

@@ -15,7 +15,8 @@ _DTYPES = {torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16"}
 
 _USE_FSDP2 = (
     "Shard the model with torch.distributed.fsdp.fully_shard (FSDP2; in Accelerate fsdp_version=2, "
-    "in Lightning ModelParallelStrategy), or replicate it with DistributedDataParallel alone"
+    "in Lightning ModelParallelStrategy(data_parallel_size=<all GPUs>, tensor_parallel_size=1)), "
+    "or replicate it with DistributedDataParallel alone"
 )
 _DEEPSPEED = (
     "belongs to DeepSpeed, whose optimizer would write its own copy of the parameters over every "
