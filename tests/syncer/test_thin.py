@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from contextlib import nullcontext
 from dataclasses import replace
 from random import Random
 
@@ -10,13 +11,14 @@ import pytest
 from tests.syncer.history import records
 from tests.syncer.worlds import World, happened, live_and_die, model_of, mortal, same, train_until
 
-from gradientmail import DiLoCo, events
+from gradientmail import DiLoCo, GradientMailError, events
 from gradientmail.backend import NumpyBackend
 from gradientmail.clock import inline
 from gradientmail.learner.handoff import Handoff
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.run import read_run
 from gradientmail.runtime.buffers import HOST
+from gradientmail.session.merger import Turns
 from gradientmail.syncer.node import Node
 from gradientmail.syncer.settings import Settings
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
@@ -206,10 +208,11 @@ def test_the_quickest_link_closes(options, speeds, successors):
         assert not happened(world.nodes[0], events.TookOver)
 
 
-async def merger(world):
+async def merger(world, wrap=lambda box: box):
     settings, heard = Settings("merge--1", 1.0, 5.0, 15.0), []
+    turns = Turns(heard.append, VirtualClock().now)
     node = Node(
-        world.store.view(),
+        wrap(world.store.view()),
         settings,
         Handoff(wake=lambda: None),
         clock=VirtualClock(),
@@ -217,12 +220,12 @@ async def merger(world):
         offload=inline,
         hashing=inline,
         take=HOST.take,
-        announce=heard.append,
+        announce=turns,
     )
     await node.enter(read_run(await node.exchange.manifest()), NumpyBackend(), lambda _: None)
     await node.hold_lease()
     node.start_closing(NumpyBackend())
-    return node, heard
+    return node, heard, turns
 
 
 @pytest.mark.parametrize("options", [FAT, replace(FAT, full_every=16)])
@@ -234,7 +237,7 @@ def test_a_merger_is_preferred_never_awaited_and_replaced_when_it_dies(options):
     async def main():
         training = asyncio.ensure_future(run_linked(world))
         await asyncio.sleep(95)
-        node, heard = await merger(world)
+        node, heard, _ = await merger(world)
         await asyncio.sleep(200)
         assert world.nodes[1].learner.outlook().live == 2
         await node.abandon()
@@ -252,3 +255,20 @@ def test_a_merger_is_preferred_never_awaited_and_replaced_when_it_dies(options):
     assert json.loads(world.archive.ever[f"claims/{closed[0]:010d}/001.json"][0]) == {
         "learner": "merge--1"
     }
+
+
+@pytest.mark.parametrize(("speed", "gives_up"), [(1e6, False), (1.0, True)])
+def test_a_merger_that_closes_no_round_gives_up(speed, gives_up):
+    world = linked(FAT, 1e5, 1e5)
+
+    async def main():
+        training = asyncio.ensure_future(run_linked(world, 250))
+        await asyncio.sleep(25)
+        node, _, turns = await merger(world, link(speed))
+        await training
+        await node.abandon()
+        return turns
+
+    turns = run_virtual(main)
+    with pytest.raises(GradientMailError, match="to the learners") if gives_up else nullcontext():
+        turns.check()

@@ -25,7 +25,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         help="close the rounds of a run, without training",
         description="Merge the rounds of a run until Ctrl-C or SIGTERM, so that no learner has to "
         "upload commits. Start it on a small machine beside the bucket, before or during the run. "
-        "It needs only NumPy. If it dies, a learner takes over.",
+        "It needs only NumPy, and the extras of the run's store and compression. If it dies, a "
+        "learner takes over.",
     )
     parser.add_argument("url", help=URL_HELP)
     return parser

@@ -42,7 +42,8 @@ _FOREIGN = (
 )
 _GO_BACK = (
     "go back: stop all nodes, delete the records from that round on and everything under "
-    "snapshots/, and start the nodes again"
+    "snapshots/, and start the nodes again. In a run with full_every, use gradientmail fork "
+    "--round instead, with an earlier round that status lists as kept"
 )
 REMEDIES = {
     "manifest": "check that this is the run's URL. If the run is new, try again later. If it was "

@@ -7,6 +7,7 @@ from gradientmail.commands.base import shown_seconds
 from gradientmail.commands.runs.learners import LearnerStatus
 from gradientmail.commands.runs.state import Status
 from gradientmail.events.base import counted, shown_names
+from gradientmail.exchange.layout import is_merger
 
 STALL_ROUNDS, STALL_SECONDS = 5, 60.0
 """A run has stalled if no commit has come for so many usual rounds, and so many seconds."""
@@ -45,9 +46,13 @@ def _damage(status: Status) -> Iterator[Problem]:
         yield Problem(f"Records are missing or damaged (round {rounds}): run gradientmail verify")
 
 
+def _present(status: Status) -> list[LearnerStatus]:
+    """The learners that should be training. The run needs no merger."""
+    return [one for one in status.learners if one.state != "left" and not is_merger(one.learner)]
+
+
 def _attendance(status: Status) -> Iterator[Problem]:
-    present = [one for one in status.learners if one.state != "left"]
-    if all(one.state == "merges" for one in present) and not status.stop_reached:
+    if not (present := _present(status)) and not status.stop_reached:
         yield Problem(
             "Nobody trains now: all learners have left. If the run is finished, gradientmail "
             "export writes its model. If not, start its script again with the same address",
@@ -88,8 +93,7 @@ def _stragglers(status: Status) -> Iterator[Problem]:
 
 
 def _stall(status: Status, now: float) -> Iterator[Problem]:
-    states = {one.state for one in status.learners}
-    if status.committed_at is None or not status.rounds_per_hour or states <= {"left", "merges"}:
+    if status.committed_at is None or not status.rounds_per_hour or not _present(status):
         return
     usual, waited = 3600 / status.rounds_per_hour, now - status.committed_at
     longest = max(STALL_ROUNDS * usual, STALL_SECONDS)
