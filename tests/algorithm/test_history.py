@@ -18,6 +18,8 @@ def test_at_most_three_are_kept_and_none_comes_back(unit):
 
 def test_they_reach_far_back():
     assert older_versions(35, None) == [16, 28, 32]
+    assert older_versions(19, None) == [8, 16, 17]
+    assert all(older_versions(newest, None)[0] < 0.8 * newest for newest in range(3, 100))
     for newest in range(100, 100_000, 37):
         oldest, middle, last = (1 - one / newest for one in older_versions(newest, None))
         assert last < 0.08

@@ -27,7 +27,7 @@ def test_the_default_rate_falls_from_one_and_any_other_holds():
     ],
 )
 def test_carry(wanted, commits, learners, is_short, share):
-    found = rules.carry(NEW, wanted, commits, late=0.5, learners=learners, is_short=is_short)
+    found = rules.carry(NEW, wanted, commits, late=0.15, learners=learners, is_short=is_short)
     assert found == share
 
 

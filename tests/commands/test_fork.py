@@ -52,7 +52,7 @@ def start_of(address):
         ({"keep_every": 10}, [19, 39, 59]),
         ({"keep_every": 0}, []),
         ({"momentum_warmup": 0}, []),
-        (THIN, [31, 63]),
+        (THIN, [31, 55, 63]),
     ],
 )
 def test_status_lists_the_kept_rounds_and_export_takes_them(options, kept, cli):

@@ -184,6 +184,20 @@ def test_a_signal_ends_the_training_with_a_checkpoint():
     assert callback.stop_signal == signal.SIGTERM
 
 
+@pytest.mark.parametrize("at", [4, 5, 6])
+def test_a_signal_skips_no_batch_of_its_epoch(at):
+    def send(trainer, *_):
+        if trainer.global_step == at - 1:
+            signal.raise_signal(signal.SIGTERM)
+
+    callback = GradientMailCallback(RUN, stop_on=[signal.SIGTERM], **LOCKSTEP)
+    stopped = fitted(callback, LambdaCallback(on_train_batch_start=send), max_epochs=3)
+    path = stopped.checkpoint_callback.best_model_path
+    resumed = fitted(GradientMailCallback(RUN, **LOCKSTEP), resume=path, max_epochs=3)
+    assert stopped.global_step == at
+    assert resumed.global_step in ({9, 10} if L.__version__.startswith("2.4.") else {9})
+
+
 @trap
 def test_a_resumed_training_ends_where_an_unbroken_one_does(callback):
     unbroken = fitted(callback("other", **LOCKSTEP), max_epochs=3, enable_checkpointing=False)

@@ -60,6 +60,31 @@ def test_a_node_waits_for_a_live_holder_and_gets_what_that_gives_up():
         assert other.result(90) == [2, 3, 0, 1]
 
 
+def test_a_node_publishes_its_steps_before_it_waits():
+    box, options = gm.MemoryMailbox(), gm.DiLoCo(300, 3, flush_on_close=True)
+
+    def session_of(name):
+        model = {key: np.zeros(4, "f4") for key in "xyz"}
+        return model, gm.Session(model, box, learner_id=name, algorithm=options)
+
+    def finish_early():
+        model, session = session_of("b")
+        with session, queue_of(box, "b") as units:
+            for _ in units:
+                for key in model:
+                    model[key] += 1
+                session.step(samples=1)
+        return model
+
+    with session_of("a")[1], queue_of(box, "a") as held:
+        assert next(held) == 0
+        until(lambda: "units/u1" in keys(box))
+        other = started(finish_early)
+        until(lambda: "rounds/0000000002.json" in keys(box))
+        assert list(held) == [1]
+    assert [values[0] for values in other.result(90).values()] == [2, 2, 2]
+
+
 def test_the_units_of_the_dead_go_to_one_node_each():
     """``x`` has died with a claim, before a claim, after a lost claim, and after finishing."""
     box = gm.MemoryMailbox()

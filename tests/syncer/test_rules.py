@@ -182,7 +182,7 @@ def slow_world(up, down, algorithm=FLUSHING):
 @pytest.mark.parametrize(("up", "down"), [(15, 0), (30, 0), (15, 15), (2, 15)])
 def test_most_steps_of_a_slow_link_are_merged_and_nobody_waits(up, down):
     world, shares, _ = slow_world(up, down)
-    assert min(shares.values()) > 0.6
+    assert min(shares.values()) > 0.5
     assert max(one["grace_seconds"] for one in check_history(world.archive)) <= 40.01
     assert not happened(world.nodes[1], events.TookOver)[:-1]
 

@@ -13,8 +13,8 @@ CARRY = 0.5
 """The default ``carry``."""
 CAP = 0.8
 """The momentum of one learner counts with at most this multiple of the length of its delta."""
-LATE_DELTAS = 2.0
-"""Learners keep all late steps only while these add up to at most so many whole deltas."""
+LATE_DELTAS = 0.6
+"""Learners keep all late steps only while these add up to at most this share of a delta."""
 
 
 def earliness(algorithm: DiLoCo, commits: int) -> float:

@@ -171,6 +171,9 @@ class LightningHooks:
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Save a broken-off epoch before the hooks of its end change anything: they run again."""
+        if self.stop_signal and internals.is_inside_epoch(trainer):  # the epoch is to go on
+            self._save(trainer, internals.savers(trainer), resume_at="batch")
+            return
         # A saver by epochs that has saved this step did so before the epoch, and will not save now.
         inside = [
             one
@@ -182,7 +185,7 @@ class LightningHooks:
             return  # a file that is chosen by a metric must first get the measured parameters
         if inside and internals.is_inside_epoch(trainer) and not trainer.fast_dev_run:
             self._close(trainer)
-            self._save(trainer, inside, before_epoch=True)
+            self._save(trainer, inside, resume_at="epoch")
         elif inside and internals.has_stopped_by_skipping(trainer):
             # The schedulers have counted this epoch, so only the older file can begin it again.
             self._close(trainer)
@@ -206,10 +209,10 @@ class LightningHooks:
                 id(one) for one in internals.savers(trainer) if internals.has_saved(trainer, one)
             )
 
-    def _save(self, trainer: Any, savers: list[Any], *, before_epoch: bool = False) -> None:
+    def _save(self, trainer: Any, savers: list[Any], resume_at: internals.ResumeAt = None) -> None:
         for saver in savers if self._has_trained else ():
             if id(saver) in self._outdated or not internals.has_saved(trainer, saver):
-                internals.save_last(trainer, saver, before_epoch=before_epoch)
+                internals.save_last(trainer, saver, resume_at)
                 self._outdated -= {id(saver)}
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:

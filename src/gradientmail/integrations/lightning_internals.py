@@ -4,7 +4,9 @@ Lightning has no public way to ask whether a batch is the last, or to have ``Mod
 once more after the commit has arrived.
 """
 
-from typing import Any
+from typing import Any, Literal
+
+type ResumeAt = Literal["batch", "epoch"] | None
 
 
 def has_step_hooks(optimizer: Any) -> bool:
@@ -56,21 +58,21 @@ def saves_inside_epochs(trainer: Any, saver: Any) -> bool:
     return not (saver.every_n_epochs and saver._should_save_on_train_epoch_end(trainer))
 
 
-def save_last(trainer: Any, saver: Any, *, before_epoch: bool) -> None:
+def save_last(trainer: Any, saver: Any, resume_at: ResumeAt) -> None:
     """Save the latest checkpoints again. Those kept for their monitored metric are left alone.
 
     By now Lightning has counted a broken-off epoch as complete, so a resume would skip its batches.
     The file of a ``saver`` by steps therefore gets other counters.
     A ``saver`` that saves at the ends of epochs keeps Lightning's counters, as its own files do.
-    With ``before_epoch``, its file resumes at the start of the current epoch instead.
+    With ``resume_at``, its file resumes at the next batch, or at the start of the current epoch.
     """
     loop = trainer.fit_loop.epoch_loop
     progresses = trainer.fit_loop.epoch_progress, loop.batch_progress
     states, logged = [one.state_dict() for one in progresses], loop._batches_that_stepped
     try:
-        if saves_inside_epochs(trainer, saver):
+        if resume_at == "batch" or saves_inside_epochs(trainer, saver):
             _point_at_next_batch(trainer)
-        elif before_epoch:
+        elif resume_at == "epoch":
             _point_at_epoch_start(trainer)
         metrics = saver._monitor_candidates(trainer)
         if saver.monitor is None and saver.save_top_k != 0:

@@ -283,6 +283,14 @@ class Learner:
         self._metrics = dict[str, tuple[object, int]]()
         self._send()
 
+    def publish_ahead(self) -> None:
+        """Publish each fragment's steps now, since no more may follow. The model is only read."""
+        with self.using_model(), self._handoff.copying():
+            schedule, most = self._schedule, len(self._run.fragments)
+            while self.counts.step >= due_at(self._standing(), schedule, most, closing=True):
+                self._publish(final=False)
+            self._plan()
+
     def _send(self) -> None:
         """Post the pending snapshot. If Ctrl-C causes a second post, the publisher ignores it."""
         outgoing = self._sending

@@ -49,7 +49,7 @@ class Ledger:
         """The markers of other live nodes, as of the last listing."""
         self._looked_at = -math.inf
         self._writing = asyncio.Lock()
-        self._has_left = False
+        self._has_left = self._is_waiting = False
 
     async def next(self) -> str | None:
         """Claim a unit, an orphan first. None if there is none, and none to wait for."""
@@ -71,6 +71,11 @@ class Ledger:
         """Mark units as done in the background. If that fails, ``next`` raises the error."""
         self._finished.extend(units)
         self._store.submit(self._mark_done())
+
+    def idle(self) -> None:
+        """The loop has nothing to do. If that may last, later rounds must not drop its steps."""
+        if self._is_waiting:
+            self._peers.publish_ahead()
 
     async def leave(self) -> None:
         """Mark the finished units, and give up the others.
@@ -153,6 +158,7 @@ class Ledger:
         while True:
             await self._look()
             if unit := await self._next_orphan():
+                self._is_waiting = False
                 return unit
             await self._mark_done()
             holders = {one.holder for one in self._held}
@@ -162,6 +168,7 @@ class Ledger:
                 changed = clock.now()
             if clock.now() - changed > max(IDLE_SECONDS, 2 * peers.lease_timeout):
                 return None
+            self._is_waiting = True
             if not (self._own or has_told):
                 has_told = True
                 logger.info(WAITING, shown_names(sorted(holders)))

@@ -195,6 +195,8 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
                 self._ledger.finish(finished)
         outcome = None
         while outcome is None:
+            if self._ledger is not None and self._ready.empty():
+                self._ledger.idle()
             with suppress(queue.Empty):
                 outcome = self._ready.get(timeout=WAKE_SECONDS)
         if isinstance(outcome, _End):

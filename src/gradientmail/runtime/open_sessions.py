@@ -27,6 +27,8 @@ class Peers:
     next_round: Callable[[], int]
     is_ending: Callable[[], bool]
     """Whether the node has failed, or its next steps would find it stopping."""
+    publish_ahead: Callable[[], None]
+    """Flushes without closing, if the caller is the training thread of a node of one process."""
 
 
 class Board(Protocol):

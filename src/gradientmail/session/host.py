@@ -142,6 +142,11 @@ class Host:
             is_over = last is not None and watch.next_round > last
             return is_over or handoff.failure is not None or self.learner.signal is not None
 
+        def publish_ahead() -> None:
+            is_possible = self._leader is None and self.thread.was_made_here()
+            if is_possible and run.algorithm.flush_on_close and not self.learner.has_left:
+                self.learner.publish_ahead()
+
         return Peers(
             quorum_size=run.algorithm.quorum_size,
             lease_timeout=settings.lease_timeout,
@@ -150,6 +155,7 @@ class Host:
             list_leases=lambda: self.thread.submit(watch.refresh_leases()),
             next_round=lambda: watch.next_round,
             is_ending=is_ending,
+            publish_ahead=publish_ahead,
         )
 
     def _start(self, request: Request) -> None:
