@@ -106,6 +106,7 @@ def test_a_long_run_takes_few_requests(seen, monkeypatch):
         (range(36, 40), {"joined_ago": 200}, "live", 1.0, False),  # after a slow start
         ([*range(20), 38, 39], {"joined_ago": 15}, "live", 1.0, False),  # it has come back
         ((), {"ago": 80}, "silent", 0.0, True),
+        ((), {"ago": 25, "every": 5}, "silent", 0.0, True),
         ((), {"ago": 290, "every": 300}, "late", 0.0, True),
         (range(30), {"ago": 110}, "silent", 0.58, True),
         (range(30, 40), None, "left", 1.0, False),

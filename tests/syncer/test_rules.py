@@ -80,6 +80,29 @@ def test_after_a_drop_of_the_rate_the_momentum_does_not_run_on():
     check_history(world.archive)
 
 
+@pytest.mark.parametrize(
+    ("factor", "steps", "is_named"), [(12, 100, False), (12, 500, True), (100, 100, True)]
+)
+def test_a_newcomer_is_scaled_but_not_accused_of_its_fresh_optimizer(factor, steps, is_named):
+    world = World(replace(FLUSHING, sync_every=100))
+    old = world.node("old", change=moving(lambda _: 0.01))
+    new = world.node("new", change=moving(lambda _: 0.01 * factor))
+
+    async def life(node, delay, count):
+        await asyncio.sleep(delay)
+        await node.join()
+        await node.train(count)
+        await node.kill()
+
+    async def run():
+        await asyncio.gather(life(old, 0, 1000 + steps), life(new, 1000, steps))
+
+    run_virtual(run)
+    assert b'"scale"' in b"".join(data for data, *_ in world.archive.ever.values())
+    assert bool(happened(old, events.DeltaTooLong)) == is_named
+    assert bool(statuses(world)["new"].scaled) == is_named
+
+
 @pytest.mark.parametrize(("healthy", "dtype"), [(1, None), (3, None), (3, "F4")])
 def test_a_sick_learner_is_left_out_named_once_and_verify_recomputes_it(healthy, dtype):
     world = World(replace(FLUSHING, delta_dtype=dtype))

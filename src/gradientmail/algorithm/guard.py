@@ -23,6 +23,8 @@ FEW = 8
 GROWTH, CREEP = 2.0, 1.05
 """A round of one learner lengthens the usual delta by at most the first factor. If its delta was
 scaled, it is the second: a sick learner that outlasts the others stays out for many periods."""
+FRESH, FRESH_STEPS = 20.0, 400
+"""For so many steps, a new Adam may move some tensors this many times as far as an old one."""
 
 
 class Move(NamedTuple):
@@ -88,3 +90,8 @@ def next_usual(moves: Sequence[Move], factors: Sequence[float], usual: Move | No
     if usual is not None and len(whole) % 2 == 0 and len(whole) in (0, len(moving)):
         whole.append(usual)
     return Move(*median_high(whole)[:3]) if whole else None
+
+
+def is_fresh(length: float, usual: float, *, local_step: int, run_step: int) -> bool:
+    """Whether a newcomer's fresh optimizer can explain a long delta. It is scaled all the same."""
+    return local_step <= min(FRESH_STEPS, run_step / 2) and length <= FRESH * usual

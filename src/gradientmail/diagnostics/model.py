@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Iterator
 
+from gradientmail.algorithm import guard
 from gradientmail.algorithm.precision import QUANTIZED
 from gradientmail.backend.base import Parameters
 from gradientmail.backend.fingerprints import differing
@@ -16,6 +17,7 @@ from gradientmail.events import (
     UntrainedPartsDiffer,
 )
 from gradientmail.events.reporting import is_due
+from gradientmail.exchange.records import Participant, RoundRecord
 from gradientmail.run import Run
 from gradientmail.syncer.facts import DeltaSent, Fact, RoundRead
 
@@ -79,6 +81,13 @@ class Movement:
             yield ParametersStandStill(learner=record.learner, rounds=self._unchanged)
 
 
+def is_outlier(record: RoundRecord, part: Participant) -> bool:
+    """Whether the guard has scaled a delta, and the user should hear of it."""
+    usual = record.usual.length if record.usual else 0.0
+    ages = {"local_step": part.local_step, "run_step": record.step}
+    return part.scale < 1 and not guard.is_fresh(part.length or 0.0, usual, **ages)
+
+
 class Outliers:
     """Names each learner once whose delta the guard has scaled."""
 
@@ -90,7 +99,7 @@ class Outliers:
         if not isinstance(fact, RoundRead):
             return
         for one in fact.record.participants:
-            if one.scale < 1 and one.learner not in self._named:
+            if is_outlier(fact.record, one) and one.learner not in self._named:
                 self._named.add(one.learner)
                 number, length = fact.record.round, one.length or 0.0
                 yield DeltaTooLong(

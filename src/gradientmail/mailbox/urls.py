@@ -76,7 +76,7 @@ _memories_lock = lock_over_forks()
 
 
 def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox:
-    """Open the store at ``url``. The module's docstring lists the forms of URLs.
+    """Open the store at ``url``: a folder, ``s3://``, ``gs://``, ``az://`` or ``memory://``.
 
     A plain path is taken literally, and may be relative to the current directory. A leading ``~``
     is refused, not expanded. Percent-encoding is decoded only in URLs. ``create=False`` is for

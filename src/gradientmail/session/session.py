@@ -62,7 +62,7 @@ class Session:
         compression: ``"off"`` or ``"zstd"``, for this node's uploads.
         lease_every: seconds between renewals of the lease, capped at half of ``lease_timeout``.
         lease_timeout: a learner counts as gone after this many seconds without a renewal.
-        callbacks: called with every event. ``gradientmail.events`` says on which thread.
+        callbacks: called with every event, mostly on a background thread.
         buffers: ``"average"`` exchanges floating-point buffers, such as batch norm's, by weighted
             mean. ``"local"`` keeps them local, with a warning. All nodes must pass the same value.
         carry: a learner keeps training while a commit is on its way. When the commit arrives, the

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Literal
 
+from gradientmail.diagnostics.model import is_outlier
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import BEAT_SECONDS, Beat, Participant, RoundRecord
@@ -118,7 +119,7 @@ def _learner(
         merged_share=merged_share(merged, fragments)
         if merged or len(possible) <= FEW_ROUNDS
         else 0.0,
-        scaled=sum(part.scale < 1 for _, part in merged),
+        scaled=sum(is_outlier(record, part) for record, part in merged),
     )
 
 
@@ -173,6 +174,6 @@ def _state(
         return "silent"
     if len(possible) <= FEW_ROUNDS:
         return "live" if rounds else "starting"
-    if not rounds and beats_missed > 1.25:
-        return "silent"
-    return "live" if 2 * len(rounds) >= len(possible) else "late"
+    if 2 * len(rounds) >= len(possible):
+        return "live"
+    return "silent" if now - seen > 1.25 * (beat.every or BEAT_SECONDS) else "late"
