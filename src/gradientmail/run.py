@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from gradientmail.algorithm import history, rules
+from gradientmail.algorithm import guard, history, rules
 from gradientmail.algorithm.diloco import (
     DiLoCo,
     has_exact_buffers,
@@ -252,3 +252,10 @@ def payload_arrays(backend: Backend, payload: Payload) -> dict[str, Array]:
         name: backend.array(payload.data(name), slot.dtype, slot.shape)
         for name, slot in payload.slots.items()
     }
+
+
+def is_outlier(record: RoundRecord, part: Participant) -> bool:
+    """Whether the guard has scaled a delta, and the user should hear of it."""
+    usual = record.usual.length if record.usual else 0.0
+    ages = {"local_step": part.local_step, "run_step": record.step}
+    return part.scale < 1 and not guard.is_fresh(part.length or 0.0, usual, **ages)

@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Iterator
 
-from gradientmail.algorithm import guard
 from gradientmail.algorithm.precision import QUANTIZED
 from gradientmail.backend.base import Parameters
 from gradientmail.backend.fingerprints import differing
@@ -17,8 +16,7 @@ from gradientmail.events import (
     UntrainedPartsDiffer,
 )
 from gradientmail.events.reporting import is_due
-from gradientmail.exchange.records import Participant, RoundRecord
-from gradientmail.run import Run
+from gradientmail.run import Run, is_outlier
 from gradientmail.syncer.facts import DeltaSent, Fact, RoundRead
 
 ALIKE = 3
@@ -79,13 +77,6 @@ class Movement:
         self._unchanged = self._unchanged + 1 if is_same and record.steps and not fact.length else 0
         if is_due(self._unchanged, max(self._fragments, ALIKE)):
             yield ParametersStandStill(learner=record.learner, rounds=self._unchanged)
-
-
-def is_outlier(record: RoundRecord, part: Participant) -> bool:
-    """Whether the guard has scaled a delta, and the user should hear of it."""
-    usual = record.usual.length if record.usual else 0.0
-    ages = {"local_step": part.local_step, "run_step": record.step}
-    return part.scale < 1 and not guard.is_fresh(part.length or 0.0, usual, **ages)
 
 
 class Outliers:

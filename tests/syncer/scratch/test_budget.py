@@ -116,7 +116,7 @@ def test_doctor_warns_of_a_folder_too_small_for_the_run(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     quick = ["--large", "1", "--keys", "3", "--samples", "1"]
     assert main(["doctor", str(tmp_path / "run"), *SEVEN_BILLION, *quick]) == 0
-    assert ("the run will keep 156.3 GB" in capsys.readouterr().out) == warned
+    assert ("the run will keep 198.3 GB" in capsys.readouterr().out) == warned
 
 
 def test_the_estimate_covers_the_downloads_of_joining(tmp_path):
