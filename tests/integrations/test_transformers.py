@@ -274,9 +274,8 @@ def test_a_step_that_the_scaler_skipped_does_not_count(steps, monkeypatch):
     assert [samples for samples, _ in steps] == [2] * 5
 
 
-@trap
-def test_a_short_training_with_default_options_is_not_dropped(callback):
-    trained(callback(RUN, poll_interval=0.01), max_steps=2)
+def test_a_short_training_with_default_options_is_not_dropped():
+    trained(GradientMailCallback(RUN, poll_interval=0.01), max_steps=2)
     before, after = weights(language_model()), commit(language_model())
     assert not any(torch.equal(before[name], after[name]) for name in before)
 
