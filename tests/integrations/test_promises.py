@@ -1,7 +1,9 @@
-"""The callbacks offer what they offered in the last release."""
+"""The callbacks offer what they offered in the releases."""
 
-from tests.promises.interface import broken_promises
+import pytest
+from tests.promises.interface import RELEASES, broken_promises
 
 
-def test_every_name_is_there_and_takes_what_it_took():
-    assert broken_promises("e221aca", trainers=True) == []
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_every_name_is_there_and_takes_what_it_took(release):
+    assert broken_promises(release, "trainers") == []

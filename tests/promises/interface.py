@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 GOLDEN = Path(__file__).parents[1] / "golden"
-RELEASES = ("0.1.0", "e221aca", "0.2.0")
+RELEASES = ("0.1.0", "e221aca", "0.2.0", "0.3.0")
 
 OTHERWISE = {
     # Still 2 with two fragments or more; with one, 2 was refused. The others had to be passed.
@@ -139,10 +139,17 @@ def _broken_flag(place: str, before: dict[str, Any]) -> str | None:
     return None if is_alike else f"it was {before}, and is {now}"
 
 
-def broken_promises(release: str, *, trainers: bool) -> list[str]:
-    """What ``release`` offered and today's code does not: of the callbacks, or of all else."""
+def _group(place: str) -> str:
+    """The dependency group that a name needs."""
+    if ".integrations." not in place:
+        return "dev"
+    return "frameworks" if ".keras:" in place else "trainers"
+
+
+def broken_promises(release: str, group: str = "dev") -> list[str]:
+    """What ``release`` offered and today's code does not, of the names that need ``group``."""
     lines = (GOLDEN / f"version-{release}" / "interface.jsonl").read_text("utf-8").splitlines()
-    rows = [row for row in map(json.loads, lines) if (".integrations." in row[0]) == trainers]
+    rows = [row for row in map(json.loads, lines) if _group(row[0]) == group]
     assert rows
     found = ((at, (_broken_name if ":" in at else _broken_flag)(at, was)) for at, was in rows)
     return [f"{at}: {why}" for at, why in found if why]

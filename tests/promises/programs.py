@@ -50,6 +50,11 @@ class Program:
     fork_of: str | None = None
     """The program whose run this one's is forked from."""
 
+    @property
+    def waits(self) -> bool:
+        """Whether learners wait for each round, so that no timing decides what a run comes to."""
+        return self.algorithm is not None and self.algorithm.overlap_steps == 0
+
     def session(self, model: nn.Module, folder: Path, name: str) -> gm.Session:
         more = {"group": dist.group.WORLD} if dist.is_initialized() else {}
         return gm.Session(
@@ -77,8 +82,8 @@ class Program:
         return model
 
 
-# Learners wait for each round, so that what a run comes to depends on no timing.
 WAITING = {"sync_every": 4, "fragments": 2, "overlap_steps": 0, "quorum_size": 2}
+THIN = {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 4}
 PROGRAMS = {
     "plain": Program(plain_net, gm.DiLoCo(**WAITING)),
     "f4-zstd": Program(
@@ -93,9 +98,9 @@ PROGRAMS = {
     ),
     "group": Program(plain_net, gm.DiLoCo(**WAITING), ranks=2),
     "no-options": Program(plain_net, None),
-    "thin": Program(
-        plain_net, gm.DiLoCo(**WAITING, delta_dtype="F4", commit_dtype="F4", full_every=4)
-    ),
+    "thin": Program(plain_net, gm.DiLoCo(**WAITING, **THIN)),
+    "auto-thin": Program(plain_net, gm.DiLoCo.auto(**THIN, fragments=2, total_samples=5000)),
+    "auto-waiting": Program(plain_net, gm.DiLoCo.auto(**WAITING, sync_warmup=0, total_samples=500)),
     "fork": Program(plain_net, gm.DiLoCo(**WAITING), fork_of="plain"),
 }
 

@@ -31,6 +31,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "gradientmail.backend": (),
     "gradientmail.errors": (),
     "gradientmail.events": (),
+    "gradientmail.integrations.keras": ("GradientMailCallback",),
     "gradientmail.integrations.lightning": ("GradientMailCallback",),
     "gradientmail.integrations.pytorch_lightning": ("GradientMailCallback",),
     "gradientmail.integrations.transformers": ("GradientMailCallback",),
@@ -86,11 +87,11 @@ def record_run(program: Program, folder: Path) -> None:
     run = folder / "run"
     if program.fork_of:
         assert main(["fork", str(folder.parent / program.fork_of / "run"), str(run)]) == 0
-    two_learners(program, run, rounds=4 if program.algorithm else 8)
+    two_learners(program, run, rounds=4 if program.waits else 8 + 16 * bool(program.algorithm))
     state = as_node(program, interrupted_learner, run)
     torch.save(state, folder / "state.pt")
     reached = {"newest": program.aligned(run)}
-    for name, given in (("went on", None), ("resumed", state)) if program.algorithm else ():
+    for name, given in (("went on", None), ("resumed", state)) if program.waits else ():
         with tempfile.TemporaryDirectory() as copy:
             shutil.copytree(run, copy, dirs_exist_ok=True)
             as_node(program, one_learner, Path(copy), given)

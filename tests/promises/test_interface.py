@@ -6,7 +6,7 @@ from tests.promises.interface import RELEASES, broken_promises, described, lacki
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_name_and_flag_is_there_and_takes_what_it_took(release):
-    assert broken_promises(release, trainers=False) == []
+    assert broken_promises(release) == []
 
 
 def test_a_change_would_be_noticed():

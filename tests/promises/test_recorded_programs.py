@@ -42,7 +42,7 @@ def test_it_goes_on_as_it_did(way, recorded, run):
     as_node(program, one_learner, run, state)
     newest, values = program.aligned(run)
     assert main(["verify", str(run), "--backend", "torch"]) == 0
-    if program.algorithm is None:  # its learners wait for no round, so timing decides the values
+    if not program.waits:
         assert newest > reached(recorded)["newest"][0]
         return
     before, expected = reached(recorded)[way]
@@ -52,7 +52,8 @@ def test_it_goes_on_as_it_did(way, recorded, run):
         assert found == pytest.approx(expected[tensor], rel=1e-2, abs=1e-3), tensor
 
 
+@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
 @pytest.mark.parametrize("name", ["node-0", "another"])
-def test_a_queue_gives_out_what_the_release_left_unfinished(name, tmp_path):
-    folder = Path(shutil.copytree(GOLDEN / "version-0.2.0" / "queue", tmp_path / "queue"))
+def test_a_queue_gives_out_what_the_release_left_unfinished(release, name, tmp_path):
+    folder = Path(shutil.copytree(GOLDEN / f"version-{release}" / "queue", tmp_path / "queue"))
     assert sorted(take_units(folder, name)) == list("cdef")

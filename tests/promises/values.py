@@ -21,3 +21,5 @@ def values():
     yield gm.events.StepsDropped(learner="a", steps=3, of=9, cause="missed")
     yield gm.events.Downloading(received_bytes=1, total_bytes=2, seconds=0.5)
     yield gm.DiLoCo(commit_dtype="F4", full_every=16, keep_every=32, weights="samples")
+    yield gm.DiLoCo.auto()
+    yield gm.DiLoCo.auto(total_samples=1000, merge=gm.Spectral(), full_every=8, guard=False)

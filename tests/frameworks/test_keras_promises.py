@@ -1,0 +1,9 @@
+"""The callback offers what it offered in the releases."""
+
+import pytest
+from tests.promises.interface import RELEASES, broken_promises
+
+
+@pytest.mark.parametrize("release", RELEASES[3:])
+def test_every_name_is_there_and_takes_what_it_took(release):
+    assert broken_promises(release, "frameworks") == []
