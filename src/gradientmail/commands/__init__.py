@@ -20,6 +20,7 @@ from gradientmail.commands import doctor, export, fork, merge, report, status, s
 from gradientmail.commands.base import FAULTY, INTERRUPTED, MISUSED, UNREACHED, UNREAD
 from gradientmail.errors import GradientMailError, MailboxUnavailable
 from gradientmail.runtime.lanes import Lanes
+from gradientmail.runtime.systems import require_posix
 
 COMMANDS = (doctor, status, report, export, fork, merge, stop, verify)
 
@@ -65,6 +66,7 @@ def _parser() -> argparse.ArgumentParser:
 
 def _run(arguments: argparse.Namespace) -> int:
     """Like ``asyncio.run``, but Ctrl-C ends the process even while a call hangs in a mount."""
+    require_posix()
     with asyncio.Runner() as runner:
         loop = runner.get_loop()
         loop.set_default_executor(Lanes(16, "gradientmail-command"))  # daemon threads

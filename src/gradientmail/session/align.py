@@ -18,6 +18,7 @@ from gradientmail.mailbox.blocking import Store
 from gradientmail.mailbox.filesystem.store import folder_of
 from gradientmail.run import matching_run
 from gradientmail.runtime import open_sessions
+from gradientmail.runtime.systems import require_posix
 from gradientmail.session.arguments import (
     bound,
     in_the_runs_names,
@@ -53,6 +54,7 @@ def align(
         MailboxRefused, OSError: the store refuses a call. An outage is logged and retried.
 
     """
+    require_posix()
     leader, follower = connect(model, group, buffers)
 
     def load() -> int:

@@ -19,6 +19,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import open_sessions, stop_signals
 from gradientmail.runtime.loop_thread import is_background_thread
 from gradientmail.runtime.open_sessions import OpenSession
+from gradientmail.runtime.systems import require_posix
 from gradientmail.session.arguments import (
     MOST_SAMPLES,
     numbers_of,
@@ -113,6 +114,7 @@ class Session:
         stop_timeout: float | None = None,
     ) -> None:
         """Join the run. Blocks until the model holds its newest parameters."""
+        require_posix()
 
         def settings(default_id: str | None) -> Settings:
             name = default_id if learner_id is None else learner_id
