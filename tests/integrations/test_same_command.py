@@ -47,7 +47,7 @@ def transformers(node, resume=None, **arguments):
     return node
 
 
-def lightning(node, interval="step", length=STEPS, workers=0, data=64, **arguments):
+def lightning(node, interval="step", length=STEPS, workers=0, data=64, size=2, **arguments):
     class Scheduled(Module):
         def configure_optimizers(self):
             optimizer = torch.optim.SGD(self.parameters(), lr=0.02)
@@ -56,7 +56,7 @@ def lightning(node, interval="step", length=STEPS, workers=0, data=64, **argumen
 
     L.seed_everything(0)
     callback = test_lightning.GradientMailCallback(RUN, submodule="model", **node.options)
-    module, loader = Scheduled(), DataLoader(rows(data), 2, shuffle=True, num_workers=workers)
+    module, loader = Scheduled(), DataLoader(rows(data), size, True, num_workers=workers)
     node.watch(module.model, module.optimizers)
     arguments |= {"max_steps": STEPS, "max_epochs": -1}
     test_lightning.fitted(callback, module=module, data=loader, **arguments)
@@ -123,3 +123,74 @@ def test_a_longer_fork_takes_the_schedule_of_a_checkpoint_back():
     Path(RUN).rename("short")
     assert main(["fork", "short", RUN, "--set", "total_samples=40"]) == 0
     assert transformers(Node(40), "out/checkpoint-10").rates == list(range(10, 0, -1))
+
+
+def planning(name="a", **options):
+    """A node that leaves the run's length to the trainer."""
+    node = Node(None, name, **options)
+    del node.options["count"]
+    node.options["total_samples"] = "trainer"
+    node.options["algorithm"] = gm.DiLoCo.auto(
+        sync_every=2, sync_warmup=0, fragments=1, overlap_steps=0
+    )
+    return node
+
+
+def length_and_progress():
+    with gm.Session(language_model(), RUN, callbacks=()) as session:
+        return session.algorithm.total_samples, session.progress
+
+
+@both
+def test_nodes_with_other_batch_sizes_share_the_steps_of_the_creator(script, caplog):
+    with pytest.raises(ZeroDivisionError):
+        script(first := planning(dies_at=8))
+    size = {"per_device_train_batch_size": 4} if script is transformers else {"size": 4}
+    second = script(planning("b"), **size)
+    assert (first.rates, second.rates) == (list(range(20, 12, -1)), [12, 10, 8, 6, 4, 2])
+    assert length_and_progress() == (40, 1)
+    assert "total_samples" not in caplog.text
+
+
+def test_a_trainer_alone_ends_the_run_with_its_last_step_though_epochs_end_in_short_steps():
+    arguments = {"max_steps": -1, "num_train_epochs": 3, "gradient_accumulation_steps": 2}
+    callback = test_transformers.GradientMailCallback(RUN, total_samples="trainer")
+    steps = test_transformers.trained(callback, data=rows(9), **arguments).state.max_steps
+    assert length_and_progress() == (4 * steps, 1)
+    Path(RUN).rename("first")
+    callback = test_lightning.GradientMailCallback(RUN, total_samples="trainer", submodule="model")
+    arguments = {"data": DataLoader(rows(9), 2), "max_epochs": 3, "accumulate_grad_batches": 2}
+    assert test_lightning.fitted(callback, **arguments).global_step == 9
+    assert length_and_progress() == (36, 1)
+
+
+@both
+def test_a_length_in_examples_is_warned_of_at_the_first_step_if_tokens_count(script, caplog):
+    node = Node(None, dies_at=1)
+    node.options |= {"count": "auto", "total_samples": 2 * STEPS - 12}
+    with pytest.raises(ZeroDivisionError):
+        script(node)
+    assert caplog.text.count("total_samples=28 counts tokens") == 1
+    assert "of the trainer's 20 steps" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"total_samples": "epochs"}, "'epochs'"),
+        ({"total_samples": 0}, "total_samples"),
+        ({"algorithm": gm.DiLoCo.auto(total_samples=5)}, "twice"),
+        ({"algorithm": gm.DiLoCo()}, "DiLoCo.auto"),
+        ({"count": len}, "count="),
+    ],
+)
+def test_a_length_that_cannot_work_is_refused_at_once(options, words):
+    with pytest.raises(ValueError, match=words):
+        test_transformers.GradientMailCallback(RUN, **{"total_samples": "trainer"} | options)
+
+
+def test_a_trainer_without_an_end_cannot_give_the_run_one():
+    callback = test_lightning.GradientMailCallback(RUN, total_samples="trainer")
+    with pytest.raises(ValueError, match="limit its steps"):
+        test_lightning.fitted(callback, data=test_lightning.Unsized())
+    assert not Path(RUN).exists()

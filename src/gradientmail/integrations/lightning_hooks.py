@@ -13,6 +13,7 @@ from torch import Tensor
 from gradientmail.integrations import lightning_internals as internals
 from gradientmail.integrations import lightning_run
 from gradientmail.integrations.counting import Count
+from gradientmail.integrations.length import TotalSamples
 from gradientmail.integrations.membership import NO_DEEPSPEED, Membership
 from gradientmail.integrations.schedules import Following, rate_of
 from gradientmail.mailbox.base import Mailbox
@@ -42,6 +43,7 @@ class LightningHooks:
         self,
         mailbox: Mailbox | str | Path,
         *,
+        total_samples: TotalSamples = None,
         count: Count = "auto",
         submodule: str | None = "",
         **options: Any,
@@ -50,9 +52,11 @@ class LightningHooks:
 
         Args:
             mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
-            count: how to count a batch. ``"auto"`` counts labelled tokens if the batch has them,
-                else samples. ``"samples"`` always counts samples. A function gets the batch and
-                returns its count.
+            total_samples: the length of a new run. With ``"trainer"``, the nodes share the steps
+                that the creator's trainer would make alone. A number is in the unit of ``count``.
+            count: how to count a batch, unless ``total_samples`` is ``"trainer"``. ``"auto"``
+                counts labelled tokens if the batch has them, else samples. ``"samples"`` always
+                counts samples. A function gets the batch and returns its count.
             submodule: the attribute of the ``LightningModule`` that is the run's model, such as
                 ``"model"``. Default: the whole module.
             options: passed to ``Session``.
@@ -63,7 +67,7 @@ class LightningHooks:
                 'submodule must be the name of an attribute, such as "model", not a '
                 f"{type(submodule).__name__}; leave it out to exchange the whole module"
             )
-        self._member = Membership(mailbox, count, options)
+        self._member = Membership(mailbox, count, total_samples, options)
         self._submodule = submodule or ""
         self._state: dict[str, Any] = {}
         """The session's state while no session is open: before joining, or after an exception."""
@@ -124,7 +128,9 @@ class LightningHooks:
         model, mesh = pl_module.get_submodule(self._submodule), pl_module.device_mesh
         is_parallel = "tensor_parallel" in (getattr(mesh, "mesh_dim_names", None) or ())
         sharing = mesh["tensor_parallel"].size() if is_parallel else 1
-        self._member.join(model, ranks=trainer.world_size, sharing=sharing)
+        self._member.join(
+            model, lightning_run.plan_of(trainer), ranks=trainer.world_size, sharing=sharing
+        )
         state, self._state = self._state, dict[str, Any]()
         if state:
             self._member.restore(state)
@@ -179,7 +185,7 @@ class LightningHooks:
             schedule.follow()
         if self._is_fresh and trainer.lr_scheduler_configs and not self._schedules:
             rate = rate_of(trainer.lr_scheduler_configs[0].scheduler.optimizer)
-            self._member.see_rate(rate, lightning_run.planned(trainer))
+            self._member.see_rate(rate)
         if self._member.stopping:
             trainer.should_stop = True
         every = trainer.log_every_n_steps

@@ -10,6 +10,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from gradientmail.integrations import lightning_internals as internals
+from gradientmail.integrations.membership import Plan
 from gradientmail.integrations.schedules import Following, can_follow
 from gradientmail.integrations.shuffling import reseed
 from gradientmail.session.session import Session
@@ -41,6 +42,15 @@ def take_schedules(trainer: Any, session: Session, undo: ExitStack) -> Iterator[
             config.frequency = sys.maxsize
             advance = partial(module.lr_scheduler_step, config.scheduler, None)
             yield Following(session, config.scheduler, math.ceil(length), advance)
+
+
+def plan_of(trainer: Any) -> Plan:
+    """If the first loader names no batch size, a batch counts as one sample."""
+    loader = internals.train_loaders(trainer)[0]
+    parts = loader, getattr(loader, "batch_sampler", None)
+    sizes = (getattr(part, "batch_size", None) for part in parts)
+    size = next((one for one in sizes if type(one) is int), 1)
+    return Plan(planned(trainer), size, trainer.accumulate_grad_batches)
 
 
 def planned(trainer: Any, interval: str = "step") -> float:

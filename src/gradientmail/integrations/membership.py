@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from multiprocessing import parent_process
 from multiprocessing.util import Finalize
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import torch
 import torch.distributed as dist
@@ -20,6 +20,7 @@ from gradientmail.events.reporting import checked, logger
 from gradientmail.integrations.advice import Advice
 from gradientmail.integrations.callers import is_handling_signal
 from gradientmail.integrations.counting import Count, counter_for
+from gradientmail.integrations.length import TotalSamples, warn_if_short, with_plan, with_total
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import stop_signals, workers
 from gradientmail.session.session import Session
@@ -37,6 +38,16 @@ _joined = threading.local()
 """``last`` is a weak reference to the ``Membership`` that has joined last on this thread."""
 
 
+class Plan(NamedTuple):
+    """What a trainer would do alone."""
+
+    steps: float
+    """Of the optimizer; −1 or infinity if that is unknown."""
+    batch_size: int
+    """On each rank."""
+    accumulation: int
+
+
 class Membership:
     """Opens a session when training starts, and closes it when training ends.
 
@@ -45,11 +56,16 @@ class Membership:
 
     _is_stripped = False
     _advice: Advice | None = None
+    _plan = Plan(-1, 1, 1)
     _step_samples = 0
-    """About the samples of all ranks in the last step."""
+    """About the samples of all ranks in the last step; 0 before the first."""
 
     def __init__(
-        self, mailbox: Mailbox | str | Path, count: Count, options: Mapping[str, Any]
+        self,
+        mailbox: Mailbox | str | Path,
+        count: Count,
+        total_samples: TotalSamples,
+        options: Mapping[str, Any],
     ) -> None:
         """``options`` are passed to ``Session``. An unknown name raises ``TypeError`` at once."""
         known = inspect.signature(Session).parameters.keys() - {"model", "mailbox"}
@@ -61,12 +77,18 @@ class Membership:
         self._mailbox = mailbox
         self.place = mailbox, options.get("learner_id")
         """The run and the id under which this trainer joins."""
-        self._counter = counter_for(count)
+        self._counter, self._count = counter_for(count), count
+        self._is_planned = total_samples == "trainer"
+        if self._is_planned and callable(count):
+            raise ValueError(
+                'total_samples="trainer" counts a step by the trainer\'s batch size: leave out '
+                "count=, or give total_samples as a number in its unit"
+            )
         callbacks = checked(options.get("callbacks", (log_events,)))
-        self._options: dict[str, Any] = {**options, "callbacks": callbacks}
+        self._options = with_total({**options, "callbacks": callbacks}, total_samples)
         self._samples: int | Tensor = 0
         self._metrics: dict[str, float] = {}
-        self._ranks, self._counts = 1, True
+        self._ranks, self._readers, self._counts = 1, 1, True
         self.session: Session | None = None
         """The open session; None before and after the training."""
         self.stop_signal: int | None = None
@@ -80,7 +102,7 @@ class Membership:
     @classmethod
     def stripped(cls) -> Self:
         """One that can always be pickled, because it has no options. It cannot join."""
-        member = cls("", "samples", {})
+        member = cls("", "samples", None, {})
         member._is_stripped = True
         return member
 
@@ -88,7 +110,7 @@ class Membership:
         """Let workers that start before ``join`` outlive the signals of ``stop_on`` too."""
         workers.shield(self, stop_signals.checked(self._options.get("stop_on", ())))
 
-    def join(self, model: nn.Module, *, ranks: int, sharing: int = 1) -> None:
+    def join(self, model: nn.Module, plan: Plan, *, ranks: int, sharing: int = 1) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node.
 
         Each batch goes to ``sharing`` consecutive ranks, of which the first counts it.
@@ -96,9 +118,13 @@ class Membership:
         if self._is_stripped:
             raise ValueError(STRIPPED)
         self._samples, self._ranks, self.stop_signal = 0, ranks, None
+        self._plan, self._readers, self._step_samples = plan, ranks // sharing, 0
         self._counts = sharing == 1 or dist.get_rank() % sharing == 0
         self._metrics.clear()
         options = self._options | {"callbacks": (*self._options["callbacks"], self._note)}
+        if self._is_planned:
+            step_samples = plan.batch_size * plan.accumulation * self._readers
+            options = with_plan(options, plan.steps, step_samples)
         if ranks > 1:
             options.setdefault("group", dist.group.WORLD)
         self._end_predecessor()
@@ -144,24 +170,30 @@ class Membership:
     def count(self, batch: object) -> None:
         """Add a micro-batch to the next step. The sum stays on the batch's device until then."""
         if self._counts:
-            self._samples = self._samples + self._counter(batch)
+            added = self._plan.batch_size if self._is_planned else self._counter(batch)
+            self._samples = self._samples + added
         if self._advice is not None:
             self._advice.see_batch(batch)
 
-    def see_rate(self, rate: float, steps: float) -> None:
-        """Note the rate of a schedule of so many ``steps`` that began at 0 and ignores the run."""
+    def see_rate(self, rate: float) -> None:
+        """Note the rate of a schedule that began at 0 and ignores the run."""
         if self._advice is not None:
-            self._advice.see_rate(rate, steps * self._step_samples)
+            self._advice.see_rate(rate, self._plan.steps * self._step_samples)
 
     def step(self, loss: object, *, skipped: bool = False) -> None:
         """End an optimizer step over the batches counted since the last one."""
         samples, self._samples = self._samples, 0
         if self.session is not None and not skipped:
             # Count a step even if its batches had no labels. It still moves the parameters, and all
-            # ranks must count the same steps.
-            own = max(int(samples), 1) if self._counts else 0
+            # ranks must count the same steps. In a plan, an epoch's last step counts as a full one.
+            least = self._plan.batch_size * self._plan.accumulation if self._is_planned else 1
+            own = max(int(samples), least) if self._counts else 0
             self.session.step(samples=own, loss=loss)
-            self._step_samples = own * self._ranks
+            is_first, self._step_samples = not self._step_samples, own * self._readers
+            if is_first and self._advice is not None and not self._is_planned:
+                unit = "tokens" if isinstance(samples, Tensor) else "samples"
+                unit = "the results of count=" if callable(self._count) else unit
+                warn_if_short(self.session, self._plan.steps, self._step_samples, unit)
             self.stop_signal = self.stop_signal or self.session.stop_signal
 
     @property

@@ -7,17 +7,14 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
+from gradientmail.integrations.length import has_end
 from gradientmail.session.session import Session
 
 
 def can_follow(session: Session, scheduler: object, length: float) -> bool:
-    """Whether the run has a length, and the rate depends on a position from 0 to ``length``.
-
-    A trainer that plans more steps than the run has samples is meant to have no end.
-    """
+    """Whether the run has a length, and the rate depends on a position from 0 to ``length``."""
     counts = isinstance(scheduler, LRScheduler) and hasattr(scheduler, "last_epoch")
-    is_bounded = 0 < length <= (session.algorithm.total_samples or 0)
-    return counts and is_bounded and not isinstance(scheduler, ReduceLROnPlateau)
+    return counts and has_end(session, length) and not isinstance(scheduler, ReduceLROnPlateau)
 
 
 def rate_of(optimizer: Any) -> float:

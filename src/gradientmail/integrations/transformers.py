@@ -28,7 +28,8 @@ except ModuleNotFoundError as error:
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.callers import calling_trainer
 from gradientmail.integrations.counting import Count
-from gradientmail.integrations.membership import NO_DEEPSPEED, Membership
+from gradientmail.integrations.length import TotalSamples
+from gradientmail.integrations.membership import NO_DEEPSPEED, Membership, Plan
 from gradientmail.integrations.schedules import Following, can_follow, rate_of
 from gradientmail.integrations.shuffling import reseed
 from gradientmail.mailbox.base import Mailbox
@@ -55,17 +56,24 @@ class GradientMailCallback(TrainerCallback):
 
     Args:
         mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
-        count: how to count a batch. ``"auto"`` counts labelled tokens if the batch has them,
-            else samples. ``"samples"`` always counts samples. A function gets the batch and
-            returns its count.
+        total_samples: the length of a new run. With ``"trainer"``, the nodes share the steps that
+            the creator's trainer would make alone. A number is in the unit of ``count``.
+        count: how to count a batch, unless ``total_samples`` is ``"trainer"``. ``"auto"`` counts
+            labelled tokens if the batch has them, else samples. ``"samples"`` always counts
+            samples. A function gets the batch and returns its count.
         options: passed to ``Session``.
 
     """
 
     def __init__(
-        self, mailbox: Mailbox | str | Path, *, count: Count = "auto", **options: Any
+        self,
+        mailbox: Mailbox | str | Path,
+        *,
+        total_samples: TotalSamples = None,
+        count: Count = "auto",
+        **options: Any,
     ) -> None:
-        self._member = Membership(mailbox, count, options)
+        self._member = Membership(mailbox, count, total_samples, options)
         self._trainer: Any = None
         self._wrapped = ExitStack()
         self._loss: torch.Tensor | None = None
@@ -95,7 +103,8 @@ class GradientMailCallback(TrainerCallback):
                 "the trials of a hyperparameter search would all train one run; search without "
                 "GradientMailCallback"
             )
-        self._member.join(trainer.model, ranks=args.world_size, sharing=_sharing(trainer))
+        plan = Plan(state.max_steps, args.train_batch_size, args.gradient_accumulation_steps)
+        self._member.join(trainer.model, plan, ranks=args.world_size, sharing=_sharing(trainer))
         self._attach(trainer)
         if checkpoint is not None:
             self._saved_at = state.global_step
@@ -118,7 +127,7 @@ class GradientMailCallback(TrainerCallback):
         if isinstance(scheduler := self._trainer.lr_scheduler, Following):
             scheduler.follow()
         elif self._is_fresh:
-            self._member.see_rate(rate_of(self._trainer.optimizer), state.max_steps)
+            self._member.see_rate(rate_of(self._trainer.optimizer))
         if control.should_training_stop or self._stop_postponed or self._member.stopping:
             self._finish(args, state, control)
 
