@@ -158,6 +158,26 @@ def test_early_stopping_keeps_the_best_and_saves_the_commit(callback, mode):
     assert same(saved(newest), commit(Module()))
 
 
+@pytest.mark.parametrize(
+    ("saving", "arguments"),
+    [
+        ({}, {"check_val_every_n_epoch": 2}),
+        ({}, {"check_val_every_n_epoch": None, "val_check_interval": 4}),
+        ({}, {"max_steps": 8}),
+        ({"every_n_epochs": 2}, {}),
+        ({"every_n_train_steps": 4}, {}),
+    ],
+)
+def test_the_commit_is_validated_and_may_be_the_best_whatever_the_intervals(saving, arguments):
+    best = ModelCheckpoint("best", monitor="held_out", save_top_k=2, **saving)
+    trainer = fitted(GradientMailCallback(RUN, **LOCKSTEP), best, max_epochs=3, **arguments)
+    assert same(saved(best.best_model_path), commit(Module()))
+    assert best.best_model_score.item() == held_out(commit(Module()))
+    assert len(set(map(float, best.best_k_models.values()))) == 2
+    assert trainer.check_val_every_n_epoch == arguments.get("check_val_every_n_epoch", 1)
+    assert not trainer.should_stop
+
+
 def test_the_commit_is_saved_between_two_intervals():
     saver = ModelCheckpoint("out", every_n_train_steps=4, save_last=True)
     fitted(GradientMailCallback(RUN, **LOCKSTEP), saver)

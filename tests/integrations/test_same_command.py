@@ -1,5 +1,6 @@
 """One script with a fixed seed, started again with an empty disk, in both trainers."""
 
+import itertools
 from pathlib import Path
 
 import lightning as L
@@ -7,9 +8,9 @@ import pytest
 import torch
 from tests.integrations import kit, test_lightning, test_transformers
 from tests.integrations.kit import RUN, commit, language_model, rows, same, weights
-from tests.integrations.modules import Module
+from tests.integrations.modules import QUIET, Module
 from torch.optim.lr_scheduler import LinearLR
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 import gradientmail as gm
 from gradientmail.commands import main
@@ -86,9 +87,9 @@ def test_a_replacement_goes_on_at_the_rate_of_the_run_on_other_batches(script, c
 
 
 @both
-def test_the_schedule_waits_for_a_run_that_is_longer_than_the_trainer(script, caplog):
-    assert script(Node(80)).rates == [20 - step // 2 for step in range(STEPS)]
-    assert "ends at 50%" in caplog.text
+def test_the_schedule_waits_for_a_run_that_is_longer_than_the_trainer(script):
+    assert script(node := Node(80)).rates == [20 - step // 2 for step in range(STEPS)]
+    assert [one.progress for one in kit.of_kind(node.events, gm.events.RunUnfinished)] == [0.5]
 
 
 @both
@@ -194,3 +195,28 @@ def test_a_trainer_without_an_end_cannot_give_the_run_one():
     with pytest.raises(ValueError, match="limit its steps"):
         test_lightning.fitted(callback, data=test_lightning.Unsized())
     assert not Path(RUN).exists()
+
+
+def test_reloaded_loaders_keep_an_order_of_the_node_in_every_epoch():
+    class Reloading(Module):
+        def train_dataloader(self):
+            return DataLoader(rows(12), 2, sampler=DistributedSampler(range(12), 1, 0))
+
+    orders = set()
+    for name in "ab":
+        node, module = Node(1000, name), Reloading()
+        node.watch(module.model, module.optimizers)
+        callback = test_lightning.GradientMailCallback(RUN, **node.options)
+        reloading = {"max_epochs": 3, "reload_dataloaders_every_n_epochs": 1}
+        L.Trainer(callbacks=[callback], **QUIET | reloading).fit(module)
+        orders |= set(map(str, itertools.batched(node.batches, 6)))
+    assert len(orders) == 6
+
+
+@pytest.mark.parametrize(("total", "told"), [(24, "epoch 4 of 5"), (30, None)])
+def test_a_node_is_told_if_the_run_ends_before_its_last_epoch(total, told, caplog):
+    for _ in range(2):  # the second finds the run finished
+        callback = test_lightning.GradientMailCallback(RUN, **Node(total).options)
+        test_lightning.fitted(callback, max_epochs=5)
+    found = [told in line for line in caplog.messages if "current_epoch" in line]
+    assert found == [True] * bool(told)

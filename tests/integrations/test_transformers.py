@@ -366,3 +366,18 @@ def test_an_optimizer_with_weights_for_evaluation_leaves_the_commit_alone():
     trainer.optimizer = ScheduleFree(trainer.model.parameters())
     trainer.train()
     assert same(weights(trainer.model), commit(language_model()))
+
+
+@pytest.mark.parametrize("disable_tqdm", [True, False])
+def test_the_log_line_has_three_of_our_metrics_and_the_loggers_all(disable_tqdm, capsys):
+    class Logger(TrainerCallback):
+        def on_log(self, *_, logs, **__):
+            self.names = {name for name in logs if name.startswith("gradientmail/")}
+
+    trainer = trainer_with(GradientMailCallback(RUN, **LOCKSTEP), disable_tqdm=disable_tqdm)
+    trainer.add_callback(logger := Logger())
+    result = trainer.train()
+    lines = capsys.readouterr().out.splitlines()
+    assert max(line.count("gradientmail/") for line in lines) == 3
+    assert "gradientmail/upload_bytes" in logger.names
+    assert logger.names <= result.metrics.keys() & trainer.state.log_history[-1].keys()

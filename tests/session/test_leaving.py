@@ -644,8 +644,9 @@ def test_the_interpreter_exits_without_close(tmp_path: Path) -> None:
     said = {how: (tmp_path / f"{how}.out").read_text() for how in hows}
     errors = {how: (tmp_path / f"{how}.err").read_text() for how in hows}
     assert said == {how: "" if how == "raises" else "body ends True\n" for how in hows}
-    forgotten = f"{events.NeverClosed(learner='a')}\n"
-    assert (errors["ends"], errors["raises"], errors["waits"]) == (forgotten,) * 3
+    for how in ("ends", "raises", "waits"):
+        warned = [line for line in errors[how].splitlines() if not line.startswith("gradientmail:")]
+        assert warned == [str(events.NeverClosed(learner="a"))]
     assert "Traceback" not in errors["hangs"]
     assert "Exception" not in errors["hangs"]
     for how in ("ends", "raises", "waits"):

@@ -1,14 +1,17 @@
 """One script on every machine, and once more: its seed, the run's length, and what it is told."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 import torch.distributed as dist
 from tests.session.models import QUICK, Events, net
-from tests.session.ranks.launch import on_ranks
+from tests.session.ranks.launch import on_ranks, until
 
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.events import RunResumed, SameBatches, StopIgnored
+from gradientmail.session.session import member_of
 
 
 @pytest.fixture(autouse=True)
@@ -45,6 +48,44 @@ def test_the_seed_is_new_at_each_start_and_comes_back_with_the_state():
         assert second.seed == fresh
         second.load_state_dict(state)
         assert second.seed == first.seed
+
+
+def test_a_seed_belongs_to_one_live_node(tmp_path):
+    def resumed(name):
+        (session := node(name=name)[0]).load_state_dict(state)
+        return session
+
+    with node()[0] as author:
+        state = author.state_dict()
+        with resumed("b") as beside_the_author:
+            assert beside_the_author.seed != author.seed
+    with resumed("b") as first, resumed("c") as second, resumed("a") as late_author:
+        assert first.seed == author.seed not in (second.seed, late_author.seed)
+    with resumed("d") as alone:
+        assert alone.seed == author.seed
+    assert [path.name for path in tmp_path.glob("run/seeds/*/*")] == ["d"]
+    assert main(["verify", "run"]) == 0
+
+
+def test_a_node_that_resumes_is_told_of_the_same_batches_if_the_other_lives():
+    def repeat(name, resumes=True):
+        session, _, events = node(name=name)
+        if resumes:
+            session.load_state_dict(state)
+        member_of(session).first_batches.add_digest("the same")
+        return session, events
+
+    first, _ = repeat("a", resumes=False)
+    with first:
+        until(Path("run/starts/000.json").exists)
+        state = first.state_dict()
+    second, unwarned = repeat("b")
+    with second:
+        until(Path("run/starts/001.json").exists)
+        third, warned = repeat("c")
+        with third:
+            until(lambda: warned.of(SameBatches))
+    assert ([one.other for one in warned.of(SameBatches)], unwarned.of(SameBatches)) == (["b"], [])
 
 
 def test_a_replacement_goes_on_to_the_end_and_a_later_node_changes_nothing():

@@ -1,13 +1,24 @@
-"""Tells a leaving learner if few of its steps have reached a commit."""
+"""Tells a leaving learner if few of its steps have reached a commit, or the run is unfinished."""
 
 from collections.abc import Iterator
 
-from gradientmail.events import NothingShared, StepsDropped
+from gradientmail.events import NothingShared, RunUnfinished, StepsDropped
 from gradientmail.learner.counts import Counts
+from gradientmail.learner.learner import Outlook
 from gradientmail.run import Run
 
 LOW_SHARE = 0.5
 """A session warns if less than this share of its steps were merged."""
+FAR_SHORT = 0.9
+"""The last node warns if it leaves a run below this progress."""
+
+
+def run_unfinished(outlook: Outlook, counts: Counts) -> RunUnfinished | None:
+    """The warning for the last node, if it has trained and now leaves early without being asked."""
+    is_last = outlook.live == 1 and counts.step > counts.resumed_at and not outlook.stopping
+    if is_last and outlook.progress is not None and outlook.progress < FAR_SHORT:
+        return RunUnfinished(progress=outlook.progress)
+    return None
 
 
 def lost_steps(

@@ -47,13 +47,20 @@ class FirstBatches:
             self._send(digest, ())
 
 
-async def compare(exchange: Exchange, own: Start) -> SameBatches | None:
-    """Store ``own`` in the first free slot, unless an earlier slot holds the same batches."""
+async def compare(
+    exchange: Exchange, own: Start, counts: Callable[[str], bool] = lambda _: True
+) -> SameBatches | None:
+    """Store ``own`` in the first free slot, unless an earlier slot holds the same batches.
+
+    Another learner's slot is passed over unless that learner ``counts``.
+    """
     for slot in range(SLOTS):
         other = await exchange.start(slot, own)
         if other is not None and (other == own or are_alike(own, other)):
-            is_own = other.learner == own.learner
-            return None if is_own else SameBatches(learner=own.learner, other=other.learner)
+            if other.learner == own.learner:
+                return None
+            if counts(other.learner):
+                return SameBatches(learner=own.learner, other=other.learner)
     return None
 
 

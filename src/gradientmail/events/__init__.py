@@ -13,6 +13,7 @@ from gradientmail.events.lifecycle import (
     Aligned,
     BuffersStayLocal,
     Closed,
+    Closing,
     ClosingWaits,
     Contribution,
     GaveUp,
@@ -69,8 +70,14 @@ from gradientmail.events.problems import (
     UntrainedPartsDiffer,
 )
 from gradientmail.events.reporting import log_events
-from gradientmail.events.resources import Downloading, MemoryPlanned, MemoryShort, ScratchFailed
-from gradientmail.events.restarts import RunResumed, SameBatches, StopIgnored
+from gradientmail.events.resources import (
+    Downloading,
+    MemoryPlanned,
+    MemoryShort,
+    ScratchFailed,
+    Uploading,
+)
+from gradientmail.events.restarts import RunResumed, RunUnfinished, SameBatches, StopIgnored
 
 __all__ = [
     "AdaptersMerged",
@@ -80,6 +87,7 @@ __all__ = [
     "Callback",
     "CheckpointOutdated",
     "Closed",
+    "Closing",
     "ClosingWaits",
     "Contribution",
     "DeltaTooLong",
@@ -117,6 +125,7 @@ __all__ = [
     "RoundWaits",
     "RunCreated",
     "RunResumed",
+    "RunUnfinished",
     "SameBatches",
     "ScratchFailed",
     "SnapshotPublished",
@@ -135,6 +144,7 @@ __all__ = [
     "TrainsAlone",
     "TrainsWithout",
     "UntrainedPartsDiffer",
+    "Uploading",
     "WaitingForCreator",
     "log_events",
     "to_json_lines",

@@ -385,6 +385,20 @@ class LeaseLost(Event):
         return f"another session joined as {self.learner}; this one publishes nothing more"
 
 
+@event_class(INFO)
+class Closing(Event):
+    """``close`` is still merging this learner's last steps. It comes at growing intervals."""
+
+    rounds_left: int
+    seconds: float
+
+    def __str__(self) -> str:
+        return (
+            f"merging this node's last steps: {counted(self.rounds_left, 'round')} to go after "
+            f"{self.seconds:.0f} s"
+        )
+
+
 @event_class(WARNING)
 class ClosingWaits(Event):
     """``close`` has waited unusually long for this learner's last rounds to be committed."""
@@ -439,7 +453,7 @@ class NeverClosed(Event):
     def __str__(self) -> str:
         return (
             f"the program ends with the session of {self.learner} still open, so its last steps "
-            "are in no round. Put `with` around the training loop, or call close()"
+            "are in no round. A program that has made a Session itself must call its close()"
         )
 
 
@@ -453,11 +467,29 @@ class Closed(Event):
     """False when the ``with`` body raised or the interpreter exited without ``close``."""
     merged_share: float | None = None
     """The share of this session's steps that have reached a commit; None without steps."""
+    steps: int = 0
+    """The optimizer steps of this session."""
+    reason: str = ""
+    """``finished``, ``stopped``, ``signal``, or ``program`` if the program has ended by itself."""
+    progress: float | None = None
 
     def __str__(self) -> str:
         how = "left the run" if self.clean else "left the run without waiting"
+        how += f" after {counted(self.steps, 'step')}" if self.steps else ""
+        when = f" at round {self.rounds_seen}"
         if self.rounds_seen < 0:
-            return f"{self.learner} {how}, before any commit had reached its model"
+            when = ", before any commit had reached its model"
+        why = _REASONS.get(self.reason, "")
+        if self.progress is not None and self.progress < 1:
+            why += f", at {int(100 * self.progress)}% of total_samples"
         share = self.merged_share
         merged = "" if share is None else f"; {share:.0%} of its steps have reached a commit"
-        return f"{self.learner} {how} at round {self.rounds_seen}{merged}"
+        return f"{self.learner} {how}{when}{why}{merged}"
+
+
+_REASONS = {
+    "finished": ", since the run has its total_samples",
+    "stopped": ", as gradientmail stop asked",
+    "signal": ", after a signal",
+    "program": ", since its training has ended",
+}

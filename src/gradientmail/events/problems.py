@@ -370,7 +370,7 @@ class StepsDropped(Event):
     def __str__(self) -> str:
         fix = f"For quick steps or a slow link, raise sync_every. {_FLUSH}"
         if self.exited:
-            fix = "An exit skips the flush: leave the `with` block first, or call session.close()"
+            fix = "An exit skips the flush: exit only after the session has closed"
         return f"{self.steps} of {self.learner}'s {self.of} steps are in no commit. {fix}"
 
 

@@ -1,11 +1,21 @@
 """How events reach callbacks and the log."""
 
 import logging
+import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from gradientmail.events.base import Callback, Event, OfLearner, counted
+from gradientmail.events.lifecycle import (
+    Closed,
+    Closing,
+    Joined,
+    LearnerAppeared,
+    RunCreated,
+    WaitingForCreator,
+)
+from gradientmail.events.resources import Downloading, Uploading
 from gradientmail.runtime.daemon_calls import is_main_thread
 
 logger = logging.getLogger("gradientmail")
@@ -14,12 +24,25 @@ QUIET_SECONDS = 300.0
 """A repeated warning is suppressed for at most this many seconds after it was last logged."""
 TOPICS = ("learner", "task", "reason", "advice")
 """A warning repeats an earlier one if they agree in their class and in these fields."""
+SHOWN = (
+    RunCreated,
+    Joined,
+    LearnerAppeared,
+    Closed,
+    WaitingForCreator,
+    Uploading,
+    Downloading,
+    Closing,
+)
+"""The events that a program without logging shows, beside the warnings."""
 
 
 def log_events(event: Event) -> None:
     """Log the event as a sentence to the logger ``gradientmail``, at its class's level.
 
-    As a session's callback, it logs a repeated warning or error at growing intervals.
+    As a session's callback, it logs a repeated warning or error at growing intervals. If the
+    program has set up no logging, it also says on standard error when nodes join, when this one
+    leaves, and how far a long wait has come.
     """
     EventLog()(event)
 
@@ -36,6 +59,9 @@ class EventLog:
         """Log ``event``, unless it is a suppressed repeat or another event's line includes it."""
         if isinstance(event, OfLearner) and event.is_in_another:
             return
+        if isinstance(event, SHOWN) and _is_logging_untouched():
+            with suppress(AttributeError, OSError, ValueError):  # the stream is None, or closed
+                sys.stderr.write(f"gradientmail: {event}\n")
         topic = type(event), *(getattr(event, name, None) for name in TOPICS)
         if (note := "" if event.level < logging.WARNING else self.admit(topic)) is not None:
             logger.log(event.level, "%s" + note, event)  # noqa: G003 - the event stays the argument
@@ -48,6 +74,13 @@ class EventLog:
             return None
         self._counts[topic] = count + 1, count + 1, self._now()
         return f" ({counted(count - logged, 'similar line')} omitted)" if count > logged else ""
+
+
+def _is_logging_untouched() -> bool:
+    """Whether the program has neither given our lines a destination nor chosen their level."""
+    levels = logger.level, logger.getEffectiveLevel(), logger.manager.disable
+    has_defaults = levels == (logging.NOTSET, logging.WARNING, logging.NOTSET)
+    return has_defaults and not (logger.disabled or logger.hasHandlers())
 
 
 def checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:

@@ -1,4 +1,4 @@
-"""Events about a node's memory, its scratch folder, and the download when it joins."""
+"""Events about a node's memory, its scratch folder, and the transfers when it joins."""
 
 from logging import DEBUG, INFO, WARNING
 
@@ -74,9 +74,25 @@ class Downloading(Event):
     seconds: float
 
     def __str__(self) -> str:
-        received, total = self.received_bytes, self.total_bytes
-        text = f"downloading the parameters: {shown_bytes(received)} of {shown_bytes(total)}"
-        if not received:
-            return text
-        rate = received / self.seconds
-        return f"{text}, {shown_bytes(round(rate))}/s, about {(total - received) / rate:.0f} s left"
+        return _under_way("downloading", self.received_bytes, self.total_bytes, self.seconds)
+
+
+@event_class(INFO)
+class Uploading(Event):
+    """The node that creates the run is still uploading its parameters."""
+
+    sent_bytes: int
+    """Of the fragments whose upload has ended."""
+    total_bytes: int
+    seconds: float
+
+    def __str__(self) -> str:
+        return _under_way("uploading", self.sent_bytes, self.total_bytes, self.seconds)
+
+
+def _under_way(doing: str, done: int, total: int, seconds: float) -> str:
+    text = f"{doing} the parameters: {shown_bytes(done)} of {shown_bytes(total)}"
+    if not done:
+        return text
+    rate = done / seconds
+    return f"{text}, {shown_bytes(round(rate))}/s, about {(total - done) / rate:.0f} s left"

@@ -20,6 +20,20 @@ class StopIgnored(Event):
 
 
 @event_class(WARNING)
+class RunUnfinished(Event):
+    """The last node leaves far short of ``total_samples``, though nothing has asked it to stop."""
+
+    progress: float
+
+    def __str__(self) -> str:
+        return (
+            f"the last node ends at {self.progress:.0%} of the run's total_samples, and so of its "
+            "schedule. To go on, start it again: a loop over session.batches(loader) lasts until "
+            "the run's end, and a trainer needs more steps or epochs"
+        )
+
+
+@event_class(WARNING)
 class SameBatches(Event):
     """This node's first batches, or the ups and downs of their losses, are those of another."""
 
@@ -29,9 +43,9 @@ class SameBatches(Event):
     def __str__(self) -> str:
         return (
             f"{self.learner} seems to read the same batches as {self.other}, which wastes most of "
-            "its work. In place of a fixed seed, shuffle with session.seed; the callbacks for "
-            "Lightning and Transformers do that if the run has total_samples. Data that shuffles "
-            "itself, as in Keras's fit, or not at all, needs another order or shard on each node"
+            "its work. Give a loader that shuffles to session.batches, or to a trainer whose "
+            "callback has total_samples. Other data, as in Keras's fit, needs another order or "
+            "shard on each node: seed it with session.seed"
         )
 
 

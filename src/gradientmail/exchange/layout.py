@@ -37,6 +37,7 @@ BLOBS_INIT = "blobs/init/"
 BLOBS_ROUNDS = "blobs/rounds/"
 BLOBS_SNAPSHOTS = "blobs/snapshots/"
 STARTS = "starts/"
+SEEDS = "seeds/"
 UNITS = "units/"
 QUEUE = "queue/"
 QUEUE_OPEN = "queue/open/"
@@ -66,6 +67,7 @@ _SNAPSHOT = re.compile(rf"snapshots/{_LONG}/{_LEARNER}\.json")
 _CLAIM = re.compile(rf"claims/(?:manifest|{_LONG})/{_SHORT}\.json")
 _BEAT = re.compile(rf"leases/{_LEARNER}/{_LONG}\.json")
 _SWEPT = re.compile(rf"leases/_swept/{_LONG}\.json")
+_SEED = re.compile(rf"{SEEDS}(0|[1-9][0-9]{{0,18}})/({_ID.pattern})")
 _STOP = re.compile(r"leases/_stop/(round|samples)-([0-9]{1,18})\.json")
 _INIT_BLOB = re.compile(rf"blobs/init/{_SHORT}/{_STORED}")
 _ROUND_BLOB = re.compile(rf"blobs/rounds/{_LONG}/{_STORED}")
@@ -247,6 +249,17 @@ def parse_swept_key(key: str) -> int | None:
 def start_key(slot: int) -> str:
     """The key of a description of some learner's first batches."""
     return f"{STARTS}{slot:03d}.json"
+
+
+def seed_key(seed: int, learner: str) -> str:
+    """The key by which ``learner`` says that it has taken a checkpoint's ``seed``."""
+    return f"{SEEDS}{seed}/{check_learner_id(learner)}"
+
+
+def parse_seed_key(key: str) -> tuple[int, str] | None:
+    """The seed and the learner in such a key."""
+    match = _SEED.fullmatch(key)
+    return (int(match[1]), match[2]) if match else None
 
 
 def stop_key(after: Literal["round", "samples"], number: int) -> str:

@@ -39,18 +39,8 @@ class Advice:
             logger.warning(
                 "this trainer's learning-rate schedule starts anew in a run that has trained on "
                 "%d samples, which can spoil the model. Resume from a checkpoint, or let the "
-                "schedule follow a run with algorithm=gm.DiLoCo.auto(total_samples=N)",
+                'schedule follow a new run: give GradientMailCallback total_samples="trainer"',
                 self._session.samples_seen,
-            )
-
-    def see_end(self) -> None:
-        """Note that the session has closed."""
-        progress, is_last = self._session.progress, self._member.outlook.live == 1
-        if progress and progress < 1 - ADVANCED and is_last and not self._session.stopping:
-            logger.warning(
-                "the last trainer ends at %d%% of the run's total_samples, and so of its schedule. "
-                "Unless you stopped it early, give it more steps or epochs and start it again",
-                100 * progress,
             )
 
 

@@ -34,6 +34,12 @@ class LightningHooks:
     """The trainer that has called ``setup`` last."""
     _schedules: tuple[Following, ...] = ()
     _is_fresh = True
+    _was_finished = False
+    """Whether the run had ended before this node joined."""
+    _is_validated = False
+    """Whether the training has ended with a validation of the commit."""
+    _seeds: ExitStack | None = None
+    """Restores the seeds of the loaders in use."""
     _preempted_at: int | None = None
     """The step that was saved after a signal. It is not saved again: a kill may come any time."""
     _common_batches = 0
@@ -86,8 +92,8 @@ class LightningHooks:
         A running trainer sends one to each spawned worker of a data module. A worker needs no
         options, so a lambda among them must not keep it from starting.
         """
-        idle: dict[str, Any] = {"_undo": None, "_schedules": (), "_losses": [], "_trainer": None}
-        state = vars(self) | idle
+        idle: dict[str, Any] = dict.fromkeys(("_undo", "_seeds", "_trainer"))
+        state = vars(self) | idle | {"_schedules": (), "_losses": []}
         trainer = None if self._trainer is None else self._trainer()
         if trainer and trainer.state.status == "running" and get_spawning_popen() is not None:
             state["_member"] = Membership.stripped()
@@ -123,7 +129,7 @@ class LightningHooks:
         if trainer.fast_dev_run:
             return
         self._losses.clear()
-        self._outdated, self._has_trained = frozenset[int](), False
+        self._outdated, self._has_trained, self._is_validated = frozenset[int](), False, False
         self._global_step, self._preempted_at = trainer.global_step, None
         model, mesh = pl_module.get_submodule(self._submodule), pl_module.device_mesh
         is_parallel = "tensor_parallel" in (getattr(mesh, "mesh_dim_names", None) or ())
@@ -139,16 +145,22 @@ class LightningHooks:
         # ``global_step`` misses the steps of ``optimizers(use_pl_optimizer=False)``.
         for optimizer in filter(internals.has_step_hooks, trainer.optimizers):
             undo.callback(optimizer.register_step_post_hook(self._note_step).remove)
-        self._is_fresh = trainer.global_step == 0
+        self._is_fresh, self._was_finished = trainer.global_step == 0, self._member.stopping
         if (session := self.session) is not None and session.progress is not None:
-            lightning_run.shuffle(trainer, session, undo)
+            self._seeds = undo.enter_context(ExitStack())
+            lightning_run.shuffle(trainer, session, self._seeds)
             self._schedules = tuple(lightning_run.take_schedules(trainer, session, undo))
+
+    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        """Give reloaded loaders the node's seed too."""
+        if self.session and self._seeds and trainer.reload_dataloaders_every_n_epochs:
+            lightning_run.shuffle_again(trainer, self.session, self._seeds)
 
     def _note_step(self, *_: object) -> None:
         self._stepped = True
 
     def _unhook(self) -> None:
-        self._stepped, self._schedules = False, ()
+        self._stepped, self._schedules, self._seeds = False, (), None
         if self._undo is not None:
             self._undo.close()
 
@@ -159,7 +171,7 @@ class LightningHooks:
 
         After the last batch, leave the run.
         """
-        if self.session is None:
+        if (session := self.session) is None:
             return
         self._has_trained = True
         if batch is not None:
@@ -175,6 +187,10 @@ class LightningHooks:
             self._save_if_preempted(trainer)
         if internals.is_last_batch(trainer):
             self._close(trainer)  # before the last validation, and before ModelCheckpoint saves
+            if self._undo is not None and not self.stop_signal:
+                lightning_run.validate_now(trainer, self._undo)
+                if trainer.is_global_zero and not self._was_finished:
+                    lightning_run.tell_of_epochs(trainer, session)
 
     def _step(self, trainer: Any) -> None:
         losses, self._losses = self._losses, list[Any]()
@@ -198,6 +214,7 @@ class LightningHooks:
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         """Agree on the batches after which to check for a signal: ranks may have unequal shares."""
+        self._is_validated = self.session is None and not self.stop_signal
         if self._member.awaits_signal:
             own = sum(trainer.num_val_batches)
             known = own if math.isfinite(own) else 0
@@ -249,6 +266,8 @@ class LightningHooks:
         self._close(trainer)
         self._log(trainer)
         self._save(trainer, internals.savers(trainer))
+        for saver in internals.savers(trainer) if self._is_validated else ():
+            internals.save_if_best(trainer, saver)
 
     def _close(self, trainer: Any) -> None:
         if self.session is not None:

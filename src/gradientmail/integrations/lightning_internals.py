@@ -103,6 +103,14 @@ def save_last(trainer: Any, saver: Any, resume_at: ResumeAt) -> None:
         _save(trainer, saver, saver._monitor_candidates(trainer))
 
 
+def save_if_best(trainer: Any, saver: Any) -> None:
+    """Let ``saver`` judge the last validation, unless it has kept that model already."""
+    metrics = saver._monitor_candidates(trainer)
+    value = metrics.get(saver.monitor)
+    if value is not None and all(float(value) != float(x) for x in saver.best_k_models.values()):
+        saver._save_topk_checkpoint(trainer, metrics)
+
+
 def _save(trainer: Any, saver: Any, metrics: dict[str, Any]) -> None:
     if saver.monitor is None and saver.save_top_k != 0:
         saver._save_none_monitor_checkpoint(trainer, metrics)

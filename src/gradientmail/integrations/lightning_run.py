@@ -9,11 +9,13 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from gradientmail.events.reporting import logger
 from gradientmail.integrations import lightning_internals as internals
+from gradientmail.integrations.length import has_end
 from gradientmail.integrations.membership import Plan
 from gradientmail.integrations.schedules import Following, can_follow
-from gradientmail.integrations.shuffling import reseed
 from gradientmail.session.session import Session
+from gradientmail.session.shuffling import reseed
 
 
 def shuffle(trainer: Any, session: Session, undo: ExitStack) -> None:
@@ -30,6 +32,35 @@ def shuffle(trainer: Any, session: Session, undo: ExitStack) -> None:
         for one in loaders
     ):
         internals.restart_loaders(trainer)
+
+
+def shuffle_again(trainer: Any, session: Session, undo: ExitStack) -> None:
+    """Use the seed for loaders that may be new. ``undo`` lets go of the earlier ones first."""
+    undo.close()
+    reseed(internals.train_loaders(trainer), session.seed, trainer.global_step, undo)
+
+
+def validate_now(trainer: Any, undo: ExitStack) -> None:
+    """Make the trainer validate after its last batch, whatever its intervals are."""
+    undo.callback(setattr, trainer, "should_stop", trainer.should_stop)
+    trainer.should_stop = True
+    if (every := trainer.check_val_every_n_epoch) != 1:  # with 1, savers work at an epoch's end
+        undo.callback(setattr, trainer, "check_val_every_n_epoch", every)
+        trainer.check_val_every_n_epoch = None
+
+
+def tell_of_epochs(trainer: Any, session: Session) -> None:
+    """At the run's end, warn if this node has not come to the trainer's last epoch."""
+    if session.progress != 1 or not has_end(session, planned(trainer)):
+        return
+    if (own := trainer.current_epoch + 1) < (epochs := planned(trainer, "epoch")):
+        logger.warning(
+            "the run has ended in this node's epoch %d of %d: current_epoch counts only its own "
+            "batches. If something is to happen in a later epoch, such as unfreezing, let it "
+            "depend on callback.session.progress * %d",
+            own,
+            *[math.ceil(epochs)] * 2,
+        )
 
 
 def take_schedules(trainer: Any, session: Session, undo: ExitStack) -> Iterator[Following]:

@@ -227,8 +227,6 @@ class Membership:
         session, self.session = self.session, None
         if session is not None:
             session.close()
-            if self._advice is not None:
-                self._advice.see_end()
             self._metrics[ROUND], self.stop_signal = session.rounds_seen, session.stop_signal
 
     def abandon(self, error: BaseException | None = None) -> None:

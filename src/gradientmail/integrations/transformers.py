@@ -18,27 +18,30 @@ from gradientmail.errors import MissingExtra
 try:
     import torch
     from accelerate.utils import broadcast_object_list
-    from transformers import Trainer, TrainerCallback
+    from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback
 except ModuleNotFoundError as error:
     # A dependency of these may have another name in the package index than its module has.
     _module = (error.name or "").partition(".")[0]
     _package = _module if _module in ("torch", "accelerate") else "transformers"
     raise MissingExtra("transformers", _package) from error
 
+from gradientmail.events.metrics import PREFIX
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.callers import calling_trainer
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.length import TotalSamples
 from gradientmail.integrations.membership import NO_DEEPSPEED, Membership, Plan
 from gradientmail.integrations.schedules import Following, can_follow, rate_of
-from gradientmail.integrations.shuffling import reseed
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
+from gradientmail.session.shuffling import reseed
 
 __all__ = ["GradientMailCallback"]
 
 STATE_FILE = "gradientmail.pt"
 """The file in a checkpoint's folder that holds the session's state."""
+PRINTED = frozenset(PREFIX + name for name in ("round", "learners", "loss"))
+"""The run's metrics in the trainer's log line. Its loggers get all."""
 
 type Method = Callable[..., Any]
 
@@ -159,7 +162,14 @@ class GradientMailCallback(TrainerCallback):
         elif self.session is not None and control.should_training_stop:
             control.should_training_stop, self._stop_postponed = False, True
 
-    on_log = on_save = on_evaluate
+    on_save = on_evaluate
+
+    def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Shorten the line that is printed next, and go on as after an evaluation."""
+        logs = kwargs["logs"]
+        for name in (self._member.metrics().keys() - PRINTED) & logs.keys():
+            del logs[name]
+        self.on_evaluate(args, state, control)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Detach without writing a commit: the trainer may have loaded its best checkpoint."""
@@ -204,10 +214,12 @@ class GradientMailCallback(TrainerCallback):
     def _attach(self, trainer: Any) -> None:
         self._trainer, self._loss, self._saved_at = trainer, None, -1
         self._uncounted = self._stop_postponed = False
-        # Put this callback last, so that it sees the others' requests to stop.
-        # Make a new list, because the trainer is iterating over the old one.
-        others = [each for each in trainer.callback_handler.callbacks if each is not self]
-        trainer.callback_handler.callbacks = [*others, self]
+        # Put this callback after the others, so that it sees their requests to stop, but before
+        # those that print. Make a new list, because the trainer is iterating over the old one.
+        trainer.callback_handler.callbacks = sorted(
+            trainer.callback_handler.callbacks,
+            key=lambda one: (type(one) in (PrinterCallback, ProgressCallback), one is self),
+        )
         wrappers: dict[str, Method] = {
             "training_step": self._training_step,
             "compute_loss": self._compute_loss,
@@ -256,9 +268,11 @@ class GradientMailCallback(TrainerCallback):
 
     def _log(self, method: Method, logs: dict[str, float], *a: Any, **kw: Any) -> Any:
         """Add the run's metrics to the trainer's logs, before any logger gets them."""
-        if "loss" in logs or "train_loss" in logs:
-            logs.update(self._member.metrics())
-        return method(logs, *a, **kw)
+        metrics = self._member.metrics() if "loss" in logs or "train_loss" in logs else {}
+        logs.update(metrics)
+        result = method(logs, *a, **kw)
+        logs.update(metrics)  # ``train`` returns this dict, which ``on_log`` has shortened
+        return result
 
     def _evaluate(self, method: Method, *a: Any, **kw: Any) -> Any:
         """Evaluate until a signal comes. All metrics are then NaN, which is never the best."""

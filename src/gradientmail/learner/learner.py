@@ -492,6 +492,11 @@ class Learner:
             self._publish(final=flush)
             self._finals.add(self._last_published)
 
+    def rounds_left(self) -> int:
+        """About how many more commits a leaving learner waits for."""
+        unsent = len(self._run.fragments) - len(self._finals) if self._is_flushing else 0
+        return len(self.in_flight()) + max(unsent, 0)
+
     def settle(self) -> None:
         """Set the model to the newest committed version that this node holds of each fragment."""
         self._settled = self._settled or tuple(self._handoff.anchors)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from gradientmail.backend import backend_for
 from gradientmail.clock import MonotonicClock, at_once, inline
-from gradientmail.diagnostics.lost_steps import lost_steps, skipped_flush
+from gradientmail.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
 from gradientmail.diagnostics.model import model_warnings
 from gradientmail.diagnostics.same_batches import FirstBatches, compare
 from gradientmail.errors import SessionClosed
@@ -35,6 +35,7 @@ from gradientmail.session.lifecycle import Lifecycle, Machine
 from gradientmail.session.loans import Loans
 from gradientmail.session.member import Request, Terms
 from gradientmail.session.ranks.membership import suggest_group
+from gradientmail.session.seeds import claim_seed
 
 if TYPE_CHECKING:
     from gradientmail.session.ranks.leader import Leader
@@ -65,7 +66,7 @@ class Host:
         self._leader, self._announce = leader, Announcer(request.callbacks)
         self.identity = frozenset({id(request.model)})
         self.store: Mailbox | None = None
-        self._is_running = self._has_joined = False
+        self._is_running = self._has_joined = self._has_resumed = False
 
     # Joining
 
@@ -141,10 +142,13 @@ class Host:
         return self.learner.outlook()
 
     def _compare_start(self, digest: str, losses: Sequence[Any]) -> None:
+        def counts(other: str) -> bool:  # a node that resumes may repeat its earlier process
+            return not self._has_resumed or self.node.context.watch.roster.lives(other)
+
         async def work() -> None:
             read = await self.thread.offload(lambda: [float(one) for one in losses])
             own = Start(self.learner.name, digest, tuple(filter(math.isfinite, read)))
-            if event := await compare(self.node.exchange, own):
+            if event := await compare(self.node.exchange, own, counts):
                 self._announce(event)
 
         self.thread.notify(lambda: self.node.advise(work))
@@ -159,7 +163,11 @@ class Host:
         def load() -> None:
             own = self._checkpoint.adopted(state)
             history = self.thread.call(self.node.history(self._checkpoint.replacing(own)))
+            if (seed := own.get("seed")) is not None:  # states of 0.2.0 have none
+                is_free = self.thread.call(claim_seed(self.node.context, seed, own["learner"]))
+                own = {**own, "seed": seed if is_free else self.learner.seed}
             self.handoff.announce(self._checkpoint.restore(own, history))
+            self._has_resumed = True
             if warning := self._checkpoint.outdated(own):
                 self.handoff.announce(warning)
 
@@ -204,6 +212,8 @@ class Host:
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
         if event and learner.outlook().progress != 1:
             self._announce.unless_blocked(event)
+        if warning := run_unfinished(learner.outlook(), learner.counts):
+            self._announce.unless_blocked(warning)
         self._stop(clean=True)
 
     def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
@@ -251,9 +261,7 @@ class Host:
             while self.handoff.events:
                 last.append(self.handoff.events.popleft())
             if self._has_joined:
-                name, seen = self.learner.name, self.learner.rounds_seen
-                share = self.learner.counts.merged_share()
-                last.append(Closed(learner=name, rounds_seen=seen, clean=clean, merged_share=share))
+                last.append(self._closed(clean=clean))
             self._announce.unless_blocked(*last)
 
         if not at_exit:
@@ -261,6 +269,18 @@ class Host:
             return
         with suppress(TimeoutError):
             self.thread.call(inline(announce), ABANDON_SECONDS)
+
+    def _closed(self, *, clean: bool) -> Closed:
+        counts, outlook = self.learner.counts, self.learner.outlook()
+        return Closed(
+            learner=self.learner.name,
+            rounds_seen=outlook.rounds_seen,
+            clean=clean,
+            merged_share=counts.merged_share(),
+            steps=counts.step - counts.resumed_at,
+            reason=_reason(outlook) if clean else "",
+            progress=outlook.progress,
+        )
 
     def _sign_off(self, patience: float, *, finish: bool) -> None:
         with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out
@@ -277,3 +297,10 @@ class Host:
         else:  # the training thread may be in a step
             self.handoff.fail(SessionClosed(CLOSED))
         self._life.pool.trim()
+
+
+def _reason(outlook: Outlook) -> str:
+    """Why a session has closed, for ``Closed``."""
+    if outlook.progress == 1:
+        return "finished"
+    return "signal" if outlook.signal else "stopped" if outlook.stopping else "program"

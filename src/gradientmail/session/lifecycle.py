@@ -5,6 +5,7 @@ both block the training thread, so that it needs no event loop.
 """
 
 import asyncio
+import itertools
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
@@ -22,6 +23,7 @@ from gradientmail.diagnostics.costs import cost_warnings
 from gradientmail.diagnostics.resuming import resumed_state
 from gradientmail.events import (
     Callback,
+    Closing,
     ClosingWaits,
     Event,
     GaveUp,
@@ -47,7 +49,7 @@ from gradientmail.session.arguments import (
     options_for,
 )
 from gradientmail.syncer.creating import Draft, Search
-from gradientmail.syncer.joining import useful_keys
+from gradientmail.syncer.joining import report_pauses, useful_keys
 from gradientmail.syncer.node import Node
 from gradientmail.syncer.scratch.budget import Budget
 from gradientmail.syncer.scratch.folder import Scratch, open_scratch
@@ -294,7 +296,12 @@ class Lifecycle:
         learner, handoff, now = self.learner, self.handoff, self._machine.clock.now
         learner.begin_to_leave()
         since, seen, has_warned = now(), learner.rounds_seen, False
+        began, reports = since, itertools.accumulate(report_pauses())
+        report_at = next(reports)
         while rounds := learner.publish_last():
+            if (seconds := now() - began) >= report_at:
+                report_at = next(later for later in reports if later > seconds)
+                handoff.announce(Closing(rounds_left=learner.rounds_left(), seconds=seconds))
             if learner.signal:
                 self._signalled_at = min(self._signalled_at, now())
             if now() > self._signalled_at + (limit := self._hurried_seconds()[0]):

@@ -2,9 +2,10 @@
 
 import atexit
 import gc
+import itertools
 import sys
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -20,6 +21,7 @@ from gradientmail.runtime import open_sessions, stop_signals
 from gradientmail.runtime.loop_thread import is_background_thread
 from gradientmail.runtime.open_sessions import OpenSession
 from gradientmail.runtime.systems import require_posix
+from gradientmail.session import shuffling
 from gradientmail.session.arguments import (
     MOST_SAMPLES,
     numbers_of,
@@ -132,7 +134,7 @@ class Session:
         )
         signals = stop_signals.checked(stop_on)
         self._model = model  # held, so that no other object gets its id
-        self._closed_because = ""
+        self._closed_because, self._epochs = "", itertools.count()
         self._entry: OpenSession | None = None
         self._member = _member_for(request, group)
         try:
@@ -162,6 +164,26 @@ class Session:
         open_sessions.opened(self._entry)
 
     # Training
+
+    def batches[T](self, loader: Iterable[T]) -> Iterator[T]:
+        """Yield the batches of ``loader``, epoch after epoch, until the session is ``stopping``.
+
+        Each node and each epoch gets another order. For that, it shifts the seeds of Python, NumPy,
+        PyTorch and the loader's sampler by ``seed``, and calls ``set_epoch`` where there is one. It
+        shuffles a list itself. A ``DataLoader`` needs ``shuffle=True`` or a sampler that shuffles.
+
+        Raises:
+            ValueError: the loader is empty, or cannot start again.
+            SessionClosed: the session has been closed.
+
+        """
+
+        def is_stopping() -> bool:
+            self._check_open()
+            return self.stopping
+
+        # A node that resumes has its old seed again, and must not repeat its first epochs.
+        return shuffling.batches(loader, self.seed + self.samples_seen, self._epochs, is_stopping)
 
     def step(
         self, *, samples: int, loss: object = None, metrics: Mapping[str, object] | None = None
@@ -216,7 +238,8 @@ class Session:
     def seed(self) -> int:
         """A seed for the order of the data: another on each node, and after each fresh start.
 
-        It is below 2³¹, and the same on all ranks of a group. ``load_state_dict`` restores it.
+        It is below 2³¹, and the same on all ranks of a group. ``load_state_dict`` restores it,
+        unless another node that holds a lease has saved or loaded that seed.
         """
         return self._member.outlook.seed
 
@@ -281,7 +304,6 @@ class Session:
         """
         self._check_open()
         self._member.restore(state)
-        self._member.first_batches.is_open = False  # it may rightly repeat its earlier process
 
     # Leaving
 

@@ -8,14 +8,14 @@ creates the run itself.
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.fingerprints import fitting
 from gradientmail.clock import Clock
-from gradientmail.events import Event, WaitingForCreator
+from gradientmail.events import Event, Uploading, WaitingForCreator
 from gradientmail.events.reporting import is_due
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
@@ -23,7 +23,7 @@ from gradientmail.exchange.records import BEAT_SECONDS, MANIFEST_LIMIT, Beat, Ma
 from gradientmail.exchange.sealing import Payload, Sealing
 from gradientmail.run import Fragment, planned
 from gradientmail.schema import Schema
-from gradientmail.syncer.joining import find_manifest
+from gradientmail.syncer.joining import find_manifest, reporting
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.timing import SLOWEST_UPLOAD
 
@@ -129,7 +129,7 @@ def _is_init(key: str) -> bool:
 
 
 async def create_run(
-    exchange: Exchange, draft: Draft, learner: str, clock: Clock
+    exchange: Exchange, draft: Draft, learner: str, clock: Clock, announce: Callable[[Event], None]
 ) -> tuple[Manifest, list[Payload]]:
     """Upload the initial parameters, one fragment after the other, then the manifest.
 
@@ -150,25 +150,42 @@ async def create_run(
                 return found
         return None
 
-    if (stored := await upload(fragments)) is None:
+    def report(seconds: float) -> None:
+        sent = sum(draft.buffers[index].nbytes for index in payloads)
+        total = sum(buffer.nbytes for buffer in draft.buffers)
+        announce(Uploading(sent_bytes=sent, total_bytes=total, seconds=seconds))
+
+    with reporting(clock, report):
+        stored = await upload(fragments)
+    if stored is None:
         # During the uploads, a launch script may have cleared the address, or a node of a deleted
         # run may have committed.
         kept = set(await exchange.keys(layout.BLOBS_INIT))
         lost = [one for one in fragments if payloads[one.index].ref.key not in kept]
         stored = await find_manifest(exchange) or await upload(lost)
     if stored is None:
-        manifest = Manifest(
-            schema=draft.schema,
-            plan=tuple(tuple(spec.name for spec in one.specs) for one in fragments),
-            algorithm=draft.algorithm.to_json(has_buffers=bool(draft.averaged)),
-            init=tuple(one.ref for one in payloads.values()),
-            created_by=learner,
-            averaged=tuple(sorted(draft.averaged)),
-            untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),
-            created_at=clock.wall(),
-        )
+        manifest = _manifest(draft, fragments, payloads.values(), learner, clock.wall())
         stored = await exchange.create_manifest(manifest)
     used = {ref.key for ref in stored.init}
     there = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))
     await exchange.delete(key for key in there if key not in used)
     return stored, list(payloads.values())
+
+
+def _manifest(
+    draft: Draft,
+    fragments: Sequence[Fragment],
+    payloads: Iterable[Payload],
+    learner: str,
+    now: float | None,
+) -> Manifest:
+    return Manifest(
+        schema=draft.schema,
+        plan=tuple(tuple(spec.name for spec in one.specs) for one in fragments),
+        algorithm=draft.algorithm.to_json(has_buffers=bool(draft.averaged)),
+        init=tuple(one.ref for one in payloads),
+        created_by=learner,
+        averaged=tuple(sorted(draft.averaged)),
+        untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),
+        created_at=now,
+    )

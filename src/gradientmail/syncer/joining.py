@@ -1,7 +1,8 @@
 """How a node finds the run in a mailbox, and gets its newest parameters."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
 
 from gradientmail.backend.base import Backend
 from gradientmail.clock import Clock, Offload
@@ -20,7 +21,7 @@ from gradientmail.syncer.scratch.folder import Scratch
 from gradientmail.syncer.watch.progress import BEYOND, Progress
 
 FIRST_REPORT_SECONDS, REPORT_SECONDS = 2.0, 30.0
-"""The first and the longest interval between reports of the download, in seconds."""
+"""The first and the longest interval between reports of a long wait, in seconds."""
 
 
 async def find_manifest(exchange: Exchange) -> Manifest | None:
@@ -68,35 +69,44 @@ async def download_versions(
     payload is lost or damaged, it raises ``PayloadCorrupt`` with its key.
     """
     downloads: dict[int, Download] = {}
-    reports = asyncio.ensure_future(_report(run, progress, downloads, clock, announce))
+
+    def report(seconds: float) -> None:
+        total = sum(_newest_ref(run, progress, one.index).size for one in run.fragments)
+        received = min(sum(sum(one.parts.values()) for one in downloads.values()), total)
+        announce(Downloading(received_bytes=received, total_bytes=total, seconds=seconds))
+
     chains = Chains(run, exchange, lambda: backend, offload)
-    try:
+    with reporting(clock, report):
         versions = await _newest_versions(chains, progress, scratch, downloads)
-    finally:
-        reports.cancel()
     if damage := await exchange.damage_of(progress.next_round):
         detail = f"round {progress.next_round - 1} is loaded, which may not be the newest"
         announce(MailboxCaution(subject="damage", detail=detail, advice=damage))
     return versions
 
 
-async def _report(
-    run: Run,
-    progress: Progress,
-    downloads: dict[int, Download],
-    clock: Clock,
-    announce: Callable[[Event], None],
-) -> None:
-    """Report the progress of the downloads, until cancelled."""
-    began, pause = clock.now(), FIRST_REPORT_SECONDS
+def report_pauses() -> Iterator[float]:
+    """The seconds before each report of how far a wait has come."""
+    pause = FIRST_REPORT_SECONDS
     while True:
-        await clock.sleep(pause)
+        yield pause
         pause = min(2 * pause, REPORT_SECONDS)
-        total = sum(_newest_ref(run, progress, one.index).size for one in run.fragments)
-        received = min(sum(sum(one.parts.values()) for one in downloads.values()), total)
-        announce(
-            Downloading(received_bytes=received, total_bytes=total, seconds=clock.now() - began)
-        )
+
+
+@contextmanager
+def reporting(clock: Clock, report: Callable[[float], None]) -> Generator[None]:
+    """Call ``report`` with the seconds so far, at growing intervals, until the block ends."""
+
+    async def repeat() -> None:
+        began = clock.now()
+        for pause in report_pauses():
+            await clock.sleep(pause)
+            report(clock.now() - began)
+
+    task = asyncio.ensure_future(repeat())
+    try:
+        yield
+    finally:
+        task.cancel()
 
 
 def _newest_ref(run: Run, progress: Progress, fragment: int) -> Ref:

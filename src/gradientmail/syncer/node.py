@@ -167,7 +167,9 @@ class Node:
     async def create(self, draft: Draft) -> Manifest:
         """Create the run. Return its manifest, which may be that of a faster node."""
         learner = self.settings.learner
-        stored, self._created = await create_run(self.exchange, draft, learner, self._clock)
+        stored, self._created = await create_run(
+            self.exchange, draft, learner, self._clock, self._announce
+        )
         is_own = stored.init == tuple(one.ref for one in self._created)  # a restart shares the id
         if is_own and stored.created_by == learner:
             made, asked = len(stored.plan), draft.algorithm.fragments

@@ -26,7 +26,7 @@ OURS = (
     layout.BLOBS,
 )
 """The prefixes of all keys that are verified."""
-NOT_OURS = (layout.UNITS, layout.QUEUE, layout.BARRIERS, layout.STARTS)
+NOT_OURS = (layout.UNITS, layout.QUEUE, layout.BARRIERS, layout.STARTS, layout.SEEDS)
 """The prefixes of the keys on which no round depends. These are not verified."""
 
 

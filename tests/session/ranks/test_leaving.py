@@ -26,7 +26,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.integrations.membership import Membership
+from gradientmail.integrations.membership import Membership, Plan
 from gradientmail.session.ranks import link, rendezvous
 
 
@@ -301,8 +301,8 @@ def test_spawn_reports_the_rank_that_failed_first(culprit, tmp_path, monkeypatch
 
 
 def a_trainer_of_rank_one_ends(folder, error):
-    member = Membership(folder, "samples", {"algorithm": lockstep(), **QUICK})
-    member.join(net(), ranks=2)
+    member = Membership(folder, "samples", None, {"algorithm": lockstep(), **QUICK})
+    member.join(net(), Plan(10, 1, 1), ranks=2)
     if dist.get_rank() == 0:
         step_on(member.session)
     if error is not None:

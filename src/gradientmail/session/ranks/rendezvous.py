@@ -29,8 +29,8 @@ POLL_SECONDS = 0.01
 
 TOGETHER = (
     "All ranks of a node must make the same calls of Session, step, state_dict, load_state_dict, "
-    "close and align, in the same order: give each the same number of batches, and use `with` "
-    "instead of close in `finally`"
+    "close and align, in the same order: give each the same number of batches, and do not close "
+    "a session in `finally`"
 )
 
 

@@ -1,0 +1,102 @@
+"""What a node writes to standard error if the program has set up no logging."""
+
+import asyncio
+import logging
+import signal
+
+import pytest
+from tests.session.models import QUICK, Events, net
+from tests.session.ranks.launch import until
+
+import gradientmail as gm
+from gradientmail import events
+from gradientmail.commands import main
+from gradientmail.syncer import joining
+
+LOGGER = logging.getLogger("gradientmail")
+
+
+@pytest.fixture
+def untouched(monkeypatch):
+    """The handlers of pytest are out of reach."""
+    monkeypatch.setattr(LOGGER, "parent", logging.RootLogger(logging.WARNING))
+    yield
+    LOGGER.setLevel(logging.NOTSET)
+
+
+def node(store, name="a", **options):
+    algorithm = gm.DiLoCo(2, 1, overlap_steps=0, flush_on_close=True, total_samples=60)
+    return gm.Session(net(), store, algorithm=algorithm, learner_id=name, **QUICK | options)
+
+
+def train(session):
+    for _ in session.batches([None]):
+        session.step(samples=10)
+
+
+@pytest.mark.usefixtures("untouched")
+def test_a_healthy_node_says_a_few_lines(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(joining, "FIRST_REPORT_SECONDS", 1000.0)
+    with node(tmp_path, "b", callbacks=()), node(tmp_path) as session:
+        train(session)
+    shown = capsys.readouterr()
+    lines = [line for line in shown.err.splitlines() if line.startswith("gradientmail: ")]
+    *first, last = sorted(lines, key=lambda line: "left" in line)
+    assert sorted(line.split()[1:3] for line in first) == [["a", "joined"], ["b", "is"]]
+    assert str(tmp_path) in "".join(first)
+    assert [part for part in ("6 steps", "100%", "total_samples") if part not in last] == []
+    assert shown.out == ""
+
+
+@pytest.mark.usefixtures("untouched")
+@pytest.mark.parametrize("setup", ["handler", "level", "callbacks"])
+def test_a_program_that_has_chosen_gets_no_lines(setup, capsys, monkeypatch):
+    if setup == "handler":
+        monkeypatch.setattr(LOGGER, "handlers", [logging.NullHandler()])
+    elif setup == "level":
+        LOGGER.setLevel(logging.ERROR)
+    with node(gm.MemoryMailbox(), **{"callbacks": ()} if setup == "callbacks" else {}) as session:
+        train(session)
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("reason", ["finished", "stopped", "signal", "program"])
+def test_the_last_event_says_why_the_node_has_left(reason, tmp_path):
+    with node(tmp_path, callbacks=[seen := Events()], stop_on=[signal.SIGUSR1]) as session:
+        session.step(samples=1)
+        if reason == "signal":
+            signal.raise_signal(signal.SIGUSR1)
+        elif reason == "stopped":
+            main(["stop", str(tmp_path), "--at-round", "0"])
+            session.step(samples=1)
+            until(lambda: session.stopping)
+        elif reason == "finished":
+            train(session)
+    (closed,) = seen.of(events.Closed)
+    assert (closed.reason, closed.steps) == (reason, {"finished": 8, "stopped": 2}.get(reason, 1))
+    assert bool(seen.of(events.RunUnfinished)) == (reason == "program")
+
+
+def test_a_slow_first_upload_and_a_slow_close_show_how_far_they_are(monkeypatch):
+    class Slow(gm.MemoryMailbox):
+        async def put_if_absent(self, key, data):
+            while key.startswith("blobs/init/001") and not sent():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            while key == "rounds/0000000001.json" and 1 not in left():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            return await super().put_if_absent(key, data)
+
+    def sent():
+        return {(x.sent_bytes, x.total_bytes) for x in seen.of(events.Uploading) if x.sent_bytes}
+
+    def left():
+        return [one.rounds_left for one in seen.of(events.Closing)]
+
+    monkeypatch.setattr(joining, "FIRST_REPORT_SECONDS", 0.02)
+    algorithm, seen = gm.DiLoCo(100, 2, flush_on_close=True), Events()
+    with gm.Session(net(), Slow(), algorithm=algorithm, callbacks=[seen], **QUICK) as session:
+        session.step(samples=1)
+    done, total = min(sent())
+    assert 0 < done < total
+    assert left() == sorted(left(), reverse=True)
+    assert (max(left()) <= 2, left()[-1]) == (True, 1)
