@@ -41,8 +41,10 @@ class TestNnx(BackendParameters):
         return JaxBackend()
 
     def make_model(self, tensors):
-        arrays = TestTree().make_model(tensors).value
-        return nnx.Dict({name: nnx.Param(x) for name, x in arrays.items()})
+        model = nnx.Module()
+        for name, x in TestTree().make_model(tensors).value.items():
+            setattr(model, name, nnx.Param(x))
+        return model
 
     def read_model(self, model):
         return {name: np.array(x[...], np.float32) for name, x in nnx.state(model).items()}

@@ -17,7 +17,7 @@ from gradientmail.errors import MissingExtra
 try:
     import jax
     import jax.numpy as jnp
-    from jax.extend.core import get_opaque_trace_state
+    from jax.extend import core
 except ModuleNotFoundError as error:
     raise MissingExtra("jax", "jax") from error
 
@@ -26,6 +26,9 @@ from gradientmail.backend.base import Array
 from gradientmail.backend.numpy.backend import HostArithmetic
 from gradientmail.backend.numpy.chunks import Values, np
 from gradientmail.backend.tree import Cell, Tree
+
+# Older versions have it in ``jax.core``.
+_trace_state = getattr(core, "get_opaque_trace_state", None) or jax.core.get_opaque_trace_state
 
 UNTRAINED_STEPS = 3
 """If the model gets no new array in this many first steps, the loop trains a copy of it."""
@@ -59,7 +62,7 @@ class JaxParameters(AssignedParameters):
             raise TypeError(
                 f"a model is a gm.Tree(parameters) or a flax.nnx.Module, not a {type(model)}"
             )
-        self._cell, self._trace = tree.cell, get_opaque_trace_state()
+        self._cell, self._trace = tree.cell, _trace_state()
         self._module = self._cell.value if _is_nnx(self._cell.value, "Module") else None
         self.identity = frozenset({id(self._cell if self._module is None else self._module)})
         self._structure: Any = None
@@ -167,10 +170,7 @@ class JaxParameters(AssignedParameters):
                 if old.weak_type:
                     new = old.at[...].set(new)
                 self._written[name] = new = jax.device_put(new, sharding)
-            if _is_nnx(leaves[place], "Variable"):
-                leaves[place].set_value(new)
-            else:
-                leaves[place] = new
+            leaves[place] = _holding(leaves[place], new)
         if self._module is None:
             cell.value = jax.tree.unflatten(self._structure, leaves)
             cell.is_unread, cell.was_overwritten = True, False
@@ -198,7 +198,7 @@ class JaxParameters(AssignedParameters):
                 raise RuntimeError(f"the model got no new array in {self._steps} steps. {_LOOP}")
 
     def _check_trace(self) -> None:
-        if get_opaque_trace_state() != self._trace:
+        if _trace_state() != self._trace:
             raise RuntimeError(
                 "session.step was called inside jit, scan or another transformation, where it "
                 "would run only once. Call it in the Python loop, after the compiled step"
@@ -227,7 +227,20 @@ def _is_leaf(node: object) -> bool:
 
 
 def _array_of(leaf: Any) -> Any:
-    return leaf.get_value() if _is_nnx(leaf, "Variable") else leaf
+    if not _is_nnx(leaf, "Variable"):
+        return leaf
+    return leaf.get_value() if hasattr(leaf, "get_value") else leaf.value  # Flax 0.11
+
+
+def _holding(leaf: Any, array: Array) -> Any:
+    """The leaf for ``array``: an NNX variable, which is set in place, or the array itself."""
+    if not _is_nnx(leaf, "Variable"):
+        return array
+    if hasattr(leaf, "set_value"):
+        leaf.set_value(array)
+    else:
+        leaf.value = array
+    return leaf
 
 
 def _is_float(x: Any) -> bool:
