@@ -1,5 +1,8 @@
 """Keras models in sessions. ``.ci/run`` runs this file on each of Keras's backends."""
 
+import gc
+import tracemalloc
+
 import keras
 import numpy as np
 import pytest
@@ -69,6 +72,25 @@ def test_frozen_layers_are_compared_and_have_no_buffers():
         gm.Session(model, "run", callbacks=[events.append]).close()
     (warning,) = of_kind(events, gm.events.UntrainedPartsDiffer | gm.events.BuffersStayLocal)
     assert warning.parts == ("layers.1.Dense.kernel",)
+
+
+@pytest.mark.skipif(keras.backend.backend() != "jax", reason="only JAX keeps host copies")
+def test_joining_keeps_no_host_copy_of_frozen_weights():
+    """As on a GPU, a sharded array has to be copied to the host. NumPy reports its memory."""
+    import jax
+
+    base = layers.Dense(2048, use_bias=False, trainable=False, kernel_initializer="ones")
+    model = keras.Sequential([keras.Input((2048,)), base, layers.Dense(1)])
+    split = jax.NamedSharding(jax.sharding.Mesh(jax.devices(), ("x",)), jax.P("x"))
+    base.kernel.assign(jax.device_put(base.kernel.value, split))
+    tracemalloc.start()
+    try:
+        assert KerasBackend().bind(model).fingerprints()
+        gc.collect()
+        held, most = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held < base.kernel.value.nbytes / 4 < most
 
 
 def test_an_unbuilt_or_changed_model_is_refused():

@@ -2,6 +2,7 @@
 
 import pickle
 import signal
+import threading
 
 import keras
 import numpy as np
@@ -29,6 +30,36 @@ def steps(monkeypatch):
     return calls
 
 
+WAITING = LambdaCallback(on_train_batch_end=lambda *_, **__: None)
+"""Beside it, as beside ``ModelCheckpoint``, ``fit`` waits for each loss."""
+
+
+class Late(keras.callbacks.Callback):
+    """A slow device: each loss reaches ``other`` only when the next batch has begun."""
+
+    async_safe = True
+
+    def __init__(self, other):
+        super().__init__()
+        self.thread = threading.get_ident()
+        self.begun, self.logged = ([threading.Event() for _ in range(5)] for _ in range(2))
+        self.log, other.on_train_batch_end = other.on_train_batch_end, lambda *_, **__: None
+        self.count, other.on_train_batch_begin = other.on_train_batch_begin, lambda *_, **__: None
+
+    def on_train_batch_begin(self, batch, logs=None):
+        self.count(batch)
+        self.begun[batch].set()
+        if batch:
+            self.logged[batch - 1].wait()
+
+    def on_train_batch_end(self, batch, logs=None):
+        assert threading.get_ident() != self.thread, "fit waits for each loss"
+        if batch + 1 < self.params["steps"]:
+            self.begun[batch + 1].wait()
+        self.log(batch, logs)
+        self.logged[batch].set()
+
+
 def fit(model, *callbacks, **options):
     return model.fit(X, Y, callbacks=list(callbacks), verbose=0, **options).history
 
@@ -53,29 +84,47 @@ def test_the_last_validation_sees_the_commit(built):
     assert history["val_loss"][-1] < 2
 
 
-def test_commits_enter_in_the_middle_of_an_epoch(steps):
+@pytest.mark.parametrize("waits", [True, False])
+def test_commits_enter_in_the_middle_of_an_epoch(waits, steps):
     """With a tiny outer rate, each commit undoes the step before it."""
     undoing = gm.DiLoCo(1, 1, overlap_steps=0, outer_lr=1e-9)
     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1, None, True, "zeros")])
     model.compile(SGD(0.05), "mse")
-    fit(model, GradientMailCallback("run", algorithm=undoing), batch_size=48, shuffle=False)
+    callback = GradientMailCallback("run", algorithm=undoing)
+    late = [] if waits or keras.backend.backend() == "tensorflow" else [Late(callback)]
+    fit(model, *late, callback, *[WAITING] * waits, batch_size=48, shuffle=False)
     parts = np.split(Y, [48, 96, 144])
-    assert steps == [(len(y), pytest.approx((y**2).mean(), rel=1e-4)) for y in parts]
+    losses = [None] * len(late) + [pytest.approx((y**2).mean(), rel=1e-4) for y in parts]
+    assert steps == list(zip(map(len, parts), losses, strict=False))
 
 
 @pytest.mark.parametrize(("accumulation", "at_once"), [(2, 1), (None, 4)])
 def test_steps_are_the_optimizers(accumulation, at_once, steps):
+    if at_once > 1 and keras.backend.backend() == "torch" and keras.version() < "3.14":
+        pytest.skip("this Keras has no steps_per_execution on PyTorch")
     optimizer = SGD(gradient_accumulation_steps=accumulation)
     fit(new_model(0, optimizer, steps_per_execution=at_once), GradientMailCallback("run"), epochs=2)
     assert [samples for samples, _ in steps] == ([64] * 5 if accumulation else [32] * 10)
 
 
-def test_data_of_unknown_length(steps):
-    model, batches = new_model(), ((X[:8], Y[:8]) for _ in range(7))
-    model.fit(batches, callbacks=[GradientMailCallback("run")], verbose=0)
-    assert {samples for samples, _ in steps} == {8}
-    assert len(steps) == model.optimizer.iterations.numpy()
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"epochs": 4, "steps_per_epoch": 5, "validation_data": (X, Y), "validation_freq": [2, 3]}],
+    ids=["of unknown length", "shorter than promised"],
+)
+def test_data_that_runs_out(options, steps):
+    model, batches, done = new_model(), ((X[:8], Y[:8]) for _ in range(7)), []
+    counting = LambdaCallback(on_train_batch_end=lambda *_, **__: done.append(8), async_safe=True)
+    model.fit(batches, callbacks=[GradientMailCallback("run"), counting], verbose=0, **options)
+    assert [samples for samples, _ in steps] == done
     assert same(trained(model), commit())
+
+
+def test_a_checkpoint_that_comes_first_in_the_list_has_the_commit():
+    save = keras.callbacks.ModelCheckpoint("last.weights.h5", save_weights_only=True)
+    fit(new_model(), save, GradientMailCallback("run", algorithm=QUICK), epochs=2)
+    (saved := new_model(1)).load_weights("last.weights.h5")
+    assert same(trained(saved), commit())
 
 
 def test_an_own_train_step_needs_the_batch_size(steps):
@@ -83,7 +132,7 @@ def test_an_own_train_step_needs_the_batch_size(steps):
     model.train_step = lambda *given: (logs, given[0]) if len(given) == 2 else logs
     with pytest.raises(ValueError, match="batch_size="):
         fit(model, GradientMailCallback("run"))
-    fit(model, GradientMailCallback("run", batch_size=32))
+    fit(model, GradientMailCallback("run", batch_size=32), WAITING)
     assert steps == [(32, 3.0)] * 5
 
 

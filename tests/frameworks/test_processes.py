@@ -89,6 +89,32 @@ def test_an_array_that_spans_processes_is_refused(start):
         assert "'w' spans several processes" in output(process)[-1]
 
 
+REPLICATED = """
+import sys, torch.distributed as dist, gradientmail as gm
+from tests.frameworks.keras_node import GradientMailCallback, X, Y, new_model
+rank = int(sys.argv[1])
+dist.init_process_group("gloo", "file://" + sys.argv[2], rank=rank, world_size=2)
+x, y, model = X[rank::2], Y[rank::2], new_model()
+try:
+    model.fit(x, y, verbose=0, callbacks=[GradientMailCallback("apart")])
+except ValueError as error:
+    print(error)
+node = GradientMailCallback("run", algorithm=gm.DiLoCo(4, 1), group=dist.group.WORLD)
+(model := new_model()).fit(x, y, epochs=20, verbose=0, callbacks=[node])
+print(model.layers[1].get_weights()[0].tolist())
+"""
+
+
+def test_ranks_that_keras_replicates_are_refused_unless_they_are_one_node(start, tmp_path):
+    variables = {"KERAS_BACKEND": "torch", "GLOO_SOCKET_IFNAME": "lo"}
+    ranks = [start("-c", REPLICATED, rank, str(tmp_path / "meet"), **variables) for rank in "01"]
+    (refusal, weights), other = map(output, ranks)
+    assert "over 2 processes" in refusal
+    assert other == [refusal, weights]
+    records = [json.loads(path.read_bytes()) for path in Path("run/rounds").glob("*.json")]
+    assert len({one["learner"] for record in records for one in record["participants"]}) == 1
+
+
 def test_the_keras_example_trains(start):
     lines = output(start("-m", "keras_learner", "run", "--samples", "20000"))
     assert float(lines[-1].split()[0]) < 5

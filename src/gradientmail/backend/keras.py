@@ -4,6 +4,7 @@ Keras's own paths depend on the models that a process has built before. So weigh
 position and the class of their layer, as in ``layers.2.Dense.kernel``.
 """
 
+import math
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
@@ -21,6 +22,7 @@ from gradientmail.backend.assigned import Arrays, AssignedParameters
 from gradientmail.backend.base import Array
 from gradientmail.backend.numpy.chunks import Values
 
+_ON_JAX = keras.backend.backend() == "jax"
 # On PyTorch a model is a torch.nn.Module too, whose session's state must hold tensors.
 _ON_TORCH = keras.backend.backend() == "torch"
 if TYPE_CHECKING or not _ON_TORCH:
@@ -96,7 +98,23 @@ class KerasParameters(AssignedParameters):
         return {name: self._weights[name] for name in names}
 
     def _to_numpy(self, array: Array) -> Values:
-        return ops.convert_to_numpy(array.value)
+        # An array of JAX keeps its host copy for as long as it lives, and a frozen one lives on.
+        return ops.convert_to_numpy(ops.copy(array.value) if _ON_JAX else array.value)
+
+    def check_step(self) -> None:
+        """Raise ``ValueError`` if Keras has wrapped the model in DDP, as it does under torchrun."""
+        ddp = getattr(self._model, "ddp_model", None) if _ON_TORCH else None
+        if ddp is not None and ddp.process_group.size() > 1:
+            raise ValueError(
+                f"Keras replicates this model over {ddp.process_group.size()} processes, which "
+                "would drift apart as nodes. Start each without torch.distributed, or make them "
+                "one node with group=torch.distributed.group.WORLD"
+            )
+
+    def finish_steps(self) -> None:
+        """Wait for the device, by reading the smallest weight."""
+        name = min(self._specs, key=lambda name: math.prod(self._specs[name].shape))
+        self._to_numpy(self._read([name])[name])
 
     def capture(self, arrays: Arrays) -> Callable[[], None]:
         """Copy the weights into ``arrays``. The copy is complete when this returns."""

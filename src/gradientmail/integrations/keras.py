@@ -2,12 +2,18 @@
 
 On JAX, each access to ``Callback.model`` takes milliseconds, since it puts all values back into
 their variables. So most batches do without it.
+
+Unless another callback prevents it, Keras calls ``on_train_batch_end`` on other threads, once the
+device has computed the loss, while ``fit`` runs ahead. The session is used only on the thread of
+``fit``: a batch is then counted by the next hook there, and its loss goes with a later step.
 """
 
 import inspect
-import math
+import sys
+import threading
+from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -36,11 +42,16 @@ class _Epoch:
     """The sums of one epoch so far. Between two counts, ``samples`` is an estimate."""
 
     is_last: bool = False
+    begun: int = 0
+    """The batches that are done when the call of the training function that began last returns."""
     batches: int = 0
     samples: int = 0
-    loss: float = 0.0
     batch_size: float = 0.0
     count_at: int = 1
+    mean_losses: dict[int, float | None] = field(default_factory=dict)
+    """What Keras has logged after so many batches, until it is used. Other threads add to it."""
+    loss: float = 0.0
+    """Summed over the samples, up to the last mean that was used."""
     checksum: int | None = None
     """Of the last layer's weights, at the end of the epoch."""
 
@@ -60,6 +71,8 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     """
 
+    async_safe = True
+
     def __init__(
         self,
         mailbox: Mailbox | str | Path,
@@ -77,9 +90,12 @@ class GradientMailCallback(keras.callbacks.Callback):
         self.stop_signal: int | None = None
         """The signal of ``stop_on`` that has ended the last training, if any."""
         self._state: Mapping[str, Any] = {}
-        self._epoch, self._accumulation, self._rate_at = _Epoch(), 1, 0.0
+        self._epoch, self._accumulation, self._at_once, self._rate_at = _Epoch(), 1, 1, 0.0
         self._batches = self._samples = 0  # not yet passed to the session
+        self._without_loss = deque[tuple[_Epoch, int, int, int]]()
+        """An epoch, its batches and samples at a count, and the samples that this count added."""
         self._final_weights: list[Any] = []
+        self._thread: int | None = None
 
     def state_dict(self) -> dict[str, Any]:
         """The session's state, for a checkpoint. It is empty once the model holds the commit."""
@@ -95,6 +111,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         """End a session that an exception has left open."""
         self._leave(publish=False)
         self.stop_signal, self._rate_at, self._batches, self._samples = None, 0.0, 0, 0
+        self._without_loss.clear()
+        self._thread, self._at_once = threading.get_ident(), self.model.steps_per_execution
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         """Join the run. Other callbacks have loaded their checkpoints by now."""
@@ -125,11 +143,31 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     # Training
 
+    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+        """Count the batches so far. If the run is over, this one is the last."""
+        self._advance(batch)
+        self._epoch.begun = self._capped(batch + self._at_once)
+        if self.session and self.session.stopping:
+            self.model.stop_training = True
+
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
-        """Count the optimizer's steps; after the last one, leave the run."""
-        most = self.params["steps"] or math.inf  # ``steps_per_execution`` makes ``batch`` overshoot
-        batches = int(min(batch + 1, most))
-        loss = self._count(batches, logs.get("loss"), exactly=batches == most)
+        """Note the loss. On the thread of ``fit``, count the batch; after the last one, leave."""
+        batches = self._capped(batch + 1)
+        self._epoch.mean_losses[batches] = logs.get("loss")
+        if threading.get_ident() == self._thread:
+            self._advance(batches)
+            self._finish_if(is_last=self._epoch.is_last and batches == self.params["steps"])
+
+    def _capped(self, batches: int) -> int:
+        """``steps_per_execution`` makes a batch's number overshoot."""
+        return min(batches, self.params["steps"] or batches)
+
+    def _advance(self, batches: int) -> None:
+        """Pass the optimizer's steps in the epoch's first ``batches`` batches to the session."""
+        if batches <= self._epoch.batches:
+            return
+        self._count(batches)
+        loss = self._next_loss()
         steps, self._batches = divmod(self._batches, self._accumulation)
         if (session := self.session) is None:  # TensorFlow has built the model only now
             self._join()
@@ -143,22 +181,31 @@ class GradientMailCallback(keras.callbacks.Callback):
             self._samples -= samples
             session.step(samples=samples, loss=loss)
         self._set_rate(session)
-        if session.stopping or (self._epoch.is_last and batches == most):
-            self._finish(session)
 
-    def _count(self, batches: int, mean_loss: float | None, *, exactly: bool) -> float | None:
-        """Count the epoch's batches up to ``batches``, and return the loss of the new ones."""
+    def _count(self, batches: int) -> None:
         epoch = self._epoch
-        if exactly or batches >= epoch.count_at:
+        if batches == self.params["steps"] or batches >= epoch.count_at:
             epoch.batch_size = self._batch_size or self._samples_in_epoch() / batches
             epoch.count_at = batches + COUNT_EVERY
         samples = round(epoch.batch_size * batches)
-        added, before = samples - epoch.samples, epoch.loss
+        self._without_loss.append((epoch, batches, samples, samples - epoch.samples))
         self._batches += batches - epoch.batches
-        self._samples += added
-        epoch.batches, epoch.samples, epoch.loss = batches, samples, (mean_loss or 0.0) * samples
-        if mean_loss is None or self._batch_size or added <= 0:
-            return mean_loss  # a user's ``train_step`` need not log a running mean
+        self._samples += samples - epoch.samples
+        epoch.batches, epoch.samples = batches, samples
+
+    def _next_loss(self) -> float | None:
+        """The loss of the oldest count that lacks one, if Keras has logged it.
+
+        None is left out, since ``SameBatches`` compares the nodes' losses by their position.
+        """
+        epoch, batches, samples, added = self._without_loss[0]
+        if batches not in epoch.mean_losses:
+            return None
+        self._without_loss.popleft()
+        mean, before = epoch.mean_losses.pop(batches), epoch.loss
+        epoch.loss = (mean or 0.0) * samples
+        if mean is None or self._batch_size or added <= 0:
+            return mean  # a user's ``train_step`` need not log a running mean
         return (epoch.loss - before) / added
 
     def _samples_in_epoch(self) -> float:
@@ -185,6 +232,15 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     # Leaving
 
+    def on_test_begin(self, logs: Any = None) -> None:
+        """Leave the run if the training ends here, so that the commit is validated."""
+        epoch = self._epoch
+        if self.session is not None:
+            if self.model.stop_training or epoch.begun == self.params["steps"]:
+                self._advance(epoch.begun)  # otherwise the data has run out within that batch
+            epoch.count_at = sys.maxsize  # the validation resets the metrics
+            self._finish_if(is_last=epoch.is_last or self.model.stop_training)
+
     def on_test_batch_begin(self, batch: int, logs: Any = None) -> None:
         """After a signal, end the validation: the checkpoint needs the time."""
         if self.session is not None and self.session.stop_signal:
@@ -192,9 +248,9 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         """Leave the run if the training ends here."""
-        session = self.session
-        if session and (self._epoch.is_last or self.model.stop_training or session.stopping):
-            self._finish(session)
+        if self.session is not None:
+            self._advance(max(self._epoch.mean_losses, default=0))  # all batches are logged by now
+            self._finish_if(is_last=self._epoch.is_last or self.model.stop_training)
         self._epoch.checksum = self._checksum()
 
     def on_train_end(self, logs: Any = None) -> None:
@@ -204,10 +260,12 @@ class GradientMailCallback(keras.callbacks.Callback):
     def _checksum(self) -> int:
         return hash(tuple(x.numpy().tobytes() for x in self.model.trainable_weights[-2:]))
 
-    def _finish(self, session: Session) -> None:
-        self.model.stop_training = True
-        if not session.stop_signal:  # after a signal, the checkpoint comes first
-            self._leave(publish=True)
+    def _finish_if(self, *, is_last: bool) -> None:
+        """End the training if the run is over, or if the batch before ``is_last``."""
+        if self.session and (is_last or self.session.stopping):
+            self.model.stop_training = True
+            if not self.session.stop_signal:  # after a signal, the checkpoint comes first
+                self._leave(publish=True)
 
     def _leave(self, *, publish: bool) -> None:
         session, self.session = self.session, None
