@@ -128,7 +128,10 @@ def count(record_property: Callable[[str, object], None]) -> Callable[[str, int]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print what the tests counted: how much of all that could be tried this time was."""
+    """Print each reason for skipping once, and what the tests counted. Failures follow."""
+    skipped = Counter(report.longrepr[2] for report in terminalreporter.getreports("skipped"))
+    for reason, number in skipped.most_common():
+        terminalreporter.write_line(f"skipped {number}: {reason.removeprefix('Skipped: ')}")
     sums: Counter[str] = Counter()
     for report in terminalreporter.getreports("passed"):
         for name, value in report.user_properties:
