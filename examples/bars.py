@@ -22,6 +22,8 @@ class Progress:
     name: str = "starting"
     first_step: int = 0
     step: int = 0
+    """Where the whole training is. ``made`` counts only the steps of this process."""
+    made: int = 0
     loss: float = math.nan
     round: int = -1
     participants: int = 0
@@ -122,10 +124,10 @@ def summary(running: Sequence[Progress], steps: int) -> str:
     )
 
 
-def follow[Options](rows: Sequence[Row[Options]]) -> None:
-    """Show progress until all processes end: as bars on a terminal, else as periodic lines."""
+def follow[Options](rows: Sequence[Row[Options]], until: Callable[[], bool]) -> None:
+    """Show progress while any process runs: as bars on a terminal, else as periodic lines."""
     pause, drawn_at = (BAR_SECONDS if sys.stdout.isatty() else LINE_SECONDS), -math.inf
-    while running := {row.pipe: row for row in rows if row.running}:
+    while not until() and (running := {row.pipe: row for row in rows if row.running}):
         for pipe in wait(list(running), timeout=1.0):
             if isinstance(pipe, Connection):
                 running[pipe].receive()

@@ -3,27 +3,25 @@
     uv run examples/byte_lm.py                      four learners and, for comparison, one alone
     uv run examples/byte_lm.py --mailbox runs/x     the same in that folder, or joins the run in it
 
-The text is the source of the Python standard library, which every machine has. Each learner trains
-on its own part of it. The learners never connect to each other: they exchange only the changes of
-their parameters, through the mailbox. At the end, the script prints the held-out loss of their
+The text is the source of the Python standard library, which every machine has. Each learner draws
+its own batches from it. The learners never connect to each other: they exchange only the changes
+of their parameters, through the mailbox. At the end, the script prints the held-out loss of their
 shared model, and that of a process that took as many steps alone.
 
-While it runs, start it with the same --mailbox in a second terminal. The new learners join, take
-unused parts of the text, and finish with the others. Or kill a learner, and the others go on. The
-number at the end of a learner's name is its process id. Ctrl-C ends everything.
+While it runs, start it with the same --mailbox in a second terminal. The new learners join, and
+the run ends sooner. Or kill a learner, and the others go on. The number at the end of a learner's
+name is its process id. Ctrl-C ends everything, and so does ``gradientmail stop``.
 """
 
 import argparse
 import asyncio
-import itertools
-import json
 import math
 import os
 import sys
 import sysconfig
 import time
 import zlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -35,7 +33,7 @@ import gradientmail as gm
 from bars import Progress, Row, follow, stop
 
 CONTEXT, BATCH, WARMUP, LEARNING_RATE = 64, 8, 50, 2e-3
-PARTS = 16  # the text is split into this many parts; each learner trains on one
+PARTS = 16  # for callers that want the text in parts
 
 
 @dataclass(frozen=True)
@@ -47,6 +45,8 @@ class Options:
     steps: int
     width: int
     depth: int
+    is_new: bool = True
+    """Whether the mailbox held no run when the script started."""
 
     def new_model(self) -> "ByteModel":
         """Make the model, with the same initial parameters in every process.
@@ -109,43 +109,20 @@ def held_out_loss(model: ByteModel) -> float:
     return sum(model(draw(text, 128, generator)).item() for _ in range(8)) / 8
 
 
-def take_part(box: gm.Mailbox, learner: str) -> int:
-    """Claim the first unused part of the text, and return its number.
-
-    A key can be created only once, so no two learners get the same number.
-    """
-    for part in itertools.count():
-        if asyncio.run(box.put_if_absent(f"units/part-{part}", learner.encode())):
-            return part
-    raise AssertionError
-
-
-def step_of_run(box: gm.Mailbox, newest_round: int) -> int:
-    """The step that the run has reached, read from the newest round's record.
-
-    It cannot be derived from the round's number, since rounds differ in length.
-    """
-    if newest_round < 0:
-        return 0
-    record = json.loads(bytes(asyncio.run(box.get(f"rounds/{newest_round:010}.json"))))
-    return max([record["step"], *(one["local_step"] for one in record["participants"])])
-
-
 def train(
-    model: ByteModel,
-    text: Tensor,
-    steps: int,
-    progress: Progress,
-    pipe: Connection,
-    session: gm.Session | None,
+    model: ByteModel, steps: int, progress: Progress, pipe: Connection, session: gm.Session | None
 ) -> None:
-    """The training loop. The learners call ``session.step``; the baseline has no session."""
-    generator = torch.Generator().manual_seed(len(text))
+    """The training loop. The learners follow the run; the baseline has no session."""
+    text, generator = source_text(0, parts=1), torch.Generator()
+    generator.manual_seed(session.seed if session else 0)
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.99))
-    began = time.monotonic()
-    for step in range(progress.first_step, steps):
-        decay = 0.55 + 0.45 * math.cos(math.pi * step / steps)
-        optimizer.param_groups[0]["lr"] = LEARNING_RATE * decay * min(1, (step + 1) / WARMUP)
+    began, done = time.monotonic(), session.progress if session else 0.0
+    progress.first_step = progress.step = int(done * steps)
+    progress.send(pipe)
+    while not (session.stopping if session else done == 1):
+        progress.made += 1
+        decay = 0.55 + 0.45 * math.cos(math.pi * done)
+        optimizer.param_groups[0]["lr"] = LEARNING_RATE * decay * min(1, progress.made / WARMUP)
         loss = model(draw(text, BATCH, generator))
         optimizer.zero_grad()
         loss.backward()
@@ -153,37 +130,32 @@ def train(
         optimizer.step()
         if session:
             session.step(samples=BATCH * CONTEXT, loss=loss)
-        progress.step, progress.loss = step + 1, loss.item()
+        done = session.progress if session else progress.made / steps
+        progress.step, progress.loss = round(done * steps), loss.item()
         progress.seconds = time.monotonic() - began
         progress.send(pipe)
 
 
 def learn_together(options: Options, pipe: Connection) -> None:
     """The main function of a learner's process: join the run and train."""
-    model, box, progress = options.new_model(), gm.open_mailbox(options.mailbox), Progress()
+    model, progress = options.new_model(), Progress()
 
     def notice(event: gm.events.Event) -> None:
         if isinstance(event, gm.events.RoundSeen):
             progress.round, progress.participants = event.round, len(event.learners)
 
-    with gm.Session(
-        model,
-        mailbox=box,
-        lease_every=2.0,
-        lease_timeout=8.0,
-        callbacks=(notice,),
-    ) as session:
+    total = options.steps * options.learners * BATCH * CONTEXT
+    run = gm.DiLoCo.auto(total_samples=total) if options.is_new else None
+    settings = {"lease_every": 2.0, "lease_timeout": 8.0, "callbacks": (notice,)}
+    with gm.Session(model, options.mailbox, algorithm=run, **settings) as session:
         progress.name = session.learner_id
-        # A learner that joins late starts at the run's current step, and so at its learning rate.
-        progress.first_step = progress.step = step_of_run(box, session.rounds_seen)
-        text = source_text(take_part(box, session.learner_id))
-        train(model, text, options.steps, progress, pipe, session)
+        train(model, options.steps, progress, pipe, session)
 
 
 def learn_alone(options: Options, pipe: Connection) -> None:
-    """The main function of the baseline process: train alone, on the first part of the text."""
+    """The main function of the baseline process: train alone."""
     model, progress = options.new_model(), Progress("alone")
-    train(model, source_text(0), options.steps, progress, pipe, session=None)
+    train(model, options.steps, progress, pipe, session=None)
     progress.held_out = held_out_loss(model)
     progress.send(pipe)
 
@@ -193,7 +165,7 @@ def report(options: Options, learners: list[Row[Options]], alone: list[Row[Optio
     model = options.new_model()
     last = gm.align(model, mailbox=gm.open_mailbox(options.mailbox))
     together = held_out_loss(model)
-    steps = [row.progress.step - row.progress.first_step for row in learners]
+    steps = [row.progress.made for row in learners]
     print(f"\nBits per byte of held-out text, lower is better, after {last + 1} rounds:")
     print(
         f"  together  {together:.3f}  learners here: {len(steps)}, {max(steps)} steps each at most,"
@@ -206,6 +178,11 @@ def report(options: Options, learners: list[Row[Options]], alone: list[Row[Optio
         helped = together < single
         print(f"Training together {'helped' if helped else 'did not help'}: ", end="")
         print(f"{abs(single - together):.3f} {'lower' if helped else 'higher'}.")
+
+
+def was_stopped(learners: list[Row[Options]]) -> bool:
+    """Whether the learners have ended before the run's end, as ``gradientmail stop`` makes them."""
+    return not any(row.running or row.progress.step == row.steps for row in learners)
 
 
 def parse_options() -> Options:
@@ -232,6 +209,7 @@ def main() -> int:
     options = parse_options()
     box = gm.open_mailbox(options.mailbox)
     exists = asyncio.run(box.get("manifest.json")) is not None
+    options = replace(options, is_new=not exists)
     print("Joining the run in" if exists else "A new run in", options.mailbox)
     print("Join it from a second terminal: the same command with", f"--mailbox {options.mailbox}\n")
     rows: list[Row[Options]] = []
@@ -239,7 +217,10 @@ def main() -> int:
         for work in [learn_together] * options.learners + [learn_alone] * (not exists):
             rows.append(Row(work, options, options.steps))  # noqa: PERF401 - stop() needs them
         learners, alone = rows[: options.learners], rows[options.learners :]
-        follow(rows)
+        follow(rows, until=lambda: was_stopped(learners))
+        if was_stopped(learners):
+            stop(alone)
+            alone = []
         if not any(row.state == "done" for row in learners):
             raise SystemExit("\nNo learner finished.")
         report(options, learners, alone)

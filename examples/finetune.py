@@ -1,165 +1,110 @@
-"""Fine-tune a language model from the Hugging Face hub in two processes that share only a folder.
+"""Fine-tune a model from the Hugging Face hub with TRL. Start the same command on every machine.
 
-    uv run --group trainers examples/finetune.py           all parameters of distilgpt2
-    uv run --group trainers examples/finetune.py --lora    a LoRA adapter
+    python finetune.py MAILBOX                                       all parameters of distilgpt2
+    python finetune.py MAILBOX --lora --model NAME --dataset NAME    an adapter, on your data
+    torchrun --standalone --nproc-per-node gpu finetune.py MAILBOX   all GPUs, as one node
 
-The text is the source of the Python standard library. Each process runs an ordinary ``Trainer`` on
-its own part of it, with ``GradientMailCallback``. Then one process takes as many steps alone, and
-the script prints the held-out losses for comparison.
+MAILBOX is a folder that all machines reach, or a bucket such as s3://bucket/run. The nodes share
+the steps that one machine would make. They may come and go: after SIGTERM a node hands in its last
+steps and exits with 143, and the same command joins again. It needs the packages trl and peft.
 """
 
 import argparse
-import multiprocessing
 import os
-import random
+import signal
 import sys
 import sysconfig
-import tempfile
+import time
 from pathlib import Path
+from random import Random
 
 import torch
-import transformers
-from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments
+from datasets import Dataset, load_dataset
+from peft import LoraConfig
+from transformers import AutoModelForCausalLM, AutoTokenizer
+from trl import SFTConfig, SFTTrainer
 
-import gradientmail as gm
 from gradientmail.integrations.transformers import GradientMailCallback
-from gradientmail.patterns.barrier import Barrier
-
-NODES, CONTEXT, BATCH, HELD_OUT = 2, 64, 2, 48
-
-type Rows = list[dict[str, torch.Tensor]]
 
 
-def load_model(options: argparse.Namespace) -> torch.nn.Module:
-    """The pretrained model, with a new adapter if one is asked for."""
-    transformers.logging.set_verbosity_error()
-    transformers.logging.disable_progress_bar()
-    torch.manual_seed(0)
-    model = AutoModelForCausalLM.from_pretrained(options.model).float()
-    if not options.lora:
-        return model
-    from peft import LoraConfig, get_peft_model
-
-    transposed = model.config.model_type == "gpt2"
-    adapter = LoraConfig(
-        task_type="CAUSAL_LM", target_modules="all-linear", lora_alpha=32, fan_in_fan_out=transposed
-    )
-    return get_peft_model(model, adapter)
+def python_source() -> Dataset:
+    """Short passages of Python's own source, for a first try."""
+    files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    text = " ".join(word for file in files for word in file.read_text("utf-8").split())
+    starts = Random(0).sample(range(0, len(text), 200), 480)
+    return Dataset.from_dict({"text": [text[start : start + 200] for start in starts]})
 
 
-def passages(options: argparse.Namespace, part: int, count: int) -> Rows:
-    """Draw random passages from one part of the files.
-
-    Node ``n`` trains on part ``n``. The last part, number ``NODES``, is held out.
-    """
-    tokenizer = AutoTokenizer.from_pretrained(options.model)
-    files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))[part :: NODES + 1]
-    words = [word for file in files for word in file.read_text("utf-8").split()]
-    starts = random.Random(part).choices(range(len(words) - CONTEXT), k=count)
-    texts = [" ".join(words[start : start + CONTEXT]) for start in starts]
-    tokens = tokenizer(texts, truncation=True, max_length=CONTEXT, return_tensors="pt").input_ids
-    return [{"input_ids": ids, "labels": ids} for ids in tokens]
-
-
-class Report(transformers.TrainerCallback):
-    """Prints a short line for each entry of the trainer's log."""
-
-    def on_log(self, args, state, _control, logs, **_) -> None:  # noqa: ANN001, ANN003
-        """Print the loss. ``GradientMailCallback`` adds the ``gradientmail/`` keys to ``logs``."""
-        if "loss" in logs:
-            line = f"{args.run_name:6}  step {state.global_step:3}  loss {logs['loss']:.3f}"
-            if learners := logs.get("gradientmail/learners"):
-                line += f"  round {logs['gradientmail/round']}  learners {learners}"
-            print(line, flush=True)
-
-
-class BeginTogether(transformers.TrainerCallback):
-    """Waits for the other nodes. Add it after ``GradientMailCallback``, which joins the run."""
-
-    def __init__(self, mailbox: Path, learner_id: str) -> None:
-        """``learner_id`` is the id of this node's session."""
-        self.barrier = Barrier(mailbox=mailbox, learner_id=learner_id)
-
-    def on_train_begin(self, *_, **__) -> None:  # noqa: ANN002, ANN003
-        """In so short a run, the first node could otherwise finish before the second begins."""
-        self.barrier.wait("start", parties=NODES, timeout=600)
-
-
-def train(options: argparse.Namespace, node: int, folder: Path, *, alone: bool) -> torch.nn.Module:
-    """Train on the node's part of the text."""
-    name = "alone" if alone else f"node-{node}"
-    arguments = TrainingArguments(
-        str(folder / name),
-        run_name=name,
-        max_steps=options.steps,
-        per_device_train_batch_size=BATCH,
+def new_trainer(options: argparse.Namespace, callback: GradientMailCallback) -> SFTTrainer:
+    """An ordinary trainer, set up as if this machine did all the work."""
+    data = load_dataset(options.dataset, split="train") if options.dataset else python_source()
+    data = data.train_test_split(min(len(data) // 10 + 1, 500), seed=0)  # alike on all nodes
+    adapter = LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear", lora_alpha=32)
+    has_gpu = torch.cuda.is_available()
+    arguments = SFTConfig(
+        options.out,
+        num_train_epochs=options.epochs,
+        max_steps=options.steps or -1,
+        per_device_train_batch_size=options.batch_size,
+        gradient_accumulation_steps=options.accumulation,
         learning_rate=options.learning_rate or (2e-3 if options.lora else 1e-4),
-        seed=node,
-        logging_steps=12,
-        save_strategy="no",
+        bf16=has_gpu and torch.cuda.is_bf16_supported(),
+        gradient_checkpointing=has_gpu,
+        dataloader_pin_memory=has_gpu,
+        logging_steps=10,
+        save_strategy="no",  # the mailbox holds the model, and the schedule follows the run
         report_to="none",
-        disable_tqdm=True,
-        dataloader_pin_memory=False,
     )
-    data = passages(options, node, options.steps * BATCH)
-    trainer = Trainer(load_model(options), arguments, train_dataset=data, callbacks=[Report()])
-    trainer.remove_callback(transformers.PrinterCallback)
-    if not alone:
-        torch.set_num_threads(max(1, (os.cpu_count() or 1) // NODES))
-        trainer.add_callback(GradientMailCallback(folder / "run", learner_id=name))
-        trainer.add_callback(BeginTogether(folder / "run", name))
-    trainer.train()
-    return trainer.model
+    return SFTTrainer(
+        AutoModelForCausalLM.from_pretrained(options.model).float(),
+        arguments,
+        train_dataset=data["train"],
+        eval_dataset=data["test"],
+        processing_class=AutoTokenizer.from_pretrained(options.model),
+        peft_config=adapter if options.lora else None,
+        callbacks=[callback],
+    )
 
 
-def train_together(options: argparse.Namespace, folder: Path) -> None:
-    """Run a process for each node, as separate machines would."""
-    spawn = multiprocessing.get_context("spawn")
-    processes = [
-        spawn.Process(target=train, args=(options, n, folder), kwargs={"alone": False}, daemon=True)
-        for n in range(NODES)
-    ]
-    for process in processes:
-        process.start()
-    for process in processes:
-        process.join()
-    if any(process.exitcode for process in processes):
-        sys.exit("a node has failed")
-
-
-@torch.no_grad()
-def loss_on(rows: Rows, model: torch.nn.Module) -> float:
-    """The model's mean loss per token on ``rows``."""
-    model.cpu().eval()
-    losses = [model(**batch).loss for batch in torch.utils.data.DataLoader(rows, 4)]
-    return torch.stack(losses).mean().item()
-
-
-def main() -> None:
-    """Train together, then alone, and compare."""
+def parse_options() -> argparse.Namespace:
+    """Read the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--model", default="distilbert/distilgpt2", help="a name or a folder")
-    parser.add_argument("--lora", action="store_true", help="train a LoRA adapter")
-    parser.add_argument("--steps", type=int, default=24, help="steps per process (default 24)")
-    parser.add_argument("--learning-rate", type=float, help="default 1e-4, with --lora 2e-3")
+    new = f"runs/finetune-{time.strftime('%Y%m%d-%H%M%S')}"
+    add = parser.add_argument
+    add("mailbox", nargs="?", default=new, help="folder or bucket (default: a new folder)")
+    add("--model", default="distilbert/distilgpt2", help="a name on the hub, or a folder")
+    add("--dataset", help="a name on the hub, or a folder of files (default: Python's source)")
+    add("--lora", action="store_true", help="train a LoRA adapter")
+    add("--epochs", type=float, default=1, help="of all nodes together (default: 1)")
+    add("--steps", type=int, help="of all nodes together, in place of --epochs")
+    add("--batch-size", type=int, default=4, help="examples at once on a GPU (default: 4)")
+    add("--accumulation", type=int, default=1, help="batches in a step (default: 1)")
+    add("--learning-rate", type=float, help="default 1e-4, with --lora 2e-3")
+    add("--out", default=f"out/finetune-{os.getpid()}", help="gets the model (default: in out/)")
     options = parser.parse_args()
-    if options.steps < 1:
+    if options.steps is not None and options.steps < 1:
         parser.error("--steps must be 1 or more")
+    return options
 
-    print(f"loading {options.model}", flush=True)
-    model, held_out = load_model(options), passages(options, NODES, HELD_OUT)
-    losses = {"before": loss_on(held_out, model)}
-    with tempfile.TemporaryDirectory(prefix="finetune-") as name:
-        folder = Path(name)
-        print(f"to watch the run: gradientmail status {folder / 'run'}", flush=True)
-        train_together(options, folder)
-        gm.align(model, folder / "run")
-        losses["alone"] = loss_on(held_out, train(options, 0, folder, alone=True))
-        losses["together"] = loss_on(held_out, model)
-    print("held-out loss:", ", ".join(f"{name} {loss:.3f}" for name, loss in losses.items()))
+
+def main() -> int:
+    """Train, compare the held-out losses, and save the run's model."""
+    options = parse_options()
+    signals = signal.SIGTERM, signal.SIGHUP
+    callback = GradientMailCallback(options.mailbox, total_samples="trainer", stop_on=signals)
+    trainer = new_trainer(options, callback)
+    before = trainer.evaluate()["eval_loss"]
+    trainer.train()
+    if callback.stop_signal:
+        return 143
+    after = trainer.evaluate()["eval_loss"]  # the model holds the newest commit
+    trainer.save_model()
+    if trainer.is_world_process_zero():
+        print(f"held-out loss: before {before:.3f}, after {after:.3f}; saved in {options.out}")
+    return 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

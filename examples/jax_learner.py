@@ -60,8 +60,8 @@ def train(options: Namespace) -> None:
     state = OPTIMIZER.init(params.value)
     with gm.Session(params, options.folder, **twins.SESSION) as session:
         twins.begin_together(session, options, "JAX")
-        while session.rounds_seen + 1 < options.rounds:
-            params.value, state, loss = train_step(params.value, state, np.array(text.batch()))
+        for batch in twins.batches(session, text, options):
+            params.value, state, loss = train_step(params.value, state, np.array(batch))
             session.step(samples=BATCH, loss=loss)
     twins.show_result(session, float(loss_of(params.value, np.array(text.held_out()))))
 

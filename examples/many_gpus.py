@@ -56,16 +56,9 @@ def say(text: str) -> None:
         print(text, flush=True)
 
 
-def report(event: gm.events.Event) -> None:
-    """Print which learners join and leave, and the progress of the training."""
-    kinds = gm.events.LearnerAppeared, gm.events.LearnerLeft, gm.events.TrainingProgress
-    if isinstance(event, kinds):
-        say(str(event))
-
-
 def train(options: argparse.Namespace, device: torch.device) -> None:
     """Join the run, train, leave, and evaluate the newest commit. Every rank runs this function."""
-    text, random = read_text(), Random()  # no seed: each rank draws its own batches
+    text = read_text()
     training, held_out = text[: -len(text) // 10], text[-len(text) // 10 :]
     model = spread(NextByte(), device, fsdp=options.fsdp)
     optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
@@ -73,8 +66,9 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
         model,
         options.mailbox,
         group=dist.group.WORLD,
-        callbacks=[gm.events.log_events, report],
+        stop_on=(signal.SIGTERM,),  # as torchrun ends its workers
     ) as session:
+        random = Random(session.seed + dist.get_rank())
         ranks, first = dist.get_world_size(), session.rounds_seen + 1
         say(f"{session.learner_id} trains on {ranks} ranks ({device.type}), from round {first} on")
         while session.rounds_seen + 1 < options.rounds and not session.stopping:
@@ -99,9 +93,6 @@ def main() -> None:
     options = parser.parse_args()
     if not dist.is_torchelastic_launched():
         parser.error(f"start it with: torchrun --nproc-per-node 2 {' '.join(sys.argv)}")
-    # torchrun ends its workers with SIGTERM. Turn that into SystemExit, so that the session can
-    # leave the run cleanly.
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     train(options, start_ranks())
     dist.destroy_process_group()
 

@@ -46,8 +46,8 @@ def train(options: Namespace) -> None:
     loss_and_gradients = nn.value_and_grad(model, model)
     with gm.Session(model, options.folder, **twins.SESSION) as session:
         twins.begin_together(session, options, "MLX")
-        while session.rounds_seen + 1 < options.rounds:
-            loss, gradients = loss_and_gradients(mx.array(text.batch()))
+        for batch in twins.batches(session, text, options):
+            loss, gradients = loss_and_gradients(mx.array(batch))
             optimizer.update(model, gradients)
             mx.eval(loss, model.parameters(), optimizer.state)
             session.step(samples=BATCH, loss=loss)

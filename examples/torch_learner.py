@@ -47,8 +47,8 @@ def train(options: Namespace) -> None:
     optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
     with gm.Session(model, options.folder, **twins.SESSION) as session:
         twins.begin_together(session, options, "PyTorch")
-        while session.rounds_seen + 1 < options.rounds:
-            loss = model(torch.tensor(text.batch()))
+        for batch in twins.batches(session, text, options):
+            loss = model(torch.tensor(batch))
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()

@@ -2,7 +2,7 @@
 
 import argparse
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any
 
@@ -16,6 +16,8 @@ SESSION: dict[str, Any] = {
     "lease_timeout": 10.0,
 }
 
+type Batch = list[list[int]]
+
 
 class Text:
     """The windows of text that a learner reads."""
@@ -26,11 +28,11 @@ class Text:
         self._training, self._held_out = text[: -len(text) // 10], text[-len(text) // 10 :]
         self._random = Random()  # another seed in each process
 
-    def batch(self) -> list[list[int]]:
+    def batch(self) -> Batch:
         """``BATCH`` random windows to train on."""
         return draw(self._training, BATCH, self._random)
 
-    def held_out(self) -> list[list[int]]:
+    def held_out(self) -> Batch:
         """The windows to evaluate on, the same in every process."""
         return draw(self._held_out, 4096, Random(0))
 
@@ -42,6 +44,12 @@ def begin_together(session: gm.Session, options: argparse.Namespace, framework: 
     barrier = Barrier(mailbox=options.folder, learner_id=session.learner_id)
     barrier.wait("start", parties=options.learners)
     print(f"{session.learner_id} trains in {framework}, from round {session.rounds_seen + 1} on")
+
+
+def batches(session: gm.Session, text: Text, options: argparse.Namespace) -> Iterator[Batch]:
+    """Batches, until the run has ``--rounds`` rounds or is asked to stop."""
+    while session.rounds_seen + 1 < options.rounds and not session.stopping:
+        yield text.batch()
 
 
 def show_result(session: gm.Session, loss: float) -> None:

@@ -11,10 +11,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import torch
 from tests.forked import Forked, script
 from tests.session.ranks.launch import until
+from tests.sizes import full_size
 
 import gradientmail as gm
+from gradientmail.commands import main
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 TINY = ["--width", "32", "--depth", "1"]
@@ -72,8 +75,8 @@ def test_training_together_is_compared_with_training_alone(
     assert shown.count("[#") == 3  # a pipe gets single lines, and the bars only at the end
     together, alone = re.findall(r"^  (?:together|alone) +(\d\.\d{3}) ", shown, re.MULTILINE)
     read = [int(n.replace(",", "")) for n in re.findall(r"([\d,]+) bytes read", shown)]
-    # 96 steps of 512 bytes; who is slow to start begins where the run is by then, or at its end.
-    assert read[1] == 49_152 <= read[0] <= 98_304
+    # 96 steps of 512 bytes for each. The learners go on until a commit holds that many.
+    assert 2 * read[1] == 98_304 <= read[0]
     assert read[0] % 512 == 0
     difference = float(alone) - float(together)
     verdict = "helped" if difference > 0 else "did not help"
@@ -91,10 +94,9 @@ def test_training_together_is_compared_with_training_alone(
     last = gm.align(model, mailbox=gm.FilesystemMailbox(run))
     assert f"after {last + 1} rounds:" in shown
     assert last >= 1
-    assert 0 < byte_lm.step_of_run(gm.FilesystemMailbox(run), last) <= 96 + 48
     assert byte_lm.held_out_loss(model) == pytest.approx(float(together), abs=1e-3)
-    by_learner = {name for _, names in participants(run) for name in names}
-    assert len(by_learner) == 2 or (len(by_learner) == 1 and read[0] < 98_304)  # one came late
+    with gm.Session(model, run, callbacks=()) as session:
+        assert (session.algorithm.total_samples, session.progress) == (98_304, 1)
 
 
 def test_the_time_left_is_that_of_the_slowest(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,8 +142,6 @@ def test_others_join_and_go_on_after_a_kill_and_ctrl_c_ends_all(tmp_path: Path) 
     assert outputs[0].startswith("A new run in")
     assert outputs[1].startswith("Joining the run in")
     assert all(output.endswith("\nStopped.\n") for output in outputs)
-    parts = {path.read_text() for path in run.glob("units/*")}
-    assert parts == everyone
 
 
 @pytest.mark.full_size
@@ -183,54 +183,62 @@ def test_twins_of_two_frameworks_join_one_run(tmp_path: Path) -> None:
     assert twins in dict(participants(run)).values()
 
 
-@pytest.mark.full_size
-def test_one_script_on_every_machine_goes_on_after_a_kill(tmp_path: Path) -> None:
-    run = tmp_path / "run"
-    line = [EXAMPLES / "learner.py", f"file://{run}", *TINY, "--world", "2"]
+def held_out_losses(process) -> list[float]:
+    return [float(loss) for loss in re.findall(r"held-out loss (\S+)", process.stdout)]
 
-    def learner(rank: int, *options: str) -> Forked:
-        return script(*line, "--rank", rank, *options)
 
-    with learner(0, "--steps", "1000000") as stopped:
-        with learner(1, "--steps", "1000000"):
-            # The record is there before this learner has read it: only its own words will do.
-            stopped.until(lambda: "is made of what rank-0 and rank-1 learned" in stopped.stdout)
-        stopped.send_signal(signal.SIGINT)
-        assert stopped.wait() == 130
-        text = stopped.stdout
-    assert re.match(rf"\d\d:\d\d:\d\d rank-0 looks for the run in file://{run}\n", text)
-    assert "waiting up to 60 s until all 2 learners have joined" in text
-    assert "rank-0 of 2 learners is in the run, which begins" in text
-    assert "is made of what rank-0 and rank-1 learned" in text
-    assert text.endswith("stopped; start it again with the same line to go on\n")
+def test_pretraining_on_two_nodes_goes_on_after_a_kill_and_a_signal(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run, tokens = tmp_path / "run", f"--tokens={10**9}"
 
-    # Both go on to an end, and have the same parameters then.
-    def samples():
-        return json.loads(max(run.glob("rounds/*.json")).read_bytes())["samples"]
+    def node(name):
+        own = "--name", name, "--out", name, "--save-every=20", "--batch-size=4"
+        return script(EXAMPLES / "pretrain.py", run, "--tiny", tokens, *own)
 
-    steps = samples() // 1024 + 50
-    bounded = ("--steps", str(steps), "--wait", str(PATIENCE_SECONDS))
-    ends = []
-    with learner(0, *bounded) as one, learner(1, *bounded) as other:
-        for rank, process in enumerate((one, other)):
-            assert process.wait() == 0
-            text = process.stdout
-            assert f"rank-{rank} of 2 learners is in the run, which has " in text
-            end = re.search(r"done after (\d+) rounds: \d\.\d\d bits per byte of text", text)
-            assert end, text
-            ends.append(end)
-            told = [int(n) for n in re.findall(r" round (\d+) is made of", text)]
-            begun = re.search(r"which has (\d+) rounds already", text)
-            assert begun is not None
-            # Only what came after it joined is news.
-            assert told == sorted(told)
-            assert [number for number in told if number < int(begun[1])] == []
-    assert ends[0][0] == ends[1][0]
-    assert samples() >= 1024 * steps
-    with learner(0, *bounded, "--width", "64") as wider:
-        assert wider.wait() == 1
-        text = wider.stdout
-    assert re.search(r"^\d\d:\d\d:\d\d SchemaMismatch: ", text, re.MULTILINE), text
+    def wait_for_a_round_of(*names):
+        last = max((number for number, _ in participants(run)), default=-1)
+        a.until(lambda: set(names) in dict(participants(run, after=last)).values())
+
+    with node("a") as a:
+        with node("b") as killed:
+            wait_for_a_round_of("a", "b")
+            killed.until(Path("b/checkpoint.pt").exists)
+        with node("b") as b:
+            b.until(lambda: "resuming after step" in b.stdout)
+            wait_for_a_round_of("a", "b")
+            b.send_signal(signal.SIGTERM)
+            assert b.wait() == 143
+        a.until(lambda: min(held_out_losses(a)) < 4)
+        assert main(["stop", str(run)]) == 0
+        assert a.wait() == 0
+        first, *_, last = held_out_losses(a)
+    assert last < 4 < first
+    saved = torch.load("a/model.pt")
+    committed = {name: torch.zeros_like(tensor).numpy() for name, tensor in saved.items()}
+    gm.align(committed, run)
+    assert all((saved[name].numpy() == array).all() for name, array in committed.items())
+
+    run, tokens = tmp_path / "another", "--tokens=5000"
+    with node("a") as again:  # finds the checkpoint of the first run
+        assert again.wait() == 0
+        assert "since the run has its total_samples" in again.stderr
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        ["torch_learner.py", "--rounds=1000000"],
+        *full_size(["byte_lm.py", *TINY, "--steps=1000000", "--learners=1", "--mailbox"]),
+        *full_size(["spot.py", "--node=0", "--checkpoints=.", "--shards=10000", "--steps=5"]),
+    ],
+    ids=lambda line: line[0],
+)
+def test_an_example_ends_when_it_is_asked_to(line, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with script(EXAMPLES / line[0], *line[1:], "run", parent=True) as process:
+        process.until(lambda: list(participants(tmp_path / "run")))
+        assert main(["stop", "run"]) == 0
+        assert process.wait() == 0
 
 
 def test_the_spot_node_resumes_after_sigterm_and_finishes_every_shard(tmp_path: Path) -> None:
@@ -249,13 +257,12 @@ def test_the_spot_node_resumes_after_sigterm_and_finishes_every_shard(tmp_path: 
 
 
 def test_options_that_no_learner_can_have_are_named() -> None:
-    for name, *options in (["byte_lm.py"], ["learner.py", "memory://x"]):
-        with script(EXAMPLES / name, *options, "--width", "100") as wrong:
-            assert wrong.wait() == 2
-            assert wrong.stderr.endswith("--width must be a multiple of 32, not 100\n")
+    with script(EXAMPLES / "byte_lm.py", "--width", "100") as wrong:
+        assert wrong.wait() == 2
+        assert wrong.stderr.endswith("--width must be a multiple of 32, not 100\n")
 
 
-@pytest.mark.parametrize("example", ["byte_lm", "learner", "mlx_learner", "spot", "torch_learner"])
+@pytest.mark.parametrize("example", ["byte_lm", "mlx_learner", "pretrain", "spot", "torch_learner"])
 def test_help_is_shown_in_any_locale(example: str) -> None:
     with script(EXAMPLES / f"{example}.py", "--help") as done:
         assert done.wait() == 0

@@ -41,6 +41,7 @@ model = new_model()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
 loader = [torch.randn(16, 4) for _ in range(60)]
 mailbox, paths, nodes = "runs/example", "abcdef", 1
+run = gm.DiLoCo(10, 2, overlap_steps=0, total_samples=960)
 """
 
 

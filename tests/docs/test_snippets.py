@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from tests.docs.pages import PAGES, ROOT, SETUP, snippets
+from torch import nn
 
 import gradientmail as gm
 
@@ -47,7 +48,7 @@ def names(tmp_path, monkeypatch):
 
 def run(page, heading, names):
     for block in snippets(f"docs/{page}")[heading]:
-        exec(block, names)
+        exec(block.replace("100_000", "2_000"), names)
 
 
 def same(one, other):
@@ -64,6 +65,9 @@ def newest_commit(names, **options):
 def test_the_model_ends_with_a_trained_commit(page, heading, names):
     if heading == "Evaluation":
         run(page, "", names)
+    if heading == "Before a preemption":  # it takes the run's options, and so its length
+        gm.Session(names["model"], names["mailbox"], algorithm=names["run"]).close()
+        inspect.unwrap(gm.Session.__init__).__kwdefaults__["algorithm"] = None
     run(page, heading, names)
     commit = newest_commit(names, buffers="average" if heading == "Buffers" else "local")
     assert not same(commit, names["new_model"]())
@@ -84,7 +88,9 @@ def test_the_loop_of_the_readme(names):
         return loss
 
     names |= {"train_step": train_step}
-    names["loader"] = [(x, x.sum(1, keepdim=True)) for x in names["loader"]] * 1000
+    inputs = torch.randn(1000, 4)
+    data = torch.utils.data.TensorDataset(inputs, inputs.sum(1, keepdim=True))
+    names["loader"] = torch.utils.data.DataLoader(data, 16, shuffle=True)
     exec(snippets("README.md")[""][0].replace("1_000_000", "16_000"), names)
     assert names["session"].progress == 1
     batch = torch.randn(256, 4)
@@ -101,9 +107,17 @@ def test_the_queue_gives_out_every_shard(names):
 def test_a_step_that_the_scaler_skips_is_not_counted(names, monkeypatch):
     counted = []
     monkeypatch.setattr(gm.Session, "step", lambda _, samples, loss: counted.append(samples))
+    monkeypatch.setattr(gm.Session, "batches", lambda _, loader: loader)
     names["loader"][0] = torch.full((16, 4), math.inf)
     run(LOOP, "Accumulation and mixed precision", names)
     assert counted == [4 * 16] * 14
+
+
+def test_the_moving_average_of_a_node_that_joins_begins_at_the_commit(names):
+    run(LOOP, "Moving averages", names)
+    nn.init.zeros_(names["model"][0].weight)
+    run(LOOP, "Moving averages", names)  # the run is finished, so it makes no step
+    assert same(names["average"], newest_commit(names))
 
 
 def test_sigterm_ends_the_loop_and_leaves_no_lease(names):

@@ -42,7 +42,7 @@ def test_the_tutorial(tmp_path, monkeypatch, capsys):
             again.until(lambda: "ab" in rounds()[before:])
             assert main(stop) == 0
             assert [again.wait(), b.wait()] == [0, 0]
-            assert "a ends with round" in again.stdout
+            assert "as gradientmail stop asked" in again.stderr
 
     assert [main(export), main(report)] == [0, 0]
     exported = load_file("model.safetensors")

@@ -46,7 +46,7 @@ def test_the_snippet_trains(heading, monkeypatch, wandb):
         "tokenizer": kit.tokenizer(),
         "train": train,
     }
-    exec(kit.snippet(heading), names)
+    exec(kit.snippet(heading).replace("100_000", "100"), names)
 
     plain = Module() if heading == "Lightning" else language_model()
     if "PEFT" in heading:

@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -89,23 +90,34 @@ def test_an_error_in_a_forked_trainer_leaves_no_lease(monkeypatch):
     assert [path for path in Path(kit.RUN, "leases").rglob("*") if path.is_file()] == []
 
 
-LATE_NODE = """
-import time, transformers
-punctual = transformers.Trainer.train
-def late(self):
-    time.sleep(4 * (self.args.run_name == "node-1"))
-    return punctual(self)
-transformers.Trainer.train = late
-exec(open({example!r}).read())
+TOGETHER = """
+import functools, runpy, gradientmail as gm
+from gradientmail.patterns.barrier import Barrier
+join = gm.Session.__init__
+@functools.wraps(join)
+def join_and_wait(self, model, mailbox, **options):
+    join(self, model, mailbox, **options)
+    Barrier(mailbox=mailbox, learner_id=self.learner_id).wait("start", parties=2, timeout=300)
+gm.Session.__init__ = join_and_wait
+runpy.run_path({example!r}, run_name="__main__")
 """
 
 
-def test_the_example_fine_tunes_even_if_a_node_starts_late():
+def test_two_nodes_of_the_example_share_its_steps_and_save_a_better_adapter(monkeypatch):
+    monkeypatch.setenv("HF_DATASETS_CACHE", str(Path("cache").absolute()))
     language_model().save_pretrained("tiny")
     kit.tokenizer().save_pretrained("tiny")
-    Path("late.py").write_text(LATE_NODE.format(example=str(kit.ROOT / "examples/finetune.py")))
-    output = python("late.py", "--model=tiny", "--lora", "--steps=14")
-    found = re.search(r"before (\S+), alone (\S+), together (\S+)", output)
-    before, alone, together = map(float, found.groups())
-    assert max(alone, together) < before
-    assert sorted(re.findall(r"node-(\d)  step .* learners 2", output)) == ["0", "1"], output
+    Path("data").mkdir()
+    Path("data/train.jsonl").write_text('{"text": "a b c d e f"}\n' * 50)
+    Path("node.py").write_text(TOGETHER.format(example=str(kit.ROOT / "examples/finetune.py")))
+    line = "node.py", kit.RUN, "--model=tiny", "--dataset=data", "--lora", "--steps=100"
+    with ThreadPoolExecutor() as pool:
+        outputs = list(pool.map(lambda _: python(*line, "--learning-rate=0.01"), range(2)))
+    for output in outputs:
+        before, after, out = re.search(
+            r"before (\S+), after (\S+); saved in (\S+)", output
+        ).groups()
+        assert float(after) < float(before)
+        assert Path(out, "adapter_model.safetensors").exists()
+        assert "since the run has its total_samples" in output
+    assert '"total_samples":400' in Path(kit.RUN, "manifest.json").read_text()

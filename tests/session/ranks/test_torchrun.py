@@ -1,4 +1,4 @@
-"""The example under the real ``torchrun``: two nodes, a restart, and signals."""
+"""The examples under the real ``torchrun``: two nodes, a restart, and signals."""
 
 import os
 import re
@@ -12,6 +12,8 @@ from tests.forked import Forked
 from tests.session.ranks.launch import until
 from tests.session.ranks.models import leases, records
 from torch.distributed.run import main
+
+from gradientmail import commands
 
 ROOT = Path(__file__).parents[3]
 OPTIONS = ["--standalone", "--nproc-per-node=2", "--local-addr=127.0.0.1"]
@@ -90,3 +92,27 @@ def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(
             assert re.search("closing signal|via signal", agent.stderr)
             assert "forcefully" not in agent.stderr  # torchrun had to kill nobody
     assert not leases(run)
+
+
+def test_the_ranks_of_the_pretraining_resume_after_a_signal_and_finish(tmp_path, monkeypatch):
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    run, forked = tmp_path / "run", ("--start-method=forkserver", "--run-path")
+    line = *forked, "examples/pretrain.py", run, "--tiny", "--batch-size=2", f"--tokens={10**9}"
+    line += "--out", tmp_path, "--save-every=10"
+    with torchrun(*line) as first:
+        first.until(lambda: first.stdout.count("held-out loss") > 1)
+        first.send_signal(signal.SIGTERM)
+        first.wait()
+        assert "after a signal" in first.stderr
+    with torchrun(*line) as second:
+        before = len(records(run))
+        second.until(lambda: len(records(run)) > before)
+        assert commands.main(["stop", str(run)]) == 0
+        assert second.wait() == 0
+        assert "resuming after step" in second.stdout
+        assert "round" in second.stdout.splitlines()[-1]
+    parts = [part for record in records(run) for part in record["participants"]]
+    # A step has two ranks with two batches of two windows of 32 bytes.
+    assert {part["tokens"] / part["steps"] for part in parts} == {256}
+    assert (tmp_path / "model.pt").exists()

@@ -1,0 +1,224 @@
+"""Pretrain a transformer of GPT-2's size on your text. Start the same command on every machine.
+
+    python pretrain.py MAILBOX --text corpus/*.txt                            one GPU
+    torchrun --standalone --nproc-per-node gpu pretrain.py MAILBOX --text ...  all, as one node
+    python pretrain.py runs/tiny --tiny                                       a minute on a CPU
+
+MAILBOX is a folder that all machines reach, or a bucket such as s3://bucket/run. Machines may come
+and go. After SIGTERM a node saves a checkpoint, hands in its last steps, and exits with 143; the
+same command resumes. The tokens are bytes, so that the script needs only PyTorch.
+"""
+
+import argparse
+import copy
+import itertools
+import math
+import os
+import signal
+import sys
+import sysconfig
+import uuid
+from contextlib import nullcontext
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, DistributedSampler, random_split
+
+import gradientmail as gm
+
+RANK, RANKS = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+GPT2 = {"width": 768, "depth": 12, "context": 1024, "accumulation": 8, "learning_rate": 6e-4}
+TINY = {"width": 64, "depth": 1, "context": 32, "accumulation": 2, "learning_rate": 3e-3}
+WARMUP_STEPS, LOG_STEPS, HELD_OUT_WINDOWS = 100, 50, 256
+
+
+class Block(nn.Module):
+    """Causal attention with heads of 64 dimensions, then a feed-forward layer."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.attend = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 3 * width))
+        self.project = nn.Linear(width, width)
+        self.feed = nn.Sequential(
+            nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width)
+        )
+
+    def forward(self, x: Tensor) -> Tensor:
+        """``x`` has the shape ``(batch, time, width)``."""
+        query, key, value = self.attend(x).unflatten(2, (3, -1, 64)).permute(2, 0, 3, 1, 4)
+        heads = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
+        x = x + self.project(heads.transpose(1, 2).flatten(2))
+        return x + self.feed(x)
+
+
+class Transformer(nn.Module):
+    """Predicts the next byte."""
+
+    def __init__(self, width: int, depth: int, context: int) -> None:
+        super().__init__()
+        self.embed, self.position = nn.Embedding(256, width), nn.Embedding(context, width)
+        self.blocks = nn.Sequential(*(Block(width) for _ in range(depth)))
+        self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 256))
+        for table in (self.embed, self.position):
+            nn.init.normal_(table.weight, std=0.02)
+
+    def forward(self, windows: Tensor) -> Tensor:
+        """The mean loss on ``windows``, which have the shape ``(batch, context + 1)``."""
+        tokens = windows.to(self.embed.weight.device).long()
+        with torch.autocast(tokens.device.type, torch.bfloat16, enabled=tokens.is_cuda):
+            logits = self.head(self.blocks(self.embed(tokens[:, :-1]) + self.position.weight))
+        return functional.cross_entropy(logits.float().flatten(0, 1), tokens[:, 1:].flatten())
+
+
+def loaders(options: argparse.Namespace) -> tuple[DataLoader, DataLoader]:
+    """This rank's batches, and held-out ones, which are the same on every machine."""
+    text = bytearray().join(map(Path.read_bytes, options.text))
+    if len(text) <= (least := (HELD_OUT_WINDOWS + RANKS) * options.context):
+        sys.exit(f"the text has {len(text):,} bytes; it needs over {least:,}")
+    windows = torch.frombuffer(text, dtype=torch.uint8)
+    windows = windows.unfold(0, options.context + 1, options.context)
+    sizes = len(windows) - HELD_OUT_WINDOWS, HELD_OUT_WINDOWS
+    training, held_out = random_split(windows, sizes, torch.Generator().manual_seed(0))
+    sampler = DistributedSampler(training, RANKS, RANK)
+    return DataLoader(training, options.batch_size, sampler=sampler), DataLoader(held_out, 8)
+
+
+@torch.no_grad()
+def evaluate(model: Transformer, held_out: DataLoader, round_: int) -> None:
+    """Print the loss of a model that holds the commit of that round."""
+    if RANK == 0:
+        loss = torch.stack([model(batch) for batch in held_out]).mean()
+        print(f"round {round_}: held-out loss {loss:.3f}", flush=True)
+
+
+def save(state: dict, path: Path) -> None:
+    """Write the file whole or not at all, even if other nodes share its folder."""
+    if RANK == 0:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        torch.save(state, unfinished := path.with_suffix(f".{uuid.uuid4().hex}"))
+        unfinished.replace(path)
+
+
+def resume(session: gm.Session, optimizer: torch.optim.Optimizer, path: Path) -> int:
+    """Load the checkpoint, if there is one of this run, and return its step."""
+    found = [torch.load(path, "cpu", weights_only=True) if RANK == 0 and path.exists() else None]
+    if RANKS > 1:
+        dist.broadcast_object_list(found)
+    if (saved := found[0]) is None:
+        return 0
+    try:
+        session.load_state_dict(saved["session"])
+    except ValueError:
+        print(f"{path} is of another run, and will be replaced", flush=True)
+        return 0
+    optimizer.load_state_dict(saved["optimizer"])
+    print(f"resuming after step {saved['step']}", flush=True)
+    return saved["step"]
+
+
+def accumulate(model: nn.Module, batches: tuple[Tensor, ...]) -> Tensor:
+    """Sum the gradients of the batches, and return their mean loss. Ranks exchange only the sum."""
+    mean, count = 0.0, sum(map(len, batches))
+    for batch in batches:
+        with model.no_sync() if RANKS > 1 and batch is not batches[-1] else nullcontext():
+            loss = model(batch) * len(batch) / count
+            loss.backward()
+        mean += loss.detach()
+    return mean
+
+
+def train(options: argparse.Namespace, device: torch.device) -> int:
+    """Train until the run ends or a signal comes, and return the exit status."""
+    loader, held_out = loaders(options)
+    torch.manual_seed(0)  # equal weights spare a node the download of a new run
+    model = Transformer(options.width, options.depth, options.context).to(device)
+    trained = nn.parallel.DistributedDataParallel(model) if RANKS > 1 else model
+    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0.1)
+    tokens = options.tokens or 20 * sum(one.numel() for one in model.parameters())
+    checkpoint, committed = options.out / "checkpoint.pt", copy.deepcopy(model)
+
+    def save_checkpoint() -> None:
+        state = {"session": session.state_dict(), "optimizer": optimizer.state_dict()}
+        save(state | {"step": step}, checkpoint)
+
+    with gm.Session(
+        trained,
+        options.mailbox,
+        algorithm=gm.DiLoCo.auto(total_samples=tokens),
+        learner_id=options.name,
+        group=dist.group.WORLD,  # None without torchrun
+        stop_on=(signal.SIGTERM, signal.SIGHUP),
+    ) as session:
+        evaluate(model, held_out, session.rounds_seen)
+        step = resume(session, optimizer, checkpoint)
+        for batches in itertools.batched(session.batches(loader), options.accumulation):
+            step += 1
+            warmup = min(step / WARMUP_STEPS, 1)  # by this node's steps, like its optimizer
+            decay = 0.55 + 0.45 * math.cos(math.pi * session.progress)
+            optimizer.param_groups[0]["lr"] = options.learning_rate * warmup * decay
+            loss = accumulate(trained, batches)
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+            session.step(samples=sum(map(len, batches)) * options.context, loss=loss)
+            if step % LOG_STEPS == 0 and RANK == 0:
+                print(f"step {step}: {session.progress:.1%} done, loss {loss:.3f}", flush=True)
+            if step % options.save_every == 0 and not session.stopping:
+                save_checkpoint()
+                if RANK == 0:  # ``model`` is ahead of the commit by this node's newest steps
+                    evaluate(committed, held_out, gm.align(committed, options.mailbox))
+        if session.progress < 1:
+            save_checkpoint()  # before leaving, which may take all the time that is left
+    if session.stop_signal:
+        return 143
+    evaluate(model, held_out, session.rounds_seen)
+    save(model.state_dict(), options.out / "model.pt")
+    return 0
+
+
+def parse_options() -> argparse.Namespace:
+    """Read the command line."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    python = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    add = parser.add_argument
+    add("mailbox", help="the run's folder or bucket")
+    add("--text", type=Path, nargs="+", default=python, help="files (default: Python's source)")
+    add("--tiny", action="store_true", help="a model for a first try on a CPU")
+    add("--tokens", type=int, help="of all nodes together (default: 20 for each parameter)")
+    add("--batch-size", type=int, default=16, help="windows at once on a GPU (default: 16)")
+    add("--accumulation", type=int, help="batches in a step (default: 8)")
+    add("--learning-rate", type=float, help="the highest one (default: 6e-4)")
+    add("--save-every", type=int, default=500, help="steps between checkpoints and evaluations")
+    add("--out", type=Path, default="out", help="gets checkpoint.pt and model.pt (default: out)")
+    add("--name", help="of this node. If a killed node keeps it, nobody waits for the old process")
+    parser.set_defaults(**TINY if parser.parse_args().tiny else GPT2)
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Choose the device, meet the other ranks of this node, and train."""
+    options, device = parse_options(), torch.device("cpu")
+    if torch.cuda.is_available():
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
+        torch.cuda.set_device(device)
+    elif options.tiny:
+        torch.set_num_threads(1)  # other nodes may share this machine
+    if RANKS == 1:
+        return train(options, device)
+    # After a restart by torchrun, the ranks must not read the addresses of the dead ones.
+    store, *_ = next(dist.rendezvous("env://"))
+    store = dist.PrefixStore(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"), store)
+    backend = "nccl" if device.type == "cuda" else "gloo"
+    dist.init_process_group(backend, store=store, rank=RANK, world_size=RANKS)
+    status = train(options, device)
+    dist.destroy_process_group()
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())
