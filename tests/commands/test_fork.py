@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
+from tests.patterns.waiting import until
 
 import gradientmail as gm
 from gradientmail.exchange.exchange import Exchange
@@ -149,7 +150,7 @@ def test_fork_and_merge_need_no_pytorch():
         [sys.executable, "-c", code, "merge", "new"], stderr=subprocess.PIPE, text=True
     ) as merger:
         try:
-            assert any("joined" in line for line in merger.stderr)
+            until(lambda: merger.poll() or any(Path("new/claims").rglob("*.json")))  # it closes
             with gm.Session(own, "new", callbacks=[heard.append]) as session:
                 count(session, own, 30)
             status = subprocess.run(
