@@ -14,7 +14,6 @@ import keras
 import numpy as np
 from keras import layers
 
-import gradientmail as gm
 from gradientmail.integrations.keras import GradientMailCallback
 from windows import CONTEXT, draw, read_text
 
@@ -41,7 +40,7 @@ def main() -> None:
     model.compile("adam", keras.losses.SparseCategoricalCrossentropy(from_logits=True))
     callback = GradientMailCallback(
         options.folder,
-        algorithm=gm.DiLoCo.auto(total_samples=options.samples),
+        total_samples=options.samples,
         learning_rate=lambda progress: 4e-3 * (1 - progress),
     )
     model.fit(training[:, :-1], training[:, -1], 64, epochs=1000, verbose=2, callbacks=[callback])

@@ -141,10 +141,54 @@ def test_the_manuals_fit_ends_with_the_run_and_a_latecomer_leaves_it_alone(steps
     for seed in (0, 1):
         model = new_model(seed)
         exec(snippet, {"model": model, "mailbox": "run", "x": X, "y": Y})
-        assert model.optimizer.learning_rate.numpy() < 1e-4
         assert same(trained(model), commit())
-        assert not steps if seed else sum(samples for samples, _ in steps) >= 5000
+        assert [samples for samples, _ in steps] == ([] if seed else [32] * 150)
         steps.clear()
+    assert model.optimizer.learning_rate.numpy() == 0
+
+
+LOCKSTEP = gm.DiLoCo.auto(sync_every=1, fragments=1, overlap_steps=0)
+
+
+@pytest.mark.parametrize(("accumulation", "batch_size"), [(None, None), (2, 48)])
+def test_a_node_with_other_batches_makes_the_rest_of_the_creators_steps(
+    accumulation, batch_size, steps, caplog
+):
+    options = {"total_samples": "trainer", "algorithm": LOCKSTEP}
+    options["learning_rate"] = lambda progress: 0.03 * (1 - progress)
+    creator = GradientMailCallback("run", batch_size=batch_size, **options)
+    stop = LambdaCallback(on_epoch_end=lambda *_: setattr(model, "stop_training", True))
+    model = new_model(0, SGD(gradient_accumulation_steps=accumulation))
+    fit(model, creator, stop, batch_size=48, initial_epoch=2, epochs=5)
+    assert sum(samples for samples, _ in steps) == 4 * 48
+    assert model.optimizer.learning_rate.numpy() == pytest.approx(0.02)
+    steps.clear()
+    fit(new_model(1), GradientMailCallback("run", **options), WAITING, batch_size=16, epochs=4)
+    assert [samples for samples, _ in steps] == [16] * (2 * 4 * 3)
+    assert caplog.text.count("epoch 3 of 4") == 1
+    assert "counts samples" not in caplog.text
+
+
+def test_a_plan_needs_data_with_a_length():
+    callback = GradientMailCallback("run", total_samples="trainer")
+    with pytest.raises(ValueError, match="number of steps"):
+        new_model().fit(((X, Y) for _ in range(5)), callbacks=[callback], verbose=0)
+
+
+def test_a_length_in_steps_draws_a_warning(caplog):
+    fit(new_model(), GradientMailCallback("run", total_samples=100), epochs=20)
+    assert caplog.text.count("total_samples=100 counts samples here, about 32 in a step") == 1
+
+
+@pytest.mark.parametrize("others", [[], [WAITING]])
+def test_the_commit_is_validated_although_the_run_ends_between_two_validations(others, steps):
+    model = new_model()
+    callback = GradientMailCallback("run", total_samples=22 * 32, algorithm=LOCKSTEP)
+    history = fit(model, callback, *others, epochs=99, validation_data=(X, Y), validation_freq=4)
+    assert (len(history["loss"]), len(history["val_loss"])) == (8, 2)
+    assert history["val_loss"][-1] == pytest.approx(model.evaluate(X, Y, verbose=0))
+    assert same(trained(model), commit())
+    assert len(steps) <= 23
 
 
 def test_a_rate_that_cannot_follow_the_run_is_reported(caplog):

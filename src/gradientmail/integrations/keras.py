@@ -25,6 +25,7 @@ except ModuleNotFoundError as error:
     raise MissingExtra("keras", "keras") from error
 
 from gradientmail.events.reporting import logger
+from gradientmail.integrations import length
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.arguments import count_of
 from gradientmail.session.session import Session
@@ -41,6 +42,7 @@ RATE_EVERY = 1e-3
 class _Epoch:
     """The sums of one epoch so far. Between two counts, ``samples`` is an estimate."""
 
+    number: int = -1
     is_last: bool = False
     begun: int = 0
     """The batches that are done when the call of the training function that began last returns."""
@@ -56,6 +58,32 @@ class _Epoch:
     """Of the last layer's weights, at the end of the epoch."""
 
 
+@dataclass(slots=True)
+class _Fit:
+    """What one call of ``fit`` has planned and done."""
+
+    thread: int | None = None
+    at_once: int = 1
+    accumulation: int = 1
+    steps: float = -1
+    """Of the optimizer, if this node were alone; −1 if that is unknown."""
+    step_samples: int = 0
+    """In a full step; 0 before the first batch."""
+    has_joined: bool = False
+    has_ended: bool = False
+    """This node has left the run because that is over."""
+    rate_at: float = 0.0
+    batches: int = 0
+    samples: int = 0
+    """Like ``batches``, counted and not yet passed to the session."""
+    without_loss: deque[tuple[_Epoch, int, int, int]] = field(default_factory=deque)
+    """An epoch, its batches and samples at a count, and the samples that this count added."""
+    validated: list[int] = field(default_factory=lambda: [-1, -1])
+    """The numbers of the epochs with a validation."""
+    final_weights: list[Any] = field(default_factory=list)
+    """Each epoch makes a step. When the run is over, these weights undo it."""
+
+
 class GradientMailCallback(keras.callbacks.Callback):
     """Makes ``model.fit`` a node of the run in ``mailbox``.
 
@@ -63,6 +91,9 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     Args:
         mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
+        total_samples: the length of a new run. With ``"trainer"``, the nodes share the steps that
+            the creator's ``fit`` would make alone. Without ``batch_size``, a node then joins after
+            its first batch, which shows the size.
         learning_rate: a function from the run's progress, 0 to 1, to the optimizer's rate. The run
             must have ``total_samples``.
         batch_size: the samples in a batch. Default: what the model's loss metric counts. Pass it
@@ -77,25 +108,22 @@ class GradientMailCallback(keras.callbacks.Callback):
         self,
         mailbox: Mailbox | str | Path,
         *,
+        total_samples: length.TotalSamples = None,
         learning_rate: Callable[[float], Any] | None = None,
         batch_size: int | None = None,
         **options: Any,
     ) -> None:
         super().__init__()
         inspect.signature(Session).bind(None, mailbox, **options)  # refuses an unknown option
-        self._mailbox, self._options, self._learning_rate = mailbox, options, learning_rate
+        self._mailbox, self._options = mailbox, length.with_total(options, total_samples)
+        self._learning_rate, self._is_planned = learning_rate, total_samples == "trainer"
         self._batch_size = None if batch_size is None else count_of("batch_size", batch_size)
         self.session: Session | None = None
         """The open session; None before and after the training."""
         self.stop_signal: int | None = None
         """The signal of ``stop_on`` that has ended the last training, if any."""
         self._state: Mapping[str, Any] = {}
-        self._epoch, self._accumulation, self._at_once, self._rate_at = _Epoch(), 1, 1, 0.0
-        self._batches = self._samples = 0  # not yet passed to the session
-        self._without_loss = deque[tuple[_Epoch, int, int, int]]()
-        """An epoch, its batches and samples at a count, and the samples that this count added."""
-        self._final_weights: list[Any] = []
-        self._thread: int | None = None
+        self._fit, self._epoch = _Fit(), _Epoch()
 
     def state_dict(self) -> dict[str, Any]:
         """The session's state, for a checkpoint. It is empty once the model holds the commit."""
@@ -110,21 +138,30 @@ class GradientMailCallback(keras.callbacks.Callback):
     def on_train_begin(self, logs: Any = None) -> None:
         """End a session that an exception has left open."""
         self._leave(publish=False)
-        self.stop_signal, self._rate_at, self._batches, self._samples = None, 0.0, 0, 0
-        self._without_loss.clear()
-        self._thread, self._at_once = threading.get_ident(), self.model.steps_per_execution
+        optimizer = getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
+        accumulation = getattr(optimizer, "gradient_accumulation_steps", None) or 1
+        self._fit = _Fit(threading.get_ident(), self.model.steps_per_execution, accumulation)
+        self.stop_signal, self._epoch = None, _Epoch()
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         """Join the run. Other callbacks have loaded their checkpoints by now."""
-        self._epoch = _Epoch(is_last=epoch + 1 == self.params["epochs"])
-        if self.session is None and self.model.built:
-            self._join()
+        fit, epochs = self._fit, self.params["epochs"]
+        self._epoch = _Epoch(epoch, is_last=epoch + 1 == epochs)
+        if fit.has_joined:
+            return
+        if self.params["steps"]:
+            fit.steps = (epochs - epoch) * self.params["steps"] // fit.accumulation
+        if self.model.built and (self._batch_size or not self._is_planned):
+            self._join((self._batch_size or 0) * fit.accumulation)
+        elif self._learning_rate is not None:
+            self.model.optimizer.learning_rate = float(self._learning_rate(0.0))
 
-    def _join(self) -> None:
-        self.session = session = Session(self.model, self._mailbox, **self._options)
-        state, self._state = self._state, dict[str, Any]()
-        optimizer = getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
-        self._accumulation = getattr(optimizer, "gradient_accumulation_steps", None) or 1
+    def _join(self, step_samples: int) -> Session:
+        fit, options = self._fit, self._options
+        if self._is_planned:
+            options = length.with_plan(options, fit.steps, step_samples)
+        self.session = session = Session(self.model, self._mailbox, **options)
+        state, self._state, fit.has_joined = self._state, dict[str, Any](), True
         try:
             if state:
                 session.load_state_dict(state)
@@ -132,29 +169,31 @@ class GradientMailCallback(keras.callbacks.Callback):
         except BaseException:
             self._leave(publish=False)
             raise
+        optimizer = getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
         has_schedule = optimizer and not isinstance(optimizer.learning_rate, keras.Variable)
         if has_schedule and session.progress is not None:
             logger.warning(
                 "the optimizer's schedule follows this node's steps, not the run's total_samples. "
                 "Give the optimizer a number, and GradientMailCallback learning_rate="
             )
-        # If the run is over, ``fit`` still makes one step.
-        self._final_weights = self.model.get_weights() if session.stopping else []
+        if session.stopping:
+            fit.final_weights = self.model.get_weights()
+        return session
 
     # Training
 
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
         """Count the batches so far. If the run is over, this one is the last."""
         self._advance(batch)
-        self._epoch.begun = self._capped(batch + self._at_once)
-        if self.session and self.session.stopping:
+        self._epoch.begun = self._capped(batch + self._fit.at_once)
+        if self._fit.has_ended or (self.session and self.session.stopping):
             self.model.stop_training = True
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         """Note the loss. On the thread of ``fit``, count the batch; after the last one, leave."""
         batches = self._capped(batch + 1)
         self._epoch.mean_losses[batches] = logs.get("loss")
-        if threading.get_ident() == self._thread:
+        if threading.get_ident() == self._fit.thread:
             self._advance(batches)
             self._finish_if(is_last=self._epoch.is_last and batches == self.params["steps"])
 
@@ -164,23 +203,25 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     def _advance(self, batches: int) -> None:
         """Pass the optimizer's steps in the epoch's first ``batches`` batches to the session."""
+        fit, session = self._fit, self.session
         if batches <= self._epoch.batches:
             return
         self._count(batches)
-        loss = self._next_loss()
-        steps, self._batches = divmod(self._batches, self._accumulation)
-        if (session := self.session) is None:  # TensorFlow has built the model only now
-            self._join()
-            self._samples = 0
-            return
-        if self._final_weights:
-            self.model.set_weights(self._final_weights)
-            self._final_weights, steps = list[Any](), 0
-        for left in range(steps, 0, -1):
-            samples = max(self._samples // left, 1)
-            self._samples -= samples
-            session.step(samples=samples, loss=loss)
-        self._set_rate(session)
+        if not fit.step_samples:
+            fit.step_samples = round(self._epoch.batch_size) * fit.accumulation
+            session = session or self._join(fit.step_samples)  # TensorFlow builds a model only now
+            if not self._is_planned:
+                length.warn_if_short(session, fit.steps, fit.step_samples, "samples")
+        if fit.final_weights:
+            self.model.set_weights(fit.final_weights)
+        elif session is not None:
+            loss = self._next_loss()
+            steps, fit.batches = divmod(fit.batches, fit.accumulation)
+            for left in range(steps, 0, -1):
+                samples = max(fit.samples // left, 1)
+                fit.samples -= samples
+                session.step(samples=fit.step_samples if self._is_planned else samples, loss=loss)
+            self._set_rate(session)
 
     def _count(self, batches: int) -> None:
         epoch = self._epoch
@@ -188,9 +229,9 @@ class GradientMailCallback(keras.callbacks.Callback):
             epoch.batch_size = self._batch_size or self._samples_in_epoch() / batches
             epoch.count_at = batches + COUNT_EVERY
         samples = round(epoch.batch_size * batches)
-        self._without_loss.append((epoch, batches, samples, samples - epoch.samples))
-        self._batches += batches - epoch.batches
-        self._samples += samples - epoch.samples
+        self._fit.without_loss.append((epoch, batches, samples, samples - epoch.samples))
+        self._fit.batches += batches - epoch.batches
+        self._fit.samples += samples - epoch.samples
         epoch.batches, epoch.samples = batches, samples
 
     def _next_loss(self) -> float | None:
@@ -198,10 +239,10 @@ class GradientMailCallback(keras.callbacks.Callback):
 
         None is left out, since ``SameBatches`` compares the nodes' losses by their position.
         """
-        epoch, batches, samples, added = self._without_loss[0]
+        epoch, batches, samples, added = self._fit.without_loss[0]
         if batches not in epoch.mean_losses:
             return None
-        self._without_loss.popleft()
+        self._fit.without_loss.popleft()
         mean, before = epoch.mean_losses.pop(batches), epoch.loss
         epoch.loss = (mean or 0.0) * samples
         if mean is None or self._batch_size or added <= 0:
@@ -224,21 +265,22 @@ class GradientMailCallback(keras.callbacks.Callback):
         if (progress := session.progress) is None:
             raise ValueError(
                 "learning_rate= needs a run with a length. Begin a new run with "
-                "algorithm=gm.DiLoCo.auto(total_samples=...)"
+                'GradientMailCallback(mailbox, total_samples="trainer")'
             )
-        if progress >= self._rate_at:
+        if progress >= self._fit.rate_at:
             self.model.optimizer.learning_rate = float(self._learning_rate(progress))
-            self._rate_at = progress + RATE_EVERY
+            self._fit.rate_at = progress + RATE_EVERY
 
     # Leaving
 
     def on_test_begin(self, logs: Any = None) -> None:
         """Leave the run if the training ends here, so that the commit is validated."""
         epoch = self._epoch
-        if self.session is not None:
+        if self._fit.thread is not None:  # within ``fit``
             if self.model.stop_training or epoch.begun == self.params["steps"]:
                 self._advance(epoch.begun)  # otherwise the data has run out within that batch
             epoch.count_at = sys.maxsize  # the validation resets the metrics
+            self._fit.validated.append(epoch.number)
             self._finish_if(is_last=epoch.is_last or self.model.stop_training)
 
     def on_test_batch_begin(self, batch: int, logs: Any = None) -> None:
@@ -247,14 +289,19 @@ class GradientMailCallback(keras.callbacks.Callback):
             self.model.stop_evaluating = True
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        """Leave the run if the training ends here."""
-        if self.session is not None:
-            self._advance(max(self._epoch.mean_losses, default=0))  # all batches are logged by now
-            self._finish_if(is_last=self._epoch.is_last or self.model.stop_training)
+        """Leave the run if the training ends here. Then skip to a validation that is due."""
+        self._advance(max(self._epoch.mean_losses, default=0))  # all batches are logged by now
+        self._finish_if(is_last=self._epoch.is_last or self.model.stop_training)
+        fit = self._fit
+        *_, before, last = fit.validated
+        if fit.has_ended and 0 < epoch - last < last - before:
+            fit.final_weights = fit.final_weights or self.model.get_weights()
+            self.model.stop_training = False
         self._epoch.checksum = self._checksum()
 
     def on_train_end(self, logs: Any = None) -> None:
         """Leave the run. Weights that were just replaced, as by ``use_ema``, are not published."""
+        self._fit = _Fit()
         self._leave(publish=self._checksum() == self._epoch.checksum)
 
     def _checksum(self) -> int:
@@ -262,10 +309,22 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     def _finish_if(self, *, is_last: bool) -> None:
         """End the training if the run is over, or if the batch before ``is_last``."""
-        if self.session and (is_last or self.session.stopping):
-            self.model.stop_training = True
-            if not self.session.stop_signal:  # after a signal, the checkpoint comes first
-                self._leave(publish=True)
+        session, fit, epoch = self.session, self._fit, self._epoch
+        if session is None or not (is_last or session.stopping):
+            return
+        self.model.stop_training = True
+        if session.stop_signal:  # the checkpoint comes first
+            return
+        fit.has_ended = session.stopping
+        self._leave(publish=True)
+        if session.progress == 1 and length.has_end(session, fit.steps) and not epoch.is_last:
+            logger.warning(
+                "the run has ended in this node's epoch %d of %d: fit counts only its own batches. "
+                "So do validation_freq and LearningRateScheduler; for a schedule, give "
+                "GradientMailCallback learning_rate=",
+                epoch.number + 1,
+                self.params["epochs"],
+            )
 
     def _leave(self, *, publish: bool) -> None:
         session, self.session = self.session, None
