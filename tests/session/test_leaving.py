@@ -844,12 +844,12 @@ def paused_for(rounds, steps):
         for _ in range(steps):
             pausing.step(samples=1)
         with pytest.raises(KeyError), gm.Session(net(), box, learner_id="b", **QUICK) as other:  # noqa: PT012
-            while other.rounds_seen < rounds - 1:
+            while other._member.learner._last_published < rounds - 1:  # and no later one
                 other.step(samples=1)
                 time.sleep(0.02)
+            posted = pausing._member.handoff.arrivals
+            until(lambda: any(one.record.round == rounds - 1 for one in tuple(posted)))
             raise KeyError  # so that it does not flush
-        posted = pausing._member.handoff.arrivals
-        until(lambda: any(one.record.round >= rounds - 1 for one in tuple(posted)))
     return heard
 
 
