@@ -5,9 +5,11 @@
     uv run benchmarks/fleets.py --fleet 4 124e6 1 20 100 2000 --json
 
 The library runs in virtual time, and a model of 28,000 parameters really trains. Its bytes and the
-host's work on them take as long as those of the fleet's model would. The speedup is the time that
-one machine needs for the fleet's last loss, over the time from joining to the last close. That
-machine gets the best of three learning rates, and the fleet the middle one.
+host's work on them take as long as those of the fleet's model would, on 8 cores. Four threads
+are assumed to compute 3.6 times as quickly as one; two were measured, at 1.9 to 2.1 times.
+
+The speedup is the time that one machine needs for the fleet's last loss, over the time from joining
+to the last close. That machine gets the best of three learning rates, and the fleet the middle one.
 """
 
 import os

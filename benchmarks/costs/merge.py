@@ -1,73 +1,109 @@
-"""Folding contributions and closing: time and memory must not grow with the number of learners.
+"""The time to close a round whose deltas are all there, by the number of threads.
 
-``uv run benchmarks/costs/merge.py [--json] [--mb 64] [--device cuda]``
+    uv run benchmarks/costs/merge.py [--deltas 2 8 32] [--threads 1 2] [--backend numpy] [--json]
 
-Folding is what happens when a contribution arrives; closing is what is left after the last one.
-With ``--device`` norms, sums and the outer step are computed there.
+A merger closes the rounds of a run without options: it hashes, measures and merges 4-bit deltas,
+flattens the spectrum, takes the outer step, and encodes the update. The mailbox is memory. A
+fragment holds one block of a transformer. Times are the median from commit to commit.
 """
 
 import argparse
-import resource
+import asyncio
+import statistics
 import time
-from pathlib import Path
+from functools import partial
+from itertools import pairwise, product
 
-import torch
-from measure import MIB, Floor, show
+import numpy as np
+from measure import show
 
-from gradientmail.algorithm.diloco import Rda, WeightedMean
-from gradientmail.algorithm.merge import Fold
-from gradientmail.algorithm.outer import FragmentState, OuterStep, Transition
-from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.backend.torch.device import TorchDeviceBackend
+import gradientmail as gm
+from gradientmail import backend as backends
+from gradientmail.clock import inline
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import Beat, SnapshotRecord
+from gradientmail.exchange.sealing import Sealing
+from gradientmail.run import arrays_over, read_run
 from gradientmail.runtime.buffers import HOST
-from gradientmail.schema import TensorSpec
+from gradientmail.runtime.loop_thread import LoopThread
+from gradientmail.session.lifecycle import Machine
+from gradientmail.session.merger import Merger
+from gradientmail.syncer.settings import Settings
+
+FRAGMENTS, ROUNDS = 2, 8
+BACKENDS = {"numpy": "NumpyBackend", "torch": "TorchBackend", "cuda": "TorchDeviceBackend"}
 
 
-def one_case(
-    merge: Rda | WeightedMean, contributions: int, nbytes: int, device: str | None
-) -> dict[str, object]:
-    """Fold so many contributions of ``nbytes`` in 16 tensors, then close."""
-    backend = TorchBackend() if device is None else TorchDeviceBackend(device)
-    pool = HOST
-    count = nbytes // 64
-    specs = tuple(TensorSpec(f"t{index}", "F32", (count,)) for index in range(16))
-
-    def arrays(prefix: str = "") -> dict[str, torch.Tensor]:
-        return {
-            prefix + spec.name: backend.array(pool.take(spec.nbytes), "F32", spec.shape)
-            for spec in specs
-        }
-
-    def filled() -> dict[str, torch.Tensor]:
-        return {name: array.normal_() for name, array in arrays().items()}
-
-    old = FragmentState(filled(), {f"momentum.{n}": a for n, a in filled().items()})
-    new = FragmentState(filled(), {f"momentum.{n}": a for n, a in filled().items()})
-    step = OuterStep(0.7, 0.9, None)
-    fold, peak = Fold(merge, specs, backend, pool.take), 0
-    folding: list[float] = []
-    for _ in range(contributions):
-        contribution = filled()
-        began = time.process_time()
-        fold.add(contribution, 1.0)
-        folding.append(time.process_time() - began)
-        del contribution
-        peak = max(peak, _rss())
-    began = time.process_time()
-    step(backend, specs, Transition(old, fold.finish().deltas, new, {}, final=False), pool.take)
-    closing = time.process_time() - began
-    return {
-        "merge": type(merge).__name__,
-        "contributions": contributions,
-        "fold_ms_each": round(sorted(folding)[len(folding) // 2] * 1e3, 1),
-        "close_ms": round(closing * 1e3, 1),
-        "rss_mib": round(max(peak, _rss()) / MIB),
-        "peak_mib": round(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024),
+def new_run(width: int, deltas: int) -> tuple[gm.MemoryMailbox, int]:
+    """A run, and the elements of each fragment."""
+    shapes = [(3 * width, width), (width, width), (4 * width, width), (width, 4 * width)]
+    shapes += [(width,)] * 8
+    model = {
+        f"{block}.{place}": np.zeros(shape, np.float32)
+        for block, (place, shape) in product(range(FRAGMENTS), enumerate(shapes))
     }
+    formats = {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 64}
+    options = gm.DiLoCo.auto(fragments=FRAGMENTS, quorum_size=deltas, **formats)
+    gm.Session(model, mailbox := gm.MemoryMailbox(), algorithm=options, callbacks=()).close()
+    return mailbox, sum(one.size for one in model.values()) // FRAGMENTS
 
 
-def _rss() -> int:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+async def publish(mailbox: gm.MemoryMailbox, deltas: int) -> None:
+    """Put random deltas into all rounds."""
+    exchange, random = Exchange(mailbox, offload=inline, take=HOST.take), np.random.default_rng(0)
+    run = read_run(await exchange.manifest())
+    await exchange.delete([layout.claim_key(0, 1)])
+    for number, learner in product(range(ROUNDS), (f"n{index}" for index in range(deltas))):
+        form = run.fragments[number % FRAGMENTS].delta
+        buffer = form.blank(HOST.take)
+        for name, array in arrays_over(backends.NumpyBackend(), buffer, form).items():
+            low, high = (115, 118) if name.endswith(".scale") else (0, 256)
+            array[:] = random.integers(low, high, array.size, np.uint8)
+        key_of = partial(layout.snapshot_blob_key, number, learner)
+        stored = await exchange.store(await exchange.seal(Sealing(buffer, form), key_of))
+        counts = 10 * (number + 1), 10, 80, number // FRAGMENTS, number - 1, 0.1
+        record = SnapshotRecord(learner, number, *counts, run.digest, False, stored.ref)
+        await exchange.put_snapshot(record)
+        await mailbox.put_if_absent(layout.beat_key(learner, 1), Beat().to_bytes())
+
+
+async def close(mailbox: gm.MemoryMailbox, backend: str, thread: LoopThread) -> list[list[float]]:
+    """The wall time and the CPU time at each commit."""
+    times, done = [], asyncio.Event()
+
+    def listen(event: gm.events.Event) -> None:
+        if isinstance(event, gm.events.RoundCommitted):
+            times.append([time.perf_counter(), time.process_time()])
+            if len(times) == ROUNDS:
+                done.set()
+
+    machine = Machine(offload=thread.offload, hashing=thread.hash, has_disk=False)
+    settings = Settings(layout.merger_id(), poll_interval=0.005)
+    merger = Merger(mailbox, settings, getattr(backends, BACKENDS[backend])(), machine, listen)
+    running = asyncio.ensure_future(merger.run())
+    await asyncio.wait([running, asyncio.ensure_future(done.wait())], return_when="FIRST_COMPLETED")
+    if not running.cancel():
+        running.result()
+    await merger.life.node.abandon()
+    return times[FRAGMENTS - 1 :]  # the first period touches fresh memory
+
+
+def one_case(args: argparse.Namespace, deltas: int, threads: int) -> dict[str, object]:
+    """A row of the table."""
+    mailbox, elements = new_run(args.width, deltas)
+    thread = LoopThread("gradientmail-merge", threads)
+    thread.call(publish(mailbox, deltas))
+    times = thread.call(close(mailbox, args.backend, thread))
+    thread.stop(1.0)
+    wall, cpu = (statistics.median(b - a for a, b in pairwise(x)) for x in zip(*times, strict=True))
+    return {
+        "deltas": deltas,
+        "threads": threads,
+        "round_ms": round(wall * 1e3),
+        "ns_an_element": round(wall / elements * 1e9, 1),
+        "cpu_ns": round(cpu / elements * 1e9, 1),
+    }
 
 
 def main() -> None:
@@ -76,16 +112,14 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--mb", type=int, default=64)
-    parser.add_argument("--device", help="merge there, such as cuda; on the host by default")
+    parser.add_argument("--deltas", type=int, nargs="+", default=[2, 8, 32])
+    parser.add_argument("--threads", type=int, nargs="+", default=[1, 2])
+    parser.add_argument(
+        "--width", type=int, default=1024, help="a fragment has 12 width^2 elements"
+    )
+    parser.add_argument("--backend", choices=BACKENDS, default="numpy")
     args = parser.parse_args()
-    torch.set_num_threads(1)
-    floor = Floor(args.mb * 10**6)
-    rows = [
-        {**one_case(merge, contributions, args.mb * 10**6, args.device), **floor.row()}
-        for merge in (Rda(), WeightedMean())
-        for contributions in (2, 8, 32)
-    ]
+    rows = [one_case(args, *case) for case in product(args.deltas, args.threads)]
     show("merge", rows, as_json=args.json)
 
 

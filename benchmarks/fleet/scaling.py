@@ -13,44 +13,47 @@ from ordinary_model import Model
 
 from gradientmail import ByBytes
 from gradientmail.algorithm.partition import partition
-from gradientmail.algorithm.spectral import flattened
+from gradientmail.algorithm.spectral import flatten
 from gradientmail.backend import NumpyBackend
 from gradientmail.exchange.sealing import Sealing
 from gradientmail.schema import TensorSpec
 
 ARITHMETIC = {
-    "is_finite": 0.5,
-    "sum_of_squares": 0.9,
-    "dot": 1.1,
-    "dot_squares": 1.8,
-    "add": 1.0,
-    "subtract": 1.0,
-    "subtract_squares": 1.7,
-    "accumulate": 1.3,
-    "encode": 3.4,
-    "decode": 1.8,
-    "combine": 1.3,
-    "nesterov": 3.1,
-    "encode_difference": 4.4,
-    "add_decoded": 2.8,
+    "is_finite": 0.4,
+    "sum_of_squares": 0.55,
+    "dot": 0.7,
+    "add": 0.8,
+    "subtract": 0.8,
+    "subtract_squares": 1.35,
+    "accumulate": 0.9,
+    "encode": 6.0,
+    "decode": 1.9,
+    "decoded_squares": 2 * 1.2,  # its array has a byte for two elements
+    "combine": 1.4,
+    "nesterov": 3.0,
+    "encode_difference": 6.4,
+    "add_decoded": 2.7,
 }
-"""Nanoseconds an element: PyTorch's backend on one core of an EPYC, with 8 M elements and F4.
-
-The last line holds sums of the measured ones.
-"""
+"""Nanoseconds an element on one thread: those of ``costs/arithmetic.py`` on a 2.0 GHz Xeon, divided
+by 2.3. By that factor, the same operations of version 0.3.0 were quicker on an EPYC."""
+SPREAD = 3.6
+"""A node has 8 cores, and so 4 threads, which are taken to compute this many times as quickly as
+one. Only two threads were measured: 1.9 to 2.1 times."""
 COPIES = {"capture": 0.7, "apply": 0.7, "carry_over": 1.3}
-"""The same for what ``step`` does, with the model on the host."""
-SPECTRAL = 15.0
-"""The same for flattening a spectrum."""
+"""Nanoseconds an element for what ``step`` does on an EPYC, with the model on the host."""
+SPECTRAL = 9.6
+"""Those for flattening a spectrum, as in ``ARITHMETIC``."""
 HASH = 0.7
 """Nanoseconds a byte."""
 IN_BYTES = (
-    "gradientmail.syncer.scratch.budget.AHEAD_BYTES",
+    "gradientmail.syncer.scratch.budget.HELD_BYTES",
     "gradientmail.syncer.timing.SLOWEST_UPLOAD",
     "gradientmail.syncer.creating.SLOWEST_UPLOAD",
     "gradientmail.syncer.creating.CHECKED_BYTES",
 )
 """The constants that the library compares with the sizes of payloads."""
+_owed: list[float] = []
+"""The nanoseconds of the job that is being computed, before scaling."""
 
 
 def at_scale(scale: float) -> ExitStack:
@@ -58,8 +61,13 @@ def at_scale(scale: float) -> ExitStack:
     stack = ExitStack()
     for name in IN_BYTES:
         stack.enter_context(patch(name, resolve_name(name) / scale))
-    stack.enter_context(patch("gradientmail.algorithm.merge.flattened", SlowHost.flattened))
+    stack.enter_context(patch("gradientmail.algorithm.merge.flatten", _flatten))
     return stack
+
+
+def _flatten(buffer: memoryview, shape: tuple[int, ...]) -> None:
+    _owed.append(math.prod(shape) * SPECTRAL)
+    flatten(buffer, shape)
 
 
 def in_equal_parts(model: Model, fragments: int) -> Model:
@@ -86,18 +94,18 @@ def _elements(value: object) -> int:
 
 
 class SlowHost(NumpyBackend):
-    """A backend whose work takes virtual time, on one thread for tensors and two for hashes."""
+    """A backend whose work takes virtual time, on the threads for tensors and two for hashes."""
 
     def __init__(self, scale: float, in_step: Callable[[float], object] = bool) -> None:
         """``in_step`` gets the seconds of each copy to or from the model."""
-        self._nanosecond, self._in_step, self._owed = scale * 1e-9, in_step, list[float]()
+        self._nanosecond, self._in_step = scale * 1e-9, in_step
         self._tensors, self._hashes = asyncio.Lock(), asyncio.Semaphore(2)
-        self._meter(self, ARITHMETIC, self._owed.append)
+        self._meter(self, ARITHMETIC, _owed.append)
 
     def _meter(self, owner: object, costs: dict[str, float], charge: Callable[..., Any]) -> None:
         def metered(method: Callable[..., Any], cost: float) -> Callable[..., Any]:
             def call(*args: Any, **kwargs: Any) -> Any:
-                charge(max(map(_elements, args)) * cost * self._nanosecond)
+                charge(max(map(_elements, args)) * cost)
                 return method(*args, **kwargs)
 
             return call
@@ -105,29 +113,22 @@ class SlowHost(NumpyBackend):
         for name, cost in costs.items():
             setattr(owner, name, metered(getattr(owner, name), cost))
 
-    def flattened(self, spec: TensorSpec, *args: Any) -> Any:
-        """``spectral.flattened``, whose products of matrices bypass the backend."""
-        self._owed.append(spec.count * SPECTRAL * self._nanosecond)
-        return flattened(self, spec, *args)
-
     def bind(self, model: object) -> Any:
         """The model's parameters."""
         parameters = super().bind(model)
-        self._meter(parameters, COPIES, self._in_step)
+        self._meter(parameters, COPIES, lambda ns: self._in_step(ns * self._nanosecond))
         return parameters
 
     async def offload(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Do work on tensors."""
         async with self._tensors:
-            result, seconds = work(*args, **kwargs), sum(self._owed)
-            self._owed.clear()
+            result, seconds = work(*args, **kwargs), sum(_owed) * self._nanosecond / SPREAD
+            _owed.clear()
             return await asyncio.sleep(seconds, result)
 
     async def hashing(self, work: Callable[..., Any], /, *args: Any) -> Any:
-        """Hash a buffer, or a further part of a ``Sealing``."""
-        given = (getattr(work, "__self__", None), *args)
-        subject = next(one for one in given if isinstance(one, Sealing | memoryview))
+        """Hash a payload."""
+        subject = next(one for one in args if isinstance(one, Sealing | memoryview))
         async with self._hashes:
-            before, result = getattr(subject, "hashed", 0), work(*args)
-            nbytes = subject.hashed - before if isinstance(subject, Sealing) else subject.nbytes
-            return await asyncio.sleep(nbytes * HASH * self._nanosecond, result)
+            seconds = getattr(subject, "buffer", subject).nbytes * HASH * self._nanosecond
+            return await asyncio.sleep(seconds, work(*args))

@@ -55,7 +55,7 @@ class MonotonicClock:
 class Offload(Protocol):
     """Runs a function away from the event loop and returns its result.
 
-    A session uses daemon threads: one for tensors and up to two for hashes. Under virtual time the
+    A session uses daemon threads: a pool for tensors, and two for hashes. Under virtual time the
     function runs in place.
     """
 

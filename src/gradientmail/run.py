@@ -1,18 +1,19 @@
 """The constants of a run: its schema, its fragments, its options, and every payload's layout."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from gradientmail.algorithm import history, rules
 from gradientmail.algorithm.commit_storage import ThinCommits, WholeCommits
 from gradientmail.algorithm.diloco import DiLoCo, has_exact_buffers, with_fragments, with_warmups
-from gradientmail.algorithm.merge import contribution_weight
+from gradientmail.algorithm.merge import Delta, Merge, contribution_weight
 from gradientmail.algorithm.outer import FragmentState, OuterStep
 from gradientmail.algorithm.partition import partition
 from gradientmail.algorithm.period import Traffic
 from gradientmail.algorithm.precision import (
     QUANTIZED,
+    Encoded,
     ExactSpec,
     delta_specs,
     outer_specs,
@@ -24,7 +25,8 @@ from gradientmail.errors import ProtocolError, RunConfigMismatch, SchemaMismatch
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Manifest, Participant, Period, RoundRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.runtime.exiting import until_stopped
+from gradientmail.runtime.buffers import Take
+from gradientmail.runtime.pool import each_tensor
 from gradientmail.schema import Schema, TensorSpec, schema_differences, schema_digest
 
 
@@ -39,13 +41,8 @@ class Fragment:
         self.theta = PayloadLayout(specs)
         self.delta = PayloadLayout(delta_specs(specs, algorithm.delta_dtype))
         self.outer = PayloadLayout(outer_specs(specs, commit_dtype=dtype))
-        self.fp32 = PayloadLayout(replace(spec, dtype="F32") for spec in specs)
-        """The float32 layout of decoded deltas and their sums."""
         self.is_quantized = algorithm.delta_dtype in QUANTIZED
         """Whether deltas have to be decoded."""
-        self.is_fp32 = self.fp32.slots == self.theta.slots
-        """Whether the parameters (``theta``) have the float32 layout. If so, the new parameters can
-        reuse the buffer of a decoded delta or of a sum."""
 
 
 def fragments_of(
@@ -126,6 +123,28 @@ class Run:
         commits = record.version - 1
         return self.rules.carry(wanted, commits, late=late, learners=learners, is_short=is_short)
 
+    def encoded(self, delta: Payload) -> Encoded:
+        """The tensors of a snapshot."""
+        return Encoded(delta.data, self.algorithm.delta_dtype)
+
+    def merge(
+        self, backend: Backend, parts: Iterable[tuple[Participant, Payload]], take: Take
+    ) -> Merge:
+        """The merge of the participants' deltas, whose ``squares`` must be known.
+
+        The guard's scale of 0 leaves a delta out. If that leaves none, the merge is zero.
+        """
+        deltas = [
+            Delta(self.encoded(x), x.squares or {}, self.weight(one.tokens, one.steps), one.scale)
+            for one, x in parts
+        ]
+        merged = [one for one in deltas if one.scale] or deltas
+        return Merge(self.algorithm.merge, merged, backend, take, self.averaged)
+
+    def length(self, fragment: Fragment, squares: Mapping[str, float]) -> float:
+        """The norm of a delta's trained tensors."""
+        return math.sqrt(math.fsum(squares[spec.name] for spec in self.trained(fragment)))
+
     def outer_step(self, commits: int, momentum: float | None = None) -> OuterStep:
         """The step of the trained tensors after ``commits`` commits, with a record's momentum."""
         beta = self.rules.beta(self.algorithm, commits) if momentum is None else momentum
@@ -139,8 +158,9 @@ class Run:
             return None
         beta = self.rules.beta(self.algorithm, self.schedule.version(round_) - 1)
         specs = self.trained(self.fragments[self.schedule.fragment(round_)]) if beta else ()
-        kept = (old.momentum(spec.name) for spec in until_stopped(specs))
-        length = math.sqrt(math.fsum(backend.sum_of_squares(x) for x in kept if x is not None))
+        kept = specs if old.outer else ()
+        squares = each_tensor(lambda spec: backend.sum_of_squares(old.momentum(spec.name)), kept)
+        length = math.sqrt(math.fsum(squares.values()))
         merged = [one for one in parts if one.scale]
         total = sum(one.weight for one in merged)
         deltas = sum(one.weight / total * one.scale * (one.length or 0.0) for one in merged)

@@ -10,6 +10,8 @@ import zstandard
 from tests.backend.arrays import Placed, put_bytes
 from tests.backend.arrays import blank as blank_array
 
+from gradientmail.algorithm.merge import Delta, Merge
+from gradientmail.algorithm.precision import Encoded
 from gradientmail.backend.base import Array, Backend
 from gradientmail.schema import BITS, TensorSpec
 
@@ -30,6 +32,17 @@ def blank(backend: Backend, specs: Iterable[TensorSpec]) -> dict[str, Placed]:
 def arrays(placed: Mapping[str, Placed]) -> dict[str, Array]:
     """What the backend is given of them."""
     return {name: each.array for name, each in placed.items()}
+
+
+def encoded(payload: Mapping[str, Placed], dtype: str | None = None) -> Encoded:
+    return Encoded(lambda name: payload[name].memory, dtype)
+
+
+def merge_of(backend, method, specs, deltas: Iterable[tuple[Encoded, float]], averaged=()):
+    """The merged tensors by name, and the cosine."""
+    measured = [Delta(one, one.squares(backend, specs), weight) for one, weight in deltas]
+    merge, tensors = Merge(method, measured, backend, take, averaged), {}
+    return tensors, merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
 
 
 class RecordedRun:

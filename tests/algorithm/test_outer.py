@@ -1,7 +1,6 @@
 """The outer step against its formula in float64, for every kind of parameter and commit."""
 
 import math
-import weakref
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -10,17 +9,16 @@ import torch
 from tests.algorithm.tensors import arrays, blank, take
 from tests.backend.arrays import Placed, assert_near, put
 
-from gradientmail.algorithm import outer_parts
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.outer import (
     FragmentState,
     OuterStep,
     Transition,
     apply_update,
-    outer_steps,
 )
 from gradientmail.algorithm.precision import LARGEST, outer_specs, update_specs
 from gradientmail.backend.base import Backend, Combination
+from gradientmail.runtime.pool import PIECE
 from gradientmail.schema import TensorSpec
 
 pytestmark = pytest.mark.pairwise
@@ -89,96 +87,12 @@ def theta_zero(backend: Backend, specs: list[TensorSpec], seed: int = 1) -> Stat
     return State(theta, {})
 
 
-@commits
-@parameters
-@finals
-def test_parts_of_a_step_write_what_the_whole_one_does(
-    monkeypatch: pytest.MonkeyPatch,
-    backend: Backend,
-    dtype: str,
-    commit_dtype: str | None,
-    final: bool,
-) -> None:
-    """Tensors larger than a part in ranges, small ones together; and each tells what it wrote."""
-    monkeypatch.setattr(outer_parts, "PART", 10)
-    specs, averaged = specs_of(dtype), {"b"}
-    algorithm = DiLoCo(
-        sync_every=1, fragments=1, in_flight=1, outer_lr=LR, commit_dtype=commit_dtype
-    )
-    old, _ = step(
-        backend, specs, theta_zero(backend, specs), terms(backend, 1.0, draw(2)), commit_dtype
-    )
-    deltas: Deltas = {
-        name: ((0.5, put(backend, x).array), (2.0, put(backend, x.exp()).array))
-        for name, x in draw(3).items()
-    }
-    whole, parted = (
-        {
-            "theta": blank(backend, specs),
-            "outer": blank(backend, outer_specs(specs, commit_dtype=commit_dtype)),
-            "update": blank(backend, update_specs(specs, commit_dtype)),
-        }
-        for _ in range(2)
-    )
-    for outer, those in outer_steps(trained(algorithm, 7), specs, averaged):
-        new = FragmentState(arrays(whole["theta"]), arrays(whole["outer"]))
-        change = Transition(old.given(), deltas, new, arrays(whole["update"]), final)
-        outer(backend, those, change, take)
-    new = FragmentState(arrays(parted["theta"]), arrays(parted["outer"]))
-    change = Transition(old.given(), deltas, new, arrays(parted["update"]), final)
-    parts = outer_parts.OuterParts(trained(algorithm, 7), averaged, backend, specs, change, take)
-    written: dict[str, dict[str, int]] = {name: {} for name in whole}
-    for part in (*parts.moves, *parts.follows):
-        assert part.write() == ()
-        for payload, counts in part.written.items():
-            assert all(written[payload].get(name, -1) < count for name, count in counts.items())
-            written[payload] |= counts
-    counted = {
-        "theta": specs,
-        "outer": outer_specs(specs, commit_dtype=commit_dtype),
-        "update": update_specs(specs, commit_dtype),
-    }
-    for payload, own in counted.items():
-        assert written[payload] == {spec.name: spec.count for spec in own}
-        for spec in own:
-            assert parted[payload][spec.name].bytes() == whole[payload][spec.name].bytes()
-    assert len(parts.moves) == 2 + 7, "e; w in ranges of 10; b, which is averaged"
-
-
-def test_contributions_are_let_go_when_all_has_moved(backend: Backend) -> None:
-    specs = [TensorSpec("w", "F32", (64,))]
-    blanks = [
-        blank(backend, specs),
-        blank(backend, outer_specs(specs, commit_dtype="F4")),
-        blank(backend, update_specs(specs, "F4")),
-    ]
-    theta, outer, update = (arrays(one) for one in blanks)
-    deltas = terms(backend, 1.0, {"w": torch.ones(64)})
-    contribution = weakref.ref(deltas["w"][0][1])
-    old = State({"w": put(backend, torch.ones(64))}, {}).given()
-    parts = outer_parts.OuterParts(
-        OuterStep(0.7, 0.9, "F4"),
-        (),
-        backend,
-        specs,
-        Transition(old, deltas, FragmentState(theta, outer), update, final=False),
-        take,
-    )
-    del deltas
-    assert contribution() is not None
-    while parts.moves:
-        assert parts.moves.popleft().write() == ()
-    assert contribution() is None
-    assert len(parts.follows) == 1
-
-
 @pytest.mark.parametrize("commit_dtype", [None, "F16", "F4"])
-def test_what_one_range_drives_beyond_is_held_in_all(
-    monkeypatch: pytest.MonkeyPatch, backend: Backend, commit_dtype: str | None
+def test_what_one_piece_drives_beyond_is_held_in_all(
+    backend: Backend, commit_dtype: str | None
 ) -> None:
-    monkeypatch.setattr(outer_parts, "PART", 2)
-    specs = [TensorSpec("w", "F32", (8,))]
-    start, push = torch.ones(8), torch.zeros(8)
+    specs = [TensorSpec("w", "F32", (PIECE + 8,))]
+    start, push = torch.ones(PIECE + 8), torch.zeros(PIECE + 8)
     start[5], push[5] = LARGEST["F32"], -LARGEST["F32"]
     algorithm = DiLoCo(
         sync_every=1, fragments=1, in_flight=1, outer_lr=1.0, commit_dtype=commit_dtype
@@ -192,14 +106,9 @@ def test_what_one_range_drives_beyond_is_held_in_all(
         arrays(blank(backend, update_specs(specs, commit_dtype))),
         final=False,
     )
-    parts = outer_parts.OuterParts(trained(algorithm, 60), (), backend, specs, change, take)
-    named = []
-    for part in (*parts.moves, *parts.follows):
-        named.append(part.write())
-        parts.beyond.update(named[-1])
-    assert named == [(), (), ("w",), ()] + [("w",)] * (commit_dtype is not None)
-    assert new.master("w").tensor().tolist() == start.tolist()
-    assert new.theta["w"].tensor().tolist() == start.tolist()
+    assert trained(algorithm, 60)(backend, specs, change, take) == ("w",)
+    assert torch.equal(new.master("w").tensor(), start)
+    assert torch.equal(new.theta["w"].tensor(), start)
 
 
 @commits

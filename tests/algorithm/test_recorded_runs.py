@@ -7,18 +7,16 @@ from collections.abc import Mapping
 import pytest
 import torch
 from safetensors.torch import save
-from tests.algorithm.tensors import RecordedRun, arrays, blank, take
+from tests.algorithm.tensors import RecordedRun, arrays, blank, encoded, merge_of, take
 from tests.backend.arrays import BACKENDS, Placed, assert_near
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.merge import Fold, contribution_weight
+from gradientmail.algorithm.merge import contribution_weight
 from gradientmail.algorithm.outer import FragmentState, OuterStep, Transition, apply_update
 from gradientmail.algorithm.partition import partition
 from gradientmail.algorithm.precision import (
-    decode_tensors,
     delta_specs,
     encode_difference,
-    fp32_array,
     outer_specs,
     update_specs,
 )
@@ -57,25 +55,24 @@ def commit(
     """A round's new theta, its new outer state, and its cosine."""
     run, algorithm = RUNS[name], algorithm_of(name)
     specs = run.plan[round_ % len(run.plan)]
-    fold = Fold(algorithm.merge, specs, backend, take)
-    fresh = functools.partial(fp32_array, backend, take=take)
-    for payload, participant in run.deltas(backend, round_):
-        deltas = decode_tensors(backend, arrays(payload), algorithm.delta_dtype, specs, fresh)
-        assert fold.add(deltas, contribution_weight(participant["tokens"], participant["steps"]))
-    merged = fold.merged()
+    deltas = (
+        (encoded(payload, algorithm.delta_dtype), contribution_weight(one["tokens"], one["steps"]))
+        for payload, one in run.deltas(backend, round_)
+    )
+    merged, cosine = merge_of(backend, algorithm.merge, specs, deltas)
     theta = blank(backend, specs)
     outer = blank(backend, outer_specs(specs, commit_dtype=algorithm.commit_dtype))
     old_theta, old_outer = run.before(backend, round_)
     change = Transition(
         FragmentState(arrays(old_theta), arrays(old_outer)),
-        merged.deltas,
+        merged,
         FragmentState(arrays(theta), arrays(outer)),
         arrays(blank(backend, update_specs(specs, algorithm.commit_dtype))),
         final=False,
     )
     step = OuterStep(algorithm.outer_lr, algorithm.outer_momentum, algorithm.commit_dtype)
     step(backend, specs, change, take)
-    return theta, outer, merged.cosine
+    return theta, outer, cosine
 
 
 def digest(tensors: Mapping[str, Placed]) -> str:
@@ -141,9 +138,9 @@ def test_cosine_is_the_recorded_one(backend: Backend, name: str, round_: int) ->
     assert cosine == pytest.approx(run.rounds[round_]["cosine"], abs=1e-7)
     specs = run.plan[round_ % len(run.plan)]
     whole: list[torch.Tensor] = []
-    fresh = functools.partial(fp32_array, backend, take=take)
     for payload, _ in run.deltas(backend, round_):
-        deltas = decode_tensors(backend, arrays(payload), algorithm.delta_dtype, specs, fresh)
+        tensors = encoded(payload, algorithm.delta_dtype)
+        deltas = {spec.name: tensors.whole(backend, spec, take) for spec in specs}
         fp32 = blank(backend, [TensorSpec(spec.name, "F32", spec.shape) for spec in specs])
         for tensor, out in fp32.items():
             backend.combine([(1.0, deltas[tensor])], out.array)

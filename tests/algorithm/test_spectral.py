@@ -4,10 +4,11 @@ import sys
 
 import numpy as np
 import pytest
+from tests.algorithm.tensors import merge_of
 
 from gradientmail import DiLoCo, Rda, Spectral
 from gradientmail.algorithm.auto import for_schema
-from gradientmail.algorithm.merge import Fold
+from gradientmail.algorithm.precision import Encoded
 from gradientmail.algorithm.spectral import DAMPING, GROWTH, matrix_shape
 from gradientmail.backend import NumpyBackend, TorchBackend
 from gradientmail.schema import TensorSpec
@@ -19,12 +20,11 @@ norm = np.linalg.norm
 
 def merged(deltas, merge=Spectral, backend=NumpyBackend, averaged=()):
     backend, shape = backend(), deltas[0].shape
-    fold = Fold(merge(), [TensorSpec("w", "F32", shape)], backend, memory, averaged=averaged)
-    for delta in deltas:
-        buffer = memoryview(bytearray(np.float32(delta).tobytes()))
-        fold.add({"w": backend.array(buffer, "F32", shape)}, 1.0)
+    buffers = [memoryview(np.float32(delta).tobytes()) for delta in deltas]
+    given = [(Encoded({"w": buffer}.get, None), 1.0) for buffer in buffers]
+    tensors, _ = merge_of(backend, merge(), [TensorSpec("w", "F32", shape)], given, averaged)
     out = memory(4 * deltas[0].size)
-    backend.combine(fold.finish().deltas["w"], backend.array(out, "F32", shape))
+    backend.combine(tensors["w"], backend.array(out, "F32", shape))
     return np.frombuffer(out, np.float32).reshape(shape)
 
 
@@ -48,6 +48,21 @@ def test_each_block_of_the_shorter_side_follows_the_formula(backend, count):
     expected = np.vstack([*map(by_the_formula, np.split(merged(deltas, Rda), [64]))])
     assert norm(merged(deltas, backend=backend) - expected) < 1e-3 * norm(expected)
     assert norm(merged(deltas.swapaxes(1, 2), backend=backend).T - expected) < 1e-3 * norm(expected)
+
+
+def test_a_large_matrix_follows_it_in_all_pieces(monkeypatch):
+    monkeypatch.setattr("gradientmail.algorithm.spectral.PIECE", 2**14)
+    for rows, columns in ((200, 1000), (330, 335)):
+        deltas = skewed(2, rows, columns)
+        blocks = np.split(merged(deltas, Rda), range(64, rows, 64))
+        expected = np.vstack([*map(by_the_formula, blocks)])
+        assert norm(merged(deltas) - expected) < 1e-3 * norm(expected)
+        assert norm(merged(deltas.swapaxes(1, 2)).T - expected) < 1e-3 * norm(expected)
+
+
+def test_the_size_of_the_deltas_does_not_matter():
+    expected = merged(skewed(2))
+    assert norm(merged(1e30 * skewed(2)) / 1e30 - expected) < 1e-5 * norm(expected)
 
 
 def test_pytorch_alone_computes_the_same(monkeypatch):
@@ -81,8 +96,8 @@ def test_the_rounding_noise_of_a_low_rank_stays_small():
 
 @pytest.mark.parametrize(
     ("deltas", "averaged"),
-    [(skewed(1), ()), (skewed(2), {"w"}), (skewed(2)[:, 0], ()), (1e30 * skewed(2), ())],
-    ids=["one node", "a buffer", "a vector", "huge"],
+    [(skewed(1), ()), (skewed(2), {"w"}), (skewed(2)[:, 0], ())],
+    ids=["one node", "a buffer", "a vector"],
 )
 def test_what_is_left_as_it_is(deltas, averaged):
     assert (merged(deltas, averaged=averaged) == merged(deltas, Rda, averaged=averaged)).all()

@@ -218,33 +218,19 @@ gc.freeze()  # and unloads faster
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="counts threads in /proc")
-def test_arithmetic_starts_no_thread() -> None:
-    """PyTorch makes its threads the first time that it wants them; these calls never do."""
+def test_background_arithmetic_leaves_the_threads_of_pytorch_idle() -> None:
+    """PyTorch makes its threads the first time that it wants them."""
     code = """
 import os, torch
 from gradientmail.backend.torch import TorchBackend
-torch.set_num_threads(1)
-backend, blocks = TorchBackend(), 2**16 + 1
-count = 32 * blocks - 5
-x, y, out, other = (torch.ones(count) for _ in range(4))
-half, huge = x.bfloat16(), torch.full((count,), 1e30)
-data, scale = (torch.zeros(size * blocks, dtype=torch.uint8) for size in (16, 1))
-fp8, one = torch.zeros(count).to(torch.float8_e4m3fn), torch.ones(())
+backend, count = TorchBackend().background(), 2**21
 torch.set_num_threads(2)
+x, y = (backend.array(memoryview(bytearray(4 * count)), "F32", (count,)) for _ in range(2))
 threads = lambda: len(os.listdir("/proc/self/task"))
 before = threads()
-backend.subtract(x, y, out)
-backend.add(half, x, half)
-backend.sum_of_squares(x), backend.sum_of_squares(half), backend.sum_of_squares(huge)
-backend.dot(x, y), backend.dot(x, half)
-backend.accumulate(out, x, keep=0.5, scale=2.0)
-backend.combine([(0.5, x), (0.5, half)], out)
-backend.nesterov([(1.0, x)], y, half, beta=0.9, lr=0.7, new_momentum=out, new_master=other)
-backend.encode(x, "BF16", half, None), backend.decode(half, "BF16", None, out)
-backend.encode(x, "F4", data, scale), backend.decode(data, "F4", scale, out)
-backend.encode(x, "F8_E4M3", fp8, one), backend.decode(fp8, "F8_E4M3", one, out)
+backend.subtract(x, y, y), backend.dot(x, y)
 after = threads()
-torch.add(x, y)
+torch.ones(count)
 print(after - before, threads() > before, torch.get_num_threads())
 """
     assert output_of(code) == "0 True 2\n"

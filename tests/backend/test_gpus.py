@@ -160,7 +160,8 @@ def test_where_pinning_is_limited_a_node_warns_once_and_trains(pinnable, caplog)
 @pytest.mark.one_case
 def test_the_estimate_of_memory_covers_what_is_pinned(scratch, tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "REPORTED_FROM", 0)
-    monkeypatch.setattr(budget, "AHEAD_BYTES", 0)
+    monkeypatch.setattr(budget, "HELD_BYTES", 0)
+    monkeypatch.setattr(budget, "STAGING", 0)  # which is not pinned
     plans = {}
     for kind in ("mps", "cuda"):
         heard, folder = Events(), tmp_path / "scratch" if scratch else None

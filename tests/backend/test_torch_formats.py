@@ -1,16 +1,16 @@
-"""F4 of large tensors in PyTorch, which work on pieces, many at a time, in two ways."""
+"""F4 of large tensors in PyTorch, which work on pieces."""
 
 import pytest
 import torch
 
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.backend.torch.chunks import CHUNK
 from gradientmail.backend.torch.formats import BLOCK
+from gradientmail.runtime.pool import PIECE
 
 BACKEND = TorchBackend()
-COUNT = 33 * CHUNK + 45
-"""More than the pieces whose scales are written together, and no whole number of blocks."""
+COUNT = PIECE + 45
+"""More than one piece, and no whole number of blocks."""
 
 
 def _blank(count: int) -> tuple[torch.Tensor, torch.Tensor]:
@@ -34,7 +34,7 @@ def _draw(seed: int) -> torch.Tensor:
 @pytest.mark.parametrize("k", [0, 110, 112, 113, 114, 125, -110, -124, -126, -148])
 @pytest.mark.parametrize("block", [0, COUNT // BLOCK])
 def test_a_large_tensor_is_what_numpy_makes_of_it(k: int, block: int) -> None:
-    """Also when one block, the first or the last, is so large or so small as to go another way."""
+    """Also when one block, the first or the last, is very large or very small."""
     x = _draw(1)
     x[block * BLOCK : (block + 1) * BLOCK] *= 2.0**k
     data, scale = _encoded(x)
@@ -47,7 +47,7 @@ def test_a_large_tensor_is_what_numpy_makes_of_it(k: int, block: int) -> None:
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("place", [0, COUNT - 1])
 def test_a_difference_that_is_not_finite(value: float, place: int) -> None:
-    """Wherever it is, and whether or not another block goes another way."""
+    """Wherever it is, and whether or not another block is tiny."""
     for other in (1.0, 1e-40):
         x, y = _draw(2), _draw(3)
         x[64:96], y[64:96] = other, 0.0

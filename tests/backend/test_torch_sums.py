@@ -1,24 +1,19 @@
 """Sums of large tensors, which PyTorch makes by rows in fp32 where that loses nothing."""
 
-import weakref
 from collections.abc import Iterator
 
 import pytest
 import torch
 
-from gradientmail.algorithm.diloco import WeightedMean
-from gradientmail.algorithm.merge import Fold
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.backend.torch.chunks import CHUNK, VIEWS, cut, piece_size
-from gradientmail.backend.torch.sums import ROW, ROWS_FROM
-from gradientmail.schema import TensorSpec
+from gradientmail.runtime.pool import PIECE, SMALL
 
 BACKEND = TorchBackend()
 
 
 def test_products_outside_fp32_of_both_signs() -> None:
-    """Long enough that even the sums of rows are cut into pieces: one is inf, the next -inf."""
-    first, second = CHUNK * ROW, 500_000
+    """In fp32, one piece is inf, and the next -inf."""
+    first, second = PIECE, 500_000
     x = torch.full((first + second,), 1e20)
     y = x.clone()
     y[first:] *= -1.0
@@ -27,7 +22,7 @@ def test_products_outside_fp32_of_both_signs() -> None:
     assert BACKEND.dot_squares(x, y)[0] == pytest.approx(expected, rel=1e-9, abs=0.0)
 
 
-@pytest.mark.parametrize("count", [ROWS_FROM, ROWS_FROM + 5, 2**20])
+@pytest.mark.parametrize("count", [SMALL, SMALL + 5, 2**20])
 def test_rows_are_as_exact_as_stated(count: int) -> None:
     draw = torch.Generator().manual_seed(count)
     x, y = torch.randn(count, generator=draw), torch.randn(count, generator=draw)
@@ -98,47 +93,27 @@ def formats(count: int) -> list[tuple[str, torch.Tensor, torch.Tensor]]:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("count", [1, CHUNK, 2 * CHUNK + 1, ROWS_FROM + 5, 9 * CHUNK + 300])
+@pytest.mark.parametrize("count", [1, SMALL - 1, SMALL + 5, PIECE + 300])
 def test_the_bits_do_not_depend_on_the_number_of_threads(
     threads: None, count: int, dtype: torch.dtype
 ) -> None:
-    """With one thread pieces are larger; a run's nodes need not have as many."""
+    """A run's nodes need not have as many."""
     torch.set_num_threads(1)
-    assert piece_size() == 4 * CHUNK
     numbers, outs = everything(count, dtype)
     torch.set_num_threads(2)
-    assert piece_size() == CHUNK
     others, other_outs = everything(count, dtype)
     assert numbers == others
     for one, other in zip(outs, other_outs, strict=True):
         assert torch.equal(one.view(-1).view(torch.uint8), other.view(-1).view(torch.uint8))
 
 
-@pytest.mark.parametrize("count", [20_000, ROWS_FROM - 1, ROWS_FROM, 100_003, 131_071])
-def test_the_cosine_does_not_depend_on_the_number_of_threads(threads: None, count: int) -> None:
+@pytest.mark.parametrize("count", [20_000, SMALL - 1, SMALL, 100_003, 131_071])
+def test_sums_do_not_depend_on_the_number_of_threads(threads: None, count: int) -> None:
     """From 32,768 elements on PyTorch sums on several threads, in another order."""
-    specs = [TensorSpec("w", "F32", (count,))]
-    found: set[float | None] = set()
+    found = set()
     for number in (1, 2, 3):
         torch.set_num_threads(number)
         for seed in range(5):
-            draw = torch.Generator().manual_seed(count + seed)
-            fold = Fold(WeightedMean(), specs, BACKEND, lambda size: memoryview(bytearray(size)))
-            for _ in range(2):
-                assert fold.add({"w": torch.randn(count, generator=draw)}, 1.0)
-            found.add(fold.merged().cosine)
+            x, y = torch.randn(2, count, generator=torch.Generator().manual_seed(count + seed))
+            found.add(BACKEND.dot_squares(x, y))
     assert len(found) == 5
-
-
-@pytest.mark.parametrize("count", [1, VIEWS * 3, VIEWS * 9 + 2])
-def test_few_pieces_exist_at_a_time(count: int) -> None:
-    """Thousands would set off the garbage collector in the middle of a pass."""
-    x = torch.arange(count)
-    seen: list[weakref.ref[torch.Tensor]] = []
-    found: list[int] = []
-    for piece in cut(x, 3):
-        seen.append(weakref.ref(piece))
-        found += piece.tolist()
-        assert sum(one() is not None for one in seen) <= VIEWS
-    assert found == x.tolist()
-    assert len(seen) == -(-count // 3)

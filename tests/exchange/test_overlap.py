@@ -5,20 +5,16 @@ import contextlib
 import gc
 import hashlib
 import itertools
-import threading
 import weakref
-from collections.abc import Buffer
 from functools import partial
-from typing import Any, Literal, cast
+from typing import Any, cast
 
 import numpy as np
 import pytest
-import torch
 from tests.exchange.wire import take
 from tests.session.models import QUICK, Keeping, net, train_until
 
 import gradientmail as gm
-from gradientmail.algorithm import outer_parts
 from gradientmail.algorithm.outer import OuterStep
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
@@ -29,7 +25,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Ref
-from gradientmail.exchange.sealing import Payload, Sealing
+from gradientmail.exchange.sealing import Payload
 from gradientmail.runtime.daemon_calls import PendingCall
 from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.schema import TensorSpec
@@ -124,129 +120,20 @@ def test_an_error_of_looking_is_raised_and_nothing_is_held() -> None:
     asyncio.run(run())
 
 
-def test_a_payload_is_complete_up_to_the_first_tensor_that_is_missing() -> None:
-    of = PayloadLayout(TensorSpec(name, "F32", (2,)) for name in "abc")
-    start = len(of.header)
-    assert [of.written(dict.fromkeys(names, 2)) for names in ("", "b", "a", "ac", "ab", "abc")] == [
-        start,
-        start,
-        start + 8,
-        start + 8,
-        start + 16,
-        of.nbytes,
-    ]
-
-
-def test_what_is_hashed_early_is_what_is_hashed() -> None:
-    async def run() -> None:
-        exchange = Exchange(gm.MemoryMailbox(), offload=inline, take=take)
-        buffer = LAYOUT.blank(take)
-        sealing = Sealing(buffer, LAYOUT)
-        buffer[len(LAYOUT.header) : len(LAYOUT.header) + 32] = bytes(range(32))
-        sealing.written["w"] = 8
-        await exchange.hash_written(sealing)
-        assert sealing.hashed == len(LAYOUT.header) + 32
-        buffer[-8:] = b"finished"
-        sealed = await exchange.seal(sealing, partial(layout.round_blob_key, 1))
-        assert sealed.ref.sha256 == hashlib.sha256(buffer).hexdigest()
-
-    asyncio.run(run())
-
-
-@pytest.mark.parametrize("compression", ["off", "zstd"])
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("commit_dtype", [None, "F4"])
-@pytest.mark.one_case
-def test_a_commit_is_hashed_while_it_is_made(
-    monkeypatch: pytest.MonkeyPatch,
-    commit_dtype: str | None,
-    dtype: torch.dtype,
-    compression: Literal["off", "zstd"],
-) -> None:
-    """Tensor by tensor, with averaged buffers, which come last; the result is what it was."""
-    early: list[float] = []
-    hash_until = Sealing.hash_until
-
-    def spied(self: Sealing, stop: int) -> None:
-        early.append(stop / self.layout.nbytes)
-        hash_until(self, stop)
-
-    monkeypatch.setattr(outer_parts, "PART", 1)
-    monkeypatch.setattr(Sealing, "hash_until", spied)
-    model, mailbox = torch.nn.Sequential(net(dtype=dtype), torch.nn.BatchNorm1d(3)), Keeping()
-    model.to(dtype)
-    algorithm = gm.DiLoCo(sync_every=4, fragments=2, commit_dtype=commit_dtype)
-    with gm.Session(
-        model,
-        algorithm=algorithm,
-        mailbox=mailbox,
-        callbacks=(),
-        compression=compression,
-        buffers="average",
-        **QUICK,
-    ) as session:
-        train_until(session, model, 6)
-    assert any(share < 1.0 for share in early) == (compression == "off")
-    report = asyncio.run(verify(mailbox, backend=TorchBackend(), swept=False))
-    assert report.holds, report
-    assert report.recomputed >= 6
-
-
-class Seen(Keeping):
-    """Tells when a commit's payload is being stored."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.storing: set[int] = set()
-        self.another = threading.Condition()
-
-    async def put_if_absent(self, key: str, data: Buffer) -> bool:
-        if key.startswith("blobs/rounds/"):
-            with self.another:
-                self.storing.add(int(key.split("/")[2]))
-                self.another.notify_all()
-        return await super().put_if_absent(key, data)
-
-
-@pytest.mark.parametrize(
-    ("dtype", "commit_dtype"), [(torch.float32, "F4"), (torch.bfloat16, None)], ids=str
-)
-def test_the_outer_state_is_stored_while_theta_is_made_of_it(
-    monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, commit_dtype: str | None
-) -> None:
-    model, mailbox, found = net(dtype=dtype), Seen(), list[bool]()
-    follow, rounds = OuterStep.follow, itertools.count()
-
-    def waits(self: OuterStep, *args: Any, **named: Any) -> tuple[str, ...]:
-        number = next(rounds)
-        with mailbox.another:
-            found.append(mailbox.another.wait_for(lambda: number in mailbox.storing, 20.0))
-        return follow(self, *args, **named)
-
-    monkeypatch.setattr(OuterStep, "follow", waits)
-    algorithm = gm.DiLoCo(sync_every=4, fragments=2, commit_dtype=commit_dtype)
-    with gm.Session(model, algorithm=algorithm, mailbox=mailbox, callbacks=(), **QUICK) as session:
-        train_until(session, model, 4)
-    assert len(found) >= 5
-    assert all(found)
-
-
-@pytest.mark.parametrize("method", ["move", "follow"])
-def test_a_step_that_fails_is_made_again(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
-    """Whatever it had written over, and whatever was being stored meanwhile."""
-    whole, calls = getattr(OuterStep, method), itertools.count()
+def test_a_step_that_fails_is_made_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whatever it had written over."""
+    whole, calls = OuterStep.__call__, itertools.count()
 
     def fails_now_and_then(self: OuterStep, *args: Any, **named: Any) -> tuple[str, ...]:
         beyond: tuple[str, ...] = whole(self, *args, **named)
-        if next(calls) % 4 == 2:
+        if next(calls) % 7 == 4:
             raise ZeroDivisionError("planted")
         return beyond
 
     model, mailbox, seen = net(), Keeping(), list[Event]()
     algorithm = gm.DiLoCo(sync_every=4, fragments=2, delta_dtype="F4", commit_dtype="F16")
     with monkeypatch.context() as patched:
-        patched.setattr(OuterStep, method, fails_now_and_then)
-        patched.setattr(outer_parts, "PART", 20)
+        patched.setattr(OuterStep, "__call__", fails_now_and_then)
         with gm.Session(
             model, algorithm=algorithm, mailbox=mailbox, callbacks=(seen.append,), **QUICK
         ) as session:
@@ -259,11 +146,8 @@ def test_a_step_that_fails_is_made_again(monkeypatch: pytest.MonkeyPatch, method
     assert report.recomputed >= 4
 
 
-def test_only_what_is_written_is_hashed_whatever_the_parameters_are_called(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_commits_are_right_whatever_the_parameters_are_called() -> None:
     """A parameter may have the name of another one's scales or state; without scales, any."""
-    monkeypatch.setattr(outer_parts, "PART", 1)
     names = ("x", "x.scale", "momentum.x", "master.x", "x.scale.scale", "é", "")
     model: dict[str, Any] = {name: np.ones(9, np.float32) for name in names}
     mailbox = Keeping()
@@ -278,24 +162,6 @@ def test_only_what_is_written_is_hashed_whatever_the_parameters_are_called(
     report = asyncio.run(verify(mailbox, backend=NumpyBackend(), swept=False))
     assert report.holds, report
     assert report.recomputed >= 3
-
-
-def test_the_parts_of_a_step_are_made_in_a_time_that_grows_with_the_tensors() -> None:
-    """By the times that a tensor's elements are counted, each of which takes a while."""
-    counted = 0
-
-    class Counted:
-        @property
-        def count(self) -> int:
-            nonlocal counted
-            counted += 1
-            return outer_parts.PART // 100
-
-    specs = [cast(TensorSpec, Counted()) for _ in range(1000)]
-    parts = list(outer_parts._some_at_a_time(specs))
-    assert [spec for part in parts for spec in part] == specs
-    assert {len(part) for part in parts[:-1]} == {101}
-    assert counted == 1000
 
 
 def test_how_a_payload_is_stored_is_what_its_key_says() -> None:

@@ -5,6 +5,7 @@ must tell. ``test_breakages.py`` runs them all.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 import pytest
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.merge import Fold
+from gradientmail.algorithm.merge import Merge
 from gradientmail.errors import LearnerReplaced
 from gradientmail.exchange import exchange as exchange_module
 from gradientmail.exchange import layout
@@ -38,6 +39,7 @@ from gradientmail.syncer.watch import roster
 from gradientmail.syncer.watch.roster import Roster
 from gradientmail.testing.plans import Fault, NodePlan, Plan, Strike
 from gradientmail.testing.simulated import Connection
+from gradientmail.verification.reading import memory
 
 type Patch = Callable[[pytest.MonkeyPatch], None]
 
@@ -140,6 +142,8 @@ def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
                 raw = await node.exchange.snapshot(number, learner)
                 if raw is not None:
                     collector.accepted[learner] = collecting.SnapshotRecord.from_bytes(raw)
+                    collector.payloads[learner] = next(iter(collector.payloads.values()))
+                    collector._lengths[learner] = 1.0
         return await whole(node, closing, *rest)
 
     monkeypatch.setattr(closer, "make_commit", make)
@@ -157,35 +161,24 @@ def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Credulous(Fold):
-        def add(self, arrays: Any, weight: float, measured: Any, **_: Any) -> bool:
-            super().add(arrays, weight, measured)
-            return True
+    def measure(self: Collector, payload: Payload) -> Any:
+        squares = self._node.run.encoded(payload).squares(self._node.backend, self.fragment.specs)
+        return {name: one if math.isfinite(one) else 1.0 for name, one in squares.items()}
 
-    monkeypatch.setattr(collecting, "Fold", Credulous)
+    monkeypatch.setattr(Collector, "_measure", measure)
+    monkeypatch.setattr(Merge, "_is_direct", lambda *_: True)  # else no factor is finite
 
 
 def applies_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Collector._fold_in
+    whole = Run.merge
 
-    async def fold_in(self: Collector, record: Any) -> Any:
-        verdict = await whole(self, record)
-        again = verdict is None and record.learner == "n1"
-        return await whole(self, record) if again else verdict
+    def merge(self: Run, backend: Any, parts: Any, take: Any) -> Any:
+        parts = list(parts)
+        return whole(
+            self, backend, parts if take is memory else parts + parts[-1:], take
+        )  # not verify
 
-    monkeypatch.setattr(Collector, "_fold_in", fold_in)
-
-
-def folds_its_own_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Collector._fold_in
-
-    async def fold_in(self: Collector, record: Any) -> Any:
-        own = self._node.deltas.get(self.number)
-        verdict = await whole(self, record)
-        again = verdict is None and own is not None and own.ref == record.payload
-        return await whole(self, record) if again else verdict
-
-    monkeypatch.setattr(Collector, "_fold_in", fold_in)
+    monkeypatch.setattr(Run, "merge", merge)
 
 
 def drops_momentum_on_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -456,7 +449,6 @@ BREAKAGES = [
     Breakage("skips the hash", skips_the_hash, "snapshots", plan(TWO, 2, *VANDALS)),
     Breakage("merges NaN", merges_what_is_not_finite, "commits", plan(UNGUARDED, 2, *VANDALS)),
     Breakage("applies a delta twice", applies_a_delta_twice, "commits", plan(TWO)),
-    Breakage("folds its own delta twice", folds_its_own_twice, "commits", plan(TWO)),
     Breakage("drops momentum on takeover", drops_momentum_on_takeover, "commits", TAKEOVER),
     Breakage("keeps state from before", keeps_its_state_while_others_commit, "commits", TURNS),
     Breakage("adopts without comparing", adopts_without_comparing, "told", STRUCK),

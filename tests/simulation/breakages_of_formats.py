@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from tests.simulation.breakages import FAST, TWO, Breakage, plan
 
-from gradientmail.algorithm import outer_parts
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.outer import FragmentState, OuterStep
 from gradientmail.algorithm.precision import encode_difference
@@ -60,15 +59,25 @@ def doubles_a_scale(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deltas, "encode_difference", doubled)
 
 
+def _swaps(monkeypatch: pytest.MonkeyPatch, pairs: Any) -> None:
+    """The closer reads the second entry of each pair of ``pairs(names)`` for the first."""
+    whole = collecting.Collector._hold
+
+    async def hold(self: collecting.Collector, record: Any) -> Any:
+        if (verdict := await whole(self, record)) is None:
+            payload, names = self.payloads[record.learner], [x.name for x in self.fragment.specs]
+            slots = {a: payload.slots[b] for a, b in pairs(names) if b in payload.slots}
+            self.payloads[record.learner] = replace(payload, slots={**payload.slots, **slots})
+        return verdict
+
+    monkeypatch.setattr(collecting.Collector, "_hold", hold)
+
+
 def decodes_with_the_scale_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = collecting.decode_tensors
+    def scales(names: list[str]) -> Any:
+        return ((f"{a}.scale", f"{b}.scale") for a, b in zip(names, names[::-1], strict=True))
 
-    def decode(backend: Backend, arrays: Any, dtype: str | None, specs: Any, *rest: Any) -> Any:
-        names = [f"{spec.name}.scale" for spec in specs]
-        turned = dict(arrays) | dict(zip(names, [arrays[n] for n in reversed(names)], strict=True))
-        return whole(backend, turned, dtype, specs, *rest)
-
-    monkeypatch.setattr(collecting, "decode_tensors", decode)
+    _swaps(monkeypatch, scales)
 
 
 def forgets_the_update(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,17 +104,17 @@ def publishes_the_master(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def keeps_nothing_that_rounding_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """Theta becomes the master, in the verification's outer step, too."""
-    whole = OuterStep.follow
+    whole = OuterStep.__call__
 
-    def follow(self: OuterStep, backend: Backend, specs: Any, change: Any, **how: Any) -> Any:
-        held = whole(self, backend, specs, change, **how)
+    def step(self: OuterStep, backend: Backend, specs: Any, change: Any, take: Any) -> Any:
+        held = whole(self, backend, specs, change, take)
         for spec in specs:
             master, theta = change.new.master(spec.name), change.new.theta[spec.name]
             if master is not theta:
                 backend.encode(theta, "F32", master, None)
         return held
 
-    monkeypatch.setattr(OuterStep, "follow", follow)
+    monkeypatch.setattr(OuterStep, "__call__", step)
 
 
 def steps_from_theta(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,10 +129,10 @@ def steps_from_theta(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = OuterStep.follow
+    whole = OuterStep.__call__
 
-    def follow(self: OuterStep, backend: Backend, specs: Any, change: Any, **how: Any) -> Any:
-        held = whole(self, backend, specs, change, **how)
+    def step(self: OuterStep, backend: Backend, specs: Any, change: Any, take: Any) -> Any:
+        held = whole(self, backend, specs, change, take)
         for spec in specs:
             short = backend.array(memory(2 * spec.count), "F16", spec.shape)
             backend.encode(change.new.theta[spec.name], "F16", short, None)
@@ -131,7 +140,7 @@ def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
             backend.encode(short, spec.dtype, change.new.theta[spec.name], None)
         return held
 
-    monkeypatch.setattr(OuterStep, "follow", follow)
+    monkeypatch.setattr(OuterStep, "__call__", step)
 
 
 def rebuilds_on_any_version(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,25 +181,13 @@ def hashes_before_it_compresses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def swaps_two_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = collecting.Collector._arrays
-
-    def arrays(self: collecting.Collector, payload: Payload) -> Any:
-        found = dict(whole(self, payload))
-        found["d.mean"], found["d.variance"] = found["d.variance"], found["d.mean"]
-        return found
-
-    monkeypatch.setattr(collecting.Collector, "_arrays", arrays)
+    _swaps(monkeypatch, lambda _: [("d.mean", "d.variance"), ("d.variance", "d.mean")])
 
 
 def gives_buffers_momentum(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the verification's outer step, too."""
-
-    def steps(trained: OuterStep, specs: Any, averaged: object) -> Any:
-        del averaged
-        return [(trained, list(specs))]
-
-    monkeypatch.setattr(outer_parts, "outer_steps", steps)
-    monkeypatch.setattr(arithmetic, "outer_steps", steps)
+    for module in (committing, arithmetic):
+        monkeypatch.setattr(module, "step_of", lambda trained, *_: trained)
 
 
 def creates_a_run_without_buffers(monkeypatch: pytest.MonkeyPatch) -> None:

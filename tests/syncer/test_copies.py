@@ -13,8 +13,8 @@ import torch
 from tests.syncer.worlds import World, train_until
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.merge import Fold
 from gradientmail.algorithm.outer import OuterStep, Transition
+from gradientmail.algorithm.precision import Encoded
 from gradientmail.backend.base import Backend
 from gradientmail.exchange import layout
 from gradientmail.learner.handoff import Outgoing
@@ -36,7 +36,7 @@ def place(memory: Buffer) -> range:
 
 def lie_in(arrays: Mapping[str, torch.Tensor], memory: range) -> bool:
     """Whether all of them lie there."""
-    ends = [(array.data_ptr(), array.data_ptr() + array.nbytes) for array in arrays.values()]
+    ends = [(x.ctypes.data, x.ctypes.data + x.nbytes) for x in map(np.asarray, arrays.values())]
     return all(memory.start <= start < stop <= memory.stop for start, stop in ends)
 
 
@@ -101,19 +101,19 @@ def test_what_is_stored_lies_where_it_was_made(
     """
     deltas, written = list[Delta](), list[Mapping[str, torch.Tensor]]()
     over = list[bool]()
-    make, move = publishing.make_delta, OuterStep.move
+    make, move = publishing.make_delta, OuterStep.__call__
 
     def make_delta(node, outgoing: Outgoing, **how: Any) -> Delta:
         deltas.append(make(node, outgoing, **how))
         over.append(lie_in(outgoing.blank.arrays, place(deltas[-1].buffer)))
         return deltas[-1]
 
-    def moves(self: OuterStep, backend: Backend, specs: Any, change: Transition) -> tuple[str, ...]:
+    def moves(self: OuterStep, backend: Backend, specs: Any, change: Transition, take: Any):
         written.extend((change.new.theta, change.new.outer, change.update))
-        return move(self, backend, specs, change)
+        return move(self, backend, specs, change, take)
 
     monkeypatch.setattr(publishing, "make_delta", make_delta)
-    monkeypatch.setattr(OuterStep, "move", moves)
+    monkeypatch.setattr(OuterStep, "__call__", moves)
     algorithm = DiLoCo(
         sync_every=8, fragments=2, delta_dtype=dtype, commit_dtype=dtype, mixing=mixing
     )
@@ -139,17 +139,17 @@ def test_what_the_store_gave_is_what_is_merged_and_held(monkeypatch: pytest.Monk
     """A contribution lies there; so do the parameters, which a snapshot is subtracted from."""
     merged = list[Mapping[str, torch.Tensor]]()
     held = dict[str, Mapping[str, torch.Tensor]]()
-    add = Fold.add
+    read = Encoded.whole
 
-    def adds(self: Fold, arrays: Mapping[str, torch.Tensor], *args: Any, **how) -> bool:
-        merged.append(arrays)
-        return add(self, arrays, *args, **how)
+    def reads(*args: Any) -> Any:
+        merged.append({"": read(*args)})
+        return merged[-1][""]
 
     def see(node: SimulatedNode) -> None:
         if node.settings.learner == "other":
             held.update((one.payload.ref.key, one.arrays) for one in node.handoff.anchors)
 
-    monkeypatch.setattr(Fold, "add", adds)
+    monkeypatch.setattr(Encoded, "whole", reads)
     closer, other = train(World(DiLoCo(sync_every=8, fragments=2)), see)
     contributions = payloads(closer.got, "snapshot")
     assert len(contributions) >= ROUNDS - 2

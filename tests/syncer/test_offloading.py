@@ -12,12 +12,9 @@ from tests.session.models import QUICK
 from tests.syncer.worlds import World, train_until
 
 import gradientmail as gm
-from gradientmail.algorithm import outer_parts
 from gradientmail.backend.base import Backend
 from gradientmail.backend.numpy.backend import NumpyBackend
-from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.exchange import compression, exchange
-from gradientmail.exchange.sealing import Sealing
 from gradientmail.testing.virtual_time import run_virtual
 
 ARITHMETIC = [
@@ -25,10 +22,9 @@ ARITHMETIC = [
     for name, found in vars(Backend).items()
     if callable(found)
     and not name.startswith("_")
-    and name not in ("bind", "bind_with_buffers", "pool", "array", "part", "on_host")
+    and name not in ("bind", "bind_with_buffers", "pool", "array", "part", "background", "on_host")
 ]
 HASHING = {
-    "hash_until": Sealing,
     "sha256_hex": exchange,
     "compress": compression,
     "decompress": compression,
@@ -77,8 +73,8 @@ def watch[T](
 @pytest.mark.parametrize(
     ("delta_dtype", "commit_dtype", "compressed", "work"),
     [
-        (None, None, False, {"hash_until", "subtract_squares"}),
-        ("F4", "F4", False, {"hash_until", "encode_difference", "decode", "add_decoded"}),
+        (None, None, False, {"subtract_squares"}),
+        ("F4", "F4", False, {"encode_difference", "decode", "add_decoded"}),
         ("BF16", "BF16", True, {"compress", "decompress", "subtract_squares", "add"}),
     ],
     ids=["plain", "F4", "compressed BF16"],
@@ -91,7 +87,7 @@ def test_a_node_offloads_all_work_on_tensors_and_bytes(
     merge: gm.Rda | gm.WeightedMean,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Closing and following, with three contributions a round: two are kept, then all summed."""
+    """Closing and following, with three contributions a round."""
     algorithm = gm.DiLoCo(
         sync_every=8,
         fragments=2,
@@ -100,7 +96,6 @@ def test_a_node_offloads_all_work_on_tensors_and_bytes(
         commit_dtype=commit_dtype,
         merge=merge,
     )
-    monkeypatch.setattr(outer_parts, "PART", 1)  # so that there is something to hash early
     world, away = World(algorithm), Away()
 
     async def main() -> dict[str, Counter[bool]]:
@@ -109,7 +104,7 @@ def test_a_node_offloads_all_work_on_tensors_and_bytes(
             node.offload = away
             await node.join()
         with monkeypatch.context() as patched:
-            found = watch(patched, TorchBackend, lambda: away.depth > 0)
+            found = watch(patched, NumpyBackend, lambda: away.depth > 0)
             enough = (train_until(node, lambda: world.archive.rounds() >= 4) for node in team)
             await asyncio.gather(*enough)
         for node in team:
@@ -123,7 +118,7 @@ def test_a_node_offloads_all_work_on_tensors_and_bytes(
 
 
 def test_a_session_offloads_to_threads_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither to the loop's nor to the one that trains; work on tensors to one thread alone."""
+    """Neither to the loop's nor to the one that trains; work on small tensors to one thread."""
     model = {name: np.ones(9, np.float32) for name in "ab"}
     algorithm = gm.DiLoCo(sync_every=4, fragments=2, overlap_steps=1)
     mailbox = gm.MemoryMailbox()
@@ -136,7 +131,7 @@ def test_a_session_offloads_to_threads_of_its_own(monkeypatch: pytest.MonkeyPatc
                 session.step(samples=1)
         own = session._member.thread._thread.name
     print(found)
-    assert {"hash_until", "subtract_squares", "nesterov"} <= found.keys()
+    assert {"subtract_squares", "nesterov"} <= found.keys()
     hashing = {thread for name in HASHING for thread in found.pop(name, ())}
     assert hashing <= {f"{own}-hashes-1", f"{own}-hashes-2"}
     assert {thread for threads in found.values() for thread in threads} == {f"{own}-tensors-1"}

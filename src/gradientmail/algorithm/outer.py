@@ -24,7 +24,7 @@ from gradientmail.algorithm.precision import (
     theta_is_master,
 )
 from gradientmail.backend.base import Array, Backend, Combination
-from gradientmail.runtime.exiting import until_stopped
+from gradientmail.runtime.pool import each_tensor
 from gradientmail.schema import TensorSpec
 
 
@@ -48,14 +48,6 @@ class FragmentState:
         """The parameter as the outer step reads it: its fp32 master, or theta."""
         return self.outer.get(f"master.{name}", self.theta[name])
 
-    def part(self, backend: Backend, name: str, start: int, stop: int) -> "FragmentState":
-        """A flat view of one parameter's state, from element ``start`` to ``stop``."""
-        outer = (f"momentum.{name}", f"master.{name}")
-        return FragmentState(
-            {name: backend.part(self.theta[name], start, stop)},
-            {key: backend.part(self.outer[key], start, stop) for key in outer if key in self.outer},
-        )
-
 
 @dataclass(frozen=True, slots=True)
 class Transition:
@@ -67,9 +59,7 @@ class Transition:
     ``final`` means that all snapshots of the round come from learners that are leaving. The step is
     then simply ``master − Δ``, and the momentum stays unchanged.
 
-    Without ``final`` the step may work in place: ``new.outer`` may be ``old.outer``, and
-    ``new.theta`` may be the arrays of one contribution in ``deltas``. With ``final`` the new arrays
-    must be separate from ``old`` and ``deltas``.
+    Without ``final`` the step may work in place: ``new.outer`` may be ``old.outer``.
     """
 
     old: FragmentState
@@ -77,20 +67,6 @@ class Transition:
     new: FragmentState
     update: Mapping[str, Array]
     final: bool
-
-    def part(self, backend: Backend, name: str, start: int, stop: int) -> "Transition":
-        """This transition for one parameter, from element ``start`` to ``stop``.
-
-        The result has no ``update``.
-        """
-        delta = tuple((c, backend.part(x, start, stop)) for c, x in self.deltas[name])
-        return Transition(
-            self.old.part(backend, name, start, stop),
-            {name: delta},
-            self.new.part(backend, name, start, stop),
-            {},
-            self.final,
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,67 +84,34 @@ class OuterStep:
     ) -> tuple[str, ...]:
         """Write the next version of the parameters ``specs`` of a fragment.
 
-        It runs ``move``, then ``follow``. Values that overflow their dtype are clamped, so finite
-        contributions never make parameters infinite. Returns the names of the clamped parameters.
+        Values that overflow their dtype are clamped, so finite contributions never make parameters
+        infinite. Returns the names of the clamped parameters.
         """
-        beyond = set(self.move(backend, specs, change))
-        beyond |= set(self.follow(backend, specs, change, beyond=beyond, take=take))
-        return tuple(spec.name for spec in specs if spec.name in beyond)
+        return tuple(one.name for one in specs if not self._step(backend, one, change, take))
 
-    def move(
-        self, backend: Backend, specs: Sequence[TensorSpec], change: Transition
-    ) -> tuple[str, ...]:
-        """Write the new momentum and master of ``specs``.
-
-        ``change`` may be a ``Transition.part`` of one tensor. If theta is the master, this writes
-        ``new.theta``. Returns the names of the parameters that were clamped to fp32's range.
-        """
-        beyond = []
-        for spec in specs:
-            if self._starts_from_theta(spec):
-                is_finite = self._mean_step(backend, spec.name, change)
-            elif change.final:
-                is_finite = self._final_step(
-                    backend, spec.name, change, change.old.master(spec.name)
-                )
-            else:
-                is_finite = self._nesterov_step(backend, spec.name, change)
-            if not is_finite:
-                backend.clamp(change.new.outer[f"momentum.{spec.name}"], LARGEST["F32"])
-                backend.clamp(change.new.master(spec.name), LARGEST["F32"])
-                beyond.append(spec.name)
-        return tuple(beyond)
-
-    def follow(
-        self,
-        backend: Backend,
-        specs: Sequence[TensorSpec],
-        change: Transition,
-        *,
-        beyond: Container[str],
-        take: Take,
-    ) -> tuple[str, ...]:
-        """After ``move``, write Θ (unless it is the master) and the update (if there is one).
-
-        ``beyond`` names the masters that ``move`` clamped. The outputs must be separate from
-        ``old.theta``. Returns the names of the parameters that this call clamped. A parameter in
-        ``beyond`` is always clamped again, unless its theta is the master.
-        """
-        held = []
-        new = change.new
-        for spec in specs:
-            if new.master(spec.name) is new.theta[spec.name]:
-                continue
-            if self.commit_dtype is not None:
-                self._commit_update(backend, spec, change, take)
-            else:
-                backend.encode(new.master(spec.name), spec.dtype, new.theta[spec.name], None)
-            # Clamp if theta has overflowed, or if the master was clamped. In the second case theta
-            # may still be finite, because encoding the update can saturate instead of overflowing.
-            if spec.name in beyond or not backend.is_finite(new.theta[spec.name]):
-                self._hold(backend, spec, change, take)
-                held.append(spec.name)
-        return tuple(held)
+    def _step(self, backend: Backend, spec: TensorSpec, change: Transition, take: Take) -> bool:
+        """Write the momentum and the master, then the update and Θ. Return whether all fit."""
+        name, new = spec.name, change.new
+        if self._starts_from_theta(spec):
+            fits = self._mean_step(backend, name, change)
+        elif change.final:
+            fits = self._final_step(backend, name, change, change.old.master(name))
+        else:
+            fits = self._nesterov_step(backend, name, change)
+        if not fits:
+            backend.clamp(new.outer[f"momentum.{name}"], LARGEST["F32"])
+            backend.clamp(new.master(name), LARGEST["F32"])
+        if theta_is_master(spec, self.commit_dtype):
+            return fits
+        if self.commit_dtype is not None:
+            self._commit_update(backend, spec, change, take)
+        else:
+            backend.encode(new.master(name), spec.dtype, new.theta[name], None)
+        # After a clamped master, theta may be finite: encoding saturates instead of overflowing.
+        if fits and backend.is_finite(new.theta[name]):
+            return True
+        self._hold(backend, spec, change, take)
+        return False
 
     def _hold(self, backend: Backend, spec: TensorSpec, change: Transition, take: Take) -> None:
         """Clamp the update and theta to their largest finite values.
@@ -251,19 +194,14 @@ class OuterStep:
         apply_update(backend, [spec], old, change.update, self.commit_dtype, new, take)
 
 
-def outer_steps(
-    trained: OuterStep, specs: Sequence[TensorSpec], averaged: Container[str]
-) -> list[tuple[OuterStep, list[TensorSpec]]]:
-    """Return two outer steps, each with its ``specs``: one for parameters and one for buffers.
+def step_of(trained: OuterStep, spec: TensorSpec, averaged: Container[str]) -> OuterStep:
+    """The outer step of one tensor: ``trained``, unless it is one of the ``averaged`` buffers.
 
     Buffers are statistics and are not trained, so they are set to the learners' weighted mean
     (η = 1, β = 0). Momentum could push a running variance below zero.
     """
     mean = OuterStep(1.0, 0.0, trained.commit_dtype, is_mean=True)
-    return [
-        (trained, [spec for spec in specs if spec.name not in averaged]),
-        (mean, [spec for spec in specs if spec.name in averaged]),
-    ]
+    return mean if spec.name in averaged else trained
 
 
 def apply_update(
@@ -279,10 +217,13 @@ def apply_update(
 
     Every node gets the same bytes.
     """
-    for spec in until_stopped(specs):
+
+    def apply(spec: TensorSpec) -> None:
         old, data, new = theta[spec.name], update[spec.name], out[spec.name]
         if (form := format_of(spec, commit_dtype)) in QUANTIZED:
             scale, blank = update[scale_name(spec.name)], partial(fp32_array, backend, spec, take)
             backend.add_decoded(old, data, form, scale, new, blank)
         else:
             backend.add(old, data, new)
+
+    each_tensor(apply, specs)

@@ -4,13 +4,14 @@ Quantized formats carry their scales beside the data, as ``<name>.scale``. ``Bac
 documents their encoding.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
 from functools import partial
 
 from gradientmail.backend.base import Array, Backend
-from gradientmail.runtime.buffers import Take
-from gradientmail.runtime.exiting import until_stopped
-from gradientmail.schema import BLOCK, TensorSpec
+from gradientmail.runtime.buffers import HOST, Take
+from gradientmail.runtime.pool import each_piece, each_tensor
+from gradientmail.schema import BITS, BLOCK, TensorSpec
 
 QUANTIZED = ("F8_E4M3", "F4")
 """The formats that need a scale."""
@@ -112,46 +113,60 @@ def encode_difference(
     With quantization it returns the names of the tensors whose difference is not finite; their
     output is undefined.
     """
-    bad = []
-    for spec in until_stopped(specs):
+
+    def is_encoded(spec: TensorSpec) -> bool:
         x, y, data = left[spec.name], right[spec.name], out[spec.name]
-        if dtype not in QUANTIZED:
+        if (form := format_of(spec, dtype)) not in QUANTIZED:
             backend.subtract(x, y, data)
-            continue
-        if isinstance(spec, ExactSpec):
-            backend.subtract(x, y, data)
-            is_finite = backend.is_finite(data)
-        else:
-            scale, blank = out[scale_name(spec.name)], partial(fp32_array, backend, spec, take)
-            is_finite = backend.encode_difference(x, y, dtype, data, scale, blank)
-        if not is_finite:
-            bad.append(spec.name)
-    return bad
+            return dtype not in QUANTIZED or backend.is_finite(data)
+        scale, blank = out[scale_name(spec.name)], partial(fp32_array, backend, spec, take)
+        return backend.encode_difference(x, y, form, data, scale, blank)
+
+    return [name for name, is_finite in each_tensor(is_encoded, specs).items() if not is_finite]
 
 
-def decode_tensors(
-    backend: Backend,
-    arrays: Mapping[str, Array],
-    dtype: str | None,
-    specs: Sequence[TensorSpec],
-    blank: Callable[[TensorSpec], Array],
-) -> dict[str, Array]:
-    """Decode a payload with the ``delta_specs`` layout into F32, F16 or BF16 arrays.
+@dataclass(frozen=True, slots=True)
+class Encoded:
+    """The tensors of a payload with the ``delta_specs`` layout, to be read as F32, F16 or BF16."""
 
-    Arrays of an F32, F16 or BF16 payload are returned without a copy. All tensors of a quantized
-    payload are written into F32 arrays from ``blank``.
-    """
-    if dtype not in QUANTIZED:
-        return {spec.name: arrays[spec.name] for spec in specs}
-    decoded = {}
-    for spec in until_stopped(specs):
-        decoded[spec.name] = blank(spec)
-        if isinstance(spec, ExactSpec):
-            backend.encode(arrays[spec.name], "F32", decoded[spec.name], None)
-        else:
-            scale = arrays[scale_name(spec.name)]
-            backend.decode(arrays[spec.name], dtype, scale, decoded[spec.name])
-    return decoded
+    data: Callable[[str], memoryview]
+    """The bytes of each entry."""
+    dtype: str | None
+
+    def piece(self, backend: Backend, spec: TensorSpec, start: int, stop: int, take: Take) -> Array:
+        """Like ``whole``, for the flat elements from ``start``, a multiple of 32, to ``stop``."""
+        return self.whole(backend, replace(spec, shape=(stop - start,)), take, start)
+
+    def whole(self, backend: Backend, spec: TensorSpec, take: Take, start: int = 0) -> Array:
+        """A tensor. If it is quantized, it is decoded into a buffer from ``take``."""
+        data, *scale = self._arrays(backend, spec, start)
+        if not scale:
+            return data
+        out = fp32_array(backend, spec, take)
+        backend.decode(data, format_of(spec, self.dtype), scale[0], out)
+        return out
+
+    def squares(self, backend: Backend, specs: Iterable[TensorSpec]) -> dict[str, float]:
+        """``Σ x²`` of each tensor. It is finite if and only if all elements are."""
+
+        def of_piece(spec: TensorSpec, start: int, stop: int) -> float:
+            spec = replace(spec, shape=(stop - start,))
+            data, *scale = self._arrays(backend, spec, start)
+            if not scale:
+                return backend.sum_of_squares(data)
+            blank = partial(fp32_array, backend, spec, HOST.take)
+            return backend.decoded_squares(data, format_of(spec, self.dtype), scale[0], blank)
+
+        return each_tensor(lambda x: sum(each_piece(partial(of_piece, x), x.count), 0.0), specs)
+
+    def _arrays(self, backend: Backend, spec: TensorSpec, start: int) -> list[Array]:
+        """The data and any scales of the elements from ``start`` on."""
+        form = format_of(spec, self.dtype)
+        offsets = start * BITS[form] // 8, start // BLOCK if form == "F4" else 0
+        return [
+            backend.array(self.data(one.name)[offset : offset + one.nbytes], one.dtype, one.shape)
+            for one, offset in zip(_encoded_specs(spec, form), offsets, strict=False)
+        ]
 
 
 def fp32_array(backend: Backend, spec: TensorSpec, take: Take) -> Array:

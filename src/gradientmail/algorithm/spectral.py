@@ -17,11 +17,9 @@ from itertools import accumulate
 from operator import mul
 from types import ModuleType
 
-from gradientmail.algorithm.precision import Take
-from gradientmail.backend.base import Array, Backend, Combination
+from gradientmail.backend.base import Array
 from gradientmail.errors import MissingExtra
-from gradientmail.runtime.exiting import until_stopped
-from gradientmail.schema import TensorSpec
+from gradientmail.runtime.pool import PIECE, spread
 
 BLOCK = 64
 """The rows of a block. OpenBLAS multiplies squares of this size without waking other threads."""
@@ -29,8 +27,8 @@ DAMPING = 1 / 128
 """λ."""
 GROWTH = 1024
 """Unlike a test for zero, a bound does not depend on how the merge was rounded."""
-SQUARES = (1e-30, 1e30)
-"""Beyond these sums of squares, fp32 cannot hold ``X·Xᵀ``, and ``X`` stays as it is."""
+LEAST = 1e-30
+"""Up to this sum of squares, fp32 cannot hold ``X·Xᵀ``, and ``X`` stays as it is."""
 
 
 def matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
@@ -41,21 +39,23 @@ def matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
     )
 
 
-def flattened(backend: Backend, spec: TensorSpec, delta: Combination, take: Take) -> Combination:
-    """``delta`` with a flat spectrum, in a buffer from ``take``. A vector is returned as it is."""
-    rows, columns = matrix_shape(spec.shape)
-    if not delta or min(rows, columns) < 2:
-        return delta
-    buffer = take(4 * spec.count)
-    out = backend.array(buffer, "F32", spec.shape)
-    backend.combine(delta, out)
-    if backend.sum_of_squares(out) < SQUARES[1]:
-        xp = _array_library()
-        matrix = xp.frombuffer(buffer, dtype=xp.float32).reshape(rows, columns)
-        wide = matrix if rows <= columns else matrix.T
-        for start in until_stopped(range(0, len(wide), BLOCK)):
-            _flatten(xp, wide[start : start + BLOCK])
-    return ((1.0, out),)
+def flatten(buffer: memoryview, shape: tuple[int, ...]) -> None:
+    """Flatten the F32 tensor in ``buffer``, whose norm is 1 at most. A vector stays as it is."""
+    short, long = sorted(shape := matrix_shape(shape))
+    if short < 2:
+        return
+    xp = _array_library()
+    matrix = xp.frombuffer(buffer, dtype=xp.float32).reshape(shape)
+    wide = matrix if len(matrix) == short else matrix.T
+    stacks = _cut(short, min(BLOCK, short), PIECE // long)
+    spread(lambda cut: _flatten(xp, wide[cut[0]].reshape(-1, cut[1], long)), stacks)
+
+
+def _cut(size: int, part: int, most: int) -> list[tuple[slice, int]]:
+    """Ranges of about ``most``, each with the size of its equal parts: ``part``, or the rest."""
+    whole, step = size // part * part, max(most // part, 1) * part
+    cuts = [(slice(start, min(start + step, whole)), part) for start in range(0, whole, step)]
+    return cuts + [(slice(whole, size), size - whole)] * (whole < size)
 
 
 def _array_library() -> ModuleType:
@@ -68,18 +68,26 @@ def _array_library() -> ModuleType:
     raise MissingExtra("numpy", "numpy")
 
 
-def _flatten(xp: ModuleType, block: Array) -> None:
-    """Apply the formula in place, in tiles of ``BLOCK²`` elements."""
-    width = BLOCK**2 // len(block)
-    tiles = [block[:, start : start + width] for start in range(0, block.shape[1], width)]
-    gram: Array = sum(tile @ tile.T for tile in tiles)
-    if (square := float(gram.trace())) > SQUARES[0]:
-        gram /= square
-        root = _inverse_root(gram, xp.diag(xp.ones_like(gram[0])))
-        root /= math.sqrt(float(((root @ gram) * root).sum()))
-        for tile in tiles:
-            limit = GROWTH * abs(tile)
-            tile[...] = xp.maximum(xp.minimum(root @ tile, limit), -limit)
+def _flatten(xp: ModuleType, blocks: Array) -> None:
+    """Apply the formula in place to a stack of blocks, each cut into tiles of ``BLOCK²``."""
+    count, rows, columns = blocks.shape
+    pieces = [
+        blocks[:, :, cut].reshape(count, rows, -1, width).swapaxes(1, 2)
+        for cut, width in _cut(columns, BLOCK**2 // rows, PIECE // rows)
+    ]
+    gram: Array = sum((tiles @ tiles.swapaxes(2, 3)).sum(1) for tiles in pieces)
+    identity = xp.diag(xp.ones_like(gram[0, 0]))
+    square = (gram * identity).sum((1, 2))[:, None, None]
+    is_flattened = square > LEAST
+    gram = xp.where(is_flattened, gram, identity) / xp.where(is_flattened, square, rows)
+    root = _inverse_root(gram, identity)
+    root = root / xp.sqrt(((root @ gram) * root).sum((1, 2)))[:, None, None]
+    root = xp.where(is_flattened, root, identity)[:, None]
+    for tiles in pieces:
+        new = root @ tiles
+        limit = xp.multiply(xp.abs(tiles, out=tiles), GROWTH, out=tiles)
+        xp.minimum(new, limit, out=new)
+        xp.maximum(new, xp.negative(limit, out=limit), out=tiles)
 
 
 def _inverse_root(gram: Array, identity: Array) -> Array:

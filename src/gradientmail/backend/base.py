@@ -5,9 +5,9 @@ memory. Any thread may call it, but two calls must not use the same array at onc
 of buffers that the caller owns, and results go into arrays that the caller passes. A tensor thus
 stays in one place from the model to the store.
 
-Arrays are contiguous. A backend processes large ones in chunks that fit into the processor's cache.
-It computes on the calling thread alone, which leaves the other cores to training. Sums are float64.
-Equal inputs give equal bytes.
+Arrays are contiguous. A backend processes them in few, long calls that release the interpreter's
+lock, since each call takes the lock from the training loop. It may ``runtime.pool.spread`` those
+calls over the node's threads. Sums are float64. Equal inputs give equal bytes.
 """
 
 import math
@@ -162,6 +162,13 @@ class Backend(ABC):
         """Host memory for fast copies to and from the bound model's device."""
         return HOST
 
+    def background(self) -> "Backend":
+        """The backend that computes beside a model's training.
+
+        It may raise ``MissingExtra``, here or for a dtype. This backend then computes itself.
+        """
+        return self
+
     @abstractmethod
     def array(self, buffer: memoryview, dtype: str, shape: tuple[int, ...]) -> Array:
         """View ``buffer``, which holds exactly one tensor of this dtype and shape, as an array.
@@ -225,7 +232,7 @@ class Backend(ABC):
         return self.sum_of_squares(out)
 
     def dot_squares(self, x: Array, y: Array) -> tuple[float, float]:
-        """Return ``dot(x, y)`` and ``sum_of_squares(y)``. A backend may do both in one pass.
+        """Return ``dot(x, y)`` and ``sum_of_squares(y)``.
 
         ``x`` must be finite. If ``y`` is not, the sum of squares is not finite, and the dot product
         is undefined.
@@ -292,6 +299,16 @@ class Backend(ABC):
     @abstractmethod
     def decode(self, data: Array, dtype: str, scale: Array | None, out: Array) -> None:
         """Decode the output of ``encode`` exactly, into the F32 array ``out``."""
+
+    def decoded_squares(
+        self, data: Array, dtype: str, scale: Array, blank: Callable[[], Array]
+    ) -> float:
+        """The ``sum_of_squares`` of quantized ``data``. A backend may do without decoding it.
+
+        ``blank`` allocates an F32 scratch array for the elements. The padding of ``F4`` may count.
+        """
+        self.decode(data, dtype, scale, decoded := blank())
+        return self.sum_of_squares(decoded)
 
     def encode_difference(
         self,

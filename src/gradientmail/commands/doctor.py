@@ -333,6 +333,7 @@ def _memory(plan: Plan, scratch: Scratch) -> MemoryPlanned:
         delta=round(plan.fragment_bytes(plan.delta_dtype)),
         fp32=round(plan.fragment_bytes("F32")),
         in_flight=min(2, plan.fragments),
+        accumulators=round(plan.fragment_bytes("F32")),
     )
     folder = default_folder(budget, available) if scratch == "auto" else scratch
     if folder is not None:

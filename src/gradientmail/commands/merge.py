@@ -8,6 +8,7 @@ from gradientmail.commands.base import (
     FINE,
     URL_HELP,
     Subcommands,
+    amount,
     any_backend,
     cancelled_by_signals,
     customer_key,
@@ -16,6 +17,7 @@ from gradientmail.events import log_events
 from gradientmail.events.reporting import Announcer, logger
 from gradientmail.mailbox.urls import open_with_key
 from gradientmail.session.merger import merge
+from gradientmail.syncer.scratch.machine import cores
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -29,6 +31,9 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "learner takes over.",
     )
     parser.add_argument("url", help=URL_HELP)
+    parser.add_argument(
+        "--threads", type=amount, help="for merging; default: one for each core that it may use"
+    )
     return parser
 
 
@@ -40,5 +45,5 @@ async def run(arguments: argparse.Namespace) -> int:
     logger.setLevel(logging.INFO)
     logger.info("looking for the run in %s", arguments.url)
     with cancelled_by_signals():
-        await merge(store, backend, Announcer((log_events,)))
+        await merge(store, backend, Announcer((log_events,)), arguments.threads or cores())
     return FINE

@@ -70,30 +70,17 @@ class Exchange:
 
     # Payloads
 
-    async def hash_written(self, sealing: Sealing) -> None:
-        """Hash the part of the payload that has been written so far.
-
-        Calls for one payload must not overlap. A payload that will be compressed is hashed by
-        ``seal`` instead.
-        """
-        stop = sealing.layout.written(sealing.written)
-        is_new = stop > max(sealing.hashed, len(sealing.layout.header))
-        if is_new and self._extension == layout.RAW_EXT:
-            await self._offload(sealing.hash_until, stop)
-
     async def seal(
         self, sealing: Sealing, key_of: Callable[[str, str], str], take: Take | None = None
     ) -> Sealed:
-        """Compress if asked to, finish the hash, and make the key: ``key_of(sha256, ext)``.
+        """Compress if asked to, hash, and make the key: ``key_of(sha256, ext)``.
 
         The payload must be complete. If given, ``take`` supplies the buffers for compression.
         """
         return await self._offload(self._seal, sealing, key_of, take or self.take)
 
-    async def keep(self, sealing: Sealing, key_of: Callable[[str, str], str]) -> Payload:
-        """Hash and hold a complete payload without storing it. It can be stored uncompressed."""
-        await self._offload(sealing.hash_until, sealing.buffer.nbytes)
-        digest = sealing.sha256.hexdigest()
+    def keep(self, sealing: Sealing, key_of: Callable[[str, str], str], digest: str) -> Payload:
+        """Hold a payload under ``digest`` without storing it."""
         ref = Ref(key_of(digest, layout.RAW_EXT), digest, sealing.buffer.nbytes)
         payload = self.hold(ref, sealing.buffer, sealing.layout)
         payload.sole = True
@@ -103,10 +90,7 @@ class Exchange:
         stored = sealing.buffer
         if self._extension == layout.ZSTD_EXT:
             stored = compression.compress(sealing.layout, stored, take)
-            digest = sha256_hex(stored)
-        else:
-            sealing.hash_until(stored.nbytes)
-            digest = sealing.sha256.hexdigest()
+        digest = sha256_hex(stored)
         ref = Ref(key=key_of(digest, self._extension), sha256=digest, size=stored.nbytes)
         return Sealed(ref, sealing.buffer, stored, sealing.layout)
 

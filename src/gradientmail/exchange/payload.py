@@ -83,17 +83,6 @@ class PayloadLayout:
         buffer[: len(self.header)] = self.header
         return buffer
 
-    def written(self, counts: Mapping[str, int]) -> int:
-        """The number of leading bytes of a payload that are complete.
-
-        ``counts`` maps each tensor to its number of written elements; absent tensors have none.
-        """
-        for name, slot in self.slots.items():
-            stop = slot.start + counts.get(name, 0) * BITS[slot.dtype] // 8
-            if name not in counts or stop < slot.stop:
-                return stop
-        return self.nbytes
-
     @property
     def most_header(self) -> int:
         """The size limit for a header, in bytes. Other writers may add padding and free text."""

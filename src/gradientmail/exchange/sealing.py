@@ -1,6 +1,5 @@
 """The stages of a payload in memory: being written, sealed for upload, and stored."""
 
-import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
@@ -38,19 +37,9 @@ class Sealed:
     """One function per upload attempt. Each returns whether the store has released the bytes."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False)
 class Sealing:
-    """A payload that is hashed front to back while it is still being written."""
+    """A payload that is written, but has no key yet."""
 
     buffer: memoryview
     layout: PayloadLayout
-    written: dict[str, int] = field(default_factory=dict)
-    """For each tensor, the number of elements written so far, counted from its start."""
-    sha256: "hashlib._Hash" = field(default_factory=hashlib.sha256)
-    hashed: int = 0
-    """The number of bytes hashed so far."""
-
-    def hash_until(self, stop: int) -> None:
-        """Hash the bytes up to ``stop``. Hashing releases the GIL."""
-        self.sha256.update(self.buffer[self.hashed : stop])
-        self.hashed = stop

@@ -16,11 +16,12 @@ from typing import Any
 from gradientmail.runtime import exiting
 from gradientmail.runtime.buffers import is_inside_take
 from gradientmail.runtime.lanes import Lanes
+from gradientmail.runtime.pool import Pool
 
 logger = logging.getLogger("gradientmail")
 
-HASHES = 2 if (os.cpu_count() or 1) > 2 else 1
-"""This many threads hash payloads. On two cores, a second thread would slow the training."""
+HASHES = 2
+"""This many threads hash payloads, so that a commit's two large ones are hashed at once."""
 
 GIVE_WAY_SECONDS = 0.1
 """While the training needs the cores, hashing and tensor work wait up to this many seconds."""
@@ -42,13 +43,11 @@ def is_background_thread() -> bool:
 class LoopThread:
     """A running event loop on a daemon thread."""
 
-    def __init__(self, name: str) -> None:
-        """Start the thread. The loop accepts work as soon as this returns."""
+    def __init__(self, name: str, threads: int = 1) -> None:
+        """Start the thread. Work on tensors spreads over so many ``threads``."""
         self.loop = asyncio.SelectorEventLoop()
         self._blocking = Lanes(16, f"{name}-store", lasting=True)
-        # One thread for tensors: their operations are short, so two threads would contend for the
-        # GIL and be slower than one. A hash is one long call that releases the GIL.
-        self._tensors = Lanes(1, f"{name}-tensors", lasting=True)
+        self._pool = Pool(threads, name)
         self._hashes = Lanes(HASHES, f"{name}-hashes", lasting=True)
         self.loop.set_default_executor(self._blocking)
         self.gives_way: Callable[[], bool] = lambda: False
@@ -71,8 +70,8 @@ class LoopThread:
     async def offload[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Run ``work`` on the thread for tensor work, on behalf of the loop."""
-        return await self._tensors.run(self._after_training, partial(work, *args, **kwargs))
+        """Run ``work`` on the threads for tensors, one such call at a time."""
+        return await self._pool.offload(self._after_training, partial(work, *args, **kwargs))
 
     async def hash[**P, T](self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run ``work`` on a thread for hashing and compressing, on behalf of the loop."""
@@ -147,10 +146,10 @@ class LoopThread:
             return
         self.notify(self._cancel_all)
         self._thread.join(patience)
-        executors = (self._tensors, self._hashes, self._blocking)
+        executors = (self._pool.first, self._pool.others, self._hashes, self._blocking)
         for executor in executors:
             executor.shutdown()
-        exiting.stop(self._thread, *self._tensors.ending, *self._hashes.ending)
+        exiting.stop(self._thread, *(one for lanes in executors[:-1] for one in lanes.ending))
         ends = time.monotonic() + LAST_CALLS_SECONDS
         for executor in executors:
             executor.join(ends)

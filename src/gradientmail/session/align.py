@@ -20,6 +20,7 @@ from gradientmail.run import matching_run
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.systems import require_posix
 from gradientmail.session.arguments import (
+    arithmetic_for,
     bound,
     in_the_runs_names,
     reopened,
@@ -27,6 +28,7 @@ from gradientmail.session.arguments import (
     store_in_use,
 )
 from gradientmail.session.ranks.membership import connect
+from gradientmail.syncer.chains import Chains
 from gradientmail.syncer.joining import download_versions, find_manifest
 from gradientmail.syncer.watch.progress import Progress
 
@@ -92,16 +94,10 @@ def _load(
         )
         exchange.run_id, progress = manifest.run_id, Progress(exchange, len(run.fragments))
         store.call(progress.find_end())
+        arithmetic = arithmetic_for(backend, run.schema, run.algorithm)
+        chains = Chains(run, exchange, lambda: arithmetic, store.hash)
         versions = store.call(
-            download_versions(
-                run,
-                exchange,
-                progress,
-                backend,
-                offload=store.hash,
-                clock=store.clock,
-                announce=log_events,
-            )
+            download_versions(chains, progress, backend, clock=store.clock, announce=log_events)
         )
         for event in model_warnings(parameters, run, buffers):
             if isinstance(event, BuffersStayLocal) and (names := local_statistics(parameters)):

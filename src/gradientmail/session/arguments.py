@@ -10,7 +10,7 @@ from pathlib import Path
 from gradientmail.algorithm.auto import for_schema
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend, Parameters
-from gradientmail.errors import SchemaMismatch
+from gradientmail.errors import MissingExtra, SchemaMismatch
 from gradientmail.events import Callback, StoreOverdue, log_events
 from gradientmail.events.base import shown_names
 from gradientmail.exchange.compression import require_zstandard
@@ -211,6 +211,14 @@ def check_formats(backend: Backend, schema: Schema, algorithm: DiLoCo) -> None:
         backend.array(memoryview(b""), dtype, (0,))
 
 
+def arithmetic_for(backend: Backend, schema: Schema, algorithm: DiLoCo) -> Backend:
+    """The backend that computes beside a model of ``backend``."""
+    with suppress(MissingExtra):
+        check_formats(other := backend.background(), schema, algorithm)
+        return other
+    return backend
+
+
 def check_finite(parameters: Parameters) -> None:
     """Raise ``ValueError`` naming the parameters that hold a NaN or an infinity."""
     bad = parameters.not_finite()
@@ -264,6 +272,7 @@ def settings_of(
     carry: float,
     scratch: object,
     stop_timeout: float | None,
+    threads: int | None,
 ) -> Settings:
     """Check this node's own settings, and return them as ``Settings``."""
     if not isinstance(compression, str) or compression not in ("off", "zstd"):
@@ -278,6 +287,7 @@ def settings_of(
         # A lease that is renewed too late would look like a crash.
         lease_every=min(seconds_of("lease_every", lease_every), timeout / 2),
         lease_timeout=timeout,
+        threads=None if threads is None else count_of("threads", threads),
         compressed=compression == "zstd",
         carry=share_of("carry", carry),
         scratch=scratch_of(scratch),

@@ -36,6 +36,7 @@ from gradientmail.session.loans import Loans
 from gradientmail.session.member import Request, Terms
 from gradientmail.session.ranks.membership import suggest_group
 from gradientmail.session.seeds import claim_seed
+from gradientmail.syncer.scratch.machine import cores, spare_cores
 
 if TYPE_CHECKING:
     from gradientmail.session.ranks.leader import Leader
@@ -114,7 +115,9 @@ class Host:
         )
         ranks = () if leader is None else leader.link.members.processes
         processes = open_sessions.process_tag(), *ranks
-        settings = replace(for_store(settings, store), processes=processes)
+        here = 1 if leader is None else leader.link.members.on_this_machine
+        threads = settings.threads or spare_cores(cores(), here)
+        settings = replace(for_store(settings, store), processes=processes, threads=threads)
         if leader is None:
             backend = backend_for(request.model)
             self.parameters = bound(backend, request.model, request.buffers)
@@ -122,7 +125,7 @@ class Host:
         else:
             backend, self.parameters = leader.bind()
         self.identity |= self.parameters.identity
-        self.thread = thread = LoopThread(f"gradientmail-{settings.learner}")
+        self.thread = thread = LoopThread(f"gradientmail-{settings.learner}", threads)
         self.handoff = handoff = Handoff(
             wake=lambda: thread.notify(self.node.woken.set),
             tell_here=announce if leader is None else leader.parameters.announce,
@@ -131,7 +134,7 @@ class Host:
         call = partial(inline, thread.call)
         machine = Machine(offload=thread.offload, hashing=thread.hash, call=call)
         self._life = life = Lifecycle(store, settings, backend, handoff, machine, announce)
-        life.merging = request.backend or backend
+        life.merging = request.backend
         self.node, self._is_running = life.node, True
 
     # Training

@@ -43,6 +43,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.store import folder_of
 from gradientmail.run import Fragment, Run, arrays_over, matching_run, planned
 from gradientmail.session.arguments import (
+    arithmetic_for,
     check_finite,
     check_formats,
     in_the_runs_names,
@@ -92,10 +93,13 @@ class Lifecycle:
         announce: Callable[[Event], None],
     ) -> None:
         self._store, self._machine, self._announce = store, machine, announce
-        self.backend = self.merging = backend
+        self.backend = self._arithmetic = backend
+        self.merging: Backend | None = None
+        """Computes the rounds that this node closes, if the user has chosen a backend."""
         self.handoff, self.pool = handoff, backend.pool()
         self._signalled_at = math.inf
         self._scratch: Scratch | None = None
+        self._overflow: Scratch | None = None
         self._at_hand: dict[int, Payload] = {}
         """By fragment, parameters of the run that ``enter`` need not download."""
         self.node = Node(
@@ -174,18 +178,21 @@ class Lifecycle:
         self._check_formats(fragments, algorithm)
         if self._machine.has_disk:
             opening = open_scratch(
-                Budget.of_run(fragments, algorithm.in_flight, self.pool.footprint),
+                Budget.of_run(
+                    fragments, algorithm, self.node.settings.threads or 1, self.pool.footprint
+                ),
                 self.node.settings.scratch,
                 memory=self.pool.take,
                 gives_way=lambda: self.handoff.is_copying,
                 announce=self._announce,
             )
-            self._scratch = await self._call(opening)
+            self._scratch, self._overflow = await self._call(opening)
 
     def _check_formats(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
         schema = tuple(spec for fragment in fragments for spec in fragment.specs)
-        for backend in {self.backend, self.merging}:
+        for backend in {self.backend, self.merging or self.backend}:
             check_formats(backend, schema, algorithm)
+        self._arithmetic = arithmetic_for(self.backend, schema, algorithm)
 
     async def _find(self, parameters: Parameters, fragments: Sequence[Fragment]) -> Manifest | None:
         """Wait for the run, and get each fragment that its creator uploads; None to create it."""
@@ -247,7 +254,8 @@ class Lifecycle:
             if parameters is not None and not exchange.held(run.manifest.init[one.index]):
                 keys = useful_keys(run, survey.watch.progress, one.index)
                 await self._keep(one, exchange.recognize(self._copy(parameters, one), keys))
-        await self._call(self.node.enter(survey, self.backend, self._scratch))
+        folders = self._scratch, self._overflow
+        await self._call(self.node.enter(survey, self.backend, self._arithmetic, *folders))
         self._at_hand.clear()
         give_way()
         await self._call(self.node.hold_lease())

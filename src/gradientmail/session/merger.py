@@ -7,6 +7,7 @@ from gradientmail.exchange import layout
 from gradientmail.learner.handoff import Handoff
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import read_run
+from gradientmail.runtime.pool import Pool
 from gradientmail.session.arguments import QUICK_POLL, for_store
 from gradientmail.session.lifecycle import Lifecycle, Machine
 from gradientmail.syncer.joining import find_manifest
@@ -69,11 +70,14 @@ class Merger:
         )
 
 
-async def merge(store: Mailbox, backend: Backend, announce: Callback) -> None:
+async def merge(store: Mailbox, backend: Backend, announce: Callback, threads: int) -> None:
     """Be the merger of the run in ``store`` until cancelled."""
     name = layout.merger_id()
-    settings = Settings(name, lease_every=BEAT_SECONDS, scratch="auto", quick_poll=QUICK_POLL)
-    merger = Merger(store, for_store(settings, store), backend, Machine(), announce)
+    settings = Settings(
+        name, lease_every=BEAT_SECONDS, scratch="auto", quick_poll=QUICK_POLL, threads=threads
+    )
+    machine = Machine(offload=Pool(threads, f"gradientmail-{name}").offload)
+    merger = Merger(store, for_store(settings, store), backend, machine, announce)
     try:
         await merger.run()
     finally:

@@ -59,8 +59,8 @@ class Session:
             new for each process. A ``group`` keeps its id when ``torchrun`` restarts its ranks.
         poll_interval: seconds between polls of the mailbox. Shorter ones cost more requests.
             Default: 1; in a folder or in memory, down to 0.02 while the rounds are quick.
-        backend: computes the rounds that this node closes. Default: the model's own framework, on
-            the host; ``TorchDeviceBackend()`` computes on a CUDA device.
+        backend: computes the rounds that this node closes. Default: NumPy, or without it the
+            model's own framework. ``TorchDeviceBackend()`` computes on a CUDA device.
         compression: ``"off"`` or ``"zstd"``, for this node's uploads.
         lease_every: seconds between renewals of the lease, capped at half of ``lease_timeout``.
         lease_timeout: a learner counts as gone after this many seconds without a renewal.
@@ -82,6 +82,8 @@ class Session:
             thread. In a group, a signal at any rank stops all.
         stop_timeout: ``close`` ends within this many seconds of such a signal, so the time for
             your checkpoint counts. Default: ``close`` itself takes at most 25 s.
+        threads: the most threads that compute deltas and merges. Default: half of the cores that
+            this process may use and that no rank of the node trains on; 1 to 16.
 
     Raises:
         SchemaMismatch: the run there trains a model with other parameters.
@@ -114,6 +116,7 @@ class Session:
         group: object = None,
         stop_on: Iterable[int] = (),
         stop_timeout: float | None = None,
+        threads: int | None = None,
     ) -> None:
         """Join the run. Blocks until the model holds its newest parameters."""
         require_posix()
@@ -121,7 +124,7 @@ class Session:
         def settings(default_id: str | None) -> Settings:
             name = default_id if learner_id is None else learner_id
             times = poll_interval, lease_every, lease_timeout
-            return settings_of(name, *times, compression, carry, scratch, stop_timeout)
+            return settings_of(name, *times, compression, carry, scratch, stop_timeout, threads)
 
         request = Request(
             model=model,

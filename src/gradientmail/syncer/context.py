@@ -32,7 +32,9 @@ class Context:
     pacing: Pacing
     versions: Versions
     backend: Backend
-    """Does the arithmetic: the model's backend, or for the closer the one passed to ``Session``."""
+    """The model's. Arrays that go into the model or come from it are of this backend."""
+    arithmetic: Backend
+    """Computes in the background; for the closer, it is the one passed to ``Session``."""
     clock: Clock
     offload: Offload
     """Runs work on tensors away from the event loop."""
@@ -41,6 +43,8 @@ class Context:
     failures: Failures
     scratch: Scratch | None
     """None if this node keeps everything in memory."""
+    overflow: Scratch | None
+    """Takes the deltas of a large round. A node without ``scratch`` may have it too."""
     deltas: dict[int, Payload] = field(default_factory=dict)
     """This learner's deltas by round, each kept until this node merges it or its round closes."""
     may_commit: Flag = field(default_factory=Flag)

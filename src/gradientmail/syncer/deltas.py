@@ -14,9 +14,11 @@ from gradientmail.algorithm.precision import (
 from gradientmail.backend.base import Array
 from gradientmail.exchange.records import Metrics
 from gradientmail.learner.handoff import Outgoing
-from gradientmail.run import arrays_over
-from gradientmail.runtime.exiting import until_stopped
+from gradientmail.run import Fragment, arrays_over, payload_arrays
+from gradientmail.runtime.pool import each_tensor
 from gradientmail.syncer.context import Context
+
+type Arrays = Mapping[str, Array]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,19 +41,20 @@ def make_delta(node: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
     If a difference overflows the payload's precision, its tensor counts as not finite, because the
     closer would reject it.
     """
-    anchor, theta = outgoing.anchor.arrays, outgoing.blank.arrays
-    backend, dtype = node.backend, node.run.algorithm.delta_dtype
+    backend, dtype = node.arithmetic, node.run.algorithm.delta_dtype
     fragment = node.run.fragments[outgoing.fragment]
+    anchor = payload_arrays(backend, outgoing.anchor.payload)
+    theta = arrays_over(backend, outgoing.blank.buffer, fragment.theta)
     buffer, out = outgoing.blank.buffer, theta
     if dtype is not None or keep:
         buffer = fragment.delta.blank(node.exchange.take)
         out = arrays_over(backend, buffer, fragment.delta)
     if fragment.is_quantized:
-        return Delta(buffer, None, _quantize(node, outgoing, out))
-    squares = {
-        name: backend.subtract_squares(anchor[name], theta[name], out[name])
-        for name in until_stopped(out)
-    }
+        return Delta(buffer, None, _quantize(node, fragment, anchor, theta, out))
+    squares = each_tensor(
+        lambda x: backend.subtract_squares(anchor[x.name], theta[x.name], out[x.name]),
+        fragment.specs,
+    )
     bad = tuple(name for name, square in squares.items() if not math.isfinite(square))
     if bad:
         for name, array in out.items():
@@ -59,11 +62,11 @@ def make_delta(node: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
     return Delta(buffer, None if bad else squares, bad)
 
 
-def _quantize(node: Context, outgoing: Outgoing, out: Mapping[str, Array]) -> tuple[str, ...]:
+def _quantize(
+    node: Context, fragment: Fragment, anchor: Arrays, theta: Arrays, out: Arrays
+) -> tuple[str, ...]:
     """Write the quantized delta into ``out``; return the tensors that are not finite."""
-    backend, dtype, take = node.backend, node.run.algorithm.delta_dtype, node.exchange.take
-    anchor, theta = outgoing.anchor.arrays, outgoing.blank.arrays
-    fragment = node.run.fragments[outgoing.fragment]
+    backend, dtype, take = node.arithmetic, node.run.algorithm.delta_dtype, node.exchange.take
     bad = encode_difference(backend, anchor, theta, fragment.specs, dtype, out, take)
     for spec in fragment.specs:  # a value that rounds up to 2**128 is infinite once decoded
         if format_of(spec, dtype) == "F8_E4M3":

@@ -5,7 +5,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 
 from gradientmail.backend.base import Backend
-from gradientmail.clock import Clock, Offload
+from gradientmail.clock import Clock
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.events import Downloading, Event, MailboxCaution
 from gradientmail.exchange import layout
@@ -53,12 +53,10 @@ async def _has_rounds(exchange: Exchange) -> bool:
 
 
 async def download_versions(
-    run: Run,
-    exchange: Exchange,
+    chains: Chains,
     progress: Progress,
     backend: Backend,
     *,
-    offload: Offload,
     scratch: Scratch | None = None,
     clock: Clock,
     announce: Callable[[Event], None],
@@ -66,18 +64,18 @@ async def download_versions(
     """Fetch the newest version of every fragment that ``progress`` knows, or a newer one.
 
     It reports how far a long download has come, and warns if damage may hide newer commits. If a
-    payload is lost or damaged, it raises ``PayloadCorrupt`` with its key.
+    payload is lost or damaged, it raises ``PayloadCorrupt`` with its key. The versions' arrays are
+    of ``backend``.
     """
-    downloads: dict[int, Download] = {}
+    run, exchange, downloads = chains.run, chains.exchange, dict[int, Download]()
 
     def report(seconds: float) -> None:
         total = sum(_newest_ref(run, progress, one.index).size for one in run.fragments)
         received = min(sum(sum(one.parts.values()) for one in downloads.values()), total)
         announce(Downloading(received_bytes=received, total_bytes=total, seconds=seconds))
 
-    chains = Chains(run, exchange, lambda: backend, offload)
     with reporting(clock, report):
-        versions = await _newest_versions(chains, progress, scratch, downloads)
+        versions = await _newest_versions(chains, progress, backend, scratch, downloads)
     if damage := await exchange.damage_of(progress.next_round):
         detail = f"round {progress.next_round - 1} is loaded, which may not be the newest"
         announce(MailboxCaution(subject="damage", detail=detail, advice=damage))
@@ -123,13 +121,17 @@ def useful_keys(run: Run, progress: Progress, fragment: int) -> list[str]:
 
 
 async def _newest_versions(
-    chains: Chains, progress: Progress, scratch: Scratch | None, downloads: dict[int, Download]
+    chains: Chains,
+    progress: Progress,
+    backend: Backend,
+    scratch: Scratch | None,
+    downloads: dict[int, Download],
 ) -> list[Version]:
     """If a payload is swept before it is fetched, read the new records and try again.
 
     The versions that are fetched already are kept, even if newer ones exist: see ``rounds_held``.
     """
-    run, exchange, backend = chains.run, chains.exchange, chains.backend()
+    run, exchange = chains.run, chains.exchange
     versions, missing = dict[int, Version](), dict[int, str]()
     limit = asyncio.Semaphore(DOWNLOADS)
 

@@ -44,6 +44,7 @@ from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.run import Run
 from gradientmail.runtime.daemon_calls import uncancelled
+from gradientmail.syncer.chains import Chains
 from gradientmail.syncer.closing.closer import Closer
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.creating import Draft, Search, create_run, find_run
@@ -191,19 +192,20 @@ class Node:
         await watch.progress.find_end()
         return Survey(run, watch, identity, observe)
 
-    async def enter(self, survey: Survey, backend: Backend, scratch: Scratch | None) -> None:
+    async def enter(
+        self,
+        survey: Survey,
+        backend: Backend,
+        arithmetic: Backend,
+        scratch: Scratch | None,
+        overflow: Scratch | None,
+    ) -> None:
         """Download the run's newest parameters into the handoff's anchors. It writes nothing."""
         exchange, clock, announce = self.exchange, self._clock, self._announce
         run, watch, identity, observe = survey
+        chains = Chains(run, exchange, lambda: arithmetic, self._offload)
         anchors = await download_versions(
-            run,
-            exchange,
-            watch.progress,
-            backend,
-            offload=self._offload,
-            scratch=scratch,
-            clock=clock,
-            announce=announce,
+            chains, watch.progress, backend, scratch=scratch, clock=clock, announce=announce
         )
         self._handoff.anchors, self._created, self.watch = anchors, list[Payload](), watch
         held = watch.progress.history.get(rounds_held(anchors)) or watch.progress.latest
@@ -218,16 +220,16 @@ class Node:
             watch=watch,
             identity=identity,
             pacing=pacing,
-            versions=Versions(
-                run, newest, exchange=exchange, backend=backend, offload=offload, announce=announce
-            ),
+            versions=Versions(replace(chains, offload=offload), newest, announce),
             backend=backend,
+            arithmetic=arithmetic,
             clock=clock,
             offload=offload,
             announce=announce,
             observe=observe,
             failures=self._failures,
             scratch=scratch,
+            overflow=overflow,
         )
 
     async def hold_lease(self) -> None:
@@ -239,7 +241,7 @@ class Node:
         if self.watch is not None:
             await self.watch.refresh_leases()
 
-    async def start(self, parameters: Parameters, merging: Backend) -> None:
+    async def start(self, parameters: Parameters, merging: Backend | None) -> None:
         """Start the background tasks. ``merging`` computes the rounds that this node closes."""
         node, handoff, woken = self.context, self._handoff, self.woken
         blanks, origins = Blanks(node, handoff), Origins(node, handoff)
@@ -249,10 +251,10 @@ class Node:
         self.start_closing(merging)
         self._serving += map(self._start, (relay.run(), publisher.run(), self.fetcher.run()))
 
-    def start_closing(self, merging: Backend) -> None:
+    def start_closing(self, merging: Backend | None) -> None:
         """Start the tasks that a node needs even if it trains nothing."""
         node = self.context
-        self.closer = Closer(replace(node, backend=merging))
+        self.closer = Closer(replace(node, arithmetic=merging or node.arithmetic))
         seen, where = rounds_held(self._handoff.anchors), called(self._mailbox)
         self._announce(Joined(learner=node.learner, rounds_seen=seen, mailbox=where))
         self._serving = [self._start(node.watch.run(self._failures))]

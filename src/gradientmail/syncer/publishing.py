@@ -147,7 +147,6 @@ class Publisher:
         # All deltas of a flush would take as much memory as the model, unless they are quantized.
         ahead, is_small = number - node.watch.next_round, node.run.fragments[0].is_quantized
         if ahead >= 0 and (is_small or ahead < node.run.algorithm.in_flight):
-            # The closer may overwrite the delta, so share it only when no retry needs it.
             node.deltas[number] = payload
         if data is not None:
             node.watch.snapshots.add(number, node.learner, data)

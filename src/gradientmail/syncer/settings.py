@@ -26,6 +26,8 @@ class Settings:
     processes: tuple[str, ...] = ()
     """The ``process_tag`` of each of the node's ranks."""
     stop_timeout: float | None = None
+    threads: int | None = None
+    """The threads for work on tensors; None until the session has counted its spare cores."""
 
     @property
     def shortest_poll(self) -> float:

@@ -1,17 +1,14 @@
 """Holds a node's newest committed parameters of each fragment, and fetches newer ones."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
-from gradientmail.backend.base import Backend
-from gradientmail.clock import Offload
 from gradientmail.errors import PayloadCorrupt
-from gradientmail.events import Event, TaskFailed
+from gradientmail.events import Callback, TaskFailed
 from gradientmail.events.reporting import in_words
-from gradientmail.exchange.exchange import REPAIR, Exchange
+from gradientmail.exchange.exchange import REPAIR
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.run import Run
 from gradientmail.syncer.chains import Chains, Missing
 
 
@@ -22,18 +19,11 @@ class Versions:
     """
 
     def __init__(
-        self,
-        run: Run,
-        newest: Sequence[tuple[int, Payload]],
-        *,
-        exchange: Exchange,
-        backend: Backend,
-        offload: Offload,
-        announce: Callable[[Event], None],
+        self, chains: Chains, newest: Sequence[tuple[int, Payload]], announce: Callback
     ) -> None:
         """``newest`` holds the number and the parameters of a version of each fragment."""
-        self._run, self._exchange, self._announce = run, exchange, announce
-        self._chains = Chains(run, exchange, lambda: backend, offload)
+        self._run, self._exchange, self._announce = chains.run, chains.exchange, announce
+        self._chains = chains
         self._newest = list(newest)
         self._reading = [asyncio.Lock() for _ in newest]
 

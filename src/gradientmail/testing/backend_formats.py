@@ -292,6 +292,33 @@ class BackendFormats(ABC):
             )
             assert found is False
 
+    @quantized
+    @pytest.mark.parametrize("size", [1.0, 1e-42, 1e37])
+    def test_decoded_squares_are_those_of_the_values(self, dtype: str, size: float) -> None:
+        """``decoded_squares`` matches ``sum_of_squares`` of the decoded values."""
+        backend, shape = self.make_backend(), (1001,)
+        data, scale = self.encode(put(backend, draw(shape, 33, "F32", size)), dtype)
+        assert scale is not None
+        out = self.decode(data, dtype, scale, shape).array
+        expected = backend.sum_of_squares(out)
+        found = backend.decoded_squares(data.array, dtype, scale.array, lambda: out)
+        assert found == pytest.approx(expected, rel=1e-12, abs=0.0)
+
+    @pytest.mark.parametrize(
+        ("code", "scale", "is_finite"), [(0, 255, False), (7, 253, False), (1, 254, True)]
+    )
+    def test_decoded_squares_show_what_is_not_finite(
+        self, code: int, scale: int, is_finite: bool
+    ) -> None:
+        """They are finite only if every F4 element is finite in fp32."""
+        backend = self.make_backend()
+        data = put_bytes(backend, bytes([code] * 32), "F4", (64,)).array
+        scales = put_bytes(backend, bytes([127, scale]), "F8_E8M0", (2,)).array
+        found = backend.decoded_squares(
+            data, "F4", scales, lambda: blank(backend, "F32", (64,)).array
+        )
+        assert np.isfinite(found) == is_finite
+
     def test_unknown_formats_are_errors(self) -> None:
         """An unknown format raises ``KeyError`` or ``ValueError``."""
         backend = self.make_backend()

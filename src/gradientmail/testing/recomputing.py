@@ -5,15 +5,14 @@ It uses the formats' definitions and plain sums, and no code of ``deltas``, ``me
 
 import math
 from collections.abc import Iterator, Mapping
-from functools import partial
 
-from gradientmail.algorithm.precision import decode_tensors, encode_tensors, fp32_array
+from gradientmail.algorithm.precision import encode_tensors, fp32_array
 from gradientmail.backend.base import Array, Backend
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.learner.handoff import Outgoing
-from gradientmail.run import Fragment, Run, arrays_over, payload_arrays
+from gradientmail.run import Fragment, Run, arrays_over
 from gradientmail.syncer.closing.outer_state import Held
 from gradientmail.verification.reading import memory
 
@@ -46,9 +45,7 @@ def delta_arrays(
     backend: Backend, run: Run, fragment: Fragment, delta: Payload
 ) -> dict[str, Array]:
     """Decode a delta's payload in the same way as a closer does."""
-    blank = partial(fp32_array, backend, take=memory)
-    arrays, dtype = payload_arrays(backend, delta), run.algorithm.delta_dtype
-    return decode_tensors(backend, arrays, dtype, fragment.specs, blank)
+    return {one.name: run.encoded(delta).whole(backend, one, memory) for one in fragment.specs}
 
 
 def delta_fault(

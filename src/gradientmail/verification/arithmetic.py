@@ -6,29 +6,27 @@ compared byte by byte.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from typing import NamedTuple
 
 from gradientmail.algorithm.diloco import Rda
-from gradientmail.algorithm.merge import Fold
 from gradientmail.algorithm.outer import (
     FragmentState,
     OuterStep,
     Transition,
     apply_update,
-    outer_steps,
+    step_of,
 )
 from gradientmail.algorithm.precision import (
     LARGEST,
-    decode_tensors,
     encode_tensors,
     format_of,
     fp32_array,
     largest,
     update_specs,
 )
-from gradientmail.backend.base import Array, Backend
+from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.exchange.records import Participant, RoundRecord
 from gradientmail.exchange.sealing import Payload
@@ -47,6 +45,14 @@ COSINE = 1e-3
 """The absolute error that is tolerated in a record's cosine."""
 
 
+class Merged(NamedTuple):
+    """A round's merged delta. It is ``final`` if all snapshots were."""
+
+    tensors: Mapping[str, Combination]
+    cosine: float | None
+    final: bool
+
+
 class Arithmetic:
     """Recomputes the commits of one run."""
 
@@ -60,33 +66,31 @@ class Arithmetic:
 
     # Recomputing the whole step, if the deltas still exist
 
-    def fold(self, fragment: Fragment) -> Fold:
-        """An empty sum of contributions."""
+    def measure(self, record: RoundRecord, part: Participant, delta: Payload) -> str | None:
+        """Measure one contribution for ``merged``. Describe what is wrong with it."""
         run = self._run
-        return Fold(
-            run.algorithm.merge, fragment.specs, self._backend, memory, averaged=run.averaged
-        )
-
-    def add(self, fold: Fold, record: RoundRecord, part: Participant, delta: Payload) -> str | None:
-        """Fold in one contribution as the record lists it. Describe what is wrong with it."""
-        run, backend = self._run, self._backend
         fragment = run.fragments[run.schedule.fragment(record.round)]
-        arrays, blank = payload_arrays(backend, delta), partial(fp32_array, backend, take=memory)
-        decoded = decode_tensors(backend, arrays, run.algorithm.delta_dtype, fragment.specs, blank)
-        weight, measured = run.weight(part.tokens, part.steps), fold.measure(decoded)
-        if not (weight > 0 and all(map(math.isfinite, measured.squares.values()))):
+        delta.squares = run.encoded(delta).squares(self._backend, fragment.specs)
+        is_finite = all(map(math.isfinite, delta.squares.values()))
+        if not (run.weight(part.tokens, part.steps) > 0 and is_finite):
             return "has no weight or is not finite"
-        length = measured.length(run.trained(fragment))
+        length = run.length(fragment, delta.squares)
         if part.length is not None and not math.isclose(length, part.length, rel_tol=MERGING):
             return f"is {length:.6g} long, but the record says {part.length:.6g}"
-        if part.scale or not any(one.scale for one in record.participants):
-            fold.add(decoded, weight, measured, scale=part.scale)
         return None
 
+    def merged(self, record: RoundRecord, deltas: Sequence[Payload], *, final: bool) -> Merged:
+        """The merge of the participants' ``deltas``, as the record lists them."""
+        run, tensors = self._run, dict[str, Combination]()
+        merge = run.merge(self._backend, zip(record.participants, deltas, strict=True), memory)
+        specs = run.fragments[run.schedule.fragment(record.round)].specs
+        cosine = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
+        return Merged(tensors, cosine, final)
+
     def step_faults(
-        self, record: RoundRecord, old: Held, new: Held, fold: Fold, *, final: bool
+        self, record: RoundRecord, old: Held, new: Held, merged: Merged
     ) -> Iterator[str]:
-        """Recompute the outer step from ``old`` and ``fold``, and describe how ``new`` differs.
+        """Recompute the outer step from ``old`` and ``merged``, and describe how ``new`` differs.
 
         A closer of an earlier version moves every buffer from its master. That result is accepted.
         """
@@ -94,14 +98,13 @@ class Arithmetic:
         before, after = old.arrays(self._backend), new.arrays(self._backend)
         update = {} if fragment.update is None else self._blank(fragment.update)[1]
         expected = FragmentState(self._blank(fragment.theta)[1], self._blank(fragment.outer)[1])
-        change = Transition(before, fold.finish().deltas, expected, update, final)
+        change = Transition(before, merged.tensors, expected, update, merged.final)
 
         def distance(step: OuterStep, spec: TensorSpec) -> str | None:
             step(self._backend, [spec], change, memory)
             return self._apart(spec, before, after, expected, MERGING)
 
-        steps = self._steps(fragment, old.version, record.momentum)
-        for step, spec in ((step, spec) for step, specs in steps for spec in specs):
+        for step, spec in self._steps(fragment, old.version, record.momentum):
             if spec.count == 1 and isinstance(self._run.algorithm.merge, Rda):
                 continue  # version 0.1.0 merged these differently; ``trace_faults`` checks them
             apart = distance(step, spec)
@@ -114,9 +117,9 @@ class Arithmetic:
 
     def _steps(
         self, fragment: Fragment, commits: int, momentum: float | None
-    ) -> list[tuple[OuterStep, list[TensorSpec]]]:
+    ) -> list[tuple[OuterStep, TensorSpec]]:
         trained = self._run.outer_step(commits, momentum)
-        return outer_steps(trained, fragment.specs, self._run.averaged)
+        return [(step_of(trained, spec, self._run.averaged), spec) for spec in fragment.specs]
 
     # Old and new state, compared without the deltas
 
@@ -135,8 +138,7 @@ class Arithmetic:
             yield f"the recorded momentum is {record.momentum!r}, but the lengths give {beta!r}"
         if all(self._kept(before, after, spec) for spec in fragment.specs):
             return  # a final round, or one whose deltas were zero
-        steps = self._steps(fragment, old.version, record.momentum)
-        for outer, spec in ((outer, spec) for outer, specs in steps for spec in specs):
+        for outer, spec in self._steps(fragment, old.version, record.momentum):
             taken, kept = after.momentum(spec.name), before.momentum(spec.name)
             if self._held(spec, taken) or self._held(spec, after.master(spec.name)):
                 continue

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Callable, Container, Iterable
 
-from gradientmail.algorithm.merge import Fold
 from gradientmail.backend.base import Backend
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange.exchange import Exchange
@@ -13,7 +12,7 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, Run
 from gradientmail.syncer.closing.collecting import judge
 from gradientmail.syncer.closing.outer_state import Held
-from gradientmail.verification.arithmetic import COSINE, Arithmetic
+from gradientmail.verification.arithmetic import COSINE, Arithmetic, Merged
 from gradientmail.verification.reading import read_snapshot
 from gradientmail.verification.report import Violation
 
@@ -91,7 +90,7 @@ class Commits:
             outer = await self._operand(record.outer, fragment.outer, "payloads")
         if record.update is not None and fragment.update is not None:
             update = await self._operand(record.update.payload, fragment.update, "payloads")
-        fold, final = await self._merge(record, fragment, complete=complete)
+        merged = await self._merge(record, fragment, complete=complete)
         if theta is None or outer is None or self._arithmetic is None:
             return None
         new, arithmetic = Held(record.version, theta, outer), self._arithmetic
@@ -103,7 +102,7 @@ class Commits:
         if record.update is None or update is not None:
             digest = "" if record.update is None else record.update.theta_digest
             report("theta", arithmetic.theta_faults(fragment, old, new, update, digest))
-        stored, cosine = record.cosine, None if fold is None else fold.merged().cosine
+        stored, cosine = record.cosine, None if merged is None else merged.cosine
         if stored is not None and cosine is not None and not abs(stored - cosine) <= COSINE:
             text = (
                 f"the recorded cosine is {stored:.6f}, but that of the listed deltas is "
@@ -112,9 +111,9 @@ class Commits:
             report("participants", [text])
         if old is None:
             return new
-        self.counts["consistent" if fold is None else "recomputed"] += 1
-        if fold is not None:
-            report("commits", arithmetic.step_faults(record, old, new, fold, final=final))
+        self.counts["consistent" if merged is None else "recomputed"] += 1
+        if merged is not None:
+            report("commits", arithmetic.step_faults(record, old, new, merged))
         # Run this check too: recomputing uses the closer's code, and would repeat its bugs.
         report("commits", arithmetic.trace_faults(record, old, new))
         return new
@@ -161,26 +160,23 @@ class Commits:
 
     async def _merge(
         self, record: RoundRecord, fragment: Fragment, *, complete: bool
-    ) -> tuple[Fold | None, bool]:
-        """Merge the deltas that ``record`` lists; return the fold, and whether all were final.
-
-        The fold is None if a delta is unusable, or if there is no backend.
-        """
-        arithmetic, final = self._arithmetic, True
-        fold = arithmetic.fold(fragment) if arithmetic and record.participants else None
+    ) -> Merged | None:
+        """Merge the deltas that ``record`` lists; None if one is unusable, or without a backend."""
+        arithmetic, final, deltas = self._arithmetic, True, list[Payload]()
         for one in record.participants:
             found = await self._contribution(record, fragment, one, complete=complete)
             if found is None:
                 if self._only is None:
-                    return None, False
-                fold = None  # a later participant's delta may be the one to fetch
+                    return None
+                arithmetic = None  # a later participant's delta may be the one to fetch
                 continue
             snapshot, delta = found
             final = final and snapshot.final
-            if arithmetic and fold and (fault := arithmetic.add(fold, record, one, delta)):
+            if arithmetic and (fault := arithmetic.measure(record, one, delta)):
                 self._tell(Violation("commits", record.key, f"the delta of {one.learner} {fault}"))
-                return None, False
-        return fold, final
+                return None
+            deltas += [delta] if arithmetic else []
+        return arithmetic.merged(record, deltas, final=final) if arithmetic and deltas else None
 
     async def _contribution(
         self, record: RoundRecord, fragment: Fragment, one: Participant, *, complete: bool

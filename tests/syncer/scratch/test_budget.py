@@ -12,7 +12,9 @@ import pytest
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
+from gradientmail.run import planned
 from gradientmail.runtime.buffers import BufferPool
+from gradientmail.schema import TensorSpec
 from gradientmail.syncer import joining
 from gradientmail.syncer.scratch import budget
 from gradientmail.syncer.scratch.machine import available_memory
@@ -119,6 +121,25 @@ def test_doctor_warns_of_a_folder_too_small_for_the_run(
     quick = ["--large", "1", "--keys", "3", "--samples", "1"]
     assert main(["doctor", str(tmp_path / "run"), *SEVEN_BILLION, *quick]) == 0
     assert ("the run will keep 198.3 GB" in capsys.readouterr().out) == warned
+
+
+@pytest.mark.parametrize(("thin", "models"), [({}, 1), ({"full_every": 16}, 5)])
+def test_a_thin_runs_outer_state_stays_in_memory_without_a_disk(
+    tmp_path, monkeypatch, thin, models
+):
+    monkeypatch.setattr(budget, "room_in", lambda _: 0)
+    options = gm.DiLoCo(1000, 1000, commit_dtype="F4", **thin)
+    schema = tuple(TensorSpec(f"{n:03}", "BF16", (2**22,)) for n in range(1000))
+    needs = budget.Budget.of_run(planned(schema, options), options)
+    plan = budget.estimate(needs, budget.MappedFiles(tmp_path), None)
+    assert plan.closer_bytes == pytest.approx(models * 1000 * 2**23, rel=0.03)
+
+
+def test_the_estimate_counts_the_pool_and_the_largest_tensors():
+    schema = tuple(TensorSpec(f"w{n}", "F32", (n * 2**20,)) for n in (1, 2, 9))
+    fragments = planned(schema, options := gm.DiLoCo(1, 1))
+    one, two = (budget.Budget.of_run(fragments, options, n).closer(None) for n in (1, 2))
+    assert two - one == (4 * 2 + budget.STAGING) * 2**20
 
 
 def test_the_estimate_covers_the_downloads_of_joining(tmp_path):

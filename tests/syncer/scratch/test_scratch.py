@@ -148,15 +148,19 @@ def test_worlds_hold_with_folders_that_fail(tmp_path, monkeypatch, request, size
             raise OSError(errno.EIO, "injected")
         return work()
 
-    def enter_with_scratch(node, survey, backend, _):
+    def enter_with_scratch(node, survey, backend, arithmetic, *_):
         files = MappedFiles(tmp_path)
         files.writable &= random.random() < 0.7
         parts = {"memory": node.exchange.take, "clock": node._clock, "announce": node._announce}
-        return enter(node, survey, backend, scratch.Scratch(files, offload=disk, **parts))
+        folder = scratch.Scratch(files, offload=disk, **parts)
+        return enter(node, survey, backend, arithmetic, folder, folder)
 
     monkeypatch.setattr(Node, "enter", enter_with_scratch)
     monkeypatch.setattr(scratch, "PATIENCE_SECONDS", 0.3)
     monkeypatch.setattr(scratch, "SMALL", 1)
+    monkeypatch.setattr(
+        "gradientmail.syncer.closing.collecting.deltas_in_memory", lambda *_: (1, 1)
+    )
     for seed in range(max((request.config.getoption("--schedules") or 0) // 4, sized(2, 8))):
         random.seed(seed)
         assert simulate(random_plan(seed)).violations == (), f"seed {seed}"

@@ -4,15 +4,18 @@ With NumPy alone, a node can close rounds, train its own arrays and read a run.
 """
 
 import math
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from gradientmail.backend.base import Backend, Combination, fp32_factors
-from gradientmail.backend.numpy.chunks import Values, bfloat16, chunks, np, quiet, scratch
-from gradientmail.backend.numpy.formats import DECODERS, ENCODERS, convert, pieces_of
+from gradientmail.backend.numpy.chunks import Values, bfloat16, fp32, in_pieces, np, quiet, staging
+from gradientmail.backend.numpy.formats import DECODERS, ENCODERS, convert, e2m1_squares
 from gradientmail.backend.numpy.model import NumpyParameters
+from gradientmail.runtime.pool import SMALL, each_piece
 
 _DTYPES = {"F32": "f4", "F16": "f2", "F8_E4M3": "u1", "F8_E8M0": "u1", "F4": "u1"}
+ROW = 64
+"""A large dot product is summed in fp32 in rows of this many products, and the rows in float64."""
 
 
 class HostArithmetic(Backend):
@@ -33,82 +36,63 @@ class HostArithmetic(Backend):
             return np.empty(shape, kind)
         return np.frombuffer(buffer, kind).reshape(shape)
 
-    @quiet
     def subtract(self, left: Values, right: Values, out: Values) -> None:
         """``out = left − right`` in fp32, rounded to ``out``'s dtype."""
-        operate = _Elementwise(np.subtract, out)
-        for pieces in chunks(left, right, out):
-            operate(*pieces)
+        in_pieces(partial(_elementwise, np.subtract), left, right, out)
 
-    @quiet
     def add(self, left: Values, right: Values, out: Values) -> None:
         """``out = left + right`` in fp32, rounded to ``out``'s dtype."""
-        operate = _Elementwise(np.add, out)
-        for pieces in chunks(left, right, out):
-            operate(*pieces)
+        in_pieces(partial(_elementwise, np.add), left, right, out)
 
     def is_finite(self, x: Values) -> bool:
         """Whether every element is finite."""
-        return all(bool(np.isfinite(piece).all()) for (piece,) in chunks(x))
+        return all(in_pieces(_is_finite, x))
 
     def clamp(self, x: Values, limit: float) -> None:
         """Clamp to [−limit, limit] in place; NaN becomes 0."""
         low, high = x.dtype.type(-limit), x.dtype.type(limit)
-        for (piece,) in chunks(x):
+
+        def clamp(piece: Values) -> None:
             piece[np.isnan(piece)] = 0
             np.minimum(np.maximum(piece, low, out=piece), high, out=piece)
 
-    @quiet
+        in_pieces(clamp, x)
+
     def sum_of_squares(self, x: Values) -> float:
         """``Σ x²`` in float64."""
-        product = _Product(x)
-        return sum((product(piece, piece) for (piece,) in chunks(x)), 0.0)
+        return sum(in_pieces(lambda piece: _dot(piece, piece), x), 0.0)
 
-    @quiet
     def dot(self, x: Values, y: Values) -> float:
         """``Σ x·y`` in float64."""
-        product = _Product(x)
-        return sum((product(a, b) for a, b in chunks(x, y)), 0.0)
+        return sum(in_pieces(_dot, x, y), 0.0)
 
-    @quiet
     def subtract_squares(self, left: Values, right: Values, out: Values) -> float:
         """``subtract``, then return ``sum_of_squares(out)``. It does both in one pass."""
-        operate, product, total = _Elementwise(np.subtract, out), _Product(out), 0.0
-        for x, y, o in chunks(left, right, out):
-            operate(x, y, o)
-            total += product(o, o)
-        return total
 
-    @quiet
-    def dot_squares(self, x: Values, y: Values) -> tuple[float, float]:
-        """Return ``dot(x, y)`` and ``sum_of_squares(y)``, computed in one pass."""
-        product, dot, squares = _Product(x), 0.0, 0.0
-        for a, b in chunks(x, y):
-            squares += product(b, b)
-            dot += product(a, b)
-        return dot, squares
+        def both(x: Values, y: Values, o: Values) -> float:
+            return _dot(_elementwise(np.subtract, x, y, o), o)
 
-    @quiet
+        return sum(in_pieces(both, left, right, out), 0.0)
+
     def accumulate(self, out: Values, x: Values, *, keep: float, scale: float) -> None:
         """``out = keep·out + scale·x``, each product rounded to fp32 before the sum."""
-        keeps, scales, product = _factors(keep), _factors(scale), scratch(out)
-        for o, v in chunks(out, x):
-            if keep == 0.0:
-                _scaled(v, scales, o)
-                continue
-            if keep != 1.0:
-                _scaled(o, keeps, o)
-            if scale:
-                np.add(o, _scaled(v, scales, product[: o.size]), out=o)
 
-    @quiet
+        def accumulate(o: Values, v: Values) -> None:
+            if keep == 0.0:
+                _scaled(v, scale, o)
+                return
+            if keep != 1.0:
+                _scaled(o, keep, o)
+            if scale:
+                np.add(o, _scaled(v, scale, staging("wide", o.size)), out=o)
+
+        in_pieces(accumulate, out, x)
+
     def combine(self, delta: Combination, out: Values) -> None:
         """``out = Σ cᵢ·xᵢ``, each product rounded to fp32 before the sum."""
-        factors, product = [_factors(scale) for scale, _ in delta], scratch(out)
-        for o, *terms in chunks(out, *(x for _, x in delta)):
-            _combined(terms, factors, o, product)
+        scales = [scale for scale, _ in delta]
+        in_pieces(lambda o, *terms: _combined(terms, scales, o), out, *(x for _, x in delta))
 
-    @quiet
     def nesterov(
         self,
         delta: Combination,
@@ -121,41 +105,49 @@ class HostArithmetic(Backend):
         new_master: Values,
     ) -> bool:
         """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, in one pass."""
-        factors = [_factors(scale) for scale, _ in delta]
-        decay, rate = np.float32(beta), np.float32(lr)
-        products, steps, finite = scratch(master), scratch(master), True
-        old = new_momentum if momentum is None else momentum
-        arrays = (master, old, new_momentum, new_master, *(x for _, x in delta))
-        for base, m, new_m, new, *terms in chunks(*arrays):
-            product = products[: base.size]
-            step = _combined(terms, factors, steps[: base.size], product)
+        scales, decay = [scale for scale, _ in delta], np.float32(beta)
+
+        def move(base: Values, m: Values, new_m: Values, new: Values, *terms: Values) -> bool:
+            step = _combined(terms, scales, staging("first", base.size))
             if momentum is None:
                 np.copyto(new_m, step)
             else:
-                np.add(step, np.multiply(m, decay, out=product), out=new_m)
-            np.add(step, np.multiply(new_m, decay, out=product), out=step)
-            np.multiply(step, rate, out=step)
-            np.subtract(_fp32(base, product), step, out=new)
-            finite = finite and bool(np.isfinite(new).all())
-        return finite
+                np.add(np.multiply(m, decay, out=new_m), step, out=new_m)
+            np.add(step, np.multiply(new_m, decay, out=staging("wide", base.size)), out=step)
+            np.multiply(step, np.float32(lr), out=step)
+            return _is_finite(np.subtract(fp32(base, "wide"), step, out=new))
 
-    @quiet
+        old = new_momentum if momentum is None else momentum
+        return all(in_pieces(move, master, old, new_momentum, new_master, *(x for _, x in delta)))
+
     def encode(self, x: Values, dtype: str, data: Values, scale: Values | None) -> None:
         """Write the F32 ``x`` as ``dtype``, rounded to nearest even."""
+
+        def read(start: int, stop: int) -> Values:
+            np.copyto(copy := staging("first", stop - start), x.reshape(-1)[start:stop])
+            return copy
+
         if scale is None:
             convert(x, data, dtype)
         else:
-            ENCODERS[dtype](pieces_of(x), data, scale)
+            ENCODERS[dtype](read, x.size, data, scale)
 
-    @quiet
     def decode(self, data: Values, dtype: str, scale: Values | None, out: Values) -> None:
         """Decode into the F32 ``out``. Non-finite data gives non-finite values."""
         if scale is None:
             convert(data, out, dtype)
         else:
-            deque(DECODERS[dtype](data, scale, pieces_of(out)()), maxlen=0)
+            decode, flat = quiet(DECODERS[dtype]), out.reshape(-1)
+            each_piece(lambda start, stop: decode(data, scale, start, flat[start:stop]), out.size)
 
-    @quiet
+    def decoded_squares(
+        self, data: Values, dtype: str, scale: Values, blank: Callable[[], Values]
+    ) -> float:
+        """``Σ x²`` of quantized data. F4 takes a third of the time without decoding."""
+        if dtype != "F4":
+            return super().decoded_squares(data, dtype, scale, blank)
+        return sum(each_piece(quiet(partial(e2m1_squares, data, scale)), 2 * data.size), 0.0)
+
     def encode_difference(
         self,
         left: Values,
@@ -167,17 +159,13 @@ class HostArithmetic(Backend):
     ) -> bool:
         """Encode ``left − right`` piece by piece; return whether the difference is finite."""
         del blank
-        operate, difference = _Elementwise(np.subtract, left), scratch(left)
+        x, y = left.reshape(-1), right.reshape(-1)
 
-        def pieces() -> Iterator[Values]:
-            for x, y in chunks(left, right):
-                piece = difference[: x.size]
-                operate(x, y, piece)
-                yield piece
+        def read(i: int, j: int) -> Values:
+            return _elementwise(np.subtract, x[i:j], y[i:j], staging("first", j - i))
 
-        return ENCODERS[dtype](pieces, data, scale)
+        return ENCODERS[dtype](read, x.size, data, scale)
 
-    @quiet
     def add_decoded(
         self,
         base: Values,
@@ -189,11 +177,13 @@ class HostArithmetic(Backend):
     ) -> None:
         """``out = base + decoded``, decoding piece by piece."""
         del blank
-        operate, values = _Elementwise(np.add, out), scratch(out)
-        targets = (values[: piece.size] for (piece,) in chunks(out))
-        decoded = DECODERS[dtype](data, scale, targets)
-        for (x, o), y in zip(chunks(base, out), decoded, strict=True):
-            operate(x, y, o)
+        x, flat = base.reshape(-1), out.reshape(-1)
+
+        def add(start: int, stop: int) -> None:
+            DECODERS[dtype](data, scale, start, decoded := staging("first", stop - start))
+            _elementwise(np.add, x[start:stop], decoded, flat[start:stop])
+
+        each_piece(quiet(add), x.size)
 
 
 class NumpyBackend(HostArithmetic):
@@ -209,63 +199,50 @@ class NumpyBackend(HostArithmetic):
         return NumpyParameters(model)
 
 
-class _Elementwise:
-    """Applies ``operation`` to two pieces. It computes in fp32 and rounds the result once."""
-
-    def __init__(self, operation: np.ufunc, like: Values) -> None:
-        self._operation = operation
-        self._scratch = [scratch(like) for _ in range(2)]
-
-    def __call__(self, x: Values, y: Values, out: Values) -> None:
-        first, second = (memory[: out.size] for memory in self._scratch)
-        left, right = _fp32(x, first), _fp32(y, second)
-        if out.dtype == np.float32:
-            self._operation(left, right, out=out)
-        else:
-            np.copyto(out, self._operation(left, right, out=first), casting="unsafe")
+def _elementwise(operation: np.ufunc, x: Values, y: Values, out: Values) -> Values:
+    """``out = operation(x, y)``, computed in fp32 and rounded once. NumPy converts on the way."""
+    return operation(x, y, out=out, dtype=np.float32, casting="unsafe")
 
 
-class _Product:
-    """Computes ``Σ x·y`` of two pieces in float64. It avoids BLAS, which may use other threads."""
-
-    def __init__(self, like: Values) -> None:
-        self._scratch = [scratch(like, np.float64) for _ in range(2)]
-
-    def __call__(self, x: Values, y: Values) -> float:
-        first, second = (memory[: x.size] for memory in self._scratch)
-        np.copyto(first, x)
-        if y is not x:
-            np.copyto(second, y)
-        return float(np.multiply(first, first if y is x else second, out=first).sum())
+def _is_finite(x: Values) -> bool:
+    """If the sum is finite, no further check is needed."""
+    has_finite_sum = x.dtype == np.float32 and math.isfinite(np.einsum("i->", x))
+    return has_finite_sum or bool(np.isfinite(x).all())
 
 
-def _factors(scale: float) -> list[np.float32]:
-    return [np.float32(factor) for factor in fp32_factors(scale)]
+def _dot(x: Values, y: Values) -> float:
+    """``Σ x·y`` of two pieces. It avoids BLAS, which may use other threads.
+
+    Underflow in fp32 loses less than 2e-38 an element. If that, or overflow, may have affected the
+    sum of the rows, it is computed again in float64.
+    """
+    left = fp32(x, "first")
+    right, whole = left if y is x else fp32(y, "wide"), x.size // ROW * ROW
+    if x.size >= SMALL:
+        rows = np.einsum("ij,ij->i", *(one[:whole].reshape(-1, ROW) for one in (left, right)))
+        total = float(rows.sum(dtype=np.float64)) + _exact_dot(left[whole:], right[whole:])
+        if math.isfinite(total) and abs(total) > 1e-28 * x.size:
+            return total
+    return _exact_dot(left, right)
 
 
-def _fp32(x: Values, memory: Values) -> Values:
-    if x.dtype == np.float32:
-        return x
-    np.copyto(memory, x)
-    return memory
+def _exact_dot(x: Values, y: Values) -> float:
+    return float(np.einsum("i,i", x, y, dtype=np.float64)) if x.size else 0.0
 
 
-def _scaled(x: Values, factors: Sequence[np.float32], out: Values) -> Values:
-    """Multiply ``x`` by all ``factors``, and write the result into the F32 array ``out``."""
-    x = _fp32(x, out)
-    for factor in factors:
-        x = np.multiply(x, factor, out=out)
+def _scaled(x: Values, scale: float, out: Values) -> Values:
+    """``out = scale·x``, where ``out`` is F32."""
+    for factor in fp32_factors(scale):
+        x = np.multiply(x, np.float32(factor), out=out, dtype=np.float32)
     return x
 
 
-def _combined(
-    terms: Sequence[Values], factors: Sequence[Sequence[np.float32]], out: Values, product: Values
-) -> Values:
-    """``out = Σ cᵢ·xᵢ`` of one piece; ``product`` is scratch."""
+def _combined(terms: Sequence[Values], scales: Sequence[float], out: Values) -> Values:
+    """``out = Σ cᵢ·xᵢ`` of one piece."""
     if not terms:
         out.fill(0.0)
         return out
-    _scaled(terms[0], factors[0], out)
-    for x, scales in zip(terms[1:], factors[1:], strict=True):
-        np.add(out, _scaled(x, scales, product[: out.size]), out=out)
+    _scaled(terms[0], scales[0], out)
+    for x, scale in zip(terms[1:], scales[1:], strict=True):
+        np.add(out, _scaled(x, scale, staging("wide", out.size)), out=out)
     return out

@@ -1,14 +1,16 @@
-"""Cuts NumPy arrays into pieces that fit into the processor's second-level cache.
+"""Runs NumPy on pieces of arrays, in memory that each thread reuses.
 
 This module imports NumPy and ``ml_dtypes`` for the backend. ``ml_dtypes`` defines bfloat16, and is
 imported only when that is needed.
 """
 
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any
 
 from gradientmail.errors import MissingExtra
+from gradientmail.runtime.pool import each_piece
 
 try:
     import numpy as np
@@ -19,8 +21,7 @@ except ModuleNotFoundError as error:
 
 type Values = NDArray[Any]
 
-CHUNK = 2**15
-"""A piece has this many elements. That is a whole number of F4 blocks, and 256 KiB in float64."""
+_staging = threading.local()
 
 
 @cache
@@ -33,19 +34,26 @@ def bfloat16() -> np.dtype[Any]:
     return np.dtype(ml_dtypes.bfloat16)
 
 
-def chunks(*arrays: Values) -> Iterator[tuple[Values, ...]]:
-    """Yield tuples of matching flat pieces of contiguous arrays of equal size.
-
-    Empty arrays yield nothing.
-    """
+def in_pieces[T](work: Callable[..., T], *arrays: Values) -> list[T]:
+    """``work`` of the matching flat pieces of contiguous arrays of equal size."""
     flat = [array.reshape(-1) for array in arrays]
-    for start in range(0, flat[0].size, CHUNK):
-        yield tuple(array[start : start + CHUNK] for array in flat)
+    return each_piece(quiet(lambda i, j: work(*(array[i:j] for array in flat))), flat[0].size)
 
 
-def scratch(like: Values, dtype: Any = np.float32) -> Values:
-    """Memory for one piece of ``like``."""
-    return np.empty(min(like.size, CHUNK), dtype)
+def staging(slot: str, count: int, dtype: Any = np.float32) -> Values:
+    """This thread's buffer ``slot``, as ``count`` elements. Fresh pages cost several passes."""
+    nbytes, memory = count * np.dtype(dtype).itemsize, getattr(_staging, slot, None)
+    if memory is None or memory.size < nbytes:
+        setattr(_staging, slot, memory := np.empty(nbytes, np.uint8))
+    return memory[:nbytes].view(dtype)
+
+
+def fp32(x: Values, slot: str) -> Values:
+    """A piece in F32: itself, or a copy in a staging buffer."""
+    if x.dtype == np.float32:
+        return x
+    np.copyto(copy := staging(slot, x.size), x)
+    return copy
 
 
 def quiet[**P, T](call: Callable[P, T]) -> Callable[P, T]:

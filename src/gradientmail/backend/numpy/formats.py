@@ -1,55 +1,50 @@
 """Encodes and decodes NumPy arrays in exactly the formats that ``Backend.encode`` specifies.
 
-E4M3 and E2M1 data are arrays of bytes here, so they need no package other than NumPy.
+E4M3 and E2M1 data are arrays of bytes here, so they need no package other than NumPy. The codecs
+use the staging buffers "wide" and "bytes".
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache
 
-from gradientmail.backend.numpy.chunks import CHUNK, Values, chunks, np, scratch
+from gradientmail.backend.numpy.chunks import Values, in_pieces, np, quiet, staging
+from gradientmail.runtime.pool import each_piece
 from gradientmail.schema import BLOCK
 
-type Pieces = Callable[[], Iterator[Values]]
-"""Each call iterates over a tensor from its start, in flat fp32 pieces of ``CHUNK`` elements."""
-
-
-def pieces_of(x: Values) -> Pieces:
-    """The pieces of an array that is in memory."""
-    return lambda: (piece for (piece,) in chunks(x))
+type Read = Callable[[int, int], Values]
+"""Returns a tensor's elements from ``start`` to ``stop`` in F32, which the caller may overwrite."""
 
 
 def convert(source: Values, target: Values, dtype: str) -> None:
     """Convert between F32, F16 and BF16. Raises ``ValueError`` for any other ``dtype``."""
     if dtype not in ("F32", "F16", "BF16"):
         raise ValueError(f"unknown format {dtype!r}, or its scale is missing")
-    for x, out in chunks(source, target):
-        np.copyto(out, x, casting="unsafe")
+    in_pieces(lambda x, out: np.copyto(out, x, casting="unsafe"), source, target)
 
 
-def _encode_e4m3(pieces: Pieces, data: Values, scale: Values) -> bool:
-    magnitudes, codes, others = scratch(data), scratch(data, np.int32), scratch(data, np.int32)
-    largest = 0.0
-    for piece in pieces():
-        # The maximum is NaN or infinite if any element is.
-        most = float(np.abs(piece, out=magnitudes[: piece.size]).max())
-        if not math.isfinite(most):
-            return False
-        largest = max(largest, most)
+def _encode_e4m3(read: Read, count: int, data: Values, scale: Values) -> bool:
+    def most(start: int, stop: int) -> float:  # NaN or infinite if any element is
+        x = read(start, stop)
+        return float(np.abs(x, out=x).max())
+
+    maxima = each_piece(quiet(most), count)
+    if not all(map(math.isfinite, maxima)):
+        return False
+    largest = max(maxima, default=0.0)
     # A subnormal's exponent field reads -127, and its true exponent is lower. Both clamp to -126.
     exponent = min(max(math.frexp(largest)[1] - 1 - 7, -126), 127) if largest else 0
     scale.fill(2.0**exponent)
-    inverse = np.float32(2.0**-exponent)
-    for piece, (target,) in zip(pieces(), chunks(data), strict=True):
-        count = piece.size
-        scaled = np.multiply(piece, inverse, out=magnitudes[:count])
-        np.abs(scaled, out=scaled)
-        code = _e4m3_codes(scaled, codes[:count], others[:count])
-        # Move the sign from bit 31 to bit 7. This keeps the sign of -0, too.
-        sign = np.right_shift(piece.view(np.int32), 24, out=others[:count])
-        np.bitwise_and(sign, 128, out=sign)
-        np.bitwise_or(code, sign, out=code)
-        np.copyto(target, code, casting="unsafe")
+
+    def encode(start: int, stop: int) -> None:
+        x, target = read(start, stop), data.reshape(-1)[start:stop]
+        sign = np.signbit(x, out=staging("bytes", x.size, bool)).view(np.uint8)  # also of -0
+        np.abs(np.multiply(x, np.float32(2.0**-exponent), out=x), out=x)
+        codes = _e4m3_codes(x, *staging("wide", 2 * x.size, np.int32).reshape(2, -1))
+        np.copyto(target, codes, casting="unsafe")
+        np.bitwise_or(target, np.multiply(sign, 128, out=sign), out=target)
+
+    each_piece(quiet(encode), count)
     return True
 
 
@@ -89,71 +84,46 @@ def _e4m3_values() -> Values:
     return np.concatenate([values, -values]).astype(np.float32)
 
 
-def _decode_e4m3(data: Values, scale: Values, targets: Iterator[Values]) -> Iterator[Values]:
-    table, factor = _e4m3_values(), np.float32(scale[()])
-    for (codes,), target in zip(chunks(data), targets, strict=True):
-        np.take(table, codes, out=target, mode="clip")
-        yield np.multiply(target, factor, out=target)
+def _decode_e4m3(data: Values, scale: Values, start: int, out: Values) -> None:
+    table = _e4m3_values() * np.float32(scale[()])
+    np.take(table, data.reshape(-1)[start : start + out.size], out=out, mode="clip")
 
 
-def _blocks(data: Values, scale: Values) -> Iterator[tuple[Values, Values]]:
-    """The codes and the scales of each piece. ``CHUNK`` is a whole number of blocks."""
-    for start in range(0, scale.size, CHUNK // BLOCK):
-        stop = start + CHUNK // BLOCK
-        yield data[start * BLOCK // 2 : stop * BLOCK // 2], scale[start:stop]
+def _encode_e2m1(read: Read, count: int, data: Values, scale: Values) -> bool:
+    def encode(start: int, stop: int) -> bool:
+        x, padding = read(start, stop), -stop % BLOCK
+        x, stop = np.append(x, np.zeros(padding, np.float32)) if padding else x, stop + padding
+        return _encode_blocks(
+            x, data[start // 2 : stop // 2], scale[start // BLOCK : stop // BLOCK]
+        )
+
+    return all(each_piece(quiet(encode), count))
 
 
-def _encode_e2m1(pieces: Pieces, data: Values, scale: Values) -> bool:
-    finite = True
-    for values, (packed, scales) in zip(pieces(), _blocks(data, scale), strict=True):
-        padding = -values.size % BLOCK
-        whole = np.append(values, np.zeros(padding, np.float32)) if padding else values
-        finite &= _encode_blocks(whole, packed, scales)
-    return finite
-
-
-# Each constant is 2**23 plus an offset. In a range where E2M1 values are evenly spaced, a value's
-# code is value / spacing + offset. The spacings 1/2, 1 and 2 have the offsets 0, 2 and 4.
-_STEP_HALF, _STEP_1, _STEP_2 = (np.float32(2.0**23 + offset) for offset in (0, 2, 4))
-_LARGEST_CODE = np.float32(2.0**23 + 7)
-_HALF, _TWO = np.float32(0.5), np.float32(2.0)
+# E2M1 values are 1/2 apart for codes 0-4, 1 apart for codes 4-6, and 2 apart for codes 6-7. So are
+# fp32 numbers from 2^22, 2^23 and 2^24 on. Adding such a number rounds a value to that spacing,
+# with ties to even, and leaves a candidate for its code in the lowest byte. The smallest is right.
+_ROUNDERS = np.array([[2.0**22], [2.0**23 + 2], [2.0**24 + 8]], np.float32)
 
 
 def _encode_blocks(x: Values, packed: Values, scales: Values) -> bool:
-    """Encode one piece of whole blocks; return whether all of it is finite."""
-    magnitude = np.abs(x)
-    field = _exponent_fields(magnitude)
-    np.copyto(scales, field, casting="unsafe")
-    inverse = ((254 - field) << 23).astype(np.int32).view(np.float32)
-    blocks = magnitude.reshape(-1, BLOCK)
-    np.multiply(blocks, inverse[:, None], out=blocks)
-    # Values are 1/2 apart for codes 0-4, 1 apart for codes 4-6, and 2 apart for codes 6-7. Each
-    # spacing gives a candidate code, and the smallest is correct. From 2**23 on, fp32 numbers are
-    # 1 apart, so adding 2**23 rounds to a whole number, with ties to even.
-    code = np.multiply(magnitude, _TWO)
-    np.add(code, _STEP_HALF, out=code)
-    other = np.add(magnitude, _STEP_1)
-    np.minimum(code, other, out=code)
-    np.multiply(magnitude, _HALF, out=other)
-    np.add(other, _STEP_2, out=other)
-    np.minimum(code, other, out=code)
-    np.minimum(code, _LARGEST_CODE, out=code)
-    codes = code.view(np.int32).astype(np.uint8)
-    np.bitwise_or(codes, np.left_shift((x < 0.0).view(np.uint8), 3), out=codes)
-    pairs = codes.reshape(-1, 2)
-    np.bitwise_or(pairs[:, 0], np.left_shift(pairs[:, 1], 4), out=packed)
-    return bool(field.max() < 255 - 2)
-
-
-def _exponent_fields(magnitude: Values) -> Values:
-    """The scale byte ``k + 127`` of each block; 127 for a block of zeros."""
-    largest = magnitude
-    # Take the maximum pairwise, because NumPy's reduction over short rows is slow.
-    for _ in range(BLOCK.bit_length() - 1):
-        largest = np.maximum(largest[::2], largest[1::2])
-    field = np.maximum((largest.view(np.int32) >> 23) - 2, 1)
-    field[largest == 0.0] = 127
-    return field
+    """Encode one piece of whole blocks, and overwrite it; return whether all of it is finite."""
+    rows = staging("bytes", 4 * x.size, np.uint8).reshape(4, -1)
+    signs, candidates = rows[0], rows[1:]
+    np.less(x, 0.0, out=signs.view(bool))
+    largest = np.maximum.reduceat(np.abs(x, out=x).view(np.int32), np.arange(0, x.size, BLOCK))
+    fields = np.where(largest, np.maximum((largest >> 23) - 2, 1), 127).astype(np.int32, copy=False)
+    np.copyto(scales, fields, casting="unsafe")
+    blocks = x.reshape(-1, BLOCK)
+    np.multiply(blocks, ((254 - fields) << 23).view(np.float32)[:, None], out=blocks)
+    rounded = np.add(x, _ROUNDERS, out=staging("wide", 3 * x.size).reshape(3, -1))
+    np.copyto(candidates, rounded.view(np.int32), casting="unsafe")
+    codes = np.minimum.reduce(candidates, out=x.view(np.uint8)[: x.size], initial=7)
+    np.bitwise_or(codes, np.multiply(signs, 8, out=signs), out=codes)
+    pairs = codes.view(np.uint16)
+    np.multiply(pairs, 0x110, out=pairs)  # puts both codes into the high byte
+    np.right_shift(pairs, 8, out=packed, casting="unsafe")
+    return bool(fields.max() < 255 - 2)
 
 
 @cache
@@ -172,27 +142,52 @@ def _e8m0_values() -> Values:
     return values.astype(np.float32)
 
 
-def _decode_e2m1(data: Values, scale: Values, targets: Iterator[Values]) -> Iterator[Values]:
-    pairs, powers = _e2m1_pairs(), _e8m0_values()
-    for target, (packed, scales) in zip(targets, _blocks(data, scale), strict=True):
-        values = np.take(pairs, packed, mode="clip").view(np.float32).reshape(-1, BLOCK)
-        factors = np.take(powers, scales, mode="clip")[:, None]
-        if target.size % BLOCK:
-            np.copyto(target, np.multiply(values, factors).reshape(-1)[: target.size])
-        else:
-            np.multiply(values, factors, out=target.reshape(-1, BLOCK))
-        yield target
+def _decode_e2m1(data: Values, scale: Values, start: int, out: Values) -> None:
+    padding = -out.size % BLOCK
+    values, stop = (
+        staging("wide", out.size + padding) if padding else out,
+        start + out.size + padding,
+    )
+    indices = staging("bytes", values.size // 2, np.intp)  # or ``take`` would allocate them
+    np.copyto(indices, data[start // 2 : stop // 2])
+    np.take(_e2m1_pairs(), indices, out=values.view(np.uint64), mode="clip")
+    factors = np.take(_e8m0_values(), scale[start // BLOCK : stop // BLOCK], mode="clip")
+    np.multiply(blocks := values.reshape(-1, BLOCK), factors[:, None], out=blocks)
+    if padding:
+        np.copyto(out, values[: out.size])
 
 
-ENCODERS: dict[str, Callable[[Pieces, Values, Values], bool]] = {
+@cache
+def _e2m1_squares() -> Values:
+    """A table of the sum of the four squares in each two bytes."""
+    pairs = np.square(_e2m1_pairs().view(np.float32)).reshape(-1, 2).sum(axis=1)
+    return np.add.outer(pairs, pairs).reshape(-1)
+
+
+def e2m1_squares(data: Values, scale: Values, start: int, stop: int) -> float:
+    """``Σ x²`` of whole blocks; not finite if an element would not be, once it is decoded."""
+    words, scales = (
+        data[start // 2 : stop // 2].view(np.uint16),
+        scale[start // BLOCK : stop // BLOCK],
+    )
+    if scales.max() >= 255 - 2:
+        _decode_e2m1(data, scale, start, x := staging("first", stop - start))
+        return float(np.einsum("i,i", x, x, dtype=np.float64))
+    np.copyto(indices := staging("bytes", words.size, np.intp), words)
+    squares = np.take(_e2m1_squares(), indices, out=staging("wide", words.size), mode="clip")
+    blocks = np.einsum("ij->i", squares.reshape(scales.size, -1))
+    return float(np.einsum("i,i", blocks, np.square(_e8m0_values(), dtype=np.float64)[scales]))
+
+
+ENCODERS: dict[str, Callable[[Read, int, Values, Values], bool]] = {
     "F8_E4M3": _encode_e4m3,
     "F4": _encode_e2m1,
 }
-"""Each encoder writes data and scale. If a value is not finite, it returns False, and its output is
-undefined."""
+"""Each encoder reads so many elements, and writes data and scale. If a value is not finite, it
+returns False, and its output is undefined."""
 
-DECODERS: dict[str, Callable[[Values, Values, Iterator[Values]], Iterator[Values]]] = {
+DECODERS: dict[str, Callable[[Values, Values, int, Values], None]] = {
     "F8_E4M3": _decode_e4m3,
     "F4": _decode_e2m1,
 }
-"""Each decoder fills the given pieces from data and scale, and yields each once it is written."""
+"""Each decoder fills one piece from data and scale, given the index of its first element."""

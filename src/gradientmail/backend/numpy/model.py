@@ -10,12 +10,14 @@ from typing import Any, Literal
 
 from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
-from gradientmail.backend.numpy.chunks import CHUNK, Values, np, quiet
+from gradientmail.backend.numpy.chunks import Values, np, quiet
 from gradientmail.schema import TensorSpec
 
 _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
 """Maps NumPy's dtype names to formats. Going by name works for any byte order, and does not need
 ``ml_dtypes`` to be imported."""
+CHUNK = 2**15
+"""The training thread works in pieces of this many elements, which fit into the cache."""
 
 
 class NumpyParameters(Parameters):

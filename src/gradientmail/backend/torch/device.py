@@ -1,6 +1,5 @@
 """Merging on a CUDA device: norms, sums and the outer step are computed there, piece by piece."""
 
-import math
 from collections.abc import Callable, Sequence
 from functools import reduce
 from typing import Any, override
@@ -47,26 +46,13 @@ class TorchDeviceBackend(TorchBackend):
     @override
     def dot(self, x: Tensor, y: Tensor) -> float:
         """``Σ x·y`` in float64."""
-        (total,) = self._sums((x,), ((0, 0),)) if x is y else self._sums((x, y), ((0, 1),))
-        return total
 
-    @override
-    def subtract_squares(self, left: Tensor, right: Tensor, out: Tensor) -> float:
-        """``subtract`` on the host, then compute ``sum_of_squares(out)`` on the device."""
-        self.subtract(left, right, out)
-        return self.sum_of_squares(out)
+        def there(a: Tensor, b: Tensor) -> Found:
+            left = self._there(a).double()
+            return (left * (left if x is y else self._there(b))).sum().view(1)
 
-    @override
-    def dot_squares(self, x: Tensor, y: Tensor) -> tuple[float, float]:
-        """Return ``dot(x, y)`` and ``sum_of_squares(y)``. Each array goes to the device once."""
-        dot, square = self._sums((x, y), ((0, 1), (1, 1)))
-        return (dot if math.isfinite(square) else math.nan), square
-
-    @override
-    def accumulate(self, out: Tensor, x: Tensor, *, keep: float, scale: float) -> None:
-        """``out = keep·out + scale·x``, each product rounded to fp32 before the sum."""
-        kept = [(keep, out)] if keep else []
-        self.combine([*kept, (scale, x)] if scale or not keep else kept, out)
+        found = self._in_pieces(there, lambda a, b: [exact_dot(a, b)], x, y)
+        return sum((total for (total,) in found), 0.0)
 
     @override
     def combine(self, delta: Combination, out: Tensor) -> None:
@@ -98,8 +84,8 @@ class TorchDeviceBackend(TorchBackend):
 
         def there(m: Tensor, base: Tensor, new_m: Tensor, new: Tensor, *terms: Tensor) -> Found:
             step = self._combined(scales, terms, new)
-            moved = step if momentum is None else step.add(self._there(m), alpha=beta)
-            result = self._there(base).float().add_(step.add(moved, alpha=beta), alpha=-lr)
+            moved = step if momentum is None else self._there(m).mul_(beta).add_(step)
+            result = self._there(base).float().sub_(moved.mul(beta).add_(step).mul_(lr))
             finite = result.isfinite().all().view(1)
             new_m.copy_(moved, non_blocking=True)
             new.copy_(result, non_blocking=True)
@@ -120,19 +106,6 @@ class TorchDeviceBackend(TorchBackend):
         old = new_momentum if momentum is None else momentum
         arrays = (old, master, new_momentum, new_master, *(x for _, x in delta))
         return all(finite for (finite,) in self._in_pieces(there, here, *arrays))
-
-    def _sums(self, arrays: Sequence[Tensor], pairs: Sequence[tuple[int, int]]) -> list[float]:
-        """``Σ x·y`` for each pair of indices into ``arrays``. Each array is uploaded once."""
-
-        def there(*parts: Tensor) -> Found:
-            moved = [self._there(part).double() for part in parts]
-            return torch.stack([(moved[i] * moved[j]).sum() for i, j in pairs])
-
-        def here(*parts: Tensor) -> Found:
-            return [exact_dot(parts[i], parts[j]) for i, j in pairs]
-
-        found = self._in_pieces(there, here, *arrays)
-        return [sum(total) for total in zip([0.0] * len(pairs), *found, strict=True)]
 
     def _in_pieces(
         self, there: Callable[..., Found], here: Callable[..., Found], *arrays: Tensor

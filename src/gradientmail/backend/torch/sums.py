@@ -2,7 +2,8 @@
 
 import math
 
-from gradientmail.backend.torch.chunks import Tensor, chunks, pieces, scratch, torch
+from gradientmail.backend.torch.chunks import Tensor, chunks, torch
+from gradientmail.runtime.pool import SMALL
 
 ROW = 256
 """A dot product is summed in fp32 in rows of this many products. The total's relative error is
@@ -13,58 +14,29 @@ NORM = 64
 accurate as a dot product in rows of ``ROW``, because PyTorch adds at most eight elements of such a
 row one after another."""
 
-ROWS_FROM = 2**16
-"""Tensors with fewer than this many elements are summed entirely in float64."""
+SERIAL = 2**15 - 1
+"""PyTorch sums up to this many elements on one thread, and so always in the same order."""
 
 
-class RowSums:
-    """Accumulates ``Σ x·y`` over pieces. It sums each row in fp32, and the rows in float64."""
+def piece_dot(x: Tensor, y: Tensor) -> float:
+    """``Σ x·y`` of two flat pieces.
 
-    def __init__(self, like: Tensor, size: int, *, squares: bool = False) -> None:
-        """Prepare to sum tensors as large as ``like``, in pieces of ``size`` elements.
-
-        With ``squares``, each call of ``add`` must pass the same piece as both ``x`` and ``y``.
-        ``add`` then takes the norms of the rows, which needs one pass and no memory for products.
-        """
-        self._product = None if squares else scratch(like, size=size)
-        self._row = NORM if squares else ROW
-        self._rows = torch.empty(like.numel() // self._row, dtype=torch.float32, device="cpu")
-        self._parts = iter(pieces(self._rows, size // self._row))
-        self._count, self._tail = like.numel(), 0.0
-
-    def add(self, x: Tensor, y: Tensor) -> None:
-        """Add the products of the next two F32 pieces."""
-        whole = x.numel() // self._row * self._row
-        if whole < x.numel():  # the last piece ends with an incomplete row
-            self._tail += exact_dot(x[whole:], y[whole:])
-            x, y = x[:whole], y[:whole]
-        if not whole:
-            return
-        product = self._product
-        if product is None:
-            torch.linalg.vector_norm(x.view(-1, NORM), dim=1, out=next(self._parts))
-            return
-        if whole < product.numel():
-            product = product[:whole]
-        torch.sum(torch.mul(x, y, out=product).view(-1, ROW), dim=1, out=next(self._parts))
-
-    def total(self) -> float | None:
-        """The sum, or None if fp32 overflow or underflow may have affected it.
-
-        Underflow loses less than 2e-38 per element. The sum is trusted if it is much larger than
-        this loss over all elements.
-        """
-        rows = (part.double() for part in pieces(self._rows))
-        if self._product is None:
-            rows = map(torch.square, rows)
-        total = self._tail + sum(float(part.sum()) for part in rows)
-        return total if math.isfinite(total) and abs(total) > 1e-28 * self._count else None
+    Underflow in fp32 loses less than 2e-38 an element. If that, or overflow, may have affected the
+    sum of the rows, it is computed again in float64.
+    """
+    if x.numel() >= SMALL:
+        whole = x.numel() // ROW * ROW
+        left = x[:whole].float()
+        if x is y:
+            rows = torch.linalg.vector_norm(left.view(-1, NORM), dim=1).double().square_()
+        else:
+            rows = (left * y[:whole]).view(-1, ROW).sum(dim=1).double()
+        total = float(rows.sum()) + exact_dot(x[whole:], y[whole:])
+        if math.isfinite(total) and abs(total) > 1e-28 * x.numel():
+            return total
+    return exact_dot(x, y)
 
 
 def exact_dot(x: Tensor, y: Tensor) -> float:
     """``Σ x·y`` in float64."""
-    total = 0.0
-    for a, b in chunks(x, y):
-        left = a.double()
-        total += float((left * (left if x is y else b.double())).sum())
-    return total
+    return sum((float((a.double() * b).sum()) for a, b in chunks(x, y, size=SERIAL)), 0.0)

@@ -50,6 +50,8 @@ class Members:
     """The node's default name. It is kept in the store, so it survives a restart of the workers."""
     processes: tuple[str, ...] = ()
     """On the leader, the ``process_tag`` of each other rank."""
+    on_this_machine: int = 1
+    """On the leader, the number of ranks with its host name."""
 
 
 def rendezvous(ranks: list[int], group: Any) -> Members:
@@ -60,10 +62,13 @@ def rendezvous(ranks: list[int], group: Any) -> Members:
     name = _learner_id(default, ranks)
     if rank == ranks[0]:
         prefix = _welcome(store, ranks[1:], timeout)
-        tags = tuple(store.get(f"{prefix}/here/{other}").decode() for other in ranks[1:])
+        others = [store.get(f"{prefix}/here/{x}").decode().partition(" ") for x in ranks[1:]]
     else:
-        prefix, tags = _greet(store, ranks[0], timeout), ()
-    return Members(ranks, ranks.index(rank), dist.PrefixStore(prefix, store), timeout, name, tags)
+        prefix, others = _greet(store, ranks[0], timeout), list[tuple[str, str, str]]()
+    tags = tuple(tag for tag, _, _ in others)
+    here = 1 + sum(host == socket.gethostname() for _, _, host in others)
+    private = dist.PrefixStore(prefix, store)
+    return Members(ranks, ranks.index(rank), private, timeout, name, tags, here)
 
 
 def _learner_id(store: dist.Store, ranks: list[int]) -> str:
@@ -102,7 +107,7 @@ def _greet(store: dist.Store, leader: int, timeout: float) -> str:
     name, rank = uuid4().hex, dist.get_rank()
     store.set(f"greeting/{rank}", name)
     prefix = wait_for(name, f"rank {leader}")
-    store.set(f"{prefix}/here/{rank}", process_tag())
+    store.set(f"{prefix}/here/{rank}", f"{process_tag()} {socket.gethostname()}")
     # Wait for all ranks here, because Ctrl-C cannot end gloo's own wait for them.
     wait_for(f"{prefix}/complete", "the other ranks")
     return prefix

@@ -145,11 +145,9 @@ class Closer:
                 if not everyone:  # a poll requests only some of the snapshots
                     await watch.snapshots.ask_for_all(number)
                     await collector.take_new()
-                if await collector.settle():
-                    waits = quorum_at - began, now - quorum_at
-                    return Closing(collector, claim, *waits, await self._timing(collector))
-                await watch.progress.read_next()
-                continue
+                await collector.settle()
+                waits = quorum_at - began, now - quorum_at
+                return Closing(collector, claim, *waits, await self._timing(collector))
             await wait_or_sleep(self._node.clock, pause, changed, self._stopping)
         return None
 
@@ -233,7 +231,7 @@ class Closer:
             early.cancel()
             raise
         finally:
-            # Let the task finish: if it were cancelled, a half-folded snapshot would count twice.
+            # Let the task finish: if it were cancelled, a snapshot would be judged but not held.
             enough.set()
             await asyncio.gather(early, return_exceptions=True)
 

@@ -1,20 +1,20 @@
 """Makes one commit: takes the outer step, uploads its payloads, and builds its record."""
 
-import asyncio
-from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from gradientmail.algorithm.outer import FragmentState, Transition
-from gradientmail.algorithm.outer_parts import OuterParts, Part
+from gradientmail.algorithm.outer import FragmentState, Transition, step_of
+from gradientmail.backend.base import Combination
 from gradientmail.clock import Flag
 from gradientmail.events import ParametersOutOfRange
 from gradientmail.exchange import layout
+from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.records import RoundRecord, Update
 from gradientmail.exchange.sealing import Payload, Sealing
 from gradientmail.run import arrays_over
 from gradientmail.runtime.daemon_calls import all_ended
+from gradientmail.schema import TensorSpec
 from gradientmail.syncer.closing.adapting import Timing
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.outer_state import Held
@@ -40,11 +40,11 @@ class Closing:
 
 @dataclass(frozen=True, slots=True)
 class _Step:
-    """An outer step under way."""
+    """An outer step that is computed."""
 
-    sealings: Mapping[str, Sealing]
-    """By payload name, the buffer that is being written and how much of it has been hashed."""
-    parts: OuterParts
+    payloads: Mapping[str, Sealing]
+    """``theta``, ``outer`` and perhaps ``update``."""
+    clamped: tuple[str, ...]
     cosine: float | None
     momentum: float | None
 
@@ -54,21 +54,19 @@ async def make_commit(
 ) -> tuple[RoundRecord, Held]:
     """Take the outer step and store its payloads; return the record and the new state.
 
-    Finished parts are hashed while the rest is written. The outer state, the largest payload, is
-    uploaded while theta and the update are derived from it. ``merged`` is set once the
-    contributions are released and all payloads are computed. Uploads may still be running then.
+    ``merged`` is set once the contributions are released. The uploads follow.
     """
     collector, number, schedule = closing.collector, closing.collector.number, node.run.schedule
     without_momentum = state.version > 0 and state.outer is None
-    step = await node.offload(_prepare, node, collector, state)
+    step = await node.offload(_compute, node, collector, state)
     del state
-    await _take(node, step, step.parts.moves)
     collector.release()
-    payloads, update = await _finish(node, number, step, merged), None
+    merged.set()
+    payloads, update = await _send(node, number, step.payloads), None
     if "update" in payloads:
         update = Update(payloads["update"].ref, await node.exchange.plain_sha256(payloads["theta"]))
     whole = wholes.newest(schedule.fragment(number))
-    if step.parts.beyond and "theta" not in node.run.storage.stored:  # no update shows a clamp
+    if step.clamped and "theta" not in node.run.storage.stored:  # no update shows a clamp
         await wholes.store(schedule.fragment(number), payloads["theta"])
         whole = schedule.version(number)
     record = RoundRecord(
@@ -96,61 +94,60 @@ async def make_commit(
         whole=whole,
         without_momentum=without_momentum,
     )
-    if clamped := tuple(sorted(step.parts.beyond)):
-        node.announce(ParametersOutOfRange(round=number, tensors=clamped))
+    if step.clamped:
+        node.announce(ParametersOutOfRange(round=number, tensors=step.clamped))
     return record, Held(record.version, payloads["theta"], payloads["outer"])
 
 
-def _prepare(node: Context, collector: Collector, state: Held) -> _Step:
-    """Set up the outer step to write straight into the new payloads. Runs on a worker."""
-    backend, specs, final = node.backend, collector.fragment.specs, collector.all_final
-    merged = collector.fold.finish()
-    sealings = collector.buffers.commit_into(state.outer, state.spare, final=final)
-    out = {name: arrays_over(backend, one.buffer, one.layout) for name, one in sealings.items()}
+def _compute(node: Context, collector: Collector, state: Held) -> _Step:
+    """Merge each tensor and take its outer step, straight into the new payloads. On a worker."""
+    run, backend, take = node.run, node.arithmetic, node.take_for_round
+    payloads, parts = _buffers(node, collector, state), collector.participants()
+    out = {name: arrays_over(backend, one.buffer, one.layout) for name, one in payloads.items()}
     old, new = state.arrays(backend), FragmentState(out["theta"], out["outer"])
-    change = Transition(old, merged.deltas, new, out.get("update", {}), final)
-    run, take = node.run, node.take_for_round
-    beta = run.momentum(backend, collector.number, old, collector.participants())
-    trained = run.outer_step(state.version, beta)
-    parts = OuterParts(trained, run.averaged, backend, specs, change, take)
-    return _Step(sealings, parts, merged.cosine, beta)
+    beta = run.momentum(backend, collector.number, old, parts)
+    trained, final, clamped = run.outer_step(state.version, beta), collector.all_final, list[str]()
+
+    def move(spec: TensorSpec, delta: Combination) -> None:
+        change = Transition(old, {spec.name: delta}, new, out.get("update", {}), final)
+        clamped.extend(step_of(trained, spec, run.averaged)(backend, [spec], change, take))
+
+    merge = run.merge(backend, ((one, collector.payloads[one.learner]) for one in parts), take)
+    cosine = merge.run(collector.fragment.specs, move)
+    return _Step(payloads, tuple(sorted(clamped)), cosine, beta)
 
 
-async def _take(node: Context, step: _Step, parts: deque[Part]) -> None:
-    """Run parts of the step, and meanwhile hash the output of the earlier parts."""
-    sealings = {name: step.sealings[name] for part in parts for name in part.written}
-    while parts:
-        part = parts.popleft()
-        hashing = asyncio.gather(*map(node.exchange.hash_written, sealings.values()))
-        try:
-            step.parts.beyond.update(await node.offload(part.write))
-        finally:
-            await hashing
-        for name, counts in part.written.items():
-            sealings[name].written.update(counts)
+def _buffers(node: Context, collector: Collector, state: Held) -> dict[str, Sealing]:
+    """The new payloads. The outer state overwrites the old one, if nothing else reads that."""
+    fragment, old, over = collector.fragment, state.outer, {"outer": state.spare}
+    if old and old.sole and old.slots == fragment.outer.slots and not collector.all_final:
+        node.exchange.forget(old)
+        over["outer"] = old.buffer
+    layouts = {"outer": fragment.outer, "theta": fragment.theta, "update": fragment.update}
+    return {
+        name: Sealing(over.get(name) or form.blank(node.take_for_round), form)
+        for name, form in layouts.items()
+        if form is not None
+    }
 
 
-async def _finish(node: Context, number: int, step: _Step, merged: Flag) -> dict[str, Payload]:
-    """Upload the finished payloads while the rest are computed, then upload the rest."""
-    # Start with the largest payload, whose transfer takes longest.
-    names = sorted(step.sealings, key=lambda name: -step.sealings[name].layout.nbytes)
-    rest = {name for part in step.parts.follows for name in part.written}
-    key_of = partial(layout.round_blob_key, number)
+async def _send(node: Context, number: int, payloads: Mapping[str, Sealing]) -> dict[str, Payload]:
+    """Upload the payloads that the run stores, and hold the others."""
+    exchange, key_of = node.exchange, partial(layout.round_blob_key, number)
 
-    async def send(name: str) -> tuple[str, Payload]:
-        if name not in node.run.storage.stored:
-            return name, await node.exchange.keep(step.sealings[name], key_of)
-        sealed = await node.exchange.seal(step.sealings[name], key_of, node.take_for_round)
-        return name, await node.store(sealed)
+    async def store(name: str) -> dict[str, Payload]:
+        sealed = await exchange.seal(payloads[name], key_of, node.take_for_round)
+        return {name: await node.store(sealed)}
 
-    async def follow() -> list[tuple[str, Payload]]:
-        await _take(node, step, step.parts.follows)
-        merged.set()
-        return await all_ended(send(name) for name in names if name in rest)
+    async def keep() -> dict[str, Payload]:
+        digest = await exchange.sha256(payloads["theta"].buffer)
+        # No other node ever reads a thin run's outer state, so it needs only a name of its own.
+        digests = {"theta": digest, "outer": sha256_hex(digest.encode())}
+        return {name: exchange.keep(payloads[name], key_of, one) for name, one in digests.items()}
 
-    first = all_ended(send(name) for name in names if name not in rest)
-    stored, more = await all_ended((first, follow()))
-    return dict((*stored, *more))
+    stored = [store(name) for name in payloads if name in node.run.storage.stored]
+    sent = await all_ended(stored if len(stored) == len(payloads) else [*stored, keep()])
+    return {name: payload for some in sent for name, payload in some.items()}
 
 
 def _samples(node: Context, collector: Collector) -> int | None:

@@ -7,8 +7,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, Self
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Event, MemoryPlanned, MemoryShort, ScratchFailed
 from gradientmail.run import Fragment
+from gradientmail.runtime.pool import PIECE
 from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.syncer.scratch.mapped_files import MappedFiles, room_in
 
@@ -21,12 +23,18 @@ REPORTED_FROM = 64 * 2**20
 """If a joining node expects to need this many bytes or more, it reports its estimate."""
 DOWNLOADS = 4
 """A joining node downloads up to this many fragments at a time."""
-AHEAD_BYTES = 8 * 2**20
+HELD_BYTES = 16 * 2**20
+STAGING = 32
+"""A thread of the pool takes up to this many bytes for each element of a piece."""
 
 
-def deltas_ahead(delta: int, fp32: int) -> int:
-    """How many deltas the closer downloads ahead: as fit into 8 MiB, or half a float32 fragment."""
-    return min(int(max(AHEAD_BYTES, fp32 // 2)) // max(delta, 1), 32)
+def deltas_in_memory(delta: int, fp32: int) -> tuple[int, int]:
+    """How many of a round's deltas the closer keeps in memory, and how many it downloads at once.
+
+    It keeps two, or as many as fit into 16 MiB or a float32 fragment. The rest go into files.
+    """
+    kept = max(int(max(HELD_BYTES, fp32)) // max(delta, 1), 2)
+    return kept, min(kept // 2, 32)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,14 +50,25 @@ class Budget:
     delta: int
     fp32: int
     in_flight: int
+    accumulators: int = 0
+    """The largest tensors of a fragment in float32, one for each thread of the pool."""
+    staging: int = 0
+    """What those threads take for their pieces."""
+    is_thin: bool = False
     rounded: Self | None = None
     """The same sizes in memory, where an allocator may round them up. Files are not rounded."""
 
     @classmethod
     def of_run(
-        cls, fragments: Sequence[Fragment], in_flight: int, footprint: Callable[[int], int] = int
+        cls,
+        fragments: Sequence[Fragment],
+        algorithm: DiLoCo,
+        threads: int = 1,
+        footprint: Callable[[int], int] = int,
     ) -> Self:
         """The budget of a node in a run with these fragments; see ``BufferPool.footprint``."""
+        counts = [sorted((spec.count for spec in one.specs), reverse=True) for one in fragments]
+        busy = min(threads * min(max(map(max, counts)), PIECE), max(map(sum, counts)))
 
         def sized(size: Callable[[int], int]) -> Self:
             return cls(
@@ -57,16 +76,20 @@ class Budget:
                 outer=sum(size(one.outer.nbytes) for one in fragments),
                 theta=max(size(one.theta.nbytes) for one in fragments),
                 delta=max(size(one.delta.nbytes) for one in fragments),
-                fp32=max(size(one.fp32.nbytes) for one in fragments),
-                in_flight=min(in_flight, len(fragments)),
+                fp32=size(4 * max(map(sum, counts))),
+                in_flight=min(algorithm.in_flight, len(fragments)),
+                accumulators=max(sum(size(4 * n) for n in one[:threads]) for one in counts),
+                staging=STAGING * busy,
+                is_thin=bool(algorithm.full_every),
             )
 
         return replace(sized(int), rounded=sized(footprint))
 
     @property
     def working(self) -> int:
-        """Bytes of the closer's two fp32 sums and the outer state of one round."""
-        return 2 * self.fp32 + self.outer * self.theta // max(self.anchors, 1)
+        """Bytes of the accumulators, and of the payloads of one commit."""
+        outer = self.outer * self.theta // max(self.anchors, 1)
+        return self.accumulators + self.theta + self.is_thin * self.delta + outer
 
     @property
     def disk(self) -> int:
@@ -78,7 +101,7 @@ class Budget:
         if self.rounded is not None:
             return self.rounded.follower(files)
         # Each round in flight holds a copy of its fragment and a delta. A commit may also arrive.
-        transit = self.in_flight * (self.theta + self.delta) + self.theta
+        transit = self.in_flight * (self.theta + self.delta) + self.theta + self.staging
         if files is None:
             return transit + self.anchors
         return max(transit, min(DOWNLOADS * self.theta, self.anchors))
@@ -87,10 +110,10 @@ class Budget:
         """Bytes of unevictable memory that this node needs while it is the closer."""
         if self.rounded is not None:
             return self.rounded.closer(files)
-        others = 2 + deltas_ahead(self.delta, self.fp32)  # deltas in the merge, and before it
+        others = min(sum(deltas_in_memory(self.delta, self.fp32)), 64) - 1
         always = self.follower(files) + others * self.delta
         if files is None:
-            return always + 2 * self.fp32 + self.outer
+            return always + self.outer + self.accumulators + self.theta
         return always if files.writable else always + self.working
 
 
@@ -118,8 +141,8 @@ def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -
         with suppress(OSError):
             room = room_in(files.folder)
     lacking = max(budget.disk - room, 0)
-    # Data that does not fit on the disk stays in memory, except outer state: the mailbox has that.
-    closer = budget.closer(files) + min(lacking, budget.disk - budget.outer)
+    # What does not fit on the disk stays in memory, except outer state that the mailbox has.
+    closer = budget.closer(files) + min(lacking, budget.disk - budget.outer * (not budget.is_thin))
     kind = MemoryShort if available is not None and available < closer else MemoryPlanned
     return kind(
         follower_bytes=budget.follower(files) + max(budget.anchors - room, 0),
@@ -141,12 +164,17 @@ def default_folder(budget: Budget, available: int | None) -> Path | None:
     if fits and budget.anchors + budget.outer < SCRATCH_FROM:
         return None
     with suppress(OSError):
-        folder = Path(tempfile.gettempdir())
-        if file_system(folder) in IN_MEMORY:
-            folder = Path("/var/tmp")  # noqa: S108
-        needed = 2 * budget.disk if fits else budget.anchors
-        if file_system(folder) not in IN_MEMORY and room_in(folder) >= needed:
+        folder = temporary_folder()
+        if folder and room_in(folder) >= (2 * budget.disk if fits else budget.anchors):
             return folder
+    return None
+
+
+def temporary_folder() -> Path | None:
+    """The system's folder for temporary files; None unless it has one on a disk."""
+    with suppress(OSError):
+        folders = Path(tempfile.gettempdir()), Path("/var/tmp")  # noqa: S108
+        return next((one for one in folders if file_system(one) not in IN_MEMORY), None)
     return None
 
 

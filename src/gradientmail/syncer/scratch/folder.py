@@ -11,7 +11,7 @@ from gradientmail.events import Event, ScratchFailed
 from gradientmail.events.reporting import is_due
 from gradientmail.exchange.sealing import Payload
 from gradientmail.runtime.buffers import SMALL, BufferPool
-from gradientmail.syncer.scratch.budget import Budget, Where, plan_memory
+from gradientmail.syncer.scratch.budget import Budget, Where, plan_memory, temporary_folder
 from gradientmail.syncer.scratch.mapped_files import MappedFiles, is_mapped
 
 PATIENCE_SECONDS = 20.0
@@ -28,22 +28,33 @@ async def open_scratch(
     memory: Callable[[int], memoryview],
     gives_way: Callable[[], bool],
     announce: Callable[[Event], None],
-) -> "Scratch | None":
-    """Choose a session's scratch folder, and report the memory needed. None means no folder."""
+) -> "tuple[Scratch | None, Scratch | None]":
+    """Choose a session's folders, and report the memory needed. None means no folder.
+
+    The first is for the node's state. The second is for the deltas of large rounds, which "auto"
+    puts into files even if the model is small.
+    """
+
+    def plan(where: Where) -> tuple[MappedFiles | None, MappedFiles | None, list[Event]]:
+        files, events = plan_memory(budget, where)
+        folder = temporary_folder() if where == "auto" and files is None else None
+        return files, files or (MappedFiles(folder) if folder else None), events
+
     try:
         async with asyncio.timeout(PATIENCE_SECONDS):
-            files, events = await asyncio.to_thread(plan_memory, budget, where)
+            files, any_files, events = await asyncio.to_thread(plan, where)
     except TimeoutError:
         folder = "$TMPDIR" if where == "auto" else str(where)
         announce(ScratchFailed(folder=folder, error="it does not answer"))
-        files, events = plan_memory(budget, None)
+        files, any_files, events = plan(None)
     for event in events:
         announce(event)
-    if files is None:
-        return None
-    files.gives_way = gives_way
-    offload = cast("Offload", asyncio.to_thread)
-    return Scratch(files, memory=memory, clock=MonotonicClock(), offload=offload, announce=announce)
+    if any_files is None:
+        return None, None
+    any_files.gives_way = gives_way
+    offload, clock = cast("Offload", asyncio.to_thread), MonotonicClock()
+    opened = Scratch(any_files, memory=memory, clock=clock, offload=offload, announce=announce)
+    return opened if files else None, opened
 
 
 class Scratch:

@@ -1,6 +1,8 @@
-"""Asks the operating system for free memory, and for the kind of a folder's file system."""
+"""Asks the operating system for free memory and cores, and for a folder's file system."""
 
+import math
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +13,8 @@ IN_MEMORY = frozenset({"tmpfs", "ramfs"})
 """File systems that keep their files in memory."""
 OVERWRITING = frozenset({"ext4", "xfs", "overlay"})
 """File systems that overwrite allocated blocks in place, which succeeds even on a full disk."""
+MOST_THREADS = 16
+"""Each further thread takes the interpreter's lock from the training more often."""
 
 
 def available_memory(root: Path = Path("/")) -> int | None:
@@ -31,20 +35,40 @@ def available_memory(root: Path = Path("/")) -> int | None:
 
 def _room_in_cgroups(root: Path) -> Iterator[int]:
     """Yield the room in each cgroup of this process: the limit minus the unevictable memory."""
+    for folder, is_unified in _cgroups(root, "memory"):
+        limit = "memory.max" if is_unified else "memory.limit_in_bytes"
+        used = ("anon", "shmem") if is_unified else ("total_rss", "total_shmem")
+        with suppress(OSError, ValueError):  # a container hides the group, or it has no limit
+            counts = _numbers(folder / "memory.stat")
+            yield int((folder / limit).read_text()) - sum(counts.get(one, 0) for one in used)
+
+
+def cores(root: Path = Path("/")) -> int:
+    """The cores that this process may keep busy, within its affinity and its cgroups' quotas."""
+    found = [len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1]
+    with suppress(OSError, ValueError):
+        for folder, is_unified in _cgroups(root, "cpu"):
+            names = ("cpu.max",) if is_unified else ("cpu.cfs_quota_us", "cpu.cfs_period_us")
+            with suppress(OSError, ValueError):
+                text = " ".join((folder / name).read_text() for name in names)
+                quota, period = map(int, text.split())
+                found += [max(quota // period, 1)] * (min(quota, period) > 0)
+    return min(found)
+
+
+def spare_cores(cores: int, ranks: int) -> int:
+    """Half of the cores that the ranks' loops leave: data loaders and hashes need some too."""
+    return min(max(math.ceil((cores - ranks) / 2), 1), MOST_THREADS)
+
+
+def _cgroups(root: Path, controller: str) -> Iterator[tuple[Path, bool]]:
+    """The folder of each group that limits this process, and whether it is of version 2."""
     for line in (root / "proc/self/cgroup").read_text().splitlines():
         _, controllers, name = line.split(":", 2)
-        if not controllers:
-            mount, limit, used = "", "memory.max", ("anon", "shmem")
-        elif "memory" in controllers.split(","):
-            mount, limit, used = "memory", "memory.limit_in_bytes", ("total_rss", "total_shmem")
-        else:
-            continue
-        own = Path(name.lstrip("/"))
-        for group in (own, *own.parents):
-            folder = root / "sys/fs/cgroup" / mount / group
-            with suppress(OSError, ValueError):  # a container hides the group, or it has no limit
-                counts = _numbers(folder / "memory.stat")
-                yield int((folder / limit).read_text()) - sum(counts.get(one, 0) for one in used)
+        if not controllers or controller in controllers.split(","):
+            own, mount = Path(name.lstrip("/")), controller if controllers else ""
+            for group in (own, *own.parents):
+                yield root / "sys/fs/cgroup" / mount / group, not controllers
 
 
 def _numbers(path: Path) -> dict[str, int]:

@@ -1,0 +1,59 @@
+"""Nanoseconds an element for each operation of the background work, as ``fleets.py`` charges them.
+
+    uv run benchmarks/costs/arithmetic.py [--backend torch] [--threads 2] [--json]
+
+Tensors have 8 M float32 elements, and quantized ones have 4 bits.
+"""
+
+import argparse
+from functools import partial
+
+import numpy as np
+from measure import show, wall_seconds
+
+from gradientmail import backend as backends
+from gradientmail.algorithm.spectral import flatten
+from gradientmail.runtime.pool import Pool
+
+SHAPE, COUNT = (2048, 4096), 2**23
+
+
+def main() -> None:
+    """Run and print."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--json", action="store_true")
+    parser.add_argument("--backend", choices=("numpy", "torch"), default="numpy")
+    parser.add_argument("--threads", type=int, default=1)
+    args = parser.parse_args()
+    backend = getattr(backends, f"{args.backend.title()}Backend")()
+    drawn = np.random.default_rng(0).standard_normal((5, COUNT), np.float32) / COUNT
+    x, y, m, out, _ = (backend.array(one.data.cast("B"), "F32", SHAPE) for one in drawn)
+    data = backend.array(memoryview(bytearray(COUNT // 2)), "F4", (COUNT,))
+    scale = backend.array(memoryview(bytearray(COUNT // 32)), "F8_E8M0", (COUNT // 32,))
+    step = {"beta": 0.5, "lr": 0.7, "new_momentum": m, "new_master": y}
+    works = {
+        "encode_difference": lambda: backend.encode_difference(
+            x, y, "F4", data, scale, lambda: out
+        ),
+        "decoded_squares": lambda: backend.decoded_squares(data, "F4", scale, lambda: out),
+        "decode": lambda: backend.decode(data, "F4", scale, out),
+        "add_decoded": lambda: backend.add_decoded(x, data, "F4", scale, out, lambda: out),
+        "is_finite": lambda: backend.is_finite(x),
+        "sum_of_squares": lambda: backend.sum_of_squares(x),
+        "dot": lambda: backend.dot(x, y),
+        "add": lambda: backend.add(x, y, out),
+        "subtract_squares": lambda: backend.subtract_squares(x, y, out),
+        "accumulate": lambda: backend.accumulate(out, x, keep=1.0, scale=0.5),
+        "combine": lambda: backend.combine(((0.5, x), (0.5, y)), out),
+        "nesterov": lambda: backend.nesterov(((0.5, x),), m, y, **step),
+        "flatten": lambda: flatten(drawn[4].data.cast("B"), SHAPE),
+    }
+    pool = Pool(args.threads, "arithmetic")
+    seconds = wall_seconds(*(partial(pool.run, work) for work in works.values()))
+    rows = zip(works, seconds, strict=True)
+    rows = [{"operation": name, "ns": round(one / COUNT * 1e9, 2)} for name, one in rows]
+    show("arithmetic", rows, as_json=args.json)
+
+
+if __name__ == "__main__":
+    main()
