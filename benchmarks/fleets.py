@@ -3,18 +3,21 @@
     uv run benchmarks/fleets.py                  all fleets, with no options
     uv run benchmarks/fleets.py home rented --options "" "sync_every=32" "DiLoCo(100, 8)"
     uv run benchmarks/fleets.py --fleet 4 124e6 1 20 100 2000 --json
+    uv run benchmarks/fleets.py home --task adamw --seed 0 1
 
-The library runs in virtual time, and a model of 28,000 parameters really trains. Its bytes and the
+The library runs in virtual time, and a small model really trains: a network of 28,000 parameters,
+or a transformer of 0.8 M with AdamW or Muon, which takes some minutes a run. Its bytes and the
 host's work on them take as long as those of the fleet's model would, on 8 cores. Four threads
 are assumed to compute 3.6 times as quickly as one; two were measured, at 1.9 to 2.1 times.
 
 The speedup is the time that one machine needs for the fleet's last loss, over the time from joining
-to the last close. That machine gets the best of three learning rates, and the fleet the middle one.
+to the last close. With the network, that machine gets the best of three learning rates, and the
+fleet the middle one; with the transformer, all have one rate. Data parallelism has a free link.
 """
 
 import os
 
-os.environ["OPENBLAS_NUM_THREADS"] = "1"
+os.environ["OPENBLAS_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"] = "1"
 
 import argparse
 import asyncio
@@ -25,7 +28,9 @@ import sys
 from dataclasses import replace
 from functools import partial
 from itertools import product
+from statistics import fmean
 
+from fleet.alone import TASKS
 from fleet.simulation import Fleet, Simulation
 
 import gradientmail as gm
@@ -77,7 +82,8 @@ def main() -> None:
     parser.add_argument(
         "--options", nargs="+", default=[""], help="Python: keywords of DiLoCo.auto, or DiLoCo(...)"
     )
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--task", choices=TASKS, default="small", help="what really trains")
+    parser.add_argument("--seed", type=int, nargs="+", default=[0], help="figures are their means")
     parser.add_argument("--events", metavar="PATTERN", help="print the events of such classes")
     parser.add_argument("--json", action="store_true", help="print an object for each row")
     args = parser.parse_args()
@@ -89,7 +95,9 @@ def main() -> None:
         fleets["given"] = Fleet(math.ceil(nodes), *others, math.ceil(steps), has_merger=args.merger)
     listen = partial(show_event, args.events)
     for row, ((name, fleet), text) in enumerate(product((fleets or FLEETS).items(), args.options)):
-        figures = Simulation(fleet, options_of(text, fleet), args.seed, listen).run()
+        case = replace(fleet, task=args.task), options_of(text, fleet)
+        runs = [Simulation(*case, seed, listen).run() for seed in args.seed]
+        figures = {key: fmean(one[key] for one in runs) for key in runs[0]}
         if args.json:
             print(json.dumps({"fleet": name, "options": text, **figures}), flush=True)
             continue

@@ -24,6 +24,11 @@ def windows() -> np.ndarray:
     return np.random.default_rng(1).permutation(rows)
 
 
+def texts() -> tuple[np.ndarray, np.ndarray]:
+    """The rows for training, and the held-out ones."""
+    return windows()[HELD_OUT:], windows()[:HELD_OUT]
+
+
 def new_model() -> Model:
     """The same initial parameters at every call."""
     random = np.random.default_rng(1)
@@ -94,3 +99,7 @@ class Trainer:
         spread = np.sqrt(self._square / (1 - 0.999**self._steps)) + 1e-8
         self._vector *= 1 - 0.01 * rate
         self._vector -= rate / (1 - 0.9**self._steps) * self._mean / spread
+
+    def held_out_loss(self) -> float:
+        """That of ``model``."""
+        return held_out_loss(self.model)

@@ -5,55 +5,89 @@ import hashlib
 import math
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from importlib import import_module
 from pathlib import Path
+from typing import Any
 
-import ordinary_model
-from ordinary_model import Trainer, held_out_loss, windows
-
-BATCH = 32
-FLEET_RATE = 0.01
-RATES = (0.005, 0.01, 0.02)
-"""Peaks of the learning rate. One machine gets the best for each length of run."""
-SHORTEST, LONGEST = 125, 64_000
+LONGEST = 64_000
 
 
-def rate(step: float, steps: int, peak: float = FLEET_RATE) -> float:
+@dataclass(frozen=True)
+class Task:
+    """A model and its optimizer."""
+
+    module: str
+    """Has ``Trainer`` and ``texts``."""
+    batch: int
+    rates: tuple[float, ...]
+    """Peaks of the learning rate. One machine gets the best for each length of run."""
+    muon: bool = False
+    is_cut: bool = False
+    """Whether tensors are cut into rows, because the model has too few for its fragments."""
+
+    @property
+    def fleet_rate(self) -> float:
+        """The middle one."""
+        return self.rates[len(self.rates) // 2]
+
+    def trainer(self, seed: int, machines: int = 1) -> Any:
+        """A new model, which takes the batches of so many machines at once."""
+        options = {"muon": True} if self.muon else {}
+        return import_module(self.module).Trainer(seed, machines * self.batch, **options)
+
+
+TASKS = {
+    "small": Task("ordinary_model", 32, (0.005, 0.01, 0.02), is_cut=True),
+    "adamw": Task("fleet.transformer", 8, (0.003,)),
+    "muon": Task("fleet.transformer", 8, (0.003,), muon=True),
+}
+
+
+def rate(step: float, steps: int, peak: float) -> float:
     """A warmup of 50 steps, and a cosine."""
     return peak / 2 * min((step + 1) / 50, 1) * (1 + math.cos(math.pi * step / steps))
 
 
 @functools.cache
-def _folder() -> Path:
+def _folder(task: Task) -> Path:
     """It is named after the code and the text, so that no outdated loss is read."""
-    code = b"".join(Path(file).read_bytes() for file in (ordinary_model.__file__, __file__))
-    digest = hashlib.sha256(code + windows().tobytes()).hexdigest()[:16]
-    return Path.home() / ".cache" / "gradientmail-benchmarks" / digest
+    module = import_module(task.module)
+    code = b"".join(Path(file).read_bytes() for file in (module.__file__, __file__))
+    digest = hashlib.sha256(code + module.texts()[0].tobytes() + repr(task).encode()).hexdigest()
+    return Path.home() / ".cache" / "gradientmail-benchmarks" / digest[:16]
 
 
 @functools.cache
-def loss_alone(steps: int, peak: float) -> float:
-    """The held-out loss after a whole schedule of ``steps``."""
-    file = _folder() / f"{steps}-{peak}"
+def loss_alone(task: Task, steps: int, peak: float, machines: int = 1) -> float:
+    """The held-out loss after a whole schedule of ``steps``; with ``machines``, data parallel."""
+    file = _folder(task) / f"{steps}-{peak}-{machines}"
     with suppress(OSError, ValueError):
         return float(file.read_text())
-    trainer = Trainer(0, BATCH)
+    trainer = task.trainer(0, machines)
     for step in range(steps):
         trainer.step(rate(step, steps, peak))
-    loss = held_out_loss(trainer.model)
+    loss = trainer.held_out_loss()
     with suppress(OSError):
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(repr(loss))
     return loss
 
 
-def steps_alone(loss: float, peaks: Sequence[float] = RATES) -> float:
+def steps_alone(loss: float, peaks: Sequence[float] = (), task: Task = TASKS["small"]) -> float:
     """The length of the run that ends at ``loss``, interpolated; ``LONGEST`` at most."""
 
     def best(steps: int) -> float:
-        return min(loss_alone(steps, peak) for peak in peaks)
+        return min(loss_alone(task, steps, peak) for peak in peaks or task.rates)
 
-    steps = SHORTEST
+    steps = 125
     while best(2 * steps) > loss:
         if (steps := 2 * steps) >= LONGEST:
             return LONGEST
     return steps * 2 ** ((best(steps) - loss) / (best(steps) - best(2 * steps)))
+
+
+def data_parallel_speedup(task: Task, machines: int, steps: int) -> float:
+    """On a free link, with the fleet's rate or a higher one."""
+    peaks = (peak for peak in task.rates if peak >= task.fleet_rate)
+    return steps_alone(min(loss_alone(task, steps, x, machines) for x in peaks), (), task) / steps

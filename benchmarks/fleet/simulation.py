@@ -7,10 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 from statistics import median
+from typing import Any
 
-from ordinary_model import Trainer, held_out_loss, new_model
-
-from fleet.alone import BATCH, FLEET_RATE, rate, steps_alone
+from fleet.alone import TASKS, data_parallel_speedup, rate, steps_alone
 from fleet.scaling import SlowHost, at_scale, in_equal_parts
 from gradientmail import DiLoCo, GradientMailError
 from gradientmail.commands.runs.bill import EGRESS, GB, Prices
@@ -48,6 +47,12 @@ class Fleet:
     preempted_every: float = math.inf
     """The mean seconds of training between a node's preemptions."""
     has_merger: bool = False
+    task: str = "small"
+
+    @property
+    def machines(self) -> int:
+        """As many machines of full speed, for data parallelism."""
+        return round(sum(self.speeds[index % len(self.speeds)] for index in range(self.nodes)))
 
 
 class Simulation:
@@ -56,14 +61,20 @@ class Simulation:
     def __init__(self, fleet: Fleet, options: DiLoCo, seed: int, listen: Callback = bool) -> None:
         """``listen`` gets the events of all nodes."""
         self.fleet, self.options, self._seed, self._listen = fleet, options, seed, listen
-        self.scale = fleet.parameters / sum(one.size for one in new_model().values())
+        self._task = TASKS[fleet.task]
+        self.scale = fleet.parameters / sum(x.size for x in self._task.trainer(0).model.values())
         self.records: list[RoundRecord] = []
         self._store, self._clock = SimulatedStore(seed=seed), VirtualClock()
         self._links: list[SimulatedMailbox] = []
+        self._carried: list[tuple[float, float, float]] = []
+        """For each node that has closed: bytes up and down, and rounds, while it trained."""
         self._joins, self._closes, self._steps = list[float](), list[float](), 0
 
     def run(self) -> dict[str, float]:
-        """The figures of the run. Periods are medians, joining and closing the longest."""
+        """The figures of the run. Periods are medians, joining and closing the longest.
+
+        Bits are those of the busiest node while it trains, per parameter and period.
+        """
         with at_scale(self.scale):
             loss, seconds = run_virtual(self._main)
         count, records = self.options.fragments, self.records
@@ -71,15 +82,18 @@ class Simulation:
             b.closed_at - a.closed_at for a, b in zip(records, records[count:], strict=False)
         ]
         merged = sum(part.merged_steps for one in records for part in one.participants)
+        fleet, bits = self.fleet, 8 * count / self.fleet.parameters
         return {
-            "speedup": steps_alone(loss) * self.fleet.step_seconds / seconds,
-            "at the same rate": steps_alone(loss, [FLEET_RATE]) * self.fleet.step_seconds / seconds,
+            "speedup": steps_alone(loss, (), self._task) * fleet.step_seconds / seconds,
+            "data parallel": data_parallel_speedup(self._task, fleet.machines, fleet.steps),
             "loss": loss,
             "periods": len(records) / count,
             "period s": median(periods or [seconds]),
             "merged %": 100 * merged / count / self._steps,
             "join s": max(self._joins),
             "close s": max(self._closes, default=0.0),
+            "bits up": max((bits * up / n for up, _, n in self._carried), default=0.0),
+            "bits down": max((bits * down / n for _, down, n in self._carried), default=0.0),
             **self._bill(),
         }
 
@@ -105,7 +119,7 @@ class Simulation:
         for key in await self._store.mailbox.list(layout.ROUNDS):
             self.records.append(RoundRecord.from_bytes(await self._store.mailbox.get(key)))
         _, trainer = max(nodes, key=lambda pair: pair[0].learner.rounds_seen)
-        return held_out_loss(trainer.model), self._clock.now()
+        return trainer.held_out_loss(), self._clock.now()
 
     def _link(self, up: float, down: float) -> SimulatedMailbox:
         link = Connection(LATENCY_SECONDS, up=up * MBIT, down=down * MBIT, scale=self.scale)
@@ -125,7 +139,7 @@ class Simulation:
         finally:
             await merger.life.node.abandon()
 
-    async def _live(self, index: int) -> tuple[SimulatedNode, Trainer]:
+    async def _live(self, index: int) -> tuple[SimulatedNode, Any]:
         """A node's processes. The schedule goes on while it is away."""
         fleet, now, random = self.fleet, self._clock.now, Random(f"{self._seed}/{index}")
         speed, done = fleet.speeds[index % len(fleet.speeds)], 0.0
@@ -135,9 +149,12 @@ class Simulation:
         while True:
             lasts = random.expovariate() * fleet.preempted_every / fleet.step_seconds
             steps = max(round(min(lasts, fleet.steps - done) * speed), 0)
+            before = _counters(node)
             await node.train(steps)
             done, stopped, self._steps = done + lasts, now(), self._steps + steps
             if done >= fleet.steps:
+                up, down, rounds = (b - a for a, b in zip(before, _counters(node), strict=True))
+                self._carried.append((up, down, max(rounds, 1)))
                 await node.close()
                 self._closes.append(now() - stopped)
                 return node, trainer
@@ -156,21 +173,25 @@ class Simulation:
 
     def _node(
         self, index: int, speed: float, done: Callable[[], float]
-    ) -> tuple[SimulatedNode, Trainer]:
+    ) -> tuple[SimulatedNode, Any]:
         def in_step(seconds: float) -> None:
             node.busy += seconds
 
-        fleet, seed = self.fleet, 1000 * self._seed + len(self._links)
-        trainer, host = Trainer(seed, BATCH), SlowHost(self.scale, in_step)
+        fleet, task, seed = self.fleet, self._task, 1000 * self._seed + len(self._links)
+        trainer, host = task.trainer(seed), SlowHost(self.scale, in_step)
         factor = fleet.links[index % len(fleet.links)]
         self._links.append(link := self._link(factor * fleet.up, factor * fleet.down))
         training = Training(
-            in_equal_parts(trainer.model, self.options.fragments),
-            lambda _, step: trainer.step(rate(done() + step / speed, fleet.steps)),
+            in_equal_parts(trainer.model, self.options.fragments) if task.is_cut else trainer.model,
+            lambda _, step: trainer.step(rate(done() + step / speed, fleet.steps, task.fleet_rate)),
             step_seconds=fleet.step_seconds / speed * (1 + 0.02 * index / fleet.nodes),
-            samples=BATCH,
+            samples=task.batch,
         )
         node = SimulatedNode(link, Settings(f"node-{index}"), self.options, training, seed)
         node.backend, node.offload, node.hashing = host, host.offload, host.hashing
         node.announce = self._listen
         return node, trainer
+
+
+def _counters(node: SimulatedNode) -> tuple[float, float, float]:
+    return node.mailbox.up.carried, node.mailbox.down.carried, node.learner.rounds_seen

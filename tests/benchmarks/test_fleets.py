@@ -13,13 +13,31 @@ def fleet(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmarks")
     importlib.import_module("fleet.simulation")
     monkeypatch.setattr(
-        "fleet.alone.loss_alone", lambda steps, peak: 10 + peak - steps.bit_length()
+        "fleet.alone.loss_alone", lambda _, steps, peak, n=1: 10 + peak - (n * steps).bit_length()
     )
     return importlib.import_module("fleet")
 
 
 def test_one_machine_gets_its_best_rate(fleet):
     assert fleet.alone.steps_alone(0.505) == pytest.approx(500 * 2**0.5)
+
+
+def test_data_parallelism_is_measured_by_the_same_machine(fleet):
+    task = fleet.alone.TASKS["adamw"]
+    assert fleet.alone.data_parallel_speedup(task, 4, 250) == pytest.approx(4)
+
+
+@pytest.mark.parametrize("task", ["adamw", "muon"])
+def test_the_transformer_learns_in_the_arrays_that_a_node_exchanges(fleet, task, monkeypatch):
+    monkeypatch.setattr("fleet.transformer.HELD_OUT", 64)
+    trainer, other = (fleet.alone.TASKS[task].trainer(seed) for seed in (0, 1))
+    before = other.held_out_loss()
+    for _ in range(5):
+        trainer.step(0.003)
+    for name, values in trainer.model.items():
+        assert (other.model[name] != values).any()
+        other.model[name][:] = values
+    assert other.held_out_loss() == trainer.held_out_loss() < before - 1
 
 
 def test_bytes_and_the_hosts_work_take_as_long_as_at_full_size(fleet):
