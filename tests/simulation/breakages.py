@@ -167,6 +167,8 @@ def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(Collector, "_measure", measure)
     monkeypatch.setattr(Merge, "_is_direct", lambda *_: True)  # else no factor is finite
+    run = Merge.run
+    monkeypatch.setattr(Merge, "run", lambda *what: run(*what) and None)  # nor the cosine
 
 
 def applies_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,9 +10,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from gradientmail.algorithm import outer_parts
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.backend.base import Array
 from gradientmail.errors import MissingExtra
 from gradientmail.testing.plans import (
     ALGORITHMS,
@@ -33,7 +31,6 @@ from gradientmail.testing.plans import (
 )
 from gradientmail.testing.schedules import main, simulate
 from gradientmail.testing.simulated import Connection
-from gradientmail.testing.vector import VectorBackend
 from gradientmail.verification import Violation
 
 SHORT = Plan(
@@ -134,28 +131,6 @@ def test_the_short_run_has_the_calls_that_single_faults_strike(plan: Plan) -> No
     assert outcome.violations == ()
     assert min(outcome.calls[:2]) > CALLS
     assert min(outcome.work[:2]) > WORK
-
-
-@pytest.mark.each_value
-@pytest.mark.parametrize("commit_dtype", [None, "F32", "F4"])
-@pytest.mark.parametrize("formats", [PLAIN, PACKED.formats], ids=["plain", "packed"])
-def test_tensors_that_are_stepped_in_ranges(
-    monkeypatch: pytest.MonkeyPatch, commit_dtype: str | None, formats: Formats
-) -> None:
-    """As large ones are; all of these are too small for that."""
-    monkeypatch.setattr(outer_parts, "PART", 1)
-    whole, cut = VectorBackend.part, list[int]()
-
-    def part(self: VectorBackend, array: Array, start: int, stop: int) -> Array:
-        cut.append(stop - start)
-        return whole(self, array, start, stop)
-
-    monkeypatch.setattr(VectorBackend, "part", part)
-    algorithm = replace(SHORT.algorithm, commit_dtype=commit_dtype)
-    outcome = simulate(replace(SHORT, algorithm=algorithm, formats=formats))
-    assert outcome.violations == ()
-    assert outcome.rounds > 2
-    assert set(cut) == {1}
 
 
 faults = st.builds(

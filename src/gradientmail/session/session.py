@@ -122,9 +122,9 @@ class Session:
         require_posix()
 
         def settings(default_id: str | None) -> Settings:
-            name = default_id if learner_id is None else learner_id
             times = poll_interval, lease_every, lease_timeout
-            return settings_of(name, *times, compression, carry, scratch, stop_timeout, threads)
+            others = compression, carry, scratch, stop_timeout, threads
+            return settings_of(default_id if learner_id is None else learner_id, *times, *others)
 
         request = Request(
             model=model,
@@ -135,8 +135,7 @@ class Session:
             callbacks=checked(callbacks),
             settings=settings,
         )
-        signals = stop_signals.checked(stop_on)
-        self._model = model  # held, so that no other object gets its id
+        signals, self._model = stop_signals.checked(stop_on), model  # no other object gets its id
         self._closed_because, self._epochs = "", itertools.count()
         self._entry: OpenSession | None = None
         self._member = _member_for(request, group)

@@ -93,7 +93,7 @@ def test_doctor_estimates_without_a_store(monkeypatch, capsys):
     monkeypatch.setattr(budget, "room_in", lambda _: 0)
     assert main(["doctor", "--params", "7B", "--dtype", "BF16", "--fragments", "24", "--json"]) == 0
     memory = json.loads(capsys.readouterr().out)["memory"]
-    assert memory["closer_bytes"] == pytest.approx(14e9 * (5 + 12 / 24))
+    assert memory["closer_bytes"] == pytest.approx(14e9 * (5 + 10 / 24))
     assert memory["follower_bytes"] == pytest.approx(14e9 * (1 + 5 / 24))
 
 

@@ -60,7 +60,7 @@ class HostArithmetic(Backend):
 
     def sum_of_squares(self, x: Values) -> float:
         """``Σ x²`` in float64."""
-        return sum(in_pieces(lambda piece: _dot(piece, piece), x), 0.0)
+        return sum(in_pieces(_dot, x), 0.0)
 
     def dot(self, x: Values, y: Values) -> float:
         """``Σ x·y`` in float64."""
@@ -70,7 +70,7 @@ class HostArithmetic(Backend):
         """``subtract``, then return ``sum_of_squares(out)``. It does both in one pass."""
 
         def both(x: Values, y: Values, o: Values) -> float:
-            return _dot(_elementwise(np.subtract, x, y, o), o)
+            return _dot(_elementwise(np.subtract, x, y, o))
 
         return sum(in_pieces(both, left, right, out), 0.0)
 
@@ -90,8 +90,11 @@ class HostArithmetic(Backend):
 
     def combine(self, delta: Combination, out: Values) -> None:
         """``out = Σ cᵢ·xᵢ``, each product rounded to fp32 before the sum."""
-        scales = [scale for scale, _ in delta]
-        in_pieces(lambda o, *terms: _combined(terms, scales, o), out, *(x for _, x in delta))
+
+        def combine(o: Values, *terms: Values) -> None:
+            _combined(terms, [scale for scale, _ in delta], o)
+
+        in_pieces(combine, out, *(x for _, x in delta))
 
     def nesterov(
         self,
@@ -210,14 +213,14 @@ def _is_finite(x: Values) -> bool:
     return has_finite_sum or bool(np.isfinite(x).all())
 
 
-def _dot(x: Values, y: Values) -> float:
-    """``Σ x·y`` of two pieces. It avoids BLAS, which may use other threads.
+def _dot(x: Values, y: Values | None = None) -> float:
+    """``Σ x·y`` of two pieces, or ``Σ x²``. It avoids BLAS, which may use other threads.
 
     Underflow in fp32 loses less than 2e-38 an element. If that, or overflow, may have affected the
     sum of the rows, it is computed again in float64.
     """
     left = fp32(x, "first")
-    right, whole = left if y is x else fp32(y, "wide"), x.size // ROW * ROW
+    right, whole = left if y is None else fp32(y, "wide"), x.size // ROW * ROW
     if x.size >= SMALL:
         rows = np.einsum("ij,ij->i", *(one[:whole].reshape(-1, ROW) for one in (left, right)))
         total = float(rows.sum(dtype=np.float64)) + _exact_dot(left[whole:], right[whole:])

@@ -6,7 +6,7 @@ use the staging buffers "wide" and "bytes".
 
 import math
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 
 from gradientmail.backend.numpy.chunks import Values, in_pieces, np, quiet, staging
 from gradientmail.runtime.pool import each_piece
@@ -20,7 +20,7 @@ def convert(source: Values, target: Values, dtype: str) -> None:
     """Convert between F32, F16 and BF16. Raises ``ValueError`` for any other ``dtype``."""
     if dtype not in ("F32", "F16", "BF16"):
         raise ValueError(f"unknown format {dtype!r}, or its scale is missing")
-    in_pieces(lambda x, out: np.copyto(out, x, casting="unsafe"), source, target)
+    in_pieces(partial(np.copyto, casting="unsafe"), target, source)
 
 
 def _encode_e4m3(read: Read, count: int, data: Values, scale: Values) -> bool:

@@ -51,8 +51,10 @@ class TorchDeviceBackend(TorchBackend):
             left = self._there(a).double()
             return (left * (left if x is y else self._there(b))).sum().view(1)
 
-        found = self._in_pieces(there, lambda a, b: [exact_dot(a, b)], x, y)
-        return sum((total for (total,) in found), 0.0)
+        def here(a: Tensor, b: Tensor) -> Found:
+            return [exact_dot(a, b)]
+
+        return sum((total for (total,) in self._in_pieces(there, here, x, y)), 0.0)
 
     @override
     def combine(self, delta: Combination, out: Tensor) -> None:
