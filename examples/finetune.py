@@ -49,7 +49,6 @@ def new_trainer(options: argparse.Namespace, callback: GradientMailCallback) -> 
         gradient_accumulation_steps=options.accumulation,
         learning_rate=options.learning_rate or (2e-3 if options.lora else 1e-4),
         bf16=has_gpu and torch.cuda.is_bf16_supported(),
-        gradient_checkpointing=has_gpu,
         dataloader_pin_memory=has_gpu,
         logging_steps=10,
         save_strategy="no",  # the mailbox holds the model, and the schedule follows the run

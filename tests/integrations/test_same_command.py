@@ -213,6 +213,17 @@ def test_reloaded_loaders_keep_an_order_of_the_node_in_every_epoch():
     assert len(orders) == 6
 
 
+def test_the_progress_of_the_run_can_be_read_in_any_hook():
+    with pytest.raises(ZeroDivisionError):
+        lightning(Node(24, dies_at=6))
+    node, seen = Node(24, "b"), []
+    callback = test_lightning.GradientMailCallback(RUN, submodule="model", **node.options)
+    hooks = "on_fit_start", "on_train_epoch_start", "on_train_end"
+    note = dict.fromkeys(hooks, lambda *_: seen.append(callback.progress))
+    test_lightning.fitted(callback, L.pytorch.callbacks.LambdaCallback(**note), max_epochs=4)
+    assert seen == [0, 0.5, 0.75, 1]
+
+
 @pytest.mark.parametrize(("total", "told"), [(24, "epoch 4 of 5"), (30, None)])
 def test_a_node_is_told_if_the_run_ends_before_its_last_epoch(total, told, caplog):
     for _ in range(2):  # the second finds the run finished

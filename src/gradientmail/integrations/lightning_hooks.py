@@ -34,6 +34,8 @@ class LightningHooks:
     """The trainer that has called ``setup`` last."""
     _schedules: tuple[Following, ...] = ()
     _is_fresh = True
+    _progress = 0.0
+    """As of the last ``close``."""
     _was_finished = False
     """Whether the run had ended before this node joined."""
     _is_validated = False
@@ -113,6 +115,11 @@ class LightningHooks:
     def stop_signal(self) -> int | None:
         """The signal of ``stop_on`` that has ended the last training, if any."""
         return self._member.stop_signal
+
+    @property
+    def progress(self) -> float:
+        """The run's progress, 0 to 1, for any hook. It is 0 before joining, or without a length."""
+        return self._progress if self.session is None else self.session.progress or 0.0
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Forget the state of an earlier call. The trainer loads its checkpoint after this."""
@@ -270,8 +277,9 @@ class LightningHooks:
             internals.save_if_best(trainer, saver)
 
     def _close(self, trainer: Any) -> None:
-        if self.session is not None:
+        if (session := self.session) is not None:
             self._member.close()
+            self._progress = session.progress or 0.0
             self._outdated = frozenset(
                 id(one) for one in internals.savers(trainer) if internals.has_saved(trainer, one)
             )

@@ -57,7 +57,7 @@ def tell_of_epochs(trainer: Any, session: Session) -> None:
         logger.warning(
             "the run has ended in this node's epoch %d of %d: current_epoch counts only its own "
             "batches. If something is to happen in a later epoch, such as unfreezing, let it "
-            "depend on callback.session.progress * %d",
+            "depend on callback.progress * %d",
             own,
             *[math.ceil(epochs)] * 2,
         )
