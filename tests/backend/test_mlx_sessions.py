@@ -138,10 +138,11 @@ def run_script(code: str, folder: Path) -> subprocess.CompletedProcess[str]:
 
 
 UNCLOSED = """
-import sys
+import logging, sys
 import mlx.core as mx, mlx.nn as nn
 import gradientmail as gm
 import gradientmail.session.host
+logging.basicConfig(format="%(message)s")  # warnings only
 gradientmail.session.host.ABANDON_SECONDS = 60.0  # the machine may be busy
 model = nn.Linear(1500, 1500)
 session = gm.Session(

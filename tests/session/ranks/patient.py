@@ -27,3 +27,4 @@ if __name__ == "__main__":
     host.ABANDON_SECONDS = 20.0  # torchrun kills its workers after 30 s
     session.Session.step = held_step
     run_script(*sys.argv[1:])
+    sys.exit()  # a worker of --run-path that returns waits for its agent, which may be leaving
