@@ -49,7 +49,7 @@ def new_trainer(options: argparse.Namespace, callback: GradientMailCallback) -> 
         gradient_accumulation_steps=options.accumulation,
         learning_rate=options.learning_rate or (2e-3 if options.lora else 1e-4),
         bf16=has_gpu and torch.cuda.is_bf16_supported(),
-        dataloader_pin_memory=has_gpu,
+        use_cpu=not (has_gpu or torch.backends.mps.is_available()),
         logging_steps=10,
         save_strategy="no",  # the mailbox holds the model, and the schedule follows the run
         report_to="none",
