@@ -130,7 +130,7 @@ class Simulation:
             return
         host, link = SlowHost(self.scale), self._link(MERGER_MBIT, MERGER_MBIT)
         machine = Machine(self._clock, Random(0), host.offload, host.hashing, has_disk=False)
-        settings = Settings("merge--1", lease_every=BEAT_SECONDS)
+        settings = Settings("merge--1", lease_every=BEAT_SECONDS, is_billed=True)
         merger = Merger(link, settings, host, machine, self._listen)
         try:
             await merger.run()
@@ -187,7 +187,8 @@ class Simulation:
             step_seconds=fleet.step_seconds / speed * (1 + 0.02 * index / fleet.nodes),
             samples=task.batch,
         )
-        node = SimulatedNode(link, Settings(f"node-{index}"), self.options, training, seed)
+        settings = Settings(f"node-{index}", is_billed=True)
+        node = SimulatedNode(link, settings, self.options, training, seed)
         node.backend, node.offload, node.hashing = host, host.offload, host.hashing
         node.announce = self._listen
         return node, trainer

@@ -100,7 +100,8 @@ class Run:
         update = sum(x.update.nbytes for x in parts if x.update)
         outer = sum(x.outer.nbytes for x in parts if "outer" in storage.stored)
         stored = update + outer + theta / storage.every
-        return Traffic(sum(deltas), update or theta, stored, len(parts), max(deltas) / sum(deltas))
+        largest, is_thin = max(deltas) / sum(deltas), "theta" not in storage.stored
+        return Traffic(sum(deltas), update or theta, stored, len(parts), largest, is_thin)
 
     def gap_seconds(self, period: Period, round_: int) -> float:
         """The time from the round before to this one: what that round's fragment needs."""

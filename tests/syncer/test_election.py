@@ -220,8 +220,7 @@ def test_two_closers_of_one_round_make_one_record(seed: int) -> None:
         await asyncio.gather(*both)
         for node in (closer, other):  # a follower holds nothing of the rounds that others close
             assert node.node.closer is not None
-            claim, collected = node.node.closer.claim, node.node.closer._collectors
-            assert collected.keys() <= ({claim[0], claim[0] + 1} if claim else set())
+            assert node.node.closer.claim or node.node.closer._ahead is None
         await asyncio.gather(closer.close(), other.close())
         superseded = [e.round for e in happened(closer, RoundSuperseded)]
         committed = [e.round for e in happened(closer, RoundCommitted)]

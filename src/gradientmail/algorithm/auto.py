@@ -9,7 +9,9 @@ from gradientmail.schema import Schema
 
 ROUNDED_FROM = 16 * 2**20
 """From this many bytes of parameters on, deltas have 4 bits and commits are thin."""
-THIN: dict[str, Any] = {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 16}
+THIN: dict[str, Any] = {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 32}
+IN_FLIGHT = 3
+"""Such a run keeps its links busy: a delta goes up, the one before is merged, a commit goes up."""
 MOST_FRAGMENTS = 24
 """A model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and make
 commits less late, but each round takes its polls."""
@@ -35,12 +37,14 @@ def for_size(options: DiLoCo, *, nbytes: float, parameters: float, tensors: int)
     if not (free := options.automatic):
         return options
     chosen: dict[str, Any] = {}
-    period, fragments = options.sync_every, options.fragments
+    period, fragments, in_flight = options.sync_every, options.fragments, options.in_flight
     may_lengthen = "sync_every" in free
     if nbytes >= ROUNDED_FROM:
         chosen = {name: getattr(options, name) or THIN[name] for name in THIN if name in free}
         if not chosen.get("commit_dtype", options.commit_dtype):
             chosen["full_every"] = None
+        if "in_flight" in free and options.adaptive:
+            in_flight = IN_FLIGHT
         if may_lengthen:  # no more bytes a step than unrounded payloads move in ``SYNC_EVERY``
             period = max(period, math.ceil(SYNC_EVERY * F4_BITS * parameters / (8 * nbytes)))
     if "merge" in free and nbytes < 3 * parameters:  # in 16 bits, a flat spectrum trained worse
@@ -52,7 +56,7 @@ def for_size(options: DiLoCo, *, nbytes: float, parameters: float, tensors: int)
         options,
         sync_every=max(period, fragments),
         fragments=fragments,
-        in_flight=min(options.in_flight, fragments),
+        in_flight=min(in_flight, fragments),
         automatic=(),
         **chosen,
     )

@@ -1,21 +1,33 @@
-"""The period of an adaptive run, as formulas: what each node needs, and whom the run waits for.
+"""A run's period, and whom its rounds wait for, as formulas. The closer and ``doctor`` share them.
 
-Nodes report service times, never waits: those grow with the period, and would feed back. The
-closer and ``gradientmail doctor`` both compute the period here. Times are in seconds.
+Both follow from one objective. In a run of T steps with a period of H, learners that make S times
+the samples of the quickest one, and spend C steps a period on copies, have a speedup of about::
+
+    (1 + (S − 1) · T / (T + K·H)) · H / (H + C)
+
+So K periods give half of the possible gain, and a few hundred give nearly all of it.
+
+Nodes report service times, never waits: those grow with the period, and would feed back. Times are
+in seconds.
 """
 
 import math
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import NamedTuple
 
+HALF_GAIN = 24
+"""K, as measured on a small transformer."""
+SHORTEST_RUN = 1500
+"""T is taken to be twice the steps so far, and at least this many."""
+EGRESS_SHARE, EGRESS_STEPS = 0.03, 200
+"""In a bucket, a run gives up this share of its gain for less egress, up to a period this long."""
 HEADROOM = 1 / 8
 """A period is one round longer than its transfers, so that no queue builds up, but at most by this
 share."""
 ROUND_POLLS = 3
 """A round lasts at least this many poll intervals, so that learners miss no round."""
-COPY_SHARE = 0.02
-"""The share of the training time that ``step`` may spend on the exchange."""
 ROUNDS = 3
 """A period lasts this many of its longest round, since a commit costs a part of the steps that were
 made while it was under way."""
@@ -35,6 +47,8 @@ class Traffic:
     fragments: int
     largest: float
     """The largest fragment's share of the model."""
+    keeps_delta: bool = False
+    """Whether the closer merges its own delta without uploading it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +63,8 @@ class Capacity:
     """The time in ``step``, per round."""
     arithmetic: float = 0.0
     """The time of the background work on tensors, per round."""
+    samples: float = 1.0
+    """Those of a step."""
 
 
 class Limit(NamedTuple):
@@ -59,45 +75,78 @@ class Limit(NamedTuple):
     node: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The learners that rounds wait for, and all that limits their period."""
+
+    counted: frozenset[str]
+    floor: Limit
+    closing: tuple[Limit, ...]
+    learning: tuple[Limit, ...]
+
+    @property
+    def limit(self) -> Limit:
+        """The period."""
+        return max(self.floor, *self.closing, *self.learning, key=lambda one: one.seconds)
+
+
 def limits(
     traffic: Traffic, own: Capacity, node: str = "", *, trains: bool = True, merges: int = 0
 ) -> list[Limit]:
     """A node's limits. If it is the closer, it ``merges`` so many learners' deltas."""
-    sent = trains * traffic.deltas + bool(merges) * traffic.stored
+    uploads_delta = trains and not (merges and traffic.keeps_delta)
+    sent = uploads_delta * traffic.deltas + bool(merges) * traffic.stored
     received = (merges - trains) * traffic.deltas if merges else traffic.read
     room = (1 + min(1 / traffic.fragments, HEADROOM)) * max(ROUNDS * traffic.largest, 1)
-    rounds = max(traffic.fragments, ROUNDS)
     found = {
         "uplink": room * sent / own.uplink,
         "downlink": room * received / own.downlink,
         "arithmetic": room * traffic.fragments * own.arithmetic,
-        "polls": rounds * ROUND_POLLS * own.poll,
-        "copies": traffic.fragments * own.copies / COPY_SHARE,
+        "polls": max(traffic.fragments, ROUNDS) * ROUND_POLLS * own.poll,
         "steps": traffic.fragments * own.step,  # a step publishes one fragment
     }
     return [Limit(seconds, cause, node) for cause, seconds in found.items()]
 
 
-def worth_awaiting(
-    periods: Mapping[str, float], speeds: Mapping[str, float], *, steps: int, out: Container[str]
-) -> list[str]:
-    """The learners whose samples are worth the period that they need, in steps.
+def choose(
+    traffic: Traffic,
+    learners: Mapping[str, Capacity],
+    closing: Sequence[Limit],
+    *,
+    shortest: int,
+    longest: float = math.inf,
+    steps: int = 0,
+    is_billed: bool = False,
+    out: Container[str] = (),
+) -> Choice:
+    """The period with the highest speedup, after ``steps``. ``closing`` are the closer's limits.
 
-    They are taken by rising period H, as far as that maximizes the gain over one machine::
-
-        (Σ speed − 0.9 · largest speed) / (H + max(50, steps so far / 30))
-
-    So a long run bears a longer period, and a second learner is worth more than a ninth. One that
-    is ``out`` comes back only for a clear gain.
+    Learners are taken by the period that they need, as far as each adds more than that costs, and
+    needs at most ``longest`` steps. One that is ``out`` comes back only for a clear gain.
     """
-    order, scores = sorted(periods, key=lambda who: (periods[who], who)), list[float]()
-    total, alone = 0.0, 0.9 * max(speeds.values())
-    for who in order:
-        total += speeds[who] / (STEADY if who in out else 1)
-        scores.append((total - alone) / (periods[who] + max(50, steps / 30)))
-    # Leaving learners out loses their data too, so it has to be clearly better.
-    enough = max(scores) - abs(max(scores)) * (1 - 1 / STEADY)
-    return order[: 1 + max(place for place, score in enumerate(scores) if score >= enough)]
+    known = [one.step for one in learners.values() if one.step]
+    step = max(min(known or [one.poll for one in learners.values()]), 1e-9)
+    half = max(2 * steps, SHORTEST_RUN) / HALF_GAIN * step  # the period that halves the gain
+    floor = Limit(shortest * step, "")
+    egress = Limit(is_billed * min(EGRESS_SHARE * half, EGRESS_STEPS * step), "egress")
+    own = {
+        # The objective is highest near H = √(2·C·T / K).
+        who: [
+            *limits(traffic, one, who),
+            Limit(math.sqrt(2 * traffic.fragments * one.copies * half), "copies", who),
+        ]
+        for who, one in learners.items()
+    }
+    needs = {who: max(floor, egress, *closing, *own[who]).seconds for who in learners}
+    speeds = {who: one.samples / max(one.step, step) for who, one in learners.items()}
+    most = max(longest * step, min(needs.values()))
+    order = sorted((who for who in needs if needs[who] <= most), key=lambda x: (needs[x], x))
+    totals = accumulate(speeds[who] / (STEADY if who in out else 1) for who in order)
+    alone = 0.9 * max(speeds.values())  # not 1, or a second learner would be worth any period
+    gains = [(x - alone) / (half + needs[who]) for x, who in zip(totals, order, strict=True)]
+    counted = order[: 1 + gains.index(max(gains))]
+    learning = (egress, *(limit for who in counted for limit in own[who]))
+    return Choice(frozenset(counted), floor, tuple(closing), learning)
 
 
 def approach(old: float, wanted: float, fragments: int) -> float:

@@ -44,7 +44,8 @@ def period_limit(record: RoundRecord) -> str:
     """What limits the period, in words; empty unless the run is adaptive."""
     if (period := record.period) is None:
         return ""
-    cause = {"": "nothing", "polls": "polls"}.get(period.cause, f"{period.node}'s {period.cause}")
+    of_the_run = {"": "nothing", "polls": "polls", "egress": "the price of egress"}
+    cause = of_the_run.get(period.cause, f"{period.node}'s {period.cause}")
     return cause + " (gradientmail merge beside the store would halve it)" * period.merger_halves
 
 

@@ -31,6 +31,7 @@ from gradientmail.exchange.records import (
     RoundRecord,
     SnapshotRecord,
     Start,
+    Wanted,
 )
 from gradientmail.exchange.sealing import Payload, Sealed, Sealing
 from gradientmail.mailbox.base import Mailbox, get_at_most
@@ -265,6 +266,12 @@ class Exchange:
         if len(data) > MANIFEST_LIMIT:
             raise ValueError(f"{len(manifest.schema)} parameters are too many for a manifest")
         return await self._create(layout.MANIFEST, data, self.manifest) or manifest
+
+    async def wanted(self) -> Wanted | None:
+        """What the run's creator is uploading; None if that is absent or unreadable."""
+        with suppress(ProtocolError):
+            return await self._record(layout.WANTED, MANIFEST_LIMIT, Wanted.from_bytes)
+        return None
 
     async def round(self, number: int) -> RoundRecord | None:
         """The record of a round, None before it is committed.

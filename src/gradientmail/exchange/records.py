@@ -230,6 +230,14 @@ class Claim(_Record):
     learner: _Learner
 
 
+@dataclass(frozen=True, slots=True)
+class Wanted(_Record):
+    """The initial parameters that a run's creator is about to upload, for others to share that."""
+
+    _most_bytes = MANIFEST_LIMIT
+    init: Annotated[tuple[Ref, ...], sequence(annotated(Ref))]
+
+
 BEAT_SECONDS = 60.0
 """The interval between a learner's beats in seconds, if they do not name it."""
 
@@ -314,6 +322,8 @@ class SnapshotRecord(_Record):
     copy_seconds: _Measured = None
     """What a round costs the training thread. ``work_seconds`` is what it costs the worker."""
     work_seconds: _Measured = None
+    kept: Annotated[bool, boolean] = False
+    """Whether the payload may be unstored, because its learner expects to close the round."""
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or learner."""

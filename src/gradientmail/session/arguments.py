@@ -135,7 +135,7 @@ def scratch_of(scratch: object) -> Where:
 def for_store(settings: Settings, store: Mailbox) -> Settings:
     """Only a folder or memory is polled quickly. Requests to other stores may cost money."""
     is_free = isinstance(store, FilesystemMailbox | MemoryMailbox)
-    return settings if is_free else replace(settings, quick_poll=None)
+    return settings if is_free else replace(settings, quick_poll=None, is_billed=True)
 
 
 def options_for(schema: Schema, wanted: DiLoCo | None = None) -> DiLoCo:

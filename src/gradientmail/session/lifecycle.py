@@ -34,7 +34,7 @@ from gradientmail.events import (
 from gradientmail.events.reporting import called
 from gradientmail.exchange import layout
 from gradientmail.exchange.nearby import other_runs
-from gradientmail.exchange.records import Manifest
+from gradientmail.exchange.records import Manifest, Wanted
 from gradientmail.exchange.sealing import Payload, Sealing
 from gradientmail.learner.checkpoint import differs
 from gradientmail.learner.handoff import Blank, Handoff, rounds_held
@@ -49,7 +49,8 @@ from gradientmail.session.arguments import (
     in_the_runs_names,
     options_for,
 )
-from gradientmail.syncer.creating import Draft, Search
+from gradientmail.syncer.creating import Draft, Search, seal_initial
+from gradientmail.syncer.first_upload import FirstUpload
 from gradientmail.syncer.joining import report_pauses, useful_keys
 from gradientmail.syncer.node import Node
 from gradientmail.syncer.scratch.budget import Budget
@@ -195,15 +196,26 @@ class Lifecycle:
         self._arithmetic = arithmetic_for(self.backend, schema, algorithm)
 
     async def _find(self, parameters: Parameters, fragments: Sequence[Fragment]) -> Manifest | None:
-        """Wait for the run, and get each fragment that its creator uploads; None to create it."""
+        """Wait for the run, and upload or get its initial parameters; None to create it."""
         exchange, search = self.node.exchange, Search(max(one.theta.nbytes for one in fragments))
-        while isinstance(found := await self._call(self.node.find(search)), str):
-            if (blob := layout.parse_blob_key(found)) and blob.index < len(fragments):
+        upload, poll = None, self.node.settings.poll_interval
+        while isinstance(found := await self._call(self.node.find(search)), str | Wanted):
+            if isinstance(found, Wanted):
+                upload = FirstUpload(
+                    exchange, found.init, self._machine.clock, poll, self._announce
+                )
+                for one in fragments:
+                    sealing = seal_initial(exchange, one.index, self._copy(parameters, one))
+                    if await self._keep(one, upload.contribute(await self._call(sealing))):
+                        search.seen.add(self._at_hand[one.index].ref.key)
+            elif (blob := layout.parse_blob_key(found)) and blob.index < len(fragments):
                 one = fragments[blob.index]
                 if not await self._keep(
                     one, exchange.recognize(self._copy(parameters, one), [found])
                 ):
                     await self._keep(one, exchange.prefetch(found, blob.sha256, one.theta))
+        if upload is not None:  # a claim may have come after the creator deleted them
+            await self._call(upload.clear())
         return found
 
     def _copy(self, parameters: Parameters, fragment: Fragment) -> Sealing:

@@ -12,6 +12,7 @@ from gradientmail.exchange.sealing import Payload, Sealed
 from gradientmail.run import Run
 from gradientmail.syncer.facts import Observe
 from gradientmail.syncer.failures import Failures
+from gradientmail.syncer.kept_deltas import KeptDeltas
 from gradientmail.syncer.pacing import Pacing
 from gradientmail.syncer.scratch.folder import Scratch
 from gradientmail.syncer.settings import Settings
@@ -49,6 +50,7 @@ class Context:
     """This learner's deltas by round, each kept until this node merges it or its round closes."""
     may_commit: Flag = field(default_factory=Flag)
     """Clear while this learner's final deltas go up, since only they would be lost with it."""
+    kept: KeptDeltas = field(default_factory=KeptDeltas)
 
     @property
     def learner(self) -> str:

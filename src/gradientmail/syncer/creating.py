@@ -1,29 +1,30 @@
 """How nodes that find no run agree on one that creates it.
 
 The holder of the newest creation claim uploads the initial parameters and then the manifest. The
-first manifest stored defines the run. The other nodes wait for it, and meanwhile fetch what is
-uploaded. If the creator's uploads stall, or its lease ends, a waiting node takes the next claim and
-creates the run itself.
+first manifest stored defines the run. The other nodes wait for it, and meanwhile share the upload
+or fetch it. If the uploads stall, or the creator's lease ends, a waiting node takes the next claim
+and creates the run itself.
 """
 
 import itertools
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.fingerprints import fitting
 from gradientmail.clock import Clock
-from gradientmail.events import Event, Uploading, WaitingForCreator
+from gradientmail.events import Callback, Event, WaitingForCreator
 from gradientmail.events.reporting import is_due
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import BEAT_SECONDS, MANIFEST_LIMIT, Beat, Manifest
-from gradientmail.exchange.sealing import Payload, Sealing
+from gradientmail.exchange.records import BEAT_SECONDS, MANIFEST_LIMIT, Beat, Manifest, Ref, Wanted
+from gradientmail.exchange.sealing import Payload, Sealed, Sealing
 from gradientmail.run import Fragment, planned
 from gradientmail.schema import Schema
-from gradientmail.syncer.joining import find_manifest, reporting
+from gradientmail.syncer.first_upload import FirstUpload
+from gradientmail.syncer.joining import find_manifest
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.timing import SLOWEST_UPLOAD
 
@@ -35,7 +36,7 @@ OUTAGE_SECONDS = 5.0
 FIRST_REPORT_POLLS = 5
 """A node reports its wait for the creator after this many polls, and then at doubling intervals."""
 CHECKED_BYTES = 2**20
-"""After an upload of this many bytes, a creator checks that no other node has created the run."""
+"""The first upload is shared if a fragment has this many bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +69,8 @@ async def find_run(
     settings: Settings,
     search: Search,
     announce: Callable[[Event], None],
-) -> Manifest | str | None:
-    """Wait for the manifest, or the key of another initial payload. None means: create the run.
+) -> Manifest | Wanted | str | None:
+    """Wait for the manifest, an upload to share, or an initial payload's key; None to create.
 
     If the run has lost its manifest, this raises ``ProtocolError``, because a new manifest could
     differ from the options that running nodes use.
@@ -98,6 +99,10 @@ async def find_run(
                 break
         elif beats and creator and is_due(polls, FIRST_REPORT_POLLS):
             announce(WaitingForCreator(learner=creator, uploads=count))
+        claim = layout.claim_key(None, max(attempt, 1))
+        if beats and claim not in search.seen and (wanted := await exchange.wanted()):
+            search.seen.add(claim)
+            return wanted
         if beats and (key := min(keys - search.seen, default=None)):
             search.seen.add(key)
             return key
@@ -129,53 +134,56 @@ def _is_init(key: str) -> bool:
 
 
 async def create_run(
-    exchange: Exchange, draft: Draft, learner: str, clock: Clock, announce: Callable[[Event], None]
+    exchange: Exchange, draft: Draft, settings: Settings, clock: Clock, announce: Callback
 ) -> tuple[Manifest, list[Payload]]:
     """Upload the initial parameters, one fragment after the other, then the manifest.
 
-    Returns the manifest that was stored first, and the payloads that this node uploaded. Initial
+    Returns the manifest that was stored first, and this node's parameters as payloads. Initial
     payloads that the manifest does not name are deleted. They come from creators that died, or from
     this node if another node's manifest was stored first.
     """
-    fragments, payloads = planned(draft.schema, draft.algorithm), dict[int, Payload]()
+    fragments, plain = planned(draft.schema, draft.algorithm), dict[int, Sealed]()
 
-    async def upload(wanted: Sequence[Fragment]) -> Manifest | None:
-        """Upload these fragments. Return the manifest if another node has created the run."""
-        for fragment in wanted:
-            buffer = draft.buffers[fragment.index]
-            key_of = partial(layout.init_blob_key, fragment.index)
-            sealed = await exchange.seal(Sealing(buffer, fragment.theta), key_of)
-            payloads[fragment.index] = await exchange.store(sealed)
-            if buffer.nbytes >= CHECKED_BYTES and (found := await exchange.manifest()):
-                return found
-        return None
+    async def seal(index: int) -> Sealed:
+        sealing = Sealing(draft.buffers[index], fragments[index].theta)
+        sealed = plain.get(index) or await seal_initial(exchange, index, sealing)
+        if sealed.stored is sealed.buffer:  # compressed copies would double the memory
+            plain[index] = sealed
+        return sealed
 
-    def report(seconds: float) -> None:
-        sent = sum(draft.buffers[index].nbytes for index in payloads)
-        total = sum(buffer.nbytes for buffer in draft.buffers)
-        announce(Uploading(sent_bytes=sent, total_bytes=total, seconds=seconds))
-
-    with reporting(clock, report):
-        stored = await upload(fragments)
-    if stored is None:
-        # During the uploads, a launch script may have cleared the address, or a node of a deleted
-        # run may have committed.
-        kept = set(await exchange.keys(layout.BLOBS_INIT))
-        lost = [one for one in fragments if payloads[one.index].ref.key not in kept]
-        stored = await find_manifest(exchange) or await upload(lost)
-    if stored is None:
-        manifest = _manifest(draft, fragments, payloads.values(), learner, clock.wall())
+    refs = tuple([(await seal(one.index)).ref for one in fragments])
+    upload = FirstUpload(exchange, refs, clock, settings.poll_interval, announce)
+    with upload.reporting():
+        if is_shared := max(one.nbytes for one in draft.buffers) >= CHECKED_BYTES:
+            await upload.lead(seal)
+        else:
+            for one in fragments:
+                await upload.upload(await seal(one.index))
+    # During the uploads, a launch script may have cleared the address, or a node of a deleted run
+    # may have committed.
+    await upload.list()
+    if (stored := await find_manifest(exchange)) is None:
+        for index in (index for index, ref in enumerate(refs) if ref.key not in upload.stored):
+            await upload.upload(await seal(index))
+        manifest = _manifest(draft, fragments, refs, settings.learner, clock.wall())
         stored = await exchange.create_manifest(manifest)
+    if is_shared:
+        await upload.clear()
     used = {ref.key for ref in stored.init}
     there = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))
     await exchange.delete(key for key in there if key not in used)
-    return stored, list(payloads.values())
+    return stored, list(map(exchange.hold, refs, draft.buffers, (one.theta for one in fragments)))
+
+
+async def seal_initial(exchange: Exchange, fragment: int, sealing: Sealing) -> Sealed:
+    """A fragment's initial parameters, ready for upload."""
+    return await exchange.seal(sealing, partial(layout.init_blob_key, fragment))
 
 
 def _manifest(
     draft: Draft,
     fragments: Sequence[Fragment],
-    payloads: Iterable[Payload],
+    init: tuple[Ref, ...],
     learner: str,
     now: float | None,
 ) -> Manifest:
@@ -183,7 +191,7 @@ def _manifest(
         schema=draft.schema,
         plan=tuple(tuple(spec.name for spec in one.specs) for one in fragments),
         algorithm=draft.algorithm.to_json(has_buffers=bool(draft.averaged)),
-        init=tuple(one.ref for one in payloads),
+        init=init,
         created_by=learner,
         averaged=tuple(sorted(draft.averaged)),
         untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),

@@ -18,7 +18,7 @@ class Meter:
     """Divides the time equally among the jobs that run in it. Used on the loop's thread.
 
     Jobs that share a link thus do not make it seem slower, so the closer's rate can be compared
-    with a follower's.
+    with a follower's. The slowest round does not count, so that one odd timing sets no period.
     """
 
     def __init__(self, now: Callable[[], float], round_: Callable[[], int], rounds: int) -> None:
@@ -32,17 +32,18 @@ class Meter:
     def rate(self) -> float | None:
         """Bytes a second: the median by bytes, which an outage does not move. At first None."""
         rounds = [(b.nbytes - a.nbytes, b.busy - a.busy) for a, b in pairwise(self._totals)]
-        left = sum(nbytes for nbytes, _ in rounds) / 2
-        for rate, nbytes in sorted((n / max(busy, 1e-6), n) for n, busy in rounds):
-            if (left := left - nbytes) < 0:
-                return rate
-        return None
+        rates = sorted((n / max(busy, 1e-6), n) for n, busy in rounds if n)[1:]
+        left = sum(nbytes for _, nbytes in rates) / 2
+        return next((rate for rate, nbytes in rates if (left := left - nbytes) < 0), None)
 
     @property
     def per_round(self) -> float:
         """Busy seconds per round, without the first round, which warms up, and the open one."""
-        whole = list(self._totals)[1:-1] or [self._totals[0]]
-        return (whole[-1].busy - whole[0].busy) / max(whole[-1].round - whole[0].round, 1)
+        whole = list(self._totals)[1:-1]
+        busy = sorted(b.busy - a.busy for a, b in pairwise(whole))
+        if len(busy) < 2:
+            return 0.0
+        return (sum(busy[:-1]) + busy[-2]) / (whole[-1].round - whole[0].round)
 
     async def timed[T](self, job: Awaitable[T], nbytes: int = 0) -> T:
         """Await ``job``. It has moved ``nbytes``, unless it returns None."""

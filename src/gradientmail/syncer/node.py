@@ -36,7 +36,7 @@ from gradientmail.events.reporting import called
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease import Lease
-from gradientmail.exchange.records import Manifest, RoundRecord
+from gradientmail.exchange.records import Manifest, RoundRecord, Wanted
 from gradientmail.exchange.sealing import Payload
 from gradientmail.learner.handoff import Handoff, rounds_held
 from gradientmail.mailbox.base import Cautious, Mailbox
@@ -160,7 +160,7 @@ class Node:
 
     # Joining
 
-    async def find(self, search: Search) -> Manifest | str | None:
+    async def find(self, search: Search) -> Manifest | Wanted | str | None:
         """Take the lease, then wait as ``find_run`` does."""
         await self.hold_lease()
         return await find_run(self.exchange, self._clock, self.settings, search, self._announce)
@@ -169,7 +169,7 @@ class Node:
         """Create the run. Return its manifest, which may be that of a faster node."""
         learner = self.settings.learner
         stored, self._created = await create_run(
-            self.exchange, draft, learner, self._clock, self._announce
+            self.exchange, draft, self.settings, self._clock, self._announce
         )
         is_own = stored.init == tuple(one.ref for one in self._created)  # a restart shares the id
         if is_own and stored.created_by == learner:
@@ -320,6 +320,7 @@ class Node:
         if self.closer is not None:
             self.closer.let_go()
             self.context.deltas.clear()
+            self.context.kept.by_round.clear()
             self.context.versions.clear()
             self.fetcher.let_go()
         self._handoff.let_go()

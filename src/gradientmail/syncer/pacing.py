@@ -1,13 +1,9 @@
-"""Measures the durations that the formulas of ``timing`` need, and finds the slow links.
-
-A learner that misses a round because of its link still writes the snapshot's record, as a notice.
-The closer names such learners in its commit as ``awaited``, and the next round stays open for them.
-"""
+"""Measures the durations that the formulas of ``timing`` need."""
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
-from gradientmail.exchange.records import Estimates, SnapshotRecord
+from gradientmail.exchange.records import Estimates
 from gradientmail.run import Fragment, Run
 from gradientmail.syncer import timing
 from gradientmail.syncer.meter import Meter
@@ -23,7 +19,7 @@ class Pacing:
     def __init__(
         self, run: Run, watch: Watch, poll_interval: float, now: Callable[[], float]
     ) -> None:
-        rounds = max(len(run.fragments), 8)
+        rounds = max(2 * len(run.fragments), 8)  # so that the largest fragment is there twice
         self.uplink, self.downlink, self.worker = (
             Meter(now, lambda: watch.next_round, rounds) for _ in range(3)
         )
@@ -48,24 +44,12 @@ class Pacing:
         """Note the time from closing a round until its record was stored."""
         self._syncs.append(seconds)
 
-    def is_worth_awaiting(self) -> bool:
-        """Whether this learner, having missed a round, should ask for more time."""
-        upload = max(filter(None, map(usual, self._uploads)), default=None)
-        return timing.is_worth_awaiting(self.pace(), upload=upload, step=self._own_step)
-
-    def awaited(self, accepted: Mapping[str, SnapshotRecord]) -> tuple[str, ...]:
-        """The learners that the next round waits for, given the snapshots of the open one."""
-        slow, pace = set(self._watch.snapshots.take_late()), self.pace()
-        for learner, one in accepted.items():
-            if timing.is_link_slow(pace, upload=one.upload_seconds, step=one.step_seconds):
-                slow.add(learner)
-        return tuple(sorted(slow & self._roster.live)) if self._run.rules.awaits_slow_links else ()
-
     def _transfer(self, part: Fragment) -> float:
+        traffic, nbytes, rate = self._run.traffic, part.delta.nbytes, self.uplink.rate
         return timing.transfer(
-            usual(self._uploads[part.index]),
-            delta_bytes=part.delta.nbytes,
-            commit_bytes=sum(one.nbytes for one in (part.theta, part.outer, part.update) if one),
+            usual(self._uploads[part.index]) or (nbytes / rate if rate else None),
+            delta_bytes=nbytes,
+            commit_bytes=nbytes * traffic.stored / traffic.deltas,
             learners=len(self._roster.present),
         )
 

@@ -1,6 +1,7 @@
 """Publishes a learner's snapshots: computes each delta, uploads it, then creates its record."""
 
 import math
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from time import perf_counter
@@ -41,6 +42,8 @@ class Publisher:
         """Work until cancelled."""
         while True:
             woken, changed = self._woken.next, self._node.watch.changed.next
+            if not self._node.kept.is_allowed:
+                await self._upload_kept()
             while self._handoff.outbox:
                 # A local variable would keep the snapshot's buffers alive until the next one.
                 await self._publish(self._handoff.outbox.popleft())
@@ -51,10 +54,9 @@ class Publisher:
 
     def release_used(self) -> None:
         """Release the deltas of closed rounds, and the snapshots whose anchor was replaced."""
-        deltas = self._node.deltas
-        for number in tuple(deltas):  # a copy: the merging thread removes entries meanwhile
-            if number < self._node.watch.next_round:
-                deltas.pop(number, None)
+        for deltas in (self._node.deltas, self._node.kept.by_round):
+            for number in [one for one in deltas if one < self._node.watch.next_round]:
+                del deltas[number]
         self._origins.release_used()
 
     async def _prepare_blank(self) -> None:
@@ -83,6 +85,8 @@ class Publisher:
             node.may_commit.clear()
             self._handoff.tell()  # the learner may copy the next fragment
         await self._prepare_blank()  # first, as the next round may become due at any moment
+        if outgoing.final or not node.kept.is_allowed:
+            await self._upload_kept()
         if (delta := await self._delta(outgoing)) is None:
             return
         sealed: Sealed | None = None
@@ -95,11 +99,22 @@ class Publisher:
                 sealed = await node.exchange.seal(sealing, key_of)
             await self._upload(outgoing, sealed, delta)
 
-        while node.watch.next_round <= number:
-            if await node.attempt("publish", upload, number):
-                return
-            node.may_commit.set()  # the retries may last until the round closes
-        await node.attempt("publish", upload, number)  # only gives notice
+        if not await self._while_open(number, upload):
+            await node.attempt("publish", upload, number)  # only gives notice
+
+    async def _while_open(self, number: int, work: Callable[[], Awaitable[None]]) -> bool:
+        """Try ``work`` until it succeeds; False if the round closes first."""
+        while self._node.watch.next_round <= number:
+            if await self._node.attempt("publish", work, number):
+                return True
+            self._node.may_commit.set()  # the retries may last until the round closes
+        return False
+
+    async def _upload_kept(self) -> None:
+        kept = self._node.kept
+        while kept.by_round:
+            await self._while_open(min(kept.by_round), partial(kept.upload, self._node.store))
+            self.release_used()
 
     async def _delta(self, outgoing: Outgoing) -> Delta | None:
         """Compute the delta. If that fails, or the delta is not finite, request a new snapshot.
@@ -133,10 +148,14 @@ class Publisher:
             return
         if not (delta.not_finite or outgoing.final):  # no step follows a final one
             self._origins.keep(outgoing)
-        payload = await node.store(sealed)
+        if keeps := node.kept.is_allowed and not (outgoing.final or delta.not_finite):
+            payload = node.exchange.hold(sealed.ref, sealed.buffer, sealed.layout)
+            node.kept.by_round[number] = sealed, payload
+        else:
+            payload = await node.store(sealed)
+            node.pacing.uploaded(outgoing.fragment, node.clock.now() - began)
         payload.squares, seconds = delta.squares, node.clock.now() - began
-        record = self._record(outgoing, delta, payload.ref, seconds)
-        node.pacing.uploaded(outgoing.fragment, seconds)
+        record = replace(self._record(outgoing, delta, payload.ref, seconds), kept=keeps)
         length = None if delta.squares is None else math.sqrt(sum(delta.squares.values()))
         node.observe(DeltaSent(record, seconds, length))
         if node.watch.next_round > number:  # closed meanwhile: no closer will read it
@@ -163,14 +182,12 @@ class Publisher:
         node.announce(event)
 
     async def _give_notice(self, record: SnapshotRecord) -> None:
-        """Tell the closer that a round has closed before this link was done: see ``pacing``."""
+        """Tell the closer that a round has closed before this link was done: see ``adapting``."""
         node, ref, last = self._node, record.payload, self._node.watch.next_round - 1
-        adapts = node.run.schedule.adaptive
-        if adapts and record.round < last - 2:  # the closer looks only at recent rounds
+        if record.round < last - 2:  # the closer looks only at recent rounds
             key = layout.snapshot_blob_key(last, node.learner, ref.sha256, ref.blob.ext)
             record = replace(record, round=last, payload=replace(ref, key=key))
-        if adapts or (node.run.rules.awaits_slow_links and node.pacing.is_worth_awaiting()):
-            await node.exchange.put_snapshot(record)
+        await node.exchange.put_snapshot(record)
 
     def _record(
         self, outgoing: Outgoing, delta: Delta, payload: Ref, seconds: float | None

@@ -28,6 +28,8 @@ class Settings:
     stop_timeout: float | None = None
     threads: int | None = None
     """The threads for work on tensors; None until the session has counted its spare cores."""
+    is_billed: bool = False
+    """Whether downloads from the store may cost money."""
 
     @property
     def shortest_poll(self) -> float:

@@ -4,9 +4,13 @@ All times are seconds on one node's clock. Measured durations are medians of the
 single pause, such as an evaluation or an outage, changes no rule.
 """
 
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from statistics import median_low
+
+from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 
 RECENT = 3
 """A usual duration is the median of this many."""
@@ -53,7 +57,9 @@ class Pace:
     """How long the round stays open after its quorum for the learners that are awaited."""
 
 
-def transfer(upload: float | None, *, delta_bytes: int, commit_bytes: int, learners: int) -> float:
+def transfer(
+    upload: float | None, *, delta_bytes: int, commit_bytes: float, learners: int
+) -> float:
     """The time for a commit and every learner's delta, on a link where a delta takes ``upload``."""
     per_byte = 1 / SLOWEST_UPLOAD if upload is None else upload / delta_bytes
     return per_byte * (commit_bytes + learners * delta_bytes)
@@ -78,18 +84,33 @@ def grace(pace: Pace, *, patient: bool) -> float:
     return min(max(slack / 2, least), pace.gap * pace.step)
 
 
-def is_link_slow(pace: Pace, *, upload: float | None, step: float | None) -> bool:
-    """Whether the usual grace may be too short for a learner, because of its uploads."""
-    return (upload or 0.0) > max(step or 0.0, grace(pace, patient=False) / 2)
+def is_link_slow(pace: Pace, report: SnapshotRecord, delta_bytes: float) -> bool:
+    """Whether the usual grace may be too short for a learner, because of its transfers."""
+    upload = report.upload_seconds or delta_bytes / (report.uplink or math.inf)
+    seconds = max(upload, delta_bytes / (report.downlink or math.inf))
+    return seconds > max(report.step_seconds or 0.0, grace(pace, patient=False) / 2)
 
 
-def is_worth_awaiting(pace: Pace, *, upload: float | None, step: float) -> bool:
-    """Whether a learner that has missed a round owes that to its link, and could make a longer one.
+def stays_open(
+    pace: Pace,
+    missing: AbstractSet[str],
+    last: Sequence[RoundRecord],
+    *,
+    is_new: bool,
+    is_ending: bool,
+) -> float:
+    """How long a round stays open after its quorum, while learners that count are ``missing``.
 
-    A learner with slow steps adds too little to be waited for.
+    ``last`` holds up to two records, the newest first. A closer that ``is_new`` does not know the
+    run's timing yet. If a learner ``is_ending``, it trains no further, and so has no slack.
     """
-    gap = pace.gap * pace.step
-    return step < gap / 2 if upload is None else step < upload < STRETCH * gap
+    if not missing:
+        return 0.0
+    took_part = [{one.learner for one in record.participants} for record in last]
+    awaited = {*last[0].awaited, *(took_part[0] if last[0].period else ())} if last else ()
+    patient = is_new or (is_ending and not all(map(missing.isdisjoint, took_part)))
+    seconds = grace(replace(pace, ahead=0) if is_ending else pace, patient=patient)
+    return seconds if missing.isdisjoint(awaited) else max(seconds, pace.stretch)
 
 
 def takeover(pace: Pace) -> float:

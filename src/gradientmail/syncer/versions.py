@@ -49,6 +49,8 @@ class Versions:
         """
         fragment, exchange = self._run.fragments[record.fragment], self._exchange
         async with self._reading[fragment.index]:
+            if (theta := self.held(fragment.index)).ref == record.theta:
+                return theta
             try:
                 theta = (
                     exchange.held(record.theta)

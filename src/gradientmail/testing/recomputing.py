@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping
 
 from gradientmail.algorithm.precision import encode_tensors, fp32_array
 from gradientmail.backend.base import Array, Backend
-from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.learner.handoff import Outgoing
@@ -27,8 +26,8 @@ ROUNDING = 1e-5
 """The relative error allowed in an averaged buffer, since a commit computes its sums in fp32."""
 
 
-def delta_sha256(backend: Backend, run: Run, outgoing: Outgoing) -> str:
-    """The sha256 that a snapshot's payload must have: ``anchor − θ`` in fp32, rounded once."""
+def expected_delta(backend: Backend, run: Run, outgoing: Outgoing) -> memoryview:
+    """The bytes that a snapshot's payload must have: ``anchor − θ`` in fp32, rounded once."""
     fragment, dtype = run.fragments[outgoing.fragment], run.algorithm.delta_dtype
     buffer = fragment.delta.blank(memory)
     differences: dict[str, Array] = {}
@@ -38,7 +37,7 @@ def delta_sha256(backend: Backend, run: Run, outgoing: Outgoing) -> str:
         backend.subtract(anchor, theta, differences[spec.name])
     out = arrays_over(backend, buffer, fragment.delta)
     encode_tensors(backend, differences, fragment.specs, dtype, out)
-    return sha256_hex(buffer)
+    return buffer
 
 
 def delta_arrays(

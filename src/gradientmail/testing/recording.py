@@ -14,7 +14,7 @@ from typing import override
 from gradientmail.backend.base import Backend
 from gradientmail.clock import at_once
 from gradientmail.errors import PayloadCorrupt, ProtocolError
-from gradientmail.exchange import layout
+from gradientmail.exchange import compression, layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import BlobKey
 from gradientmail.exchange.payload import sha256_hex
@@ -27,10 +27,10 @@ from gradientmail.run import Run, read_run
 from gradientmail.syncer.closing.collecting import judge
 from gradientmail.syncer.closing.outer_state import Held
 from gradientmail.syncer.retention import Retention
-from gradientmail.testing.recomputing import buffer_faults, delta_fault, delta_sha256
+from gradientmail.testing.recomputing import buffer_faults, delta_fault, expected_delta
 from gradientmail.verification import INVARIANTS, Violation
 from gradientmail.verification.commits import Commits
-from gradientmail.verification.reading import reading_exchange
+from gradientmail.verification.reading import memory, reading_exchange
 from gradientmail.verification.structure import (
     MOST_BEATS,
     leftover_violations,
@@ -88,8 +88,10 @@ class RecordingMailbox(MemoryMailbox):
         self._now = now
         self._most_a_step = most_a_step
         self._averaged = frozenset(averaged)
-        self._expected: dict[tuple[int, str], set[str]] = {}
-        """By round and learner: the sha256 of each delta that the learner may publish."""
+        self._expected: dict[tuple[int, str], dict[str, memoryview]] = {}
+        """By round, learner and sha256: each delta that the learner may publish."""
+        self._kept: list[Payload] = []
+        """The deltas of open rounds that a closer has not uploaded, as this store expects them."""
         self._plain: dict[str, str] = {}
         """By key of a compressed parameter payload: the sha256 of its uncompressed bytes."""
         self._history = hashlib.sha256()
@@ -122,10 +124,11 @@ class RecordingMailbox(MemoryMailbox):
         self._shared.add(learner)
 
     def expect(self, learner: str, outgoing: Outgoing) -> None:
-        """Record the hash of the delta that a learner may publish for this snapshot."""
+        """Record the delta that a learner may publish for this snapshot."""
         assert self.run is not None
-        expected = self._expected.setdefault((outgoing.round, learner), set())
-        expected.add(delta_sha256(self._backend, self.run, outgoing))
+        expected = self._expected.setdefault((outgoing.round, learner), {})
+        delta = expected_delta(self._backend, self.run, outgoing)
+        expected[sha256_hex(delta)] = delta
 
     def plain_sha256(self, theta: Ref) -> str:
         """The sha256 of the uncompressed payload that ``theta`` refers to."""
@@ -213,7 +216,9 @@ class RecordingMailbox(MemoryMailbox):
         record = SnapshotRecord.from_bytes(data)
         if number < len(self.records):
             return  # its round is already committed, so no closer will read it
-        if record.payload.key not in self._objects:
+        if record.kept:
+            self._rebuild(record)
+        elif record.payload.key not in self._objects:
             self.tell("order", key, "its payload is not there yet")
         else:
             self._check_delta(record)
@@ -230,6 +235,25 @@ class RecordingMailbox(MemoryMailbox):
                     f"{record.steps} steps at local step {record.local_step}, though those up to "
                     f"{counted} are in a commit",
                 )
+
+    def _rebuild(self, record: SnapshotRecord) -> None:
+        """Find a kept delta among the expected ones, so that its commit can be checked."""
+        assert self.run is not None
+        assert self._exchange is not None
+        ref, form = (
+            record.payload,
+            self.run.fragments[self.run.schedule.fragment(record.round)].delta,
+        )
+        for delta in self._expected.get((record.round, record.learner), {}).values():
+            is_plain = ref.key.endswith(layout.RAW_EXT)
+            if (
+                sha256_hex(delta if is_plain else compression.compress(form, delta, memory))
+                in ref.key
+            ):
+                self._kept.append(self._exchange.hold(ref, delta, form))
+                self._check_delta(record)
+                return
+        self.tell("deltas", record.key, "its kept delta is not that of a snapshot, rounded once")
 
     def _counts_once(self, learner: str) -> bool:
         mixing = self.run is None or self.run.algorithm.mixing
@@ -286,6 +310,7 @@ class RecordingMailbox(MemoryMailbox):
             for text in buffer_faults(self._backend, self.run, record, deltas, old, new):
                 self.tell("buffers", key, text)
         self._expected = {at: one for at, one in self._expected.items() if at[0] > number}
+        self._kept = [one for one in self._kept if one.ref.blob.index > number]
         self.committed_at = self._now()
         last, fragments = number, len(self.run.fragments)
         for violation in leftover_violations(self.leftovers(), last, fragments):
@@ -304,7 +329,10 @@ class RecordingMailbox(MemoryMailbox):
             self.tell("snapshots", key, str(error))
             return None
         ref = record.payload
-        if hashlib.sha256(self._objects.get(ref.key, b"")).hexdigest() != ref.sha256:
+        if (
+            not record.kept
+            and hashlib.sha256(self._objects.get(ref.key, b"")).hexdigest() != ref.sha256
+        ):
             self.tell("snapshots", ref.key, "is not what its record says")
             return None
         return self._delta(record) if self._averaged else None

@@ -255,7 +255,7 @@ class Verification:
             record = await read_snapshot(self._exchange, number, learner)
             if record is not None:
                 delta = run.fragments[run.schedule.fragment(number)].delta
-                await commits.payload(record.payload, delta, "snapshots")
+                await commits.payload(record.payload, delta, None if record.kept else "snapshots")
             elif await self._exchange.snapshot(number, learner) is not None:
                 self._strays.append(layout.snapshot_key(number, learner))
 

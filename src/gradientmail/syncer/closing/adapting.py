@@ -1,17 +1,23 @@
-"""Chooses an adaptive run's period at each commit, from what the snapshots report."""
+"""Decides at each commit whom the next round waits for, and an adaptive run's period.
+
+``period.choose`` has the rule. A fixed period is its floor, and rounds grow for a slow link up to
+``timing.STRETCH`` times. A learner that misses a round still writes its snapshot's record, so that
+the closer learns what it needs.
+"""
 
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import replace
-from statistics import median_low
+from statistics import fmean, median_low
 from typing import NamedTuple
 
 from gradientmail.algorithm import period
-from gradientmail.algorithm.period import Capacity, Limit
+from gradientmail.algorithm.period import Capacity, Choice
 from gradientmail.exchange.layout import is_merger
 from gradientmail.exchange.records import Period, RoundRecord, SnapshotRecord
 from gradientmail.run import Run
+from gradientmail.syncer import timing
+from gradientmail.syncer.settings import Settings
 
 MISSES = 2
 """A learner that is silent for this many rounds is no longer awaited. The period still allows for
@@ -25,6 +31,7 @@ class Timing(NamedTuple):
     """What a record says about when rounds are due, and whom the next one waits for."""
 
     step: int
+    step_seconds: float | None
     awaited: tuple[str, ...]
     period: Period | None = None
 
@@ -38,21 +45,39 @@ def capacity_of(record: SnapshotRecord) -> Capacity:
         step=min(record.step_seconds or 0.0, LONGEST),
         copies=record.copy_seconds or 0.0,
         arithmetic=record.work_seconds or 0.0,
+        samples=record.tokens / record.steps,
     )
+
+
+def mean_step(records: Iterable[SnapshotRecord]) -> float | None:
+    """The mean seconds per step of the snapshots that report a plausible time."""
+    known = [x.step_seconds for x in records if x.step_seconds and x.step_seconds <= LONGEST]
+    return fmean(known) if known else None
 
 
 class Adapter:
     """Keeps the newest report of each live learner. It does no I/O."""
 
-    def __init__(self, run: Run, closer: str) -> None:
-        self._run, self._closer = run, closer
+    def __init__(self, run: Run, settings: Settings, last: RoundRecord | None) -> None:
+        """``last`` is the newest record before this closer's term."""
+        self._run, self._closer, self._is_billed = run, settings.learner, settings.is_billed
         self._reports: dict[str, SnapshotRecord] = {}
         self._misses = Counter[str]()
+        self._too_slow = set(last.period.too_slow if last and last.period else ())
+
+    def expected(self, missing: Iterable[str]) -> set[str]:
+        """The ``missing`` learners that count.
+
+        With a fixed period a silent one still counts: older versions report no missed round there.
+        """
+        most = MISSES if self._run.schedule.adaptive else math.inf
+        return {who for who in missing if who not in self._too_slow and self._misses[who] <= most}
 
     def timing(
         self,
         last: RoundRecord | None,
         own: Capacity,
+        pace: timing.Pace,
         accepted: Mapping[str, SnapshotRecord],
         late: Iterable[SnapshotRecord],
         live: Collection[str],
@@ -62,45 +87,42 @@ class Adapter:
         number, steps = (last.round + 1, last.step) if last else (0, 0)
         heard = {one.learner: one for one in late if one.learner in live} | dict(accepted)
         self._reports = reports = {k: x for k, x in self._reports.items() if k in live} | heard
-        self._misses = Counter({who: self._misses[who] + 1 for who in reports if who not in heard})
+        self._misses = Counter({who: self._misses[who] + 1 for who in live if who not in heard})
         active = {who for who in reports if self._misses[who] <= MISSES}
-        nodes = {who: capacity_of(one) for who, one in reports.items()}
-        step = max(min((one.step for one in nodes.values() if one.step), default=own.poll), 1e-9)
-        limits = {who: period.limits(run.traffic, one, who) for who, one in nodes.items()}
-        floor = Limit(run.schedule.sync_every * step, "")
-        closing = period.limits(
-            run.traffic, own, self._closer, trains=not is_merger(self._closer), merges=len(active)
-        )
-        counted = period.worth_awaiting(
-            {who: min(max(floor, *closing, *limits[who]).seconds, LONGEST) / step for who in nodes},
-            {who: x.tokens / x.steps / max(nodes[who].step, step) for who, x in reports.items()},
+        trains, adapts = not is_merger(self._closer), run.schedule.adaptive
+        choice = period.choose(
+            run.traffic,
+            {who: capacity_of(one) for who, one in reports.items()},
+            period.limits(run.traffic, own, self._closer, trains=trains, merges=len(active)),
+            shortest=run.schedule.sync_every,
+            longest=math.inf if adapts else timing.STRETCH * run.schedule.sync_every,
             steps=steps,
-            out=old.too_slow if old else (),
+            is_billed=self._is_billed and adapts,
+            out=self._too_slow,
         )
-        learning = [limit for who in counted for limit in limits[who]]
-        # A learner that has missed the round must download quicker than the commits come.
-        behind = [one for one in learning if one.cause == "downlink" and one.node not in accepted]
-        learning += [one._replace(seconds=CATCHING_UP * one.seconds) for one in behind]
-        new = self._period(
-            [*closing, *learning], floor, old if number > len(run.fragments) else None
+        self._too_slow, counted = reports.keys() - choice.counted, sorted(active & choice.counted)
+        seconds = mean_step(
+            [x for k, x in accepted.items() if k in choice.counted] or heard.values()
         )
-        # The closer's own snapshots report its merging too.
-        rest = (one for one in learning if (one.cause, one.node) != ("arithmetic", self._closer))
-        halves = max(closing).seconds >= 2 * max(floor, *rest).seconds
-        new = replace(
-            new,
-            too_slow=tuple(sorted(nodes.keys() - counted - accepted.keys())),
-            merger_halves=halves and not is_merger(self._closer),
-        )
+        if not adapts:
+            delta = run.traffic.largest * run.traffic.deltas
+            slow = (who for who in counted if timing.is_link_slow(pace, reports[who], delta))
+            awaited = tuple(slow) if run.rules.awaits_slow_links else ()
+            return Timing(run.schedule.due_step(number), seconds, awaited)
         again = [one for one in (last.participants if last else ()) if one.learner in accepted]
         made = (accepted[one.learner].local_step - one.local_step for one in again)
         gap = run.schedule.gap(number, median_low([*made] or [0]))
-        return Timing(
-            steps + gap, tuple(sorted(active.intersection(counted) - accepted.keys())), new
-        )
+        awaited = tuple(who for who in counted if who not in accepted)
+        new = self._period(choice, accepted, old if number > len(run.fragments) else None)
+        return Timing(steps + gap, seconds, awaited, new)
 
-    def _period(self, limits: list[Limit], floor: Limit, old: Period | None) -> Period:
-        traffic, longest = self._run.traffic, max(floor, *limits, key=lambda one: one.seconds)
+    def _period(self, choice: Choice, accepted: Collection[str], old: Period | None) -> Period:
+        traffic, floor, learning = self._run.traffic, choice.floor, list(choice.learning)
+        # A learner that has missed the round must download quicker than the commits come.
+        behind = [one for one in learning if one.cause == "downlink" and one.node not in accepted]
+        learning += [one._replace(seconds=CATCHING_UP * one.seconds) for one in behind]
+        limits = [*choice.closing, *learning]
+        _, cause, node = max(floor, *limits, key=lambda one: one.seconds)
         even = min(max(one.seconds for one in limits if one.cause not in period.BY_SIZE), LONGEST)
         sized = min(max(one.seconds for one in limits if one.cause in period.BY_SIZE), LONGEST)
         wait = 2 * max(even / traffic.fragments, sized * traffic.largest)
@@ -111,4 +133,8 @@ class Adapter:
                 period.approach(max(before, min(wanted, free)), wanted, traffic.fragments)
                 for before, wanted in ((old.even, even), (old.sized, sized))
             )
-        return Period(even, sized, wait, longest.cause, longest.node)
+        # The closer's own snapshots report its merging too.
+        rest = (one for one in learning if (one.cause, one.node) != ("arithmetic", self._closer))
+        halves = max(choice.closing).seconds >= 2 * max(floor, *rest).seconds
+        halves &= not is_merger(self._closer)
+        return Period(even, sized, wait, cause, node, tuple(sorted(self._too_slow)), halves)

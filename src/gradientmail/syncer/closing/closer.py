@@ -7,7 +7,7 @@ mailbox too, except for the outer state of a thin run.
 
 import asyncio
 import math
-from dataclasses import replace
+from typing import NamedTuple
 
 from gradientmail.algorithm.period import Capacity
 from gradientmail.clock import Flag, wait_any, wait_or_sleep
@@ -15,9 +15,9 @@ from gradientmail.events import Contribution, RoundCommitted, RoundSuperseded
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.syncer import timing
-from gradientmail.syncer.closing.adapting import Adapter, Timing
+from gradientmail.syncer.closing.adapting import Adapter, Timing, mean_step
 from gradientmail.syncer.closing.collecting import Collector
-from gradientmail.syncer.closing.committing import Closing, make_commit
+from gradientmail.syncer.closing.committing import Closing, Step, compute, make_commit
 from gradientmail.syncer.closing.election import Election
 from gradientmail.syncer.closing.outer_state import Holding
 from gradientmail.syncer.closing.succession import Succession
@@ -30,6 +30,23 @@ from gradientmail.syncer.facts import QuorumLacking
 def may_close(accepted: int, quorum_size: int, *, everyone: bool) -> bool:
     """Whether a round has its quorum, or has one snapshot and every live learner has reported."""
     return accepted >= quorum_size or (everyone and accepted >= 1)
+
+
+class Claim(NamedTuple):
+    """The right to close a round. The first ``attempt`` is 1."""
+
+    round: int
+    attempt: int
+
+
+class _Merged(NamedTuple):
+    """A round that only has to be stored, with the seconds that each stage took."""
+
+    collector: Collector
+    step: Step
+    quorum_seconds: float
+    grace_seconds: float
+    merge_seconds: float
 
 
 class Closer:
@@ -50,15 +67,14 @@ class Closer:
         self._sweeper = Sweeper(node)
         self._wholes = Wholes(node)
         self._begin_term("")
-        self.claim: tuple[int, int] | None = None
-        """The claim that this node holds, as its round and its number within that round."""
-        self._collectors: dict[int, Collector] = {}
-        """The collector of each open round. A round opens while the previous one is committing."""
+        self.claim: Claim | None = None
+        self._ahead: asyncio.Future[_Merged | None] | None = None
+        """Collects and merges the next round while a commit is uploaded."""
 
     def _begin_term(self, predecessor: str) -> None:
         run, learner = self._node.run, self._node.learner
         self._succession = Succession(run, learner, self._watch.roster, predecessor)
-        self._adapter = Adapter(run, learner)
+        self._adapter = Adapter(run, self._node.settings, self._watch.progress.latest)
 
     def stop(self) -> None:
         """Stop soon: abandon a round that is collecting, but finish one that is committing."""
@@ -66,7 +82,6 @@ class Closer:
 
     def let_go(self) -> None:
         """Release all payloads."""
-        self._collectors.clear()
         self._holding.clear()
 
     async def run(self) -> None:
@@ -80,54 +95,83 @@ class Closer:
         finally:
             for task in (self._sweeper, self._wholes):
                 task.cancel()
+            await self._end_streak()
 
     async def _attend(self) -> None:
         """Close the next round, or wait until another node has committed it."""
         number = self._watch.next_round
-        if self.claim is None or self.claim[0] != number:
+        if self.claim is None or self.claim.round != number:
             self.claim = None
-            self._collectors.clear()
+            await self._end_streak()
             if (attempt := await self._election.wait(number)) is None:
                 if not self._stopping.is_set():
                     self._holding.clear()  # a follower holds no tensors for closing
                 return
-            self.claim = (number, attempt)
+            self.claim = Claim(number, attempt)
             latest = self._watch.progress.latest
             self._begin_term(latest.merger if latest and attempt == 1 else "")
             self._sweeper.take_over(number)
         if self._watch.progress.blocked is not None:  # the watch reports that
             await self._watch.wait_past(number, 0.0, self._stopping)
             return
-        self._watch.seek("closer", number, undisputed=self.claim[1] == 1)
+        self._watch.seek("closer", number, undisputed=self.claim.attempt == 1)
+        self._watch.seek("next round", None)
+        try:
+            merged = await (self._ahead or self._merge(number))
+            self._ahead = None
+            if merged is not None and self._watch.next_round == number:
+                await self._commit(merged, self.claim.attempt)
+            elif self._watch.next_round != number:
+                self._node.announce(RoundSuperseded(round=number))
+        finally:
+            self._watch.seek("closer", None)
+            if self.claim.round == number:
+                await self._end_streak()
+
+    async def _end_streak(self) -> None:
+        """Drop the work on the next round, and let the publisher upload the deltas that it kept."""
+        if self._node.kept.is_allowed:
+            self._node.kept.is_allowed = False
+            self._watch.changed.set()
+        ahead, self._ahead = self._ahead, None
+        if ahead is not None:
+            ahead.cancel()
+            self._watch.seek("next round", None)
+            await asyncio.gather(ahead, return_exceptions=True)
+
+    # Collecting
+
+    async def _merge(self, number: int) -> _Merged | None:
+        """Collect and merge a round; None if another node has committed it, or this one stops."""
+        node, collector = self._node, Collector(self._node, number)
         state = asyncio.ensure_future(self._holding.read(number))
         try:
-            closing = await self._collect(number, self.claim[1])
-            if closing is not None and await state:
-                await self._commit(closing)
+            if (waits := await self._collect(collector)) is None or not await state:
+                return None
         finally:
             state.cancel()
             await asyncio.gather(state, return_exceptions=True)
             del state  # break the cycle from its error to this frame, which keeps deltas alive
-            self._watch.seek("closer", None)
-            self._collectors.pop(number, None)
+        began, fragment = node.clock.now(), collector.fragment.index
+        # This attempt consumes the old state, even if it fails.
+        step = await node.offload(compute, node, collector, self._holding.pop(fragment))
+        collector.release()
+        return _Merged(collector, step, *waits, node.clock.now() - began)
 
-    # Collecting
-
-    async def _collect(self, number: int, claim: int) -> Closing | None:
-        """Collect snapshots until the round may close.
-
-        Returns None if another node has committed the round, or if this node is stopping.
-        """
-        watch, collector = self._watch, self._collector(number)
+    async def _collect(self, collector: Collector) -> tuple[float, float] | None:
+        """Collect until the round may close. Return the seconds before and after its quorum."""
+        watch, number = self._watch, collector.number
         began, quorum_at = self._node.clock.now(), None
-        while not self._stopping.is_set():
+        while not self._stopping.is_set() and watch.next_round <= number:
             changed = watch.changed.next
-            if watch.next_round != number:
-                self._node.announce(RoundSuperseded(round=number))
-                break
             if await collector.take_new():
                 continue
             everyone, now = watch.roster.live <= collector.reported, self._node.clock.now()
+            if watch.next_round < number and (self._is_new(number) or self._missing(collector)):
+                # A learner may need the commit that is under way, so no time counts against it.
+                await wait_any(changed, self._stopping)
+                began = self._node.clock.now()
+                continue
             if not may_close(len(collector.accepted), self._quorum_size, everyone=everyone):
                 if everyone:
                     watch.snapshots.forget_others(number)
@@ -141,36 +185,30 @@ class Closer:
                 quorum_at = now
                 await self._look_around(collector)
                 continue
-            elif everyone or (pause := quorum_at + self._grace(collector) - now) <= 1e-9:
+            elif (pause := quorum_at + self._grace(collector) - now) <= 1e-9:
                 if not everyone:  # a poll requests only some of the snapshots
                     await watch.snapshots.ask_for_all(number)
                     await collector.take_new()
                 await collector.settle()
-                waits = quorum_at - began, now - quorum_at
-                return Closing(collector, claim, *waits, await self._timing(collector))
+                return quorum_at - began, now - quorum_at
             await wait_or_sleep(self._node.clock, pause, changed, self._stopping)
         return None
 
     async def _timing(self, collector: Collector) -> Timing:
-        schedule, watch, accepted = self._node.run.schedule, self._watch, collector.accepted
-        if not schedule.adaptive:
-            return Timing(schedule.due_step(collector.number), self._node.pacing.awaited(accepted))
-        last = watch.progress.history.get(collector.number - 1)
-        late = await watch.snapshots.read_late()
-        return self._adapter.timing(last, self._capacity(), accepted, late, watch.roster.live)
+        watch, late = self._watch, await self._watch.snapshots.read_late()
+        last, pace = watch.progress.history.get(collector.number - 1), self._node.pacing.pace()
+        return self._adapter.timing(
+            last, self._capacity(), pace, collector.accepted, late, watch.roster.live
+        )
 
     def _capacity(self) -> Capacity:
         pacing, poll = self._node.pacing, self._node.settings.shortest_poll
         up, down = pacing.uplink.rate or math.inf, pacing.downlink.rate or math.inf
         return Capacity(up, down, poll, arithmetic=pacing.worker.per_round)
 
-    def _collector(self, number: int) -> Collector:
-        if number not in self._collectors:
-            self._collectors[number] = Collector(self._node, number)
-        return self._collectors[number]
-
     def _tell_what_lacks(self, collector: Collector) -> None:
-        pace, live = self._node.pacing.slowest(collector.step_seconds()), self._watch.roster.live
+        pace = self._node.pacing.slowest(mean_step(collector.accepted.values()))
+        live = self._watch.roster.live
         accepted, rejected = collector.accepted.keys(), collector.rejected.keys()
         fact = QuorumLacking(collector.number, accepted, rejected, live, pace.gap * pace.step)
         self._node.observe(fact)
@@ -188,61 +226,34 @@ class Closer:
         """Whether this node has seen too few rounds to know the run's timing."""
         return number - self._first_round < timing.FIRST_ROUNDS
 
+    def _missing(self, collector: Collector) -> set[str]:
+        """The learners that count, and have not reported."""
+        return self._adapter.expected(self._watch.roster.live - collector.reported)
+
     def _grace(self, collector: Collector) -> float:
-        """How long the round stays open after its quorum, unless every live learner reports."""
-        latest, missing = self._watch.progress.latest, self._watch.roster.live - collector.reported
-        awaited = set(latest.awaited if latest else ())
-        if latest and latest.period:
-            awaited.update(one.learner for one in latest.participants)
-            if missing.issubset(latest.period.too_slow):
-                return 0.0
-        stretch = self._node.pacing.pace().stretch if missing & awaited else 0.0
-        return max(self._usual_grace(collector), stretch)
-
-    def _usual_grace(self, collector: Collector) -> float:
-        if self._is_new(collector.number):
-            return timing.grace(self._node.pacing.pace(collector.step_seconds()), patient=True)
-        algorithm, pace = self._node.run.algorithm, self._node.pacing.pace()
-        # A leaving learner publishes early, before the others poll for the round's snapshots. And
-        # with these two options, every step counts for more than time does.
-        if any(record.final for record in collector.accepted.values()) or (
-            algorithm.flush_on_close and algorithm.overlap_steps == 0
-        ):
-            pace = replace(pace, ahead=0)  # a learner that trains no further has no slack
-            return timing.grace(pace, patient=self._lacks_recent_learner(collector))
-        return timing.grace(pace, patient=False)
-
-    def _lacks_recent_learner(self, collector: Collector) -> bool:
-        """Whether a live learner from either of the last two rounds has not reported yet."""
-        history = self._watch.progress.history
-        missing = self._watch.roster.live - collector.reported
-        last = filter(None, map(history.get, (collector.number - 1, collector.number - 2)))
-        return any(part.learner in missing for record in last for part in record.participants)
+        number, options, found = collector.number, self._node.run.algorithm, collector.accepted
+        is_new, history = self._is_new(number), self._watch.progress.history
+        # With these two options, every step counts for more than time does.
+        is_in_step = options.flush_on_close and options.overlap_steps == 0
+        return timing.stays_open(
+            self._node.pacing.pace(mean_step(found.values()) if is_new else None),
+            self._missing(collector),
+            [history[one] for one in (number - 1, number - 2) if one in history],
+            is_new=is_new,
+            is_ending=is_in_step or any(one.final for one in found.values()),
+        )
 
     # Committing
 
-    async def _commit(self, closing: Closing) -> None:
-        """Commit the round, and meanwhile collect the next one's snapshots."""
-        merged, enough = Flag(), Flag()
-        early = asyncio.ensure_future(self._fill(closing.collector.number + 1, merged, enough))
-        try:
-            await self._store(closing, merged)
-        except asyncio.CancelledError:
-            early.cancel()
-            raise
-        finally:
-            # Let the task finish: if it were cancelled, a snapshot would be judged but not held.
-            enough.set()
-            await asyncio.gather(early, return_exceptions=True)
-
-    async def _store(self, closing: Closing, merged: Flag) -> None:
-        """Merge, upload, create the record; then claim the next round and sweep."""
-        node, began = self._node, self._node.clock.now()
-        number, fragment = closing.collector.number, closing.collector.fragment.index
-        # This attempt consumes the old state, even if it fails.
-        record, held = await make_commit(
-            node, closing, self._holding.pop(fragment), merged, self._wholes
-        )
+    async def _commit(self, merged: _Merged, attempt: int) -> None:
+        """Upload, create the record; then claim the next round and sweep."""
+        node, began = self._node, self._node.clock.now() - merged.merge_seconds
+        number, waits = merged.collector.number, (merged.quorum_seconds, merged.grace_seconds)
+        closing = Closing(merged.collector, attempt, *waits, await self._timing(merged.collector))
+        if len(node.run.fragments) > 1:  # else the next round starts from this commit
+            self._watch.seek("next round", number + 1)
+            self._ahead = asyncio.ensure_future(self._merge(number + 1))
+        record, held = await make_commit(node, closing, merged.step, self._wholes)
         if not await node.identity.confirm(self._watch.progress.history.get(number - 1)):
             return
         stored = await node.exchange.commit(record)
@@ -252,6 +263,7 @@ class Closer:
             node.announce(RoundSuperseded(round=number))
             await node.exchange.delete(sorted(unused))
             return
+        node.kept.by_round.pop(number, None)
         sync_seconds = node.clock.now() - began
         node.pacing.committed(sync_seconds)
         self._holding.put(stored, held)
@@ -264,24 +276,12 @@ class Closer:
             self._wholes.begin_if_due(stored, held.theta, is_ending=is_ending)
         else:
             self._wholes.cancel()
+            await self._end_streak()
+            await node.kept.upload(node.store)  # an older version would not wait for them
         if await self._election.claim_next(number + 1, successor):
-            self.claim = (number + 1, 1)
+            self.claim = Claim(number + 1, 1)
+            node.kept.is_allowed = node.run.traffic.keeps_delta
         await self._sweeper.begin(closing)
-
-    async def _fill(self, number: int, merged: Flag, enough: Flag) -> None:
-        """Wait for ``merged``, then collect the next round's snapshots until ``enough`` is set."""
-        await wait_any(merged, enough)
-        collector, poll = self._collector(number), self._watch.poll
-        self._watch.seek("next round", number)
-        try:
-            while not enough.is_set():
-                changed = self._watch.changed.next
-                if not await collector.take_new():
-                    await wait_or_sleep(self._node.clock, poll, changed, enough)
-        except Exception:  # ``_collect`` begins anew, and reports an error that persists
-            self._collectors.pop(number, None)
-        finally:
-            self._watch.seek("next round", None)
 
 
 def _payload_keys(record: RoundRecord) -> set[str]:

@@ -7,7 +7,6 @@ import asyncio
 import math
 from collections.abc import Mapping
 from functools import partial
-from statistics import fmean
 
 from gradientmail.algorithm import guard
 from gradientmail.errors import PayloadCorrupt, ProtocolError
@@ -20,10 +19,6 @@ from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.syncer.closing.guarding import Guard
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.scratch.budget import deltas_in_memory
-
-LONGEST_STEP = 86_400.0
-"""Step times over this many seconds are ignored. A single such value would lengthen the grace of
-the next round too."""
 
 
 def judge(
@@ -97,12 +92,6 @@ class Collector:
             )
         return tuple(found)
 
-    def step_seconds(self) -> float | None:
-        """The mean seconds per step of the contributions that report a plausible time."""
-        told = (record.step_seconds for record in self.accepted.values())
-        known = [seconds for seconds in told if seconds and seconds <= LONGEST_STEP]
-        return fmean(known) if known else None
-
     async def take_new(self) -> bool:
         """Judge the snapshots that the watch has newly found; return whether there were any."""
         fresh = [
@@ -131,6 +120,9 @@ class Collector:
         if verdict is None:
             self.rejected.pop(learner, None)
             self.accepted[learner] = record
+        elif record.kept and verdict[0] == "missing":  # a former closer may yet upload it
+            del self._judged[learner]
+            self._node.watch.snapshots.forget(self.number, learner)
         # If another node has committed the round, its sweep explains a missing payload.
         elif verdict[0] != "missing" or not await self._node.exchange.readable_round(self.number):
             self._reject(learner, *verdict)

@@ -6,7 +6,6 @@ from functools import partial
 
 from gradientmail.algorithm.outer import FragmentState, Transition, step_of
 from gradientmail.backend.base import Combination
-from gradientmail.clock import Flag
 from gradientmail.events import ParametersOutOfRange
 from gradientmail.exchange import layout
 from gradientmail.exchange.payload import sha256_hex
@@ -39,7 +38,7 @@ class Closing:
 
 
 @dataclass(frozen=True, slots=True)
-class _Step:
+class Step:
     """An outer step that is computed."""
 
     payloads: Mapping[str, Sealing]
@@ -47,21 +46,14 @@ class _Step:
     clamped: tuple[str, ...]
     cosine: float | None
     momentum: float | None
+    without_momentum: bool
 
 
 async def make_commit(
-    node: Context, closing: Closing, state: Held, merged: Flag, wholes: Wholes
+    node: Context, closing: Closing, step: Step, wholes: Wholes
 ) -> tuple[RoundRecord, Held]:
-    """Take the outer step and store its payloads; return the record and the new state.
-
-    ``merged`` is set once the contributions are released. The uploads follow.
-    """
+    """Store the payloads of an outer step; return the record and the new state."""
     collector, number, schedule = closing.collector, closing.collector.number, node.run.schedule
-    without_momentum = state.version > 0 and state.outer is None
-    step = await node.offload(_compute, node, collector, state)
-    del state
-    collector.release()
-    merged.set()
     payloads, update = await _send(node, number, step.payloads), None
     if "update" in payloads:
         update = Update(payloads["update"].ref, await node.exchange.plain_sha256(payloads["theta"]))
@@ -82,7 +74,7 @@ async def make_commit(
         update=update,
         quorum_seconds=closing.quorum_seconds,
         grace_seconds=closing.grace_seconds,
-        estimates=node.pacing.estimates(collector.step_seconds(), closing.quorum_seconds),
+        estimates=node.pacing.estimates(closing.timing.step_seconds, closing.quorum_seconds),
         closed_at=node.clock.wall(),
         samples=_samples(node, collector),
         run=node.exchange.run_id,
@@ -92,14 +84,14 @@ async def make_commit(
         period=closing.timing.period,
         merger=node.learner if layout.is_merger(node.learner) else "",
         whole=whole,
-        without_momentum=without_momentum,
+        without_momentum=step.without_momentum,
     )
     if step.clamped:
         node.announce(ParametersOutOfRange(round=number, tensors=step.clamped))
     return record, Held(record.version, payloads["theta"], payloads["outer"])
 
 
-def _compute(node: Context, collector: Collector, state: Held) -> _Step:
+def compute(node: Context, collector: Collector, state: Held) -> Step:
     """Merge each tensor and take its outer step, straight into the new payloads. On a worker."""
     run, backend, take = node.run, node.arithmetic, node.take_for_round
     payloads, parts = _buffers(node, collector, state), collector.participants()
@@ -114,7 +106,8 @@ def _compute(node: Context, collector: Collector, state: Held) -> _Step:
 
     merge = run.merge(backend, ((one, collector.payloads[one.learner]) for one in parts), take)
     cosine = merge.run(collector.fragment.specs, move)
-    return _Step(payloads, tuple(sorted(clamped)), cosine, beta)
+    without_momentum = state.version > 0 and state.outer is None
+    return Step(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum)
 
 
 def _buffers(node: Context, collector: Collector, state: Held) -> dict[str, Sealing]:

@@ -60,20 +60,19 @@ class Snapshots:
         """Forget the other learners' records of this round: they may have published new ones."""
         self._found[number] = {who: raw for who, raw in self.of(number).items() if who == self._own}
 
+    def forget(self, number: int, learner: str) -> None:
+        """Forget a record, so that a later poll finds it again."""
+        self.of(number).pop(learner, None)
+
     def forget_closed(self) -> None:
         """Forget the rounds that are committed."""
         for known in (self._found, self._turns):
             for number in [one for one in known if one < self._progress.next_round]:
                 del known[number]
 
-    def take_late(self) -> dict[str, int]:
-        """By learner, the newest round that its snapshot has missed, since the last call."""
-        late, self._late = self._late, dict[str, int]()
-        return late
-
     async def read_late(self) -> Sequence[SnapshotRecord]:
-        """The sound records of ``take_late``."""
-        late, found = self.take_late(), list[SnapshotRecord]()
+        """Each learner's newest sound record that has missed its round, since the last call."""
+        late, self._late, found = self._late, dict[str, int](), list[SnapshotRecord]()
         for raw in await asyncio.gather(*map(self._exchange.snapshot, late.values(), late)):
             with suppress(ProtocolError):
                 found.append(SnapshotRecord.from_bytes(raw or b""))
