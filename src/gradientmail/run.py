@@ -10,7 +10,6 @@ from gradientmail.algorithm.diloco import DiLoCo, has_exact_buffers, with_fragme
 from gradientmail.algorithm.merge import Delta, Merge, contribution_weight
 from gradientmail.algorithm.outer import FragmentState, OuterStep
 from gradientmail.algorithm.partition import partition
-from gradientmail.algorithm.period import Traffic
 from gradientmail.algorithm.precision import (
     QUANTIZED,
     Encoded,
@@ -21,6 +20,7 @@ from gradientmail.algorithm.precision import (
 )
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend.base import Array, Backend
+from gradientmail.costs import Costs, Sizes
 from gradientmail.errors import ProtocolError, RunConfigMismatch, SchemaMismatch
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Manifest, Participant, Period, RoundRecord
@@ -54,6 +54,15 @@ def fragments_of(
         Fragment(index, [by_name[name] for name in names], algorithm)
         for index, names in enumerate(plan)
     )
+
+
+def costs_of(fragments: Sequence[Fragment], algorithm: DiLoCo) -> Costs:
+    """The costs of a run with these fragments."""
+    parts = (
+        Sizes(x.specs, *(y.nbytes if y else 0 for y in (x.theta, x.delta, x.update, x.outer)))
+        for x in fragments
+    )
+    return Costs(tuple(parts), algorithm)
 
 
 class Run:
@@ -92,16 +101,8 @@ class Run:
             algorithm.sync_warmup or 0,
             algorithm.adaptive,
         )
-        self.traffic = self._traffic()
-
-    def _traffic(self) -> Traffic:
-        parts, storage = self.fragments, self.storage
-        deltas, theta = [x.delta.nbytes for x in parts], sum(x.theta.nbytes for x in parts)
-        update = sum(x.update.nbytes for x in parts if x.update)
-        outer = sum(x.outer.nbytes for x in parts if "outer" in storage.stored)
-        stored = update + outer + theta / storage.every
-        largest, is_thin = max(deltas) / sum(deltas), "theta" not in storage.stored
-        return Traffic(sum(deltas), update or theta, stored, len(parts), largest, is_thin)
+        self.costs = costs_of(self.fragments, algorithm)
+        self.traffic = self.costs.traffic
 
     def gap_seconds(self, period: Period, round_: int) -> float:
         """The time from the round before to this one: what that round's fragment needs."""
@@ -178,12 +179,6 @@ class Run:
         newest = (self.schedule.commits(fragment, last) for fragment in (0, count - 1))
         ahead, behind = map(self.older_versions, newest)
         return [version * count - 1 for version in behind if version in ahead]
-
-    def stored_bytes(self, record: RoundRecord) -> int:
-        """The bytes that a closer uploads for a commit like this, on average."""
-        update = record.update.payload.size if record.update else 0
-        outer = record.outer.size if "outer" in self.storage.stored else 0
-        return update + outer + record.theta.size // self.storage.every
 
     def weight(self, tokens: int, steps: int) -> float:
         """The weight of a contribution; 0 if it has no samples or no steps."""

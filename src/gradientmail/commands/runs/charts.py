@@ -109,7 +109,7 @@ def _traffic(run: Run, record: RoundRecord) -> tuple[int, int]:
     delta = run.fragments[record.fragment].delta.nbytes
     count = len(record.participants)
     commit = record.theta if record.update is None else record.update.payload
-    up = count * delta + run.stored_bytes(record)
+    up = count * delta + int(run.costs.stored(run.costs.parts[record.fragment]))
     return up, max(count - 1, 0) * (delta + commit.size)
 
 
