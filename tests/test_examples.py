@@ -6,7 +6,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -173,7 +172,8 @@ def test_twins_of_two_frameworks_join_one_run(tmp_path: Path) -> None:
     assert sorted(run.glob("rounds/*.json")) == rounds
     with script(EXAMPLES / "torch_learner.py", tmp_path / "b", "--learners", "2") as waiting:
         waiting.until(lambda: "waits until 2 are there" in waiting.stdout)
-        time.sleep(1.0)  # Ctrl-C while an event loop is being made has Python itself say so
+        # Ctrl-C while an event loop is being made has Python itself say so.
+        waiting.until(lambda: any(tmp_path.glob("b/barriers/*/*")))
         waiting.send_signal(signal.SIGINT)
         assert waiting.wait() == 130
         said = waiting.stdout.splitlines()[1:]

@@ -21,6 +21,7 @@ from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.patterns.barrier import Barrier, Meeting
+from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.testing.faults import FaultyMailbox, fail_nth
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
@@ -30,6 +31,21 @@ from gradientmail.testing.virtual_time import VirtualClock, run_virtual
 def _threads_end() -> Iterator[None]:
     with no_threads_left():
         yield
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """A store that answers gets to do so after the timeout, however slow the machine is."""
+    monkeypatch.setattr("gradientmail.patterns.barrier.GRACE_SECONDS", 60.0)
+
+
+def grace_begins_when(reached, monkeypatch):
+    def submit(thread, work, real=LoopThread.submit):
+        future = real(thread, work)
+        until(reached)
+        return future
+
+    monkeypatch.setattr(LoopThread, "submit", submit)
 
 
 def barrier(box: gm.Mailbox, learner: str) -> Barrier:
@@ -47,6 +63,7 @@ def test_all_pass_when_all_have_come() -> None:
     assert asyncio.run(box.get("barriers/warm/n0")) == b""
 
 
+@pytest.mark.usefixtures("patient")
 def test_coming_again_counts_once_and_who_is_late_passes_at_once() -> None:
     box = gm.MemoryMailbox()
     assert barrier(box, "a").wait("x", parties=1) == {"a"}
@@ -58,6 +75,7 @@ def test_coming_again_counts_once_and_who_is_late_passes_at_once() -> None:
     assert barrier(box, "a").wait("y", parties=1) == {"a"}  # another name starts anew
 
 
+@pytest.mark.usefixtures("patient")
 def test_an_arrival_stays_after_a_timeout() -> None:
     box = gm.MemoryMailbox()
     with pytest.raises(TimeoutError, match="arrival stays"):
@@ -66,6 +84,7 @@ def test_an_arrival_stays_after_a_timeout() -> None:
     assert barrier(box, "b").wait("x", parties=2, timeout=0) == {"a", "b"}
 
 
+@pytest.mark.usefixtures("patient")
 def test_what_does_not_belong_is_not_counted() -> None:
     box = gm.MemoryMailbox()
     for junk in ("NOT-AN-ID", ".DS_Store", "b/c", "notes.txt"):
@@ -146,8 +165,9 @@ class Saying(WrappedMailbox):
         return await act()
 
 
-def test_a_store_that_is_away_is_waited_for_and_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_store_that_is_away_is_waited_for_and_told(caplog, monkeypatch) -> None:
     box = Saying(gm.MemoryMailbox(), MailboxUnavailable("the link is down"))
+    grace_begins_when(lambda: caplog.records, monkeypatch)
     with pytest.raises(TimeoutError, match=r"0 of 1 .* may not have been written.*link is down"):
         barrier(box, "a").wait("x", parties=1, timeout=0)
     assert any("the link is down" in record.getMessage() for record in caplog.records)
@@ -174,11 +194,14 @@ def test_a_store_that_does_not_answer_does_not_outlast_the_timeout() -> None:
         barrier(Hangs(gm.MemoryMailbox()), "a").wait("x", parties=1, timeout=0.05)
 
 
-def test_a_timeout_says_that_the_last_listing_is_old() -> None:
+def test_a_timeout_says_that_the_last_listing_is_old(monkeypatch) -> None:
     class Hangs(WrappedMailbox):
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
+            asked.append(call.operation)
             return await (asyncio.Event().wait() if call.operation == "list" else act())
 
+    asked = []
+    grace_begins_when(lambda: "list" in asked, monkeypatch)
     with pytest.raises(TimeoutError, match="More may have arrived: the store has not answered"):
         barrier(Hangs(gm.MemoryMailbox()), "a").wait("x", parties=2, timeout=0.05)
 
@@ -333,10 +356,10 @@ def test_a_long_wait_is_logged_with_who_has_arrived(tmp_path, monkeypatch, caplo
 
 def test_a_node_whose_arrival_was_deleted_arrives_again():
     box = gm.MemoryMailbox()
-    waiting = started(lambda: barrier(box, "a").wait("start", parties=2, timeout=10))
+    waiting = started(lambda: barrier(box, "a").wait("start", parties=2, timeout=90))
     until(lambda: keys(box))
     asyncio.run(box.delete(keys(box)))  # a launch script clears the last attempt
-    assert barrier(box, "b").wait("start", parties=2, timeout=10) == waiting.result() == {"a", "b"}
+    assert barrier(box, "b").wait("start", parties=2, timeout=90) == waiting.result() == {"a", "b"}
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,8 @@ def rest(box, count, name="b"):
         return sorted(units)
 
 
-def test_a_crash_frees_the_read_units_whose_steps_no_commits_hold():
+def test_a_crash_frees_the_read_units_whose_steps_no_commits_hold(monkeypatch):
+    monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 60.0)
     node = Node(box := gm.MemoryMailbox())
     with suppress(MemoryError), node.session, queue_of(box, "a") as units:
         for steps in (10, 12, 2):  # the last commits hold steps 15 and 20

@@ -296,9 +296,9 @@ def test_a_loader_under_way_is_waited_for_and_its_item_dropped() -> None:
         return value
 
     box = gm.MemoryMailbox()
-    with sharing(box, load=load):
+    with sharing(box, load=load) as items:
         loading.wait(90)
-        threading.Timer(0.1, go.set).start()
+        started(lambda: next(items)).add_done_callback(lambda _: go.set())  # once it is closed
     until(lambda: not threads())
     assert len(keys(box, "units/")) == 1
 

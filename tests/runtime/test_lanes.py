@@ -4,6 +4,7 @@ import threading
 import time
 
 import pytest
+from tests.patterns.waiting import until
 
 from gradientmail.runtime import lanes
 from gradientmail.runtime.lanes import Lanes
@@ -16,16 +17,12 @@ def own_threads(name: str) -> list[threading.Thread]:
 def test_threads_without_a_call_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody closes a mailbox, and an evaluation may make one for each look."""
     monkeypatch.setattr(lanes, "IDLE_SECONDS", 0.05)
-    pool, gate = Lanes(8, "ending"), threading.Barrier(7)
+    pool, gate = Lanes(8, "ending"), threading.Barrier(8)
     calls = [pool.submit(gate.wait, 60, bulk=number % 3 > 0) for number in range(7)]
-    assert sorted(call.result(60) for call in calls) == [*range(7)]
     assert len(own_threads("ending")) >= 7
-    ends = time.monotonic() + 60
-    while own_threads("ending") and time.monotonic() < ends:
-        time.sleep(0.01)
-    assert own_threads("ending") == []
-    assert pool.submit(sum, (1, 2)).result(60) == 3
-    assert len(own_threads("ending")) == 1
+    assert sorted([gate.wait(60), *(call.result(60) for call in calls)]) == [*range(8)]
+    until(lambda: own_threads("ending") == [])
+    assert len(pool.submit(own_threads, "ending").result(60)) == 1
 
 
 @pytest.mark.parametrize("bulk", [False, True])

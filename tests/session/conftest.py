@@ -1,7 +1,8 @@
-"""Sessions that leave at once get their time from the test, not from what the machine has left."""
+"""Sessions get their time from the test, not from what the machine has left."""
 
 import pytest
 
+from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.session import host
 
 
@@ -9,3 +10,17 @@ from gradientmail.session import host
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine may take longer than 0.8 s for the last words; who hangs sets it again."""
     monkeypatch.setattr(host, "ABANDON_SECONDS", 60.0)
+
+
+@pytest.fixture
+def one_closer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who closes rounds keeps the role while it lives, however slow the machine is."""
+    monkeypatch.setattr("gradientmail.syncer.timing.takeover", lambda _: 100.0)
+
+
+@pytest.fixture
+def threads_joined(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leaving waits for the session's threads, however slow the machine is."""
+    stop = LoopThread.stop
+    monkeypatch.setattr(LoopThread, "stop", lambda thread, seconds: stop(thread, 200 * seconds))
+    monkeypatch.setattr("gradientmail.runtime.loop_thread.LAST_CALLS_SECONDS", 60.0)

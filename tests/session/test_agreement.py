@@ -172,12 +172,6 @@ PRECISIONS = [
 ]
 
 
-@pytest.fixture
-def one_closer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who closes rounds keeps the role while it lives, however slow the machine is."""
-    monkeypatch.setattr("gradientmail.syncer.timing.takeover", lambda _: 100.0)
-
-
 @pytest.mark.usefixtures("one_closer")
 @pytest.mark.parametrize("compression", ["off", "zstd"])
 @pytest.mark.parametrize(("delta", "commit"), PRECISIONS)

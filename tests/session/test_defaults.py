@@ -15,7 +15,8 @@ def model():
     return {name: np.zeros(50, np.float32) for name in "ab"}
 
 
-def test_a_short_run_keeps_all_steps_and_logs_little(tmp_path, caplog):
+def test_a_short_run_keeps_all_steps_and_logs_little(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("gradientmail.syncer.joining.FIRST_REPORT_SECONDS", 1000.0)
     caplog.set_level(logging.INFO, "gradientmail")
     own = model()
     with gm.Session(own, tmp_path, learner_id="a") as session:

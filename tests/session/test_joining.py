@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import torch
+from tests.patterns.waiting import until
 from tests.session.models import (
     ALGORITHM,
     QUICK,
@@ -221,7 +222,8 @@ def test_who_cannot_join_ends_no_session_with_its_id(
         train_until(live, model, 2)
         mailbox: gm.Mailbox = Listening(box)
         if changes.get("model") == "spoiled":
-            last = max(key for key in asyncio.run(box.list("rounds/")))
+            last = layout.round_key(live._member.learner._last_published)
+            until(lambda: asyncio.run(box.get(last)))  # and no later commit can replace it
             key = json.loads(asyncio.run(box.get(last)) or b"")["theta"]["key"]
             changes, mailbox = {"model": model}, Spoiled(mailbox, key, "cut")
         with pytest.raises(refused):
@@ -508,6 +510,8 @@ def test_a_wrong_address_is_suspected_until_the_store_has_answered() -> None:
         calls = 0
 
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
+            if self.calls == 2:  # the interrupt is on its way
+                await asyncio.Event().wait()
             self.calls += 1
             raise gm.MailboxUnavailable("listing in bucket 'b' at https://mistyped: no such host")
 

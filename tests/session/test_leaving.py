@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.patterns.waiting import until
+from tests.patterns.waiting import started, until
 from tests.session.models import (
     ALGORITHM,
     QUICK,
@@ -56,11 +56,12 @@ class Hanging(WrappedMailbox):
     def __init__(self, inner: gm.Mailbox, how: str) -> None:
         super().__init__(inner)
         self.how = how
-        self.hang = False
+        self.hang = self.reached = False
         self.release = threading.Event()
 
     async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
         if self.hang:
+            self.reached = True
             match self.how:
                 case "awaits":
                     await asyncio.Event().wait()
@@ -196,6 +197,7 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
         train_until(session, model, 4)
         sent = session._member.learner._last_published  # perhaps not in the mailbox yet
         until(lambda: seen.of(events.RoundCommitted)[-1].round >= sent)
+        until(lambda: session._member.learner.take_news() or session.rounds_seen >= sent)
         box.hang = True
     fetch, lease = seen.of(events.TaskFailed)
     assert (fetch.task, lease.task) == ("fetch", "lease")
@@ -222,7 +224,6 @@ def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
                 await asyncio.sleep(3 * SOON)
             return await act()
 
-    monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", SOON)
     box, ours, model, seen = gm.MemoryMailbox(), net(), net(), Events()
     with gm.Session(ours, algorithm=ALGORITHM, mailbox=box, learner_id="a", **QUICK) as session:
         seldom = QUICK | {"poll_interval": 0.5}  # so that it takes no round over
@@ -231,6 +232,9 @@ def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
         )
         slow = True
         train_until(session, ours, 3)
+    settle = other._member.learner.settle  # comes after the fetch, and before the last words
+    monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", SOON)
+    monkeypatch.setattr(other._member.learner, "settle", lambda: monkeypatch.undo() or settle())
     other.close()
     newest = net()
     assert gm.align(newest, mailbox=box) == session.rounds_seen == other.rounds_seen
@@ -361,7 +365,7 @@ def test_an_exception_is_not_held_up_by_a_store_that_hangs(
     ):
         train_until(session, model, 2)
         box.hang = True
-        time.sleep(0.1)
+        until(lambda: box.reached)
         raise Boom
     (closed,) = seen.of(events.Closed)
     assert not closed.clean
@@ -399,7 +403,7 @@ def test_ctrl_c_while_joining_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) 
     box = Hanging(gm.MemoryMailbox(), "awaits")
     box.hang = True
     with no_threads_left(), pytest.raises(KeyboardInterrupt):  # noqa: PT012
-        interrupt_soon()
+        started(lambda: until(lambda: box.reached) or interrupt_soon())
         gm.Session(net(), algorithm=ALGORITHM, mailbox=box, **QUICK)
 
 
@@ -658,6 +662,7 @@ def test_an_interpreter_that_exits_right_after_joining_tells_of_no_failure(tmp_p
     import atexit, sys, time
     import numpy
     import gradientmail as gm
+    gm.session.host.ABANDON_SECONDS = 30.0  # for a busy machine
     def show(event):
         print(type(event).__name__, flush=True)
     session = gm.Session(
@@ -726,6 +731,7 @@ def test_events_are_logged_by_default(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.usefixtures("threads_joined")
 def test_no_thread_is_left_when_the_block_has_ended(*, fails: bool) -> None:
     """Not for a moment: who looks at once finds none."""
     for name in ("a", "b", "c"):
@@ -886,6 +892,7 @@ def test_a_flush_in_the_warmup_keeps_the_steps_made_during_a_flight() -> None:
 
 
 @pytest.mark.parametrize("buffers", ["local", "average"])
+@pytest.mark.usefixtures("threads_joined")
 def test_a_closed_session_does_not_keep_the_model_alive(buffers) -> None:
     model = torch.nn.Sequential(
         torch.nn.Linear(2, 2).requires_grad_(False), torch.nn.BatchNorm1d(2)

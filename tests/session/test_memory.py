@@ -186,6 +186,7 @@ def test_a_third_that_comes_to_nothing_changes_nothing(delta_dtype: str | None, 
 
 
 @pytest.mark.parametrize("how", ["with", "exception", "close"])
+@pytest.mark.usefixtures("threads_joined")
 def test_a_session_that_has_ended_holds_no_buffer_though_its_name_lives(
     how: str, tmp_path: Path
 ) -> None:
@@ -218,7 +219,7 @@ def test_a_session_that_has_ended_holds_no_buffer_though_its_name_lives(
     assert pool._lent > 2 * 5 * 4 * 90_000  # the parameters and the outer state
     if how == "exception":
         session.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
-        for _ in range(200):  # this exit does not wait for a call that a thread has begun
+        for _ in range(200):
             gc.collect()  # calls that are cancelled end in cycles with their errors
             pool.trim()
             if not pool._lent:
@@ -282,6 +283,7 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
     assert len(set(peaks)) == 1
 
 
+@pytest.mark.usefixtures("threads_joined")
 def test_what_the_cancelled_publisher_has_held_is_released(monkeypatch) -> None:
     class Held:
         """Stands for the payload in the frame of the cancelled call."""
@@ -297,7 +299,7 @@ def test_what_the_cancelled_publisher_has_held_is_released(monkeypatch) -> None:
     while not alive:
         time.sleep(0.002)
     session.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
-    for _ in range(100):  # the exit waits only briefly for the loop
+    for _ in range(100):
         gc.collect()
         if alive[0]() is None:
             break

@@ -7,9 +7,12 @@ from typing import override
 
 import numpy as np
 import pytest
+from tests.patterns.waiting import keys, until
 
 import gradientmail as gm
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
+
+pytestmark = pytest.mark.usefixtures("one_closer")
 
 
 class Spoiled(WrappedMailbox):
@@ -34,12 +37,14 @@ def two(
     """Sessions that a and b train in; b cannot read round ``number``."""
     box = gm.MemoryMailbox()
     models = [{"w": np.zeros(100, np.float32)} for _ in range(2)]
-    a, b = (
+    sessions = (
         gm.Session(model, algorithm=algorithm, mailbox=mailbox, learner_id=name, poll_interval=0.05)
         for model, mailbox, name in zip(models, (box, Spoiled(box, number)), "ab", strict=True)
     )
-    with a, b:
-        yield a, b, models[0], models[1]
+    with next(sessions) as a:
+        until(lambda: keys(box, "claims/0"))  # a closer would not have to read the round
+        with next(sessions) as b:
+            yield a, b, models[0], models[1]
 
 
 def wait(sessions: tuple[gm.Session, ...], number: int) -> None:

@@ -1,5 +1,6 @@
 """One NaN in a gradient, which the next step spreads to every parameter, in a real loop."""
 
+import threading
 import time
 
 import pytest
@@ -28,6 +29,7 @@ def test_a_nan_that_spreads_harms_nobody_else_and_the_run_goes_on(kind: str) -> 
     """With a round that waits for both. Adam's state stays sick until it is reset, as is told."""
     box, models, seen = gm.MemoryMailbox(), [net(0), net(1)], [Events(), Events()]
     sick_after: list[int] = []
+    joined = threading.Barrier(2, timeout=90)
 
     def life(learner: int) -> None:
         model = models[learner]
@@ -46,6 +48,7 @@ def test_a_nan_that_spreads_harms_nobody_else_and_the_run_goes_on(kind: str) -> 
                 return torch.optim.SGD(model.parameters(), lr=0.01)
 
             optimizer, step, told = fresh(), 0, 0
+            joined.wait()
             while session.rounds_seen < 14:
                 if learner == 0 and session.rounds_seen >= 3 and not told:
                     # Until it is told: a commit that comes first heals what it is written over.

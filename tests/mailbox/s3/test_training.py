@@ -38,7 +38,7 @@ def broken_at_random(random: Random, probability: float) -> Callable[[Message], 
 class Trainer:
     """A session and the thread that trains in it until ``goal`` rounds are seen."""
 
-    def __init__(self, box: gm.Mailbox, learner: str) -> None:
+    def __init__(self, box: gm.Mailbox, learner: str, joined: threading.Barrier) -> None:
         self.events: list[Event] = []
         self.failures: list[tuple[float, StoreUnavailable]] = []
         """And when they were told."""
@@ -46,7 +46,7 @@ class Trainer:
         self.goal = 10**9
         self.error: BaseException | None = None
         self.model = torch.nn.Linear(20, 10)
-        self.box, self.learner = box, learner
+        self.box, self.learner, self.joined = box, learner, joined
         self.thread = threading.Thread(target=self._run, daemon=True)
         self.seen = -1
 
@@ -61,6 +61,7 @@ class Trainer:
                 lease_timeout=60.0,
                 callbacks=[self._note],
             ) as session:
+                self.joined.wait()
                 while session.rounds_seen < self.goal:
                     with torch.no_grad():
                         self.model.weight += 0.01 * len(self.learner)
@@ -111,7 +112,8 @@ def run_two(
     proxy: FaultProxy, prefix: str, while_running: Callable[[list[Trainer]], None]
 ) -> list[Trainer]:
     """Start two trainers, do something, and have both end well."""
-    trainers = [Trainer(mailbox(proxy.endpoint, prefix), learner) for learner in ("a", "bb")]
+    joined = threading.Barrier(2, timeout=240)
+    trainers = [Trainer(mailbox(proxy.endpoint, prefix), name, joined) for name in ("a", "bb")]
     for trainer in trainers:
         trainer.thread.start()
     while_running(trainers)

@@ -117,9 +117,10 @@ def test_a_payload_whose_answer_is_lost_is_found(box, proxy):
 
 def test_an_upload_that_waits_in_a_proxy_gets_more_time(box, proxy, monkeypatch):
     monkeypatch.setattr(bucket, "TIMEOUTS_SECONDS", (0.2, 60.0))
-    proxy.decide = always(Fault("delay", seconds=0.6), "PUT")
+    proxy.decide = always(Fault("delay", seconds=600), "PUT")
     with pytest.raises(MailboxUnavailable, match="ReadTimeout"):
         put(box, "one", bytes(100_000))
+    proxy.decide = always(Fault("delay", seconds=0.6), "PUT")
     assert put(box, "two", bytes(100_000))
 
 
