@@ -12,7 +12,8 @@ from typing import Any
 from fleet.alone import TASKS, data_parallel_speedup, rate, steps_alone
 from fleet.scaling import SlowHost, at_scale, in_equal_parts
 from gradientmail import DiLoCo, GradientMailError
-from gradientmail.commands.runs.bill import EGRESS, GB, Prices
+from gradientmail.commands.runs.bill import Prices
+from gradientmail.costs import EGRESS, GB
 from gradientmail.events import Callback
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
@@ -108,7 +109,7 @@ class Simulation:
             "GB up": sum(link.up.carried for link in self._links) / GB,
             "GB down": down,
             "requests $": (writes * prices.writes + calls["get"] * prices.reads) / 1e6,
-            "egress $": down * EGRESS,
+            "egress $": down * EGRESS["AWS"],
         }
 
     async def _main(self) -> tuple[float, float]:

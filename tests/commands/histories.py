@@ -36,24 +36,26 @@ def history(
     cosine=lambda number: 0.1,
     step_seconds=1.0,
     total=None,
+    fragments=2,
+    made=lambda number: number + 1,
     **members,
 ):
-    """Make a run of two fragments. ``ago(n)`` is the age of the commit n before the newest."""
-    model = {name: np.zeros(3, np.float32) for name in "vw"}
-    algorithm = gm.DiLoCo(2 * STEPS, 2, delta_dtype="F16", total_samples=total)
+    """Make a run. ``ago(n)`` is the age of the commit n before the newest."""
+    model = {name: np.zeros(3, np.float32) for name in "vwabcdefghijklmnopqrstux"[:fragments]}
+    algorithm = gm.DiLoCo(fragments * STEPS, fragments, delta_dtype="F16", total_samples=total)
     gm.Session(model, "run", algorithm=algorithm).close()
     now, samples = time.time(), 0
     for number in range(rounds):
         ref = Ref(layout.round_blob_key(number, "0" * 64, layout.RAW_EXT), "0" * 64, 100)
         metrics = (("accuracy", 0.5), ("loss", loss(number)))
-        parts = [(who, (number + 1) * steps(who), steps(who)) for who in learners(number)]
-        samples += sum(BATCH * made for _, _, made in parts)
+        parts = [(who, made(number) * steps(who), steps(who)) for who in learners(number)]
+        samples += sum(BATCH * count for _, _, count in parts)
         usual = {"rejected": (), "quorum_seconds": 9.0, "grace_seconds": 0.5}
         record = RoundRecord(
             round=number,
             step=(number + 1) * STEPS,
-            fragment=number % 2,
-            version=number // 2 + 1,
+            fragment=number % fragments,
+            version=number // fragments + 1,
             participants=tuple(Participant(*x, BATCH * x[2], 1.0, metrics) for x in parts),
             cosine=cosine(number),
             theta=ref,

@@ -8,6 +8,7 @@ from random import Random
 
 import numpy as np
 import pytest
+from safetensors.numpy import save_file
 from tests.commands.histories import history
 
 import gradientmail as gm
@@ -321,7 +322,7 @@ def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     ended = cli(f"doctor not/there {QUICK}")
     assert (ended.status, list(Path().iterdir())) == (0, [])
-    assert "a month of training: $51.58" in ended.out
+    assert "a month of training: $8.95" in ended.out
 
 
 def test_the_run_at_the_address_is_priced_unless_flags_say_otherwise(cli, monkeypatch):
@@ -368,7 +369,10 @@ def test_what_lowers_the_bill(change):
 @pytest.mark.parametrize(
     ("flags", "periods", "limit"),
     [
-        ("--params 1B --uplink 20 --downlink 100", [547, 547, 221], "uplink"),
+        ("--params 1B --uplink 20 --downlink 100", [273, 273, 221], "uplink"),
+        # A simulated closer of this run needs 141 s, and a learner 18 s.
+        ("--params 7B --nodes 8 --uplink 1e4", [141, 141, 122], "arithmetic"),
+        ("--uplink 1e4 --sync-every 90", [90] * 3, "nothing"),
         ("--params 1B --uplink 1e4", [72, 72, 72], "polls"),
         ("--params 4M --uplink 10 --step-seconds 2", [22, 16, 16], "uplink"),
     ],
@@ -381,10 +385,37 @@ def test_a_link_gets_its_period(cli, flags, periods, limit):
 
 
 def test_thin_commits_spare_the_closers_link(cli):
-    flags = "doctor --params 1B --precision F4 --commit-precision F4 --json"
-    fat, thin = (cli(f"{flags} {x}").json["link_megabits"] for x in ("", "--full-every 16"))
-    assert (fat["closer"], thin["closer"]) == pytest.approx((1045, 105))
-    assert cli("doctor --full-every 16").status == cli("doctor --downlink 5").status == 2
+    flags = "doctor --params 1B --sync-every 100 --json"
+    formats = ("--commit-precision none", "--full-every 16")
+    fat, thin = (cli(f"{flags} {x}").json["link_megabits"] for x in formats)
+    # Bits a parameter in 100 s: 4.25 + 32 + 32, and 4.25 + 32 / 16.
+    assert (fat["closer"], thin["closer"]) == pytest.approx((682.5, 62.5), abs=0.001)
+    assert cli(f"doctor {' '.join(formats)}").status == cli("doctor --downlink 5").status == 2
+
+
+def test_a_given_period_keeps_the_formats_that_the_run_would_choose(cli):
+    assert "$6,157" in cli("doctor --nodes 8 --params 350M --sync-every 200 --step-seconds 0.5").out
+
+
+def test_a_months_bill_is_for_the_period_that_grows_in_a_bucket(cli):
+    free, fixed = (
+        cli(f"doctor --price-egress 1 --json {x}").json for x in ("--nodes 2", "--sync-every 200")
+    )
+    assert free["plan"]["sync_every"] == 30
+    # The first 80,000 steps have 400 + 400 · ln(200 / 30) periods, and not 400 of 13,140.
+    ratio = free["monthly_dollars"]["egress"] / fixed["monthly_dollars"]["egress"]
+    assert ratio == pytest.approx(1.058, abs=0.005)
+
+
+def test_a_large_tensor_of_a_file_or_a_run_lengthens_the_period(cli, monkeypatch):
+    monkeypatch.setattr(checks, "RACES", 1)
+    model = {f"w{n}": np.zeros(10_000 if n else 140_000, "f4") for n in range(8)}
+    save_file(model | {"counter": np.zeros(1, "i8")}, "model.safetensors")
+    gm.Session(model, "run").close()
+    sources = ("--params 210k", "--model model.safetensors", "--model .", f"run {QUICK}")
+    even, *real = (cli(f"doctor {x} --uplink 0.1 --json").json["plan"] for x in sources)
+    assert real == [even | {"sync_every": pytest.approx(2 * even["sync_every"], rel=0.01)}] * 3
+    assert cli("doctor --model run").status == cli("doctor --model . --params 1").status == 2
 
 
 def test_egress_is_what_the_nodes_read():

@@ -164,11 +164,17 @@ def test_the_page_has_what_the_records_say(cli):
     data = data_of(Path("run.html").read_text("utf-8"))
     assert data["rounds"] == data["loss"] == [0, 1, 2, 3]
     assert [(x["name"], x["presence"]) for x in data["learners"]] == [("a", "1111"), ("b", "0101")]
-    assert data["rate"] == [None, 8, 8, 16]
+    assert data["rate"] == [8, 8, 12, 12]
     assert data["metrics"] == [["accuracy", [0.5] * 4]]
     assert [bool(down) for down in data["down"]] == [False, True, False, True]
     assert len(data["times"]) == 4
     assert data["samples"] == [80, 240, 320, 480]
+
+
+def test_the_cosine_is_that_of_the_period(cli):
+    history(4, cosine=[0.8, 0.2, 0.8, 0.0].__getitem__)
+    cli("report run")
+    assert data_of(Path("run.html").read_text("utf-8"))["cosine"] == [0.5, 0.5, 0.4, 0.4]
 
 
 def test_text_stays_text():

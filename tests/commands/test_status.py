@@ -259,3 +259,16 @@ def test_the_share_that_is_done_and_the_time_left(total, live, status, shown, cl
     found = cli("status run")
     assert found.status == status
     assert shown in found.out
+
+
+def test_the_cosine_of_one_round_is_no_problem(seen):
+    history(cosine={39: 0.995}.get)
+    assert seen()[2] == []
+
+
+def test_the_period_counts_the_round_of_every_fragment(seen):
+    """Fragment 0 takes 77 steps, and each of the 23 others one."""
+    history(
+        48, fragments=24, steps=lambda _: 1, made=lambda number: number + 76 * (number // 24 + 1)
+    )
+    assert seen()[0]["period"] == 100

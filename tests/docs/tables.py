@@ -146,7 +146,9 @@ def periods() -> str:
     rows = []
     for name, parameters in {"100 M": 10**8, "1 B": 10**9, "7 B": 7 * 10**9}.items():
         for link, speeds in links.items():
-            found = choices(Plan(nodes=4, parameters=parameters), *speeds)
+            found = choices(
+                Plan(nodes=4, parameters=parameters).with_options(gm.DiLoCo.auto()), *speeds
+            )
             rows.append((name, link, *(shown_seconds(one.seconds) for one in found[::2])))
     return table(("parameters", "Mbit/s", "period", "with `merge`"), rows)
 

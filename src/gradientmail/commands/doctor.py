@@ -12,8 +12,9 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
+from gradientmail.algorithm.diloco import PAYLOAD_DTYPES, DiLoCo
 from gradientmail.commands.base import (
     FAULTY,
     FINE,
@@ -23,10 +24,13 @@ from gradientmail.commands.base import (
     cancelled_by_signals,
     customer_key,
     find_run,
+    local_path,
     open_exchange,
     table,
     warn,
 )
+from gradientmail.commands.models.like import weight_files
+from gradientmail.commands.models.safetensors_file import tensors_in
 from gradientmail.commands.runs import bill, links
 from gradientmail.commands.runs.bill import Plan, Prices
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
@@ -38,13 +42,14 @@ from gradientmail.commands.stores.examining import (
     examine,
     no_answer,
 )
+from gradientmail.costs import EGRESS, THREADS
 from gradientmail.errors import GradientMailError
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted, shown_bytes
 from gradientmail.mailbox.base import RESERVED, Mailbox
 from gradientmail.mailbox.cloud import soft_delete
 from gradientmail.mailbox.urls import CLOUD_OPTIONS, cloud_address, open_with_key, path_of
-from gradientmail.schema import PARAMETER_DTYPES
+from gradientmail.schema import PARAMETER_DTYPES, Schema, TensorSpec
 from gradientmail.session.arguments import scratch_of
 from gradientmail.syncer.scratch.budget import Budget, default_folder, estimate
 from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, file_system
@@ -104,27 +109,28 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(given=())
     group = parser.add_argument_group(
         "the run whose bill and memory are estimated",
-        "Without any option of DiLoCo, that is a run which chooses its own.",
+        "As with DiLoCo.auto, the run chooses the options that you leave out.",
     )
     usual, add = Plan(), partial(group.add_argument, action=_DescribesRun)
     for flag, kind, default, what in (
         ("--nodes", amount, usual.nodes, "machines that train"),
         ("--params", amount, usual.parameters, "parameters of the model, such as 350M"),
-        ("--sync-every", amount, usual.sync_every, "as in DiLoCo"),
         ("--step-seconds", _positive, usual.step_seconds, "how long an optimizer step takes"),
         ("--poll", _positive, usual.poll, "poll_interval of the sessions, in seconds"),
     ):
         add(flag, type=kind, default=default, help=f"{what} (default: %(default)g)")
-    fewer = f"{usual.fragments}, or --sync-every if that is less"
-    add("--fragments", type=amount, help=f"as in DiLoCo (default: {fewer})")
-    own = "default: that of the parameters"
+    model = "a safetensors file or a model's folder, for real shapes in place of --params"
+    add("--model", type=local_path, metavar="PATH", help=model)
+    add("--sync-every", type=amount, default=usual.sync_every, help="as in DiLoCo.auto")
+    for flag in ("--fragments", "--full-every"):
+        add(flag, type=amount, help="as in DiLoCo.auto")
+    precisions = [str(one).upper() for one in PAYLOAD_DTYPES]
     for flag, choices, text in (
         ("--dtype", PARAMETER_DTYPES, "dtype of the parameters (default: F32)"),
-        ("--precision", bill.BITS, f"dtype of deltas, as delta_dtype ({own})"),
-        ("--commit-precision", bill.BITS, f"dtype of commits, as commit_dtype ({own})"),
+        ("--precision", precisions, "as delta_dtype"),
+        ("--commit-precision", precisions, "as commit_dtype"),
     ):
         add(flag, type=_dtype, choices=choices, help=text)
-    add("--full-every", type=amount, help="as in DiLoCo")
     up = "what a node's link sends; predicts the period"
     add("--uplink", type=_positive, metavar="MBIT/S", help=up)
     down = "what it receives (default: --uplink)"
@@ -150,11 +156,7 @@ async def run(arguments: argparse.Namespace) -> int:
     """Examine the store, if there is one, and print the findings and the estimates."""
     if arguments.device is not None:
         return await _run_on_device(arguments)
-    url, plan = arguments.url, _plan(arguments, Plan())
-    if not {"sync_every", "fragments", "precision", "commit_precision", "full_every"} & {
-        *arguments.given
-    }:
-        plan = links.without_options(plan, *_link(arguments) or ())
+    url, plan = arguments.url, _plan(arguments)
     prices = Prices(**{name: getattr(arguments, f"price_{name}") for name in PRICES})
     scratch, link = _scratch(arguments.scratch), _link(arguments)
     if url is None:
@@ -174,7 +176,7 @@ async def run(arguments: argparse.Namespace) -> int:
     elif found.usable and arguments.given and (folder := path_of(url)):
         found.findings += _lack_of_room(Path(folder), plan)
     if found.usable and url.partition("://")[0].lower() in CLOUD_OPTIONS:
-        found.findings.append(_soft_delete(url, plan, prices))
+        found.findings.append(_soft_delete(url, bill.over_a_month(plan), prices))
     fields, lines = _estimated(plan, prices, scratch, link)
     if arguments.json:
         findings = [asdict(one) for one in found.findings]
@@ -244,7 +246,7 @@ async def _stored_plan(url: str, extent: Extent) -> Plan | None:
         async with asyncio.timeout(max(extent.seconds, OPEN_SECONDS)):
             exchange = await open_exchange(url)
             found = await find_run(exchange, url)
-            recent = range(await newest_round(exchange, found) + 1)[-RECENT:]
+            recent = range(await newest_round(exchange, found) + 1)[-RECENT - 1 :]
             return bill.plan_of(found, await read_records(exchange, recent))
     return None
 
@@ -287,13 +289,43 @@ def _lines_of_store(found: Examination) -> Iterator[str]:
 # The estimates
 
 
-def _plan(arguments: argparse.Namespace, base: Plan) -> Plan:
-    """``base`` with the flags that are given. Its other options make room for those."""
-    given = {FIELDS.get(name, name): getattr(arguments, name) for name in arguments.given}
-    given = {name: given[name] for name in given.keys() - {"scratch", "uplink", "downlink"}}
-    period = given.setdefault("sync_every", max(base.sync_every, given.get("fragments", 0)))
-    given.setdefault("fragments", min(base.fragments, period))
-    return replace(base, **given)
+def _plan(arguments: argparse.Namespace, stored: Plan | None = None) -> Plan:
+    """The run that ``DiLoCo.auto`` makes of the flags, or the ``stored`` one changed by them."""
+    if stored and not arguments.given:
+        return stored
+    flags = {FIELDS.get(name, name): getattr(arguments, name) for name in arguments.given}
+    given: dict[str, Any] = {
+        k: None if x == "NONE" else x for k, x in flags.items() if hasattr(Plan, k)
+    }
+    options = {name: given.pop(name) for name in bill.OPTIONS if name in given}
+    plan = replace(stored or Plan(), **given)
+    if arguments.model and "parameters" in given:
+        raise ValueError("pass either --model or --params")
+    schema = _schema_in(arguments.model) if arguments.model else plan.schema
+    if schema and "parameters" not in given:
+        plan = plan.of_model(tuple(replace(x, dtype=arguments.dtype or x.dtype) for x in schema))
+    else:
+        plan = replace(plan, schema=())
+    if stored is None:
+        plan = plan.with_options(DiLoCo.auto(**options))
+    else:  # its other options make room for the given ones
+        base = replace(plan.options, adaptive=plan.options.adaptive and "sync_every" not in options)
+        period = options.setdefault("sync_every", max(plan.sync_every, options.get("fragments", 0)))
+        options.setdefault("fragments", min(plan.fragments, period))
+        if not options.get("commit_dtype", plan.commit_dtype):
+            options.setdefault("full_every", None)
+        plan = replace(plan, options=base, **options)
+    return links.adapted(plan, *_link(arguments) or ())
+
+
+def _schema_in(path: Path) -> Schema:
+    """The tensors that could be trained, of a safetensors file or of a model's folder."""
+    files = weight_files(path) if path.is_dir() else [path]
+    found = (one.tensor for file in files for one in tensors_in(file))
+    schema = [TensorSpec(x.name, x.dtype, x.shape) for x in found if x.dtype in PARAMETER_DTYPES]
+    if not schema:
+        raise ValueError(f"--model {path} has no safetensors of {', '.join(PARAMETER_DTYPES)}")
+    return tuple(schema)
 
 
 def _scratch(text: str) -> Scratch:
@@ -314,7 +346,7 @@ def _estimated(
     plan: Plan, prices: Prices, scratch: Scratch, link: Link
 ) -> tuple[dict[str, object], list[str]]:
     """The estimates as the fields of ``--json``, and as text."""
-    costs, memory = bill.monthly_dollars(plan, prices), _memory(plan, scratch)
+    costs, memory = bill.monthly_dollars(bill.over_a_month(plan), prices), _memory(plan, scratch)
     fields, lines = _estimates(plan, costs, memory), list(_lines_of_estimates(plan, costs, memory))
     if link is not None:
         found = links.choices(plan, *link)
@@ -325,16 +357,7 @@ def _estimated(
 
 def _memory(plan: Plan, scratch: Scratch) -> MemoryPlanned:
     """The host memory that a node of this run would take on this machine."""
-    theta, available = round(plan.fragment_bytes(None)), available_memory()
-    budget = Budget(
-        anchors=theta * plan.fragments,
-        outer=round(plan.outer_bytes * plan.fragments),
-        theta=theta,
-        delta=round(plan.fragment_bytes(plan.delta_dtype)),
-        fp32=round(plan.fragment_bytes("F32")),
-        in_flight=min(2, plan.fragments),
-        accumulators=round(plan.fragment_bytes("F32")),
-    )
+    budget, available = Budget.of_run(plan.costs, THREADS), available_memory()
     folder = default_folder(budget, available) if scratch == "auto" else scratch
     if folder is not None:
         if file_system(disk := _existing(folder)) not in IN_MEMORY:
@@ -347,7 +370,7 @@ def _estimates(plan: Plan, costs: dict[str, float], memory: MemoryPlanned) -> di
     per_round = asdict(bill.requests_of(plan))
     follower, closer = bill.link_megabits(plan)
     return {
-        "plan": asdict(plan),
+        "plan": {k: x for k, x in asdict(plan).items() if k not in ("schema", "options")},
         "stored_bytes": round(per_round.pop("stored_bytes")),
         "round": {"seconds": plan.round_seconds, **per_round},
         "link_megabits": {"follower": follower, "closer": closer},
@@ -374,10 +397,15 @@ def _lines_of_estimates(
     parts = ", ".join(f"{name} {dollars:.2f}" for name, dollars in costs.items())
     yield f"Estimate for a month of training: ${sum(costs.values()):,.2f} ({parts}),"
     yield "if the store charges by request and gigabyte, at the prices that --help shows or yours."
+    if (month := bill.over_a_month(plan)) != plan:
+        yield (
+            f"In a bucket the period grows from {plan.sync_every} steps, to save egress. The "
+            f"estimate is for the month's mean, {month.sync_every}."
+        )
     if not costs["egress"]:
-        outside = bill.monthly_dollars(plan, Prices(egress=bill.EGRESS))["egress"]
+        outside = bill.monthly_dollars(month, Prices(egress=EGRESS["AWS"]))["egress"]
         yield f"That assumes free downloads. AWS would add ${outside:,.0f} for nodes outside it."
-    if plan == links.without_options(Plan()):
+    if plan == links.adapted(Plan().with_options(DiLoCo.auto())):
         yield "This run is an example. Describe yours with --params, --nodes and --step-seconds."
     where = "warning: on this machine" if isinstance(memory, MemoryShort) else "On this machine"
     yield f"\n{where}, with {counted(plan.fragments, 'fragment')} of {plan.dtype}: {memory}."

@@ -2,6 +2,7 @@
 
 from gradientmail.clock import Clock
 from gradientmail.diagnostics.attendance import Attendance, Departure, Solitude, Waiting
+from gradientmail.diagnostics.costs import Egress
 from gradientmail.diagnostics.model import Movement, Outliers
 from gradientmail.diagnostics.progress import Summary
 from gradientmail.events import Callback
@@ -18,6 +19,7 @@ def observer(
     announce: Callback,
     *,
     mailbox: str = "",
+    cloud: str = "",
     handoff: Handoff,
 ) -> Observe:
     """A function that passes each fact to all observers, and announces their events."""
@@ -27,6 +29,7 @@ def observer(
         Waiting(run.algorithm.quorum_size, settings.poll_interval, clock),
         Departure(len(run.fragments), handoff),
         Outliers(),
+        Egress(run, cloud),
         Movement(len(run.fragments)),
         Summary(len(run.fragments), clock, lambda: handoff.exchange_share),
     )

@@ -1,24 +1,66 @@
-"""Warns the creator of a run of what its store may bill."""
+"""Warns of what a run's store may bill."""
 
 from collections.abc import Iterator
 
+from gradientmail.costs import EGRESS, GB
 from gradientmail.events import MailboxCaution
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.cloud import soft_delete
 from gradientmail.mailbox.cloud.store import address_of
+from gradientmail.mailbox.s3.store import is_at_aws
 from gradientmail.run import Run
+from gradientmail.syncer.facts import Fact, RoundRead
+
+DAILY_DOLLARS = 20
+"""A node speaks of egress that can cost more than this."""
+
+
+def cloud_of(store: Mailbox) -> str:
+    """The key in ``EGRESS`` of a store that has answered; empty for any other server."""
+    if (address := address_of(store)) and not address.endpoint:
+        return "Google" if address.scheme == "gs" else "Azure"
+    return "AWS" if is_at_aws(store) else ""
 
 
 def cost_warnings(store: Mailbox, run: Run) -> Iterator[MailboxCaution]:
     """The run's pace and nodes are not known yet, so the figures are per minute and node."""
     if (address := address_of(store)) is None:
         return
-    deltas = commits = 0.0
-    for one in run.fragments:
-        deltas += one.delta.nbytes
-        commits += one.theta.nbytes / run.storage.every + (one.update.nbytes if one.update else 0)
-        commits += one.outer.nbytes if "outer" in run.storage.stored else 0
+    commits, deltas = run.traffic.stored, run.traffic.deltas
     base, each = (soft_delete.monthly_dollars(nbytes / 60) for nbytes in (commits, deltas))
     cost = f"about {base} a month plus {each} for each node, at one exchange of this model a minute"
     found = soft_delete.caution(address, cost)
     yield MailboxCaution(subject=found.subject, detail=found.detail, advice=found.advice)
+
+
+class Egress:
+    """Says once what this node downloads a day, at the pace of two periods or more."""
+
+    def __init__(self, run: Run, cloud: str) -> None:
+        self._run, self._cloud, self._may_speak = run, cloud, bool(cloud)
+        self._since, self._rounds, self._commits, self._deltas = 0.0, 0, 0, 0
+
+    def observe(self, fact: Fact) -> Iterator[MailboxCaution]:
+        """Yield the warning if ``fact`` makes it due."""
+        if not (self._may_speak and isinstance(fact, RoundRead) and (now := fact.record.closed_at)):
+            return
+        record, parts = fact.record, self._run.costs.parts
+        is_early = record.round < 2 * len(parts) or self._run.schedule.warms_up(record.round)
+        if is_early or len(fact.live) < 2 or not 0 < self._since < now:
+            self._since, self._rounds, self._commits, self._deltas = now, 0, 0, 0
+            return
+        self._rounds += 1
+        self._commits += parts[record.fragment].read
+        self._deltas += parts[record.fragment].delta * (len(record.participants) - 1)
+        days, price = (now - self._since) / 86_400, EGRESS[self._cloud]
+        follower, closer = self._commits / GB / days, self._deltas / GB / days
+        if self._rounds >= 2 * len(parts) and max(follower, closer) * price > DAILY_DOLLARS:
+            self._may_speak = False
+            yield MailboxCaution(
+                subject="egress",
+                detail=f"at the present period this node downloads {follower:,.0f} GB a day, or "
+                f"{closer:,.0f} GB while it closes rounds. Outside the bucket's region, "
+                f"{self._cloud} bills up to ${follower * price:,.0f} or ${closer * price:,.0f} a "
+                "day for that",
+                advice="train in that region, or use a store with free egress",
+            )

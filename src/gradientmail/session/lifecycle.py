@@ -19,7 +19,7 @@ from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.fingerprints import STATISTIC
 from gradientmail.backend.statistics import local_statistics
 from gradientmail.clock import Clock, MonotonicClock, Offload
-from gradientmail.diagnostics.costs import cost_warnings
+from gradientmail.diagnostics.costs import cloud_of, cost_warnings
 from gradientmail.diagnostics.resuming import resumed_state
 from gradientmail.events import (
     Callback,
@@ -41,7 +41,7 @@ from gradientmail.learner.handoff import Blank, Handoff, rounds_held
 from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.store import folder_of
-from gradientmail.run import Fragment, Run, arrays_over, matching_run, planned
+from gradientmail.run import Fragment, Run, arrays_over, costs_of, matching_run, planned
 from gradientmail.session.arguments import (
     arithmetic_for,
     check_finite,
@@ -180,7 +180,9 @@ class Lifecycle:
         if self._machine.has_disk:
             opening = open_scratch(
                 Budget.of_run(
-                    fragments, algorithm, self.node.settings.threads or 1, self.pool.footprint
+                    costs_of(fragments, algorithm),
+                    self.node.settings.threads or 1,
+                    self.pool.footprint,
                 ),
                 self.node.settings.scratch,
                 memory=self.pool.take,
@@ -259,6 +261,7 @@ class Lifecycle:
             self._machine.clock,
             self._announce,
             mailbox=called(self._store),
+            cloud=cloud_of(self._store),
             handoff=self.handoff,
         )
         survey, exchange = await self._call(self.node.survey(run, observe)), self.node.exchange

@@ -50,6 +50,7 @@ def test_the_doctor_finds_it_fit_and_leaves_it_as_it_was(url, sized, capsys, mon
     monkeypatch.setattr("gradientmail.commands.stores.checks.RACES", sized(1, 6))
     sizes = ["--large", sized("1", "64"), "--keys", sized("20", "1100"), "--samples", "2"]
     run = ["--nodes", "8", "--params", "350M", "--sync-every", "200", "--step-seconds", "0.5"]
+    run += ["--precision", "none", "--commit-precision", "none"]
     assert main(["doctor", url, "--json", *sizes, *run]) == 0
     findings = {x["check"]: x for x in json.loads(capsys.readouterr().out)["findings"]}
     # Ten times 1.4 GB in each 100 s are 84,672 GB in a week, at $0.023.

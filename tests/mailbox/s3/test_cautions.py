@@ -9,6 +9,7 @@ from tests.mailbox.s3.boxes import BUCKET, always, mailbox, put, wait_for
 from tests.mailbox.s3.fault_proxy import Fault
 
 from gradientmail import S3Mailbox
+from gradientmail.diagnostics.costs import cloud_of
 from gradientmail.mailbox.s3 import probe
 
 
@@ -66,3 +67,12 @@ def test_the_first_put_removes_only_old_leftovers_of_nodes(proxy, prefix, monkey
     kept = OTHER_UPLOADS if is_old else OTHER_UPLOADS + OUR_UPLOADS
     assert {one["Key"].removeprefix(base) for one in uploads} == set(kept)
     assert s3.list_objects_v2(Bucket=BUCKET, Prefix=f"{base}.tmp/")["KeyCount"] == 2 - is_old
+
+
+def test_a_server_that_the_environment_names_is_not_aws(moto, prefix, monkeypatch):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", moto)
+    box = S3Mailbox("tests", prefix, region="us-east-1")
+    assert put(box, "a", b"")
+    assert (box._here().bucket.endpoint, cloud_of(box)) == (moto, "")
+    monkeypatch.setattr(type(box._here().bucket), "endpoint", "https://s3.eu-west-1.amazonaws.com")
+    assert cloud_of(box) == "AWS"

@@ -12,7 +12,7 @@ import pytest
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
-from gradientmail.run import planned
+from gradientmail.run import costs_of, planned
 from gradientmail.runtime.buffers import BufferPool
 from gradientmail.schema import TensorSpec
 from gradientmail.syncer import joining
@@ -91,13 +91,18 @@ def test_a_joining_node_warns_first_then_downloads_in_parallel_with_progress(mon
 
 def test_doctor_estimates_without_a_store(monkeypatch, capsys):
     monkeypatch.setattr(budget, "room_in", lambda _: 0)
-    assert main(["doctor", "--params", "7B", "--dtype", "BF16", "--fragments", "24", "--json"]) == 0
+    assert main(["doctor", *SEVEN_BILLION, "--json"]) == 0
     memory = json.loads(capsys.readouterr().out)["memory"]
-    assert memory["closer_bytes"] == pytest.approx(14e9 * (5 + 10 / 24))
-    assert memory["follower_bytes"] == pytest.approx(14e9 * (1 + 5 / 24))
+    assert memory["closer_bytes"] == pytest.approx(
+        14e9 * (5 + 10 / 24) + 4 * budget.STAGING * 2**20
+    )
+    assert memory["follower_bytes"] == pytest.approx(
+        14e9 * (1 + 5 / 24) + 4 * budget.STAGING * 2**20
+    )
 
 
-SEVEN_BILLION = ["--params", "7B", "--dtype", "BF16", "--fragments", "24"]
+SEVEN_BILLION = ["--params", "7B", "--dtype", "BF16", "--sync-every", "100"]
+SEVEN_BILLION += ["--precision", "none", "--commit-precision", "none"]
 
 
 def test_doctor_says_what_the_links_must_carry_and_names_a_new_scratch_folder(
@@ -130,7 +135,7 @@ def test_a_thin_runs_outer_state_stays_in_memory_without_a_disk(
     monkeypatch.setattr(budget, "room_in", lambda _: 0)
     options = gm.DiLoCo(1000, 1000, commit_dtype="F4", **thin)
     schema = tuple(TensorSpec(f"{n:03}", "BF16", (2**22,)) for n in range(1000))
-    needs = budget.Budget.of_run(planned(schema, options), options)
+    needs = budget.Budget.of_run(costs_of(planned(schema, options), options))
     plan = budget.estimate(needs, budget.MappedFiles(tmp_path), None)
     assert plan.closer_bytes == pytest.approx(models * 1000 * 2**23, rel=0.03)
 
@@ -138,7 +143,7 @@ def test_a_thin_runs_outer_state_stays_in_memory_without_a_disk(
 def test_the_estimate_counts_the_pool_and_the_largest_tensors():
     schema = tuple(TensorSpec(f"w{n}", "F32", (n * 2**20,)) for n in (1, 2, 9))
     fragments = planned(schema, options := gm.DiLoCo(1, 1))
-    one, two = (budget.Budget.of_run(fragments, options, n).closer(None) for n in (1, 2))
+    one, two = (budget.Budget.of_run(costs_of(fragments, options), n).closer(None) for n in (1, 2))
     assert two - one == (4 * 2 + budget.STAGING) * 2**20
 
 

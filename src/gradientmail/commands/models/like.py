@@ -55,7 +55,7 @@ def read_like(folder: Path, manifest: Manifest) -> Like:
         advice = "save_pretrained writes one, or save the model as FOLDER/model.safetensors"
         raise NotADirectoryError(errno.ENOTDIR, f"not a folder: {advice}", str(folder))
     stem, is_adapter = _stem(folder), (folder / ADAPTER_CONFIG).exists()
-    saved = [one for path in _weight_files(folder, stem) for one in tensors_in(path)]
+    saved = [one for path in weight_files(folder) for one in tensors_in(path)]
     names = _adapter_names(folder, manifest, {x.tensor.name for x in saved}) if is_adapter else None
     found = match(manifest, saved, names)
     # Loading rebuilds tables and masks, but no weights.
@@ -80,8 +80,9 @@ def _stem(folder: Path) -> str:
     return "adapters" if (folder / "adapters.safetensors").exists() else "adapter_model"  # mlx-lm
 
 
-def _weight_files(folder: Path, stem: str) -> list[Path]:
+def weight_files(folder: Path) -> list[Path]:
     """The file or shards that ``from_pretrained`` reads, or else the only safetensors file."""
+    stem = _stem(folder)
     if (whole := folder / f"{stem}.safetensors").exists():
         return [whole]
     if shards := sorted(shards_in(index_of(folder, stem))):

@@ -6,24 +6,29 @@ totals over all nodes.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, field, replace
+from functools import cached_property
+from statistics import fmean, harmonic_mean
+from typing import Any
 
+from gradientmail.algorithm import period
+from gradientmail.algorithm.auto import for_schema, for_size
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.costs import GB, Costs, Sizes
 from gradientmail.exchange.curves import period_steps
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut
-from gradientmail.run import Run
+from gradientmail.run import Run, costs_of, planned
+from gradientmail.schema import BITS, Schema, TensorSpec
 
 MONTH_SECONDS = 730 * 3600.0
-BITS = {"F32": 32.0, "F16": 16.0, "BF16": 16.0, "F8_E4M3": 8.0, "F4": 4.25}
-"""The bits per value in a payload, by dtype, including the value's share of the scales."""
-GB = 1e9
-EGRESS = 0.09
-"""AWS charges this many dollars per GB that leaves its network."""
+OPTIONS = ("sync_every", "fragments", "delta_dtype", "commit_dtype", "full_every", "keep_every")
+"""The fields that ``Plan`` shares with ``DiLoCo``."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Plan:
-    """A planned run. Payload sizes follow from ``parameters`` and the dtypes."""
+    """A planned run. The fields that are compared are the keys of ``doctor --json``."""
 
     nodes: int = 2
     parameters: int = 100_000_000
@@ -37,38 +42,43 @@ class Plan:
     lease_every: float = 60.0
     full_every: int | None = None
     keep_every: int | None = None
-
-    def __post_init__(self) -> None:
-        """Refuse options that contradict each other. The parser has checked each one alone."""
-        if self.fragments > self.sync_every:
-            raise ValueError(
-                f"fragments is at most sync_every, and {self.fragments} is more than "
-                f"{self.sync_every}"
-            )
-        if self.full_every and not self.commit_dtype:
-            raise ValueError("thin commits need a --commit-precision, such as F4")
+    schema: Schema = field(default=(), compare=False)
+    """The real tensors. Without them, all fragments are taken to be equal."""
+    options: DiLoCo = field(default_factory=DiLoCo, compare=False)
+    """The other options. If they are adaptive, their ``sync_every`` is the shortest period."""
 
     @property
     def round_seconds(self) -> float:
         """The time from one round to the next."""
         return self.sync_every / self.fragments * self.step_seconds
 
-    @property
-    def outer_bytes(self) -> float:
-        """Bytes of a fragment's outer state: the momentum, plus the fp32 master if Θ is rounded."""
-        return self.fragment_bytes("F32") * (2 if self.commit_dtype or self.dtype != "F32" else 1)
+    @cached_property
+    def costs(self) -> Costs:
+        """Raises ``ValueError`` if options contradict each other."""
+        own = {name: getattr(self, name) for name in OPTIONS}
+        own |= {"sync_every": self.options.sync_every} if self.options.adaptive else {}
+        options = replace(
+            self.options, in_flight=min(self.options.in_flight, self.fragments), **own
+        )
+        shape = (-(-self.parameters // self.fragments),)
+        equal = (TensorSpec(str(index), self.dtype, shape) for index in range(self.fragments))
+        return costs_of(planned(self.schema or tuple(equal), options), options)
 
-    @property
-    def commit_payloads(self) -> list[tuple[float, float]]:
-        """The bytes of each payload that commits store, and the share of commits that store it."""
-        theta, update = self.fragment_bytes(None), self.fragment_bytes(self.commit_dtype)
-        if self.full_every:
-            return [(update, 1), (theta, 1 / self.full_every)]
-        return [(theta, 1), (self.outer_bytes, 1), *[(update, 1)] * bool(self.commit_dtype)]
+    def of_model(self, schema: Schema) -> "Plan":
+        """This plan for these tensors."""
+        dtype = max(schema, key=lambda spec: spec.count).dtype
+        return replace(self, schema=schema, parameters=sum(x.count for x in schema), dtype=dtype)
 
-    def fragment_bytes(self, dtype: str | None) -> float:
-        """Bytes of one fragment's payload in ``dtype``. None means the parameters' own dtype."""
-        return self.parameters / self.fragments * BITS[dtype or self.dtype] / 8
+    def with_options(self, options: DiLoCo) -> "Plan":
+        """This plan with the options that a new run would make of ``options``."""
+        if self.schema:
+            options = for_schema(options, self.schema)
+        else:
+            count, nbytes = self.parameters, self.parameters * BITS[self.dtype] / 8
+            options = for_size(options, nbytes=nbytes, parameters=count, tensors=count)
+        own: dict[str, Any] = {name: getattr(options, name) for name in OPTIONS}
+        own["fragments"] = min(options.fragments, len(self.schema) or self.parameters)
+        return replace(self, options=options, **own)
 
 
 def plan_of(run: Run, records: Sequence[RoundRecord]) -> Plan:
@@ -78,18 +88,30 @@ def plan_of(run: Run, records: Sequence[RoundRecord]) -> Plan:
     """
     usual, steps = Plan(), [one.estimates.step for one in records if one.estimates.step]
     real = period_steps(records, len(run.fragments)) if run.schedule.adaptive else None
-    return Plan(
+    schema = tuple(spec for one in run.fragments for spec in one.specs)
+    return replace(
+        usual.of_model(schema).with_options(run.algorithm),
         nodes=max((len(one.participants) for one in records), default=0) or usual.nodes,
-        parameters=sum(spec.count for spec in run.schema),
         sync_every=max(run.schedule.sync_every, real or 0),
-        fragments=len(run.fragments),
         step_seconds=steps[-1] if steps else usual.step_seconds,
-        dtype=max(run.schema, key=lambda spec: spec.count).dtype,
-        delta_dtype=run.algorithm.delta_dtype,
-        commit_dtype=run.algorithm.commit_dtype,
-        full_every=run.algorithm.full_every,
-        keep_every=run.algorithm.keep_every,
     )
+
+
+def over_a_month(plan: Plan) -> Plan:
+    """``plan`` with the mean period of its first month in a bucket, where egress lengthens it.
+
+    Copies may lengthen it further. They depend on the device, so the bill does not count on them.
+    """
+    if not plan.options.adaptive:
+        return plan
+    traffic, node = plan.costs.traffic, {"": period.Capacity(step=plan.step_seconds)}
+    hours = (round(x / plan.step_seconds) for x in range(1800, int(MONTH_SECONDS), 3600))
+    choices = (
+        period.choose(traffic, node, (), shortest=plan.sync_every, steps=steps, is_billed=True)
+        for steps in hours
+    )
+    seconds = harmonic_mean([one.limit.seconds for one in choices])
+    return replace(plan, sync_every=round(seconds / plan.step_seconds))
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,12 +147,17 @@ class Requests:
 
 
 def requests_of(plan: Plan) -> Requests:
-    """The requests and bytes of one round."""
-    others, seconds = plan.nodes - 1, plan.round_seconds
-    delta, theta = plan.fragment_bytes(plan.delta_dtype), plan.fragment_bytes(None)
-    update = plan.fragment_bytes(plan.commit_dtype) if plan.commit_dtype else 0.0
+    """The requests and bytes of the mean round."""
+    rounds = (astuple(_requests(plan, part)) for part in plan.costs.parts)
+    return Requests(*map(fmean, zip(*rounds, strict=True)))
+
+
+def _requests(plan: Plan, part: Sizes) -> Requests:
+    others, seconds, costs = plan.nodes - 1, plan.round_seconds, plan.costs
+    delta, theta, update = part.delta, part.theta, part.update
     beats = plan.nodes * seconds / plan.lease_every
-    payload_puts = plan.nodes * _puts(delta) + sum(_puts(x) * n for x, n in plan.commit_payloads)
+    payload_puts = (plan.nodes - costs.is_thin) * _puts(delta)
+    payload_puts += sum(_puts(nbytes) * share for nbytes, share in costs.payloads(part))
     # Records: one snapshot per node, the commit, and the claim on the next round.
     puts = payload_puts + plan.nodes + 2 + beats
     # Listings: one before each round closes, three for the thorough sweep every 4·P rounds,
@@ -138,11 +165,10 @@ def requests_of(plan: Plan) -> Requests:
     leases = beats + (plan.nodes / 2 if 2 * seconds < plan.lease_every else 0)
     lists = 1 + 3 / (4 * plan.fragments) + leases
     looks = polls_of_round(plan)
-    commit = update or theta
     gets = (
         # Each follower polls for the next record, for snapshots, and twice for claims. It then
         # fetches the commit.
-        others * (looks + SEEKS + 2 + _gets(commit))
+        others * (looks + SEEKS + 2 + _gets(part.read))
         # The closer polls for its own record and for a third of the snapshots. It then reads all
         # snapshots and their deltas.
         + (CLOSER_RECORDS + looks * -(-others // 3) + 2 * others + others * _gets(delta))
@@ -150,7 +176,7 @@ def requests_of(plan: Plan) -> Requests:
     # A version of a thin run takes a whole one, and half of the updates until the next.
     version = theta + update * (plan.full_every or 0) / 2
     newest = version + update if plan.full_every else 2 * (theta + update)
-    outer = plan.outer_bytes * (0 if plan.full_every else 2)
+    outer = part.outer * (0 if plan.full_every else 2)
     older = 0 if plan.keep_every == 0 else OLDER_VERSIONS * version
     kept = (theta + older + newest + outer) * plan.fragments
     return Requests(
@@ -158,7 +184,7 @@ def requests_of(plan: Plan) -> Requests:
         lists=lists,
         # A node that renews its lease also reads its previous beat.
         gets=(gets if others else CLOSER_RECORDS) + beats,
-        received_bytes=others * (commit + delta),
+        received_bytes=costs.moved(part, plan.nodes)[1],
         stored_bytes=kept + 2 * plan.nodes * delta,
     )
 
@@ -183,20 +209,9 @@ def polls_of_round(plan: Plan) -> float:
     return sparse + min(SOONER_POLLS, seconds / poll) + HURRIED
 
 
-def follower_bytes(plan: Plan) -> tuple[float, float]:
-    """What a node that does not close rounds sends and receives in a round."""
-    return plan.fragment_bytes(plan.delta_dtype), plan.fragment_bytes(plan.commit_dtype)
-
-
-def closer_bytes(plan: Plan) -> tuple[float, float]:
-    """What a node that trains and closes rounds sends and receives in a round."""
-    delta = plan.fragment_bytes(plan.delta_dtype)
-    return delta + sum(x * n for x, n in plan.commit_payloads), (plan.nodes - 1) * delta
-
-
 def deleted_bytes(plan: Plan) -> float:
     """What a round deletes, which in the long run is what it uploads."""
-    return closer_bytes(plan)[0] + (plan.nodes - 1) * follower_bytes(plan)[0]
+    return fmean(plan.costs.moved(part, plan.nodes)[0] for part in plan.costs.parts)
 
 
 def link_megabits(plan: Plan) -> tuple[float, float]:
@@ -204,8 +219,9 @@ def link_megabits(plan: Plan) -> tuple[float, float]:
 
     Each figure is for the busier direction, upload or download.
     """
-    follower, closer = max(follower_bytes(plan)), max(closer_bytes(plan))
-    return 8e-6 * follower / plan.round_seconds, 8e-6 * closer / plan.round_seconds
+    one, rate = plan.costs.traffic, 8e-6 / (plan.sync_every * plan.step_seconds)
+    closer = max(one.stored + one.deltas * (not one.keeps_delta), (plan.nodes - 1) * one.deltas)
+    return rate * max(one.deltas, one.read), rate * closer
 
 
 def monthly_dollars(plan: Plan, prices: Prices) -> dict[str, float]:

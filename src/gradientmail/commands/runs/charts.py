@@ -5,18 +5,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from importlib.resources import files
+from itertools import groupby, pairwise
 
 from gradientmail.commands.base import shown_seconds
-from gradientmail.commands.runs.bill import (
-    EGRESS,
-    GB,
-    MONTH_SECONDS,
-    Prices,
-    monthly_dollars,
-    plan_of,
-)
+from gradientmail.commands.runs.bill import MONTH_SECONDS, Prices, monthly_dollars, plan_of
 from gradientmail.commands.runs.learners import merged_share
 from gradientmail.commands.runs.records import mean_metrics, newest_rated
+from gradientmail.costs import EGRESS, GB
 from gradientmail.events.base import counted, shown_bytes
 from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
 from gradientmail.exchange.records import RoundRecord
@@ -42,7 +37,9 @@ def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, o
     times = [record.closed_at for record in records]
     samples = [record.samples for record in records]
     last_loss = mean_loss(newest_rated(run, records))
-    traffic = [_traffic(run, record) for record in records]
+    traffic = [run.costs.moved(run.costs.parts[x.fragment], len(x.participants)) for x in records]
+    egress = sum(down for _, down in traffic) / GB * EGRESS["AWS"]
+    seconds = [0.0, *(end - start if start and end else 0.0 for start, end in pairwise(times))]
     more = len(counts) - len(names)
     total = sum(up + down for up, down in traffic)
     known = [time for time in times if time is not None]
@@ -58,21 +55,21 @@ def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, o
                 shown_seconds(known[-1] - known[0]) if known else "-",
             ],
             ["last loss", "-" if last_loss is None else f"{last_loss:.4g}"],
-            ["traffic", shown_bytes(total)],
+            ["traffic", shown_bytes(round(total))],
             ["would cost on AWS S3", _dollars(run, records, known)],
-            ["plus, if nodes are outside AWS", f"${sum(d for _, d in traffic) / GB * EGRESS:,.2f}"],
+            ["plus, if nodes are outside AWS", f"${egress:,.2f}"],
         ],
         "rounds": [record.round for record in records],
         "times": times if len(known) == len(times) else None,
         "samples": None if None in samples else samples,
         "loss": _rounded([mean_loss([record]) for record in records]),
         "metrics": _metrics(records),
-        "rate": _rounded(samples_per_second(records)),
-        "cosine": _rounded([record.cosine for record in records]),
+        "rate": _by_period(records, samples_per_second(records), seconds),
+        "cosine": _by_period(records, [one.cosine for one in records], [1] * len(records)),
         "quorum": _rounded([record.quorum_seconds for record in records]),
         "grace": _rounded([record.grace_seconds for record in records]),
         "sync": _rounded([record.estimates.sync for record in records]),
-        "up": [up for up, _ in traffic],
+        "up": [round(up) for up, _ in traffic],
         "down": [down for _, down in traffic],
         "presence_note": f"The {len(names)} of {len(counts)} learners that were in the most rounds"
         if more
@@ -101,16 +98,17 @@ def _learner(name: str, records: Sequence[RoundRecord], fragments: int) -> dict[
     return {"name": name, "presence": "".join(presence), "loss": _rounded(losses), "merged": share}
 
 
-def _traffic(run: Run, record: RoundRecord) -> tuple[int, int]:
-    """The bytes that all nodes upload and download in a round.
-
-    The closer downloads the others' deltas, and the others download the commit.
-    """
-    delta = run.fragments[record.fragment].delta.nbytes
-    count = len(record.participants)
-    commit = record.theta if record.update is None else record.update.payload
-    up = count * delta + int(run.costs.stored(run.costs.parts[record.fragment]))
-    return up, max(count - 1, 0) * (delta + commit.size)
+def _by_period(
+    records: Sequence[RoundRecord], values: Sequence[float | None], weights: Sequence[float]
+) -> list[float | None]:
+    """For each round, the weighted mean of its period. Single rounds differ by their fragments."""
+    means: list[float | None] = []
+    for _, group in groupby(range(len(records)), lambda index: records[index].version):
+        period = [(values[index], weights[index]) for index in group]
+        known = [(x, weight) for x, weight in period if x is not None and weight > 0]
+        total = sum(weight for _, weight in known)
+        means += [sum(x * weight for x, weight in known) / total if known else None] * len(period)
+    return _rounded(means)
 
 
 def _dollars(run: Run, records: Sequence[RoundRecord], times: Sequence[float]) -> str:

@@ -51,6 +51,7 @@ class Status:
     loss: float | None
     """The mean over the newest round of each fragment, like ``metrics``."""
     cosine: float | None
+    """The mean of several rounds, since that of one may be high on any data."""
     learners: tuple[LearnerStatus, ...]
     losses: tuple[tuple[int, float], ...]
     """Pairs of round and mean loss, in order: a sample of older rounds, then the newest ones."""
@@ -119,7 +120,7 @@ async def read_status(exchange: Exchange, run: Run, now: float) -> Status:
         tokens_per_second=sum(filter(None, speeds)) or None,
         samples=records[-1].samples if records else None,
         loss=mean_loss(rated),
-        cosine=statistics.fmean(cosines) if cosines else None,
+        cosine=statistics.fmean(cosines) if len(cosines) > 1 else None,
         learners=learners,
         losses=losses,
         metrics=mean_metrics(rated),
@@ -129,13 +130,21 @@ async def read_status(exchange: Exchange, run: Run, now: float) -> Status:
         damaged=await _damaged(exchange, recent, records),
         joined_at=joined_at,
         loss_trend=losses,
-        period=period_steps(records, len(run.fragments)),
+        period=await _period(exchange, run, recent, records),
         period_limit=period_limit(records[-1]) if records else "",
         kept=tuple((one.round, mean_loss([one])) for one in kept),
         passed_stop=None if stop else request,
         progress=progress,
         seconds_left=seconds_left,
     )
+
+
+async def _period(
+    exchange: Exchange, run: Run, recent: range, records: Sequence[RoundRecord]
+) -> int | None:
+    """A period of 24 fragments lies between 25 records, and its rounds may be far from equal."""
+    before = await read_records(exchange, range(recent.start)[-1:])
+    return period_steps([*before, *records], len(run.fragments))
 
 
 def _length(

@@ -64,6 +64,11 @@ class Bucket:
         self._upload_seconds: dict[int, float] = {}
         self._answered = False
 
+    @property
+    def endpoint(self) -> str:
+        """The URL that requests have gone to."""
+        return self._client.endpoint
+
     # Writing
 
     def put(self, name: str, body: bytes | Body, *, condition: bool = True) -> bool:

@@ -60,6 +60,8 @@ class Client:
         self._lock = threading.Lock()
         self._session: Any = None
         self._clients: dict[float, Any] = {}  # botocore fixes the timeout for each client
+        self.endpoint = ""
+        """Known from the first request on. boto3's configuration may name it too."""
 
     def request(self, operation: str, timeout: float, params: Mapping[str, Any]) -> Any:
         """Return the store's answer, or a ``Failure``. It waits ``timeout`` seconds for each byte.
@@ -91,6 +93,7 @@ class Client:
                 raise LookupError("boto3 has found none")
             if timeout not in self._clients:
                 self._clients[timeout] = _new_client(self._session, self._options, timeout)
+                self.endpoint = self._clients[timeout].meta.endpoint_url
         keys = credentials.get_frozen_credentials()
         if not f"{keys.access_key}{keys.token}".isprintable():  # urllib3's error would quote them
             raise ValueError("the access key or the session token contains a line break")

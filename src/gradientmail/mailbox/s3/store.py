@@ -266,6 +266,12 @@ class _Process:
             self.takes_batches = False
 
 
+def is_at_aws(mailbox: object) -> bool:
+    """Whether a mailbox's requests have gone to AWS itself, and not to another server of S3."""
+    url = mailbox._here().bucket.endpoint if isinstance(mailbox, S3Mailbox) else ""  # noqa: SLF001
+    return url.startswith("https://s3") and ".amazonaws.com" in url
+
+
 async def _send_parts(lanes: Lanes, bucket: Bucket, name: str, view: memoryview) -> bool:
     """Create a payload in parts; return False if it exists.
 

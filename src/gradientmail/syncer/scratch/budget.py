@@ -1,15 +1,14 @@
 """Estimates the host memory of a node, and chooses its scratch folder."""
 
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, Self
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.costs import Costs
 from gradientmail.events import Event, MemoryPlanned, MemoryShort, ScratchFailed
-from gradientmail.run import Fragment
 from gradientmail.runtime.pool import PIECE
 from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.syncer.scratch.mapped_files import MappedFiles, room_in
@@ -59,28 +58,23 @@ class Budget:
     """The same sizes in memory, where an allocator may round them up. Files are not rounded."""
 
     @classmethod
-    def of_run(
-        cls,
-        fragments: Sequence[Fragment],
-        algorithm: DiLoCo,
-        threads: int = 1,
-        footprint: Callable[[int], int] = int,
-    ) -> Self:
-        """The budget of a node in a run with these fragments; see ``BufferPool.footprint``."""
+    def of_run(cls, costs: Costs, threads: int = 1, footprint: Callable[[int], int] = int) -> Self:
+        """The budget of a node in a run with these costs; see ``BufferPool.footprint``."""
+        fragments = costs.parts
         counts = [sorted((spec.count for spec in one.specs), reverse=True) for one in fragments]
         busy = min(threads * min(max(map(max, counts)), PIECE), max(map(sum, counts)))
 
         def sized(size: Callable[[int], int]) -> Self:
             return cls(
-                anchors=sum(size(one.theta.nbytes) for one in fragments),
-                outer=sum(size(one.outer.nbytes) for one in fragments),
-                theta=max(size(one.theta.nbytes) for one in fragments),
-                delta=max(size(one.delta.nbytes) for one in fragments),
+                anchors=sum(size(one.theta) for one in fragments),
+                outer=sum(size(one.outer) for one in fragments),
+                theta=max(size(one.theta) for one in fragments),
+                delta=max(size(one.delta) for one in fragments),
                 fp32=size(4 * max(map(sum, counts))),
-                in_flight=min(algorithm.in_flight, len(fragments)),
+                in_flight=min(costs.options.in_flight, len(fragments)),
                 accumulators=max(sum(size(4 * n) for n in one[:threads]) for one in counts),
                 staging=STAGING * busy,
-                is_thin=bool(algorithm.full_every),
+                is_thin=costs.is_thin,
             )
 
         return replace(sized(int), rounded=sized(footprint))
