@@ -144,4 +144,4 @@ def test_cores_follow_the_affinity_and_the_quotas(tmp_path, monkeypatch, groups,
 
 def test_a_node_spares_half_of_what_its_ranks_leave():
     cases = [(1, 1), (2, 1), (8, 1), (16, 8), (4, 8), (192, 8)]
-    assert [spare_cores(*case) for case in cases] == [1, 1, 4, 4, 1, 16]
+    assert [spare_cores(*case) for case in cases] == [1, 1, 4, 4, 1, 8]

@@ -54,7 +54,7 @@ def test_only_a_folder_or_memory_is_polled_quickly(tmp_path):
     assert (*found, poll(tmp_path, poll_interval=0.5)) == (0.02, 0.02, 1.0, 0.5)
 
 
-@pytest.mark.parametrize(("length", "waited", "poll"), [(0.25, 0, 0.02), (8, 0, 0.5), (1, 99, 1)])
+@pytest.mark.parametrize(("length", "waited", "poll"), [(0.125, 0, 0.02), (4, 0, 0.5), (1, 99, 1)])
 def test_quick_polls_slow_down_with_the_rounds(length, waited, poll):
     rhythm = timing.Rhythm(0.02, 0.0, (length, length))
     assert timing.poll(rhythm, waited, quick=0.02, slow=1.0) == poll

@@ -65,6 +65,10 @@ class Parameters(ABC):
         """The entries of ``fingerprints.py`` for the model's constants. Training thread."""
         return {}
 
+    def frozen_elements(self) -> int:
+        """The size of the model's parameters that are not trained. Training thread."""
+        return 0
+
     def bind_as_before(self) -> bool:
         """Switch to the tensors and names of version 0.1.0; return whether they differ."""
         return False
@@ -161,6 +165,11 @@ class Backend(ABC):
     def pool(self) -> BufferPool:
         """Host memory for fast copies to and from the bound model's device."""
         return HOST
+
+    @property
+    def has_threads(self) -> bool:
+        """Whether one call already computes on many cores, so that a pool would multiply them."""
+        return False
 
     def background(self) -> "Backend":
         """The backend that computes beside a model's training.

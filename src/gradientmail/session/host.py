@@ -116,14 +116,15 @@ class Host:
         ranks = () if leader is None else leader.link.members.processes
         processes = open_sessions.process_tag(), *ranks
         here = 1 if leader is None else leader.link.members.on_this_machine
-        threads = settings.threads or spare_cores(cores(), here)
-        settings = replace(for_store(settings, store), processes=processes, threads=threads)
         if leader is None:
             backend = backend_for(request.model)
             self.parameters = bound(backend, request.model, request.buffers)
             suggest_group(request.model)
         else:
             backend, self.parameters = leader.bind()
+        has_threads = request.backend is not None and request.backend.has_threads
+        threads = settings.threads or (1 if has_threads else spare_cores(cores(), here))
+        settings = replace(for_store(settings, store), processes=processes, threads=threads)
         self.identity |= self.parameters.identity
         self.thread = thread = LoopThread(f"gradientmail-{settings.learner}", threads)
         self.handoff = handoff = Handoff(

@@ -20,7 +20,7 @@ SLOWEST_UPLOAD = 2**20
 """The bytes per second that a node expects of a link before it has timed an upload."""
 STRETCH = 4
 """A round stays open for at most this many gaps for a learner with a slow link."""
-POLLS_A_ROUND = 16
+POLLS_A_ROUND = 8
 """A store's own quick poll interval grows, so that a round has about this many polls at most. Each
 takes the interpreter's lock from the training."""
 LONGEST_PAUSE = 30.0

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import cache, partial
 
 from gradientmail.backend.numpy.chunks import Values, in_pieces, np, quiet, staging
-from gradientmail.runtime.pool import each_piece
+from gradientmail.runtime.pool import PIECE, each_piece
 from gradientmail.schema import BLOCK
 
 type Read = Callable[[int, int], Values]
@@ -104,6 +104,8 @@ def _encode_e2m1(read: Read, count: int, data: Values, scale: Values) -> bool:
 # fp32 numbers from 2^22, 2^23 and 2^24 on. Adding such a number rounds a value to that spacing,
 # with ties to even, and leaves a candidate for its code in the lowest byte. The smallest is right.
 _ROUNDERS = np.array([[2.0**22], [2.0**23 + 2], [2.0**24 + 8]], np.float32)
+_STARTS = np.arange(0, PIECE, BLOCK)
+_INVERSE_SCALES = np.ldexp(np.float32(1), 127 - np.arange(254))
 
 
 def _encode_blocks(x: Values, packed: Values, scales: Values) -> bool:
@@ -111,11 +113,11 @@ def _encode_blocks(x: Values, packed: Values, scales: Values) -> bool:
     rows = staging("bytes", 4 * x.size, np.uint8).reshape(4, -1)
     signs, candidates = rows[0], rows[1:]
     np.less(x, 0.0, out=signs.view(bool))
-    largest = np.maximum.reduceat(np.abs(x, out=x).view(np.int32), np.arange(0, x.size, BLOCK))
+    largest = np.maximum.reduceat(np.abs(x, out=x).view(np.int32), _STARTS[: scales.size])
     fields = np.where(largest, np.maximum((largest >> 23) - 2, 1), 127).astype(np.int32, copy=False)
     np.copyto(scales, fields, casting="unsafe")
     blocks = x.reshape(-1, BLOCK)
-    np.multiply(blocks, ((254 - fields) << 23).view(np.float32)[:, None], out=blocks)
+    np.multiply(blocks, _INVERSE_SCALES[fields, None], out=blocks)
     rounded = np.add(x, _ROUNDERS, out=staging("wide", 3 * x.size).reshape(3, -1))
     np.copyto(candidates, rounded.view(np.int32), casting="unsafe")
     codes = np.minimum.reduce(candidates, out=x.view(np.uint8)[: x.size], initial=7)
@@ -123,7 +125,7 @@ def _encode_blocks(x: Values, packed: Values, scales: Values) -> bool:
     pairs = codes.view(np.uint16)
     np.multiply(pairs, 0x110, out=pairs)  # puts both codes into the high byte
     np.right_shift(pairs, 8, out=packed, casting="unsafe")
-    return bool(fields.max() < 255 - 2)
+    return 255 - 2 not in scales.tobytes()
 
 
 @cache

@@ -64,6 +64,11 @@ class TorchBackend(Backend):
         """The process's shared pool, or a pool of pinned memory once a CUDA model is bound."""
         return HOST if self._pinned is None else self._pinned
 
+    @property
+    def has_threads(self) -> bool:
+        """Each thread that calls PyTorch gets a team of its own."""
+        return True
+
     def background(self) -> Backend:
         """NumPy's backend, which disturbs the training less.
 

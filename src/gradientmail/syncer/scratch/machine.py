@@ -13,8 +13,8 @@ IN_MEMORY = frozenset({"tmpfs", "ramfs"})
 """File systems that keep their files in memory."""
 OVERWRITING = frozenset({"ext4", "xfs", "overlay"})
 """File systems that overwrite allocated blocks in place, which succeeds even on a full disk."""
-MOST_THREADS = 16
-"""Each further thread takes the interpreter's lock from the training more often."""
+MOST_THREADS = 8
+"""Each further thread takes memory, and the interpreter's lock from the training."""
 
 
 def available_memory(root: Path = Path("/")) -> int | None:

@@ -182,7 +182,8 @@ class Watch:
             number = self.next_round
             missing = len(self.snapshots.missing(number)) if self._is_closing(number) else 0
             # A closer that requests only one snapshot per poll can afford more polls.
-            return self.poll / (8 if 0 < missing <= SHARE else 4)
+            if missing or self._undisputed != number:
+                return self.poll / (8 if 0 < missing <= SHARE else 4)
         return timing.poll_pause(self._rhythm, now + self._lead())
 
     def _lead(self) -> float:
