@@ -142,7 +142,6 @@ def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
                 raw = await node.exchange.snapshot(number, learner)
                 if raw is not None:
                     collector.accepted[learner] = collecting.SnapshotRecord.from_bytes(raw)
-                    collector.payloads[learner] = next(iter(collector.payloads.values()))
                     collector._lengths[learner] = 1.0
         return await whole(node, closing, *rest)
 

@@ -3,12 +3,14 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 from random import Random
 
 import numpy as np
 import pytest
 
 from gradientmail import DiLoCo, events
+from gradientmail.algorithm.period import Capacity, Traffic, choose
 from gradientmail.backend import NumpyBackend
 from gradientmail.clock import at_once, inline
 from gradientmail.commands.runs import links
@@ -17,6 +19,7 @@ from gradientmail.exchange.curves import period_limit, period_steps
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.session.lifecycle import Machine
 from gradientmail.session.merger import Merger
+from gradientmail.syncer.closing.committing import compute
 from gradientmail.syncer.settings import Settings
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
@@ -95,7 +98,12 @@ def test_a_slow_link_gets_the_period_that_doctor_predicts():
     predicted = links.limit_of(plan, 8e-6 * DELTA / 5, 8e-6 * DELTA)
     assert period(found) == pytest.approx(predicted.seconds, rel=0.15)
     assert all(len(one.participants) == 3 for one in found[8:])
-    assert period_limit(found[-1]).startswith("n0's uplink (gradientmail merge")
+    assert period_limit(found[-1]) == "n0's uplink"
+
+
+def test_a_merger_is_advised_where_it_would_halve_the_period():
+    found = Fleet(*[link(0.5, 3)] * 4, poll=1.0).run(150)
+    assert period_limit(found[-1]).startswith("n0's downlink (gradientmail merge")
 
 
 def test_it_follows_a_link_that_changes_without_swinging():
@@ -109,7 +117,7 @@ def test_it_follows_a_link_that_changes_without_swinging():
 
     found = fleet.run(1600, change())
     slow = [one.period.sized for one in found if 500 < one.closed_at - found[0].closed_at < 1100]
-    assert 60 < min(slow) <= max(slow) < 1.2 * min(slow)
+    assert 4 * 6 * (1 + 32 / 16 / 4.25) < min(slow) <= max(slow) < 1.2 * min(slow)
     assert period(found) == 16
     seconds = [max(one.period.sized, 16) for one in found]
     assert all(0.499 < b / a < 2.001 for a, b in zip(seconds, seconds[4:], strict=False))
@@ -146,12 +154,64 @@ def test_a_late_node_with_a_slow_downlink_catches_up():
     assert all(len(one.participants) == 3 for one in fleet.run(1600, join())[-8:])
 
 
-def test_copies_take_two_percent_of_the_training_time():
-    fleet = Fleet(link())
+def test_the_period_weighs_copies_against_the_gain_of_more_periods():
+    fleet = Fleet(link(), poll=1.0)
     (node,) = fleet.nodes
-    node.posted = lambda _: setattr(node, "busy", node.busy + 0.5)
-    found = fleet.run(1200)
-    assert (period(found), period_limit(found[-1])) == (pytest.approx(100, rel=0.1), "n0's copies")
+    node.posted = lambda _: setattr(node, "busy", node.busy + 2)
+    last = fleet.run(300)[-1]
+    assert period_limit(last) == "n0's copies"
+    # A step takes 1.25 s with its share of the copies.
+    assert last.period.even == pytest.approx((2 * 4 * 2 * 1.25 * 1500 / 24) ** 0.5, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_billed", "expected"),
+    [(2000, True, 16), (40_000, True, 100), (10**6, True, 200), (10**6, False, 16)],
+)
+def test_a_long_run_in_a_bucket_saves_egress(steps, is_billed, expected):
+    traffic, nodes = Traffic(1, 1, 1, 4, 0.25), {"a": Capacity(step=2.0)}
+    choice = choose(traffic, nodes, (), shortest=16, steps=steps, is_billed=is_billed)
+    assert choice.limit.seconds == pytest.approx(2.0 * expected)
+
+
+@pytest.mark.parametrize("odd", [1, 3, 6, 9])
+@pytest.mark.parametrize("what", ["upload", "work"])
+def test_one_odd_timing_at_the_start_sets_no_period(what, odd):
+    fleet, calls = Fleet(link(), poll=1.0), count(1)
+    (node,) = fleet.nodes
+
+    def once_slow(call):
+        async def slowed(*args):
+            await asyncio.sleep(20 * (hasattr(node, "learner") and next(calls) == odd))
+            return await call(*args)
+
+        return slowed
+
+    async def train(node):
+        if what == "upload":
+            node.node.exchange.store = once_slow(node.node.exchange.store)
+        await node.train(10**9)
+
+    node.offload, node.hashing = once_slow(inline) if what == "work" else inline, inline
+    assert max(one.period.sized for one in fleet.run(80, train=train)) < 16
+
+
+def test_the_next_round_is_merged_while_a_commit_goes_up():
+    async def slowly(work, *args):
+        await asyncio.sleep(10 * (work is compute))
+        return work(*args)
+
+    fleet = Fleet(link(10), poll=1.0, options=replace(THIN, full_every=1000, in_flight=3))
+    fleet.nodes[0].offload = slowly
+    assert period(fleet.run(400)) == pytest.approx(4 * 10 * 9 / 8, rel=0.15)  # in turn: 80
+
+
+def test_the_closer_uploads_only_commits_and_downloads_only_deltas():
+    fleet = Fleet(*[link()] * 4, poll=1.0, options=replace(THIN, full_every=4))
+    rounds, closer = len(fleet.run(200)), fleet.nodes[0].mailbox
+    wholes = (4 + rounds / 4) * 4 * SIZE
+    assert closer.up.carried == pytest.approx(rounds * DELTA + wholes, rel=0.1)
+    assert closer.down.carried == pytest.approx(3 * rounds * DELTA, rel=0.1)
 
 
 def test_steps_in_bursts_do_not_postpone_the_rounds():
@@ -180,6 +240,12 @@ def test_otherwise_the_run_stays_quick_and_the_node_is_told():
 def test_a_node_with_slower_steps_is_in_every_round():
     found = Fleet(link(), link(), steps=[1.0, 6.0]).run(400)
     assert all(len(one.participants) == 2 for one in found[-20:])
+
+
+def test_a_much_slower_node_does_not_set_the_period_and_joins_the_rounds_that_it_reaches():
+    found = Fleet(*[link()] * 4, poll=1.0, steps=[4.0, 4.0, 4.0, 41.0]).run(1000)
+    assert (period(found), found[-1].period.too_slow) == (pytest.approx(16, abs=1), ("n3",))
+    assert 3 <= sum(bool(one.part_of("n3")) for one in found[-40:]) <= 16  # it makes 16 steps
 
 
 def test_a_dead_node_is_soon_not_awaited():

@@ -14,6 +14,7 @@ from tests.syncer.worlds import World, happened, live_and_die, model_of, mortal,
 from gradientmail import DiLoCo, GradientMailError, events
 from gradientmail.backend import NumpyBackend
 from gradientmail.clock import inline
+from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.session.lifecycle import Machine
 from gradientmail.session.merger import Merger
@@ -75,6 +76,39 @@ def test_the_outer_state_goes_with_the_closer_and_the_next_one_says_so(ending):
         assert [one.round for one in happened(second, events.MomentumReset)] == [before]
 
     run_virtual(main)
+
+
+@pytest.mark.parametrize(("fate", "merged"), [("killed", "b"), ("refused", "ab")])
+def test_a_kept_delta_is_lost_only_with_its_closer(fate, merged):
+    class Failing(WrappedMailbox):
+        async def around(self, call, act):
+            if call.operation == "put_if_absent" and call.key == layout.round_key(6):
+                reached.set()
+                if fate == "killed":
+                    await asyncio.Event().wait()
+                raise OSError("refused")
+            return await act()
+
+    async def main():
+        a, b = world.node("a", wrap=Failing), world.node("b")
+        await a.join()
+        await b.join()
+        training = asyncio.gather(a.train(80), b.train(80))
+        await reached.wait()
+        assert json.loads(await world.archive.get(layout.snapshot_key(6, "a")))["kept"]
+        assert not world.archive.now("blobs/snapshots/0000000006/a/")
+        assert (await verify(world.archive, backend=NumpyBackend())).violations == ()
+        if fate == "killed":
+            await a.kill()
+        await training
+        await asyncio.gather(a.kill(), b.kill())
+        await check(world)
+
+    world, reached = World(THIN), asyncio.Event()
+    run_virtual(main)
+    record = records(world.archive)[6]
+    assert "".join(one["learner"] for one in record["participants"]) == merged
+    assert record["rejected"] == []
 
 
 def test_a_pause_in_training_does_not_cost_the_momentum():

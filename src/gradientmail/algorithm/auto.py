@@ -16,18 +16,19 @@ MOST_FRAGMENTS = 24
 """A model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and make
 commits less late, but each round takes its polls."""
 NARROW = 8
-"""A model of matrices this many times as long as wide is taken for low-rank adapters. With a flat
-spectrum, two nodes trained those worse than one."""
+"""Adapters may be passed without their frozen base, as is usual in JAX. They are then known by
+matrices this many times as long as wide."""
 F4_BITS = 4.25
 """With the scales."""
 
 
-def for_schema(options: DiLoCo, schema: Schema) -> DiLoCo:
-    """The options of a new run of this model."""
+def for_schema(options: DiLoCo, schema: Schema, frozen: int = 0) -> DiLoCo:
+    """The options of a new run of a model with so many ``frozen`` elements beside its schema."""
     nbytes, count = sum(spec.nbytes for spec in schema), sum(spec.count for spec in schema)
     matrices = (sorted(spec.shape) for spec in schema if len(spec.shape) == 2)
     narrow = sum(short * long for short, long in matrices if long >= NARROW * short)
-    if "merge" in (options.automatic or ()) and narrow > 0.9 * count:
+    # With a flat spectrum, two nodes trained adapters worse than one.
+    if "merge" in (options.automatic or ()) and (frozen > count or narrow > 0.9 * count):
         options = replace(options, merge=Rda())
     return for_size(options, nbytes=nbytes, parameters=count, tensors=len(schema))
 

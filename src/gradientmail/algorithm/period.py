@@ -19,10 +19,10 @@ from typing import NamedTuple
 
 HALF_GAIN = 24
 """K, as measured on a small transformer."""
-SHORTEST_RUN = 1500
-"""T is taken to be twice the steps so far, and at least this many."""
-EGRESS_SHARE, EGRESS_STEPS = 0.03, 200
-"""In a bucket, a run gives up this share of its gain for less egress, up to a period this long."""
+SHORTEST_RUN, LONGEST_RUN = 1500, 160_000
+"""T is taken to be twice the steps so far, within these bounds."""
+EGRESS_SHARE = 0.03
+"""In a bucket, a run gives up this share of its gain for less egress: up to 200 steps a period."""
 HEADROOM = 1 / 8
 """A period is one round longer than its transfers, so that no queue builds up, but at most by this
 share."""
@@ -121,14 +121,16 @@ def choose(
 ) -> Choice:
     """The period with the highest speedup, after ``steps``. ``closing`` are the closer's limits.
 
-    Learners are taken by the period that they need, as far as each adds more than that costs, and
-    needs at most ``longest`` steps. One that is ``out`` comes back only for a clear gain.
+    Learners are taken by the period that they need, as far as each adds more than that costs. One
+    that is ``out`` comes back only for a clear gain. A run with a ``longest`` period in steps takes
+    all that need no more.
     """
     known = [one.step for one in learners.values() if one.step]
     step = max(min(known or [one.poll for one in learners.values()]), 1e-9)
-    half = max(2 * steps, SHORTEST_RUN) / HALF_GAIN * step  # the period that halves the gain
+    length = min(max(2 * steps, SHORTEST_RUN), LONGEST_RUN)
+    half = length / HALF_GAIN * step  # the period that halves the gain
     floor = Limit(shortest * step, "")
-    egress = Limit(is_billed * min(EGRESS_SHARE * half, EGRESS_STEPS * step), "egress")
+    egress = Limit(is_billed * EGRESS_SHARE * half, "egress")
     own = {
         # The objective is highest near H = √(2·C·T / K).
         who: [
@@ -144,7 +146,7 @@ def choose(
     totals = accumulate(speeds[who] / (STEADY if who in out else 1) for who in order)
     alone = 0.9 * max(speeds.values())  # not 1, or a second learner would be worth any period
     gains = [(x - alone) / (half + needs[who]) for x, who in zip(totals, order, strict=True)]
-    counted = order[: 1 + gains.index(max(gains))]
+    counted = order if longest < math.inf else order[: 1 + gains.index(max(gains))]
     learning = (egress, *(limit for who in counted for limit in own[who]))
     return Choice(frozenset(counted), floor, tuple(closing), learning)
 

@@ -15,6 +15,8 @@ CAP = 0.8
 """The momentum of one learner counts with at most this multiple of the norm of its delta."""
 LATE_DELTAS = 0.6
 """Learners keep all late steps only while these add up to at most this share of a delta."""
+FOLLOWING = 48
+"""A run of unknown length is expected to go on for this many steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +35,8 @@ class Rules:
     grows_horizon: bool = False
     guard: bool = False
     awaits_slow_links: bool = False
+    ends_with_mean: bool = False
+    """Whether ``takes_mean`` applies."""
 
     def earliness(self, commits: int) -> float:
         """``e = max(0, 1 − 3k / warmup)``, after ``k`` commits of a fragment."""
@@ -78,9 +82,21 @@ def rules_of(options: DiLoCo, generation: int | None) -> Rules:
         caps_momentum=True,
         pair=1.4 if generation == AUTO_RULES else 2,
         grows_horizon=generation == AUTO_RULES,
+        ends_with_mean=generation == AUTO_RULES,
         guard=options.guard,
         awaits_slow_links=options.overlap_steps is None,  # else all learners would wait too
     )
+
+
+def takes_mean(samples: int, steps: int, *, done: int, total: int | None) -> bool:
+    """Whether a round gets the weighted mean: if less training follows it than its deltas span.
+
+    A merge that goes beyond the mean raises the loss at first, and needs training to pay off. The
+    deltas hold ``samples`` from ``steps`` steps each, which brings the run to ``done`` samples.
+    Without a ``total``, as much is expected to follow as came before them; ``FOLLOWING`` at least.
+    """
+    left = max(done - samples, FOLLOWING * samples / steps) if total is None else total - done
+    return left < samples
 
 
 def momentum(beta: float, *, old: float, deltas: float, learners: float) -> float:

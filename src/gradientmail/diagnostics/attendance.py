@@ -84,11 +84,15 @@ class Attendance:
             if len(streak.tried) < MISSED:
                 streak.tried.add(self._handoff.publishing)
             is_failing = len(streak.tried) >= MISSED or now - streak.since > PAUSE_SECONDS
-            if learner == self._own and fact.record.period and not self._is_too_slow:
-                self._is_too_slow = (
-                    learner in fact.record.period.too_slow and streak.count >= MISSED
-                )
-                streak.is_due |= self._is_too_slow
+            if (
+                learner == self._own
+                and (period := fact.record.period)
+                and learner in period.too_slow
+            ):
+                # It is told once, and only if its snapshots reach no round.
+                streak.is_due |= is_failing and not self._is_too_slow
+                self._is_too_slow |= is_failing
+                continue
             is_rejected = sum(why is not None for _, why in streak.last) > 1
             if is_rejected or (learner == self._own and is_failing):
                 streak.is_due |= is_due(streak.count, MISSED)

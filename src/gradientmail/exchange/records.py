@@ -452,6 +452,8 @@ class RoundRecord(_Record):
     period: Annotated[Period | None, annotated(Period)] = None
     merger: _Learner = ""
     """The closer, if it is a node of ``gradientmail merge``."""
+    mean: Annotated[bool, boolean] = False
+    """Whether the deltas got the weighted mean instead of the run's merge."""
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""

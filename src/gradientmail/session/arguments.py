@@ -138,9 +138,9 @@ def for_store(settings: Settings, store: Mailbox) -> Settings:
     return settings if is_free else replace(settings, quick_poll=None, is_billed=True)
 
 
-def options_for(schema: Schema, wanted: DiLoCo | None = None) -> DiLoCo:
+def options_for(parameters: Parameters, wanted: DiLoCo | None = None) -> DiLoCo:
     """The options of a new run whose creator passed ``wanted``."""
-    return for_schema(wanted or DiLoCo.auto(), schema)
+    return for_schema(wanted or DiLoCo.auto(), parameters.schema, parameters.frozen_elements())
 
 
 def store_at(

@@ -142,7 +142,7 @@ class Lifecycle:
             run = matching(found)
             await self.prepare(run.fragments, run.algorithm)
         else:
-            algorithm = options_for(parameters.schema, wanted)
+            algorithm = options_for(parameters, wanted)
             fragments = planned(parameters.schema, algorithm)
             await self.prepare(fragments, algorithm)
             give_way()

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 
 from gradientmail.clock import Clock
-from gradientmail.events import Event, Uploading
+from gradientmail.events import Callback, Uploading
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Ref, Wanted
@@ -27,7 +27,7 @@ class FirstUpload:
         refs: tuple[Ref, ...],
         clock: Clock,
         poll: float,
-        announce: Callable[[Event], None],
+        announce: Callback,
     ) -> None:
         self._exchange, self._refs, self._announce = exchange, refs, announce
         self._clock, self._poll, self._began = clock, poll, clock.now()

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from gradientmail.algorithm.diloco import Rda
+from gradientmail.algorithm.diloco import Rda, WeightedMean
 from gradientmail.algorithm.outer import (
     FragmentState,
     OuterStep,
@@ -83,6 +83,7 @@ class Arithmetic:
         """The merge of the participants' ``deltas``, as the record lists them."""
         run, tensors = self._run, dict[str, Combination]()
         merge = run.merge(self._backend, zip(record.participants, deltas, strict=True), memory)
+        merge = replace(merge, method=WeightedMean()) if record.mean else merge
         specs = run.fragments[run.schedule.fragment(record.round)].specs
         cosine = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
         return Merged(tensors, cosine, final)

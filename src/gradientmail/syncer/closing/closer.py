@@ -17,7 +17,7 @@ from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.syncer import timing
 from gradientmail.syncer.closing.adapting import Adapter, Timing, mean_step
 from gradientmail.syncer.closing.collecting import Collector
-from gradientmail.syncer.closing.committing import Closing, Step, compute, make_commit
+from gradientmail.syncer.closing.committing import Closing, Step, compute, make_commit, takes_mean
 from gradientmail.syncer.closing.election import Election
 from gradientmail.syncer.closing.outer_state import Holding
 from gradientmail.syncer.closing.succession import Succession
@@ -153,8 +153,9 @@ class Closer:
             await asyncio.gather(state, return_exceptions=True)
             del state  # break the cycle from its error to this frame, which keeps deltas alive
         began, fragment = node.clock.now(), collector.fragment.index
+        mean = takes_mean(node, collector)
         # This attempt consumes the old state, even if it fails.
-        step = await node.offload(compute, node, collector, self._holding.pop(fragment))
+        step = await node.offload(compute, node, collector, self._holding.pop(fragment), mean)
         collector.release()
         return _Merged(collector, step, *waits, node.clock.now() - began)
 
@@ -194,8 +195,8 @@ class Closer:
             await wait_or_sleep(self._node.clock, pause, changed, self._stopping)
         return None
 
-    async def _timing(self, collector: Collector) -> Timing:
-        watch, late = self._watch, await self._watch.snapshots.read_late()
+    def _timing(self, collector: Collector) -> Timing:
+        watch, late = self._watch, self._watch.snapshots.take_late()
         last, pace = watch.progress.history.get(collector.number - 1), self._node.pacing.pace()
         return self._adapter.timing(
             last, self._capacity(), pace, collector.accepted, late, watch.roster.live
@@ -249,7 +250,7 @@ class Closer:
         """Upload, create the record; then claim the next round and sweep."""
         node, began = self._node, self._node.clock.now() - merged.merge_seconds
         number, waits = merged.collector.number, (merged.quorum_seconds, merged.grace_seconds)
-        closing = Closing(merged.collector, attempt, *waits, await self._timing(merged.collector))
+        closing = Closing(merged.collector, attempt, *waits, self._timing(merged.collector))
         if len(node.run.fragments) > 1:  # else the next round starts from this commit
             self._watch.seek("next round", number + 1)
             self._ahead = asyncio.ensure_future(self._merge(number + 1))

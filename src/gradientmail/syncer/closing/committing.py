@@ -1,9 +1,11 @@
 """Makes one commit: takes the outer step, uploads its payloads, and builds its record."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
+from gradientmail.algorithm import rules
+from gradientmail.algorithm.diloco import WeightedMean
 from gradientmail.algorithm.outer import FragmentState, Transition, step_of
 from gradientmail.backend.base import Combination
 from gradientmail.events import ParametersOutOfRange
@@ -47,6 +49,7 @@ class Step:
     cosine: float | None
     momentum: float | None
     without_momentum: bool
+    mean: bool
 
 
 async def make_commit(
@@ -85,13 +88,25 @@ async def make_commit(
         merger=node.learner if layout.is_merger(node.learner) else "",
         whole=whole,
         without_momentum=step.without_momentum,
+        mean=step.mean,
     )
     if step.clamped:
         node.announce(ParametersOutOfRange(round=number, tensors=step.clamped))
     return record, Held(record.version, payloads["theta"], payloads["outer"])
 
 
-def compute(node: Context, collector: Collector, state: Held) -> Step:
+def takes_mean(node: Context, collector: Collector) -> bool:
+    """Apply ``rules.takes_mean`` to a complete round. If half its learners leave, the run ends."""
+    found, total = collector.accepted.values(), node.run.algorithm.total_samples
+    if not node.run.rules.ends_with_mean or len(found) < 2:
+        return False
+    samples, steps = sum(one.tokens for one in found), max(one.steps for one in found)
+    done = _samples(node, collector) or 0
+    is_ending = 2 * sum(one.final for one in found) >= len(found)
+    return is_ending or rules.takes_mean(samples, steps, done=done, total=total)
+
+
+def compute(node: Context, collector: Collector, state: Held, mean: bool) -> Step:
     """Merge each tensor and take its outer step, straight into the new payloads. On a worker."""
     run, backend, take = node.run, node.arithmetic, node.take_for_round
     payloads, parts = _buffers(node, collector, state), collector.participants()
@@ -105,9 +120,10 @@ def compute(node: Context, collector: Collector, state: Held) -> Step:
         clamped.extend(step_of(trained, spec, run.averaged)(backend, [spec], change, take))
 
     merge = run.merge(backend, ((one, collector.payloads[one.learner]) for one in parts), take)
+    merge = replace(merge, method=WeightedMean()) if mean else merge
     cosine = merge.run(collector.fragment.specs, move)
     without_momentum = state.version > 0 and state.outer is None
-    return Step(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum)
+    return Step(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum, mean)
 
 
 def _buffers(node: Context, collector: Collector, state: Held) -> dict[str, Sealing]:

@@ -35,7 +35,7 @@ class Snapshots:
         """By round, the place in the rotation over its missing learners."""
         self.were_late = False
         """Whether the last listing held snapshots of rounds that were already committed."""
-        self._late: dict[str, int] = {}
+        self._late: dict[str, SnapshotRecord] = {}
 
     def of(self, number: int) -> dict[str, bytes]:
         """The records of a round, by learner."""
@@ -70,22 +70,25 @@ class Snapshots:
             for number in [one for one in known if one < self._progress.next_round]:
                 del known[number]
 
-    async def read_late(self) -> Sequence[SnapshotRecord]:
+    def take_late(self) -> Sequence[SnapshotRecord]:
         """Each learner's newest sound record that has missed its round, since the last call."""
-        late, self._late, found = self._late, dict[str, int](), list[SnapshotRecord]()
-        for raw in await asyncio.gather(*map(self._exchange.snapshot, late.values(), late)):
-            with suppress(ProtocolError):
-                found.append(SnapshotRecord.from_bytes(raw or b""))
-        return [one for one in found if one.steps > 0 and one.tokens > 0]
+        late, self._late = self._late, dict[str, SnapshotRecord]()
+        return [one for one in late.values() if one.steps > 0 and one.tokens > 0]
 
     async def list(self, number: int) -> None:
         """List and read the round's records, including those of unknown learners."""
         listed = await self._exchange.snapshots(number - LISTED_ROUNDS)
-        self.were_late = any(found < self._progress.next_round for found, _ in listed)
+        late = dict[str, int]()
         for found, who in listed:
             record = self._progress.history.get(found)
             if record and not record.part_of(who) and who not in dict(record.rejected):
-                self._late[who] = found
+                late[who] = found
+        for raw in await asyncio.gather(*map(self._exchange.snapshot, late.values(), late)):
+            with suppress(ProtocolError):
+                report = SnapshotRecord.from_bytes(raw or b"")
+                self._late[report.learner] = report
+        # Only now, since it makes the sweep delete them.
+        self.were_late = any(found < self._progress.next_round for found, _ in listed)
         seen = self.of(number)
         await self._ask(number, [who for at, who in listed if at == number and who not in seen])
 

@@ -1,0 +1,59 @@
+"""A merge goes beyond the nodes' mean only where enough training follows it."""
+
+import asyncio
+import json
+
+import numpy as np
+import pytest
+import torch
+from tests.syncer.history import records
+from tests.syncer.worlds import World
+
+import gradientmail as gm
+from gradientmail.backend import NumpyBackend
+from gradientmail.testing.recording import RecordingMailbox
+from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.world import train_together
+
+MOVES = np.random.default_rng(0).standard_normal((2, 8, 8), np.float32)
+
+
+def train(steps, period, total, store=None):
+    options = {"fragments": 1, "sync_warmup": 0, "overlap_steps": 0, "quorum_size": 2}
+    world = World(gm.DiLoCo.auto(sync_every=period, total_samples=total, **options))
+    world.store.mailbox = store or world.archive
+    for name, move in zip("ab", MOVES, strict=True):
+        model = {"w": np.zeros((8, 8), np.float32)}
+        world.node(name, model=model, poll=1.0, change=lambda m, _, x=move: m["w"].__iadd__(x))
+    run_virtual(lambda: train_together(world.nodes, steps))
+    return world
+
+
+@pytest.mark.parametrize("total", [None, 2 * 8 * 60])
+def test_a_run_of_one_period_ends_at_the_mean_of_its_nodes(total):
+    for node in train(60, 60, total).nodes:
+        assert node.training.model["w"] == pytest.approx(60 * MOVES.mean(0), abs=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("steps", "period", "total", "means"),
+    [(35, 10, 2 * 8 * 35, [2, 3]), (35, 10, None, [3]), (160, 50, None, [0, 3])],
+)
+def test_records_say_which_rounds_took_the_mean(steps, period, total, means):
+    found = records(train(steps, period, total).archive)
+    assert [one["round"] for one in found if one.get("mean")] == means
+
+
+def test_both_kinds_of_commit_are_recomputed():
+    store = RecordingMailbox(backend=NumpyBackend(), now=lambda: 0.0)
+    train(35, 10, 2 * 8 * 35, store)
+    assert ([one.mean for one in store.records], store.violations) == ([False] * 2 + [True] * 2, [])
+
+
+@pytest.mark.parametrize(("frozen", "kind"), [(4, "spectral"), (9, "rda")])
+def test_a_mostly_frozen_model_keeps_to_rda(frozen, kind):
+    base = torch.nn.Parameter(torch.ones(frozen, 8), requires_grad=False)
+    model, mailbox = torch.nn.ParameterList([torch.ones(8, 8), base]), gm.MemoryMailbox()
+    gm.Session(model, mailbox, callbacks=()).close()
+    manifest = json.loads(asyncio.run(mailbox.get("manifest.json")))
+    assert manifest["algorithm"]["merge"]["kind"] == kind
