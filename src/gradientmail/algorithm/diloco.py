@@ -117,22 +117,19 @@ class DiLoCo:
 
     Defaults adapt to the given options, so that ``in_flight <= fragments <= sync_every``.
 
-    sync_every: the number of local steps in which every fragment is exchanged once (H); 100 by
+    sync_every: the period (H): the local steps in which every fragment is exchanged once; 100 by
         default.
     fragments: the parameters are cut into at most this many parts (P); 8 by default.
     in_flight: a learner may have this many rounds published but not yet committed; 2 by default, or
         1 with one fragment.
-    overlap_steps: if a round's commit has not arrived this many steps after its snapshot, the
-        learner waits for it. With None it never waits.
-    mixing: the share of its own parameters that a learner keeps when it writes a commit into its
-        model, in [0, 1).
+    overlap_steps: this many steps after a snapshot, a learner stops to wait for its commit. With
+        None it never waits.
+    mixing: the share of its own parameters that a learner keeps at a commit, in [0, 1).
     quorum_size: the number of contributions that a round needs to close.
-    outer_lr, outer_momentum: η > 0 and β in [0, 1) of the outer Nesterov step. A run's first
-        commits have an η of up to 1, unless ``outer_lr`` differs from its default. β is lowered
-        while the momentum is much longer than the deltas.
-    sync_warmup: makes a run exchange more often at first. The period in which every fragment is
-        exchanged once is then the number of steps so far divided by ``sync_warmup``, up to
-        ``sync_every``. 0 turns this off. Default: 0 in a new run, else the existing run's value.
+    outer_lr, outer_momentum: η > 0 and β in [0, 1) of the outer Nesterov step. The default η starts
+        at 1.
+    sync_warmup: shortens the first periods to the steps so far divided by this number. Default: 0
+        (off) in a new run, else the existing run's value.
     momentum_warmup: β grows from 0 to ``outer_momentum`` over this many commits of each
         fragment. Default: 60 in a new run, else the existing run's value. 0 creates a run of the
         published design: with constant η, β and ``carry``, no guard, and no wait for slow links.
@@ -153,8 +150,7 @@ class DiLoCo:
         version of a fragment is also stored whole. The momentum stays with the node that merges.
     guard: whether the closer may scale down or leave out a harmful delta.
     total_samples: the run ends once its nodes have trained on this many samples together.
-    adaptive: whether ``sync_every`` is only the shortest period. The run then lengthens it as far
-        as its links and machines need.
+    adaptive: whether the run may lengthen ``sync_every`` as its links and machines need.
     automatic: the options that are left to the run. Only ``DiLoCo.auto`` sets it.
     """
 

@@ -48,9 +48,9 @@ class Session:
     the ``with`` block, the model holds the newest committed parameters.
 
     Args:
-        model: a ``torch.nn.Module``, a ``gm.Tree`` of JAX arrays, a Flax NNX module, a Keras
-            model, an ``mlx.nn.Module``, or a dict of NumPy arrays by name. Its trainable
-            parameters are exchanged. They are updated in place; JAX and MLX get new arrays.
+        model: a ``torch.nn.Module``, a ``gm.Tree`` of JAX arrays, a Flax NNX module, a Keras model,
+            an ``mlx.nn.Module``, or a dict of NumPy arrays by name. Its trainable parameters are
+            updated in place; JAX and MLX get new arrays.
         mailbox: the store that holds the run, or an address that ``open_mailbox`` accepts.
         algorithm: the run's options. Default: those of the existing run. A new run gets
             ``DiLoCo.auto()``.
@@ -67,23 +67,22 @@ class Session:
         callbacks: called with every event, mostly on a background thread.
         buffers: ``"average"`` exchanges floating-point buffers, such as batch norm's, by weighted
             mean. ``"local"`` keeps them local, with a warning. All nodes must pass the same value.
-        carry: a learner keeps training while a commit is on its way. When the commit arrives, the
-            learner keeps this share (0 to 1) of those steps. With the default, it keeps all of them
-            at a run's first commits. No effect if the run has ``mixing`` or ``overlap_steps=0``.
-        scratch: a folder on a local disk for the committed parameters and the outer state, so that
-            they take no host memory. ``"auto"`` uses the system's temporary folder if the model is
-            large and the folder has room. None keeps everything in memory.
+        carry: when a commit arrives, the learner keeps this share (0 to 1) of its steps since the
+            snapshot. The default starts at 1. No effect with ``mixing`` or ``overlap_steps=0``.
+        scratch: a local folder that keeps the committed parameters and the outer state out of
+            memory, or None. ``"auto"`` uses the temporary folder if the model is large and fits
+            there.
         group: a ``torch.distributed`` process group whose ranks are one node. Default: the ranks
-            that the model is sharded over, if it has ``DTensor`` parameters. All ranks make the
-            session and call its methods together. Only the first rank uses the mailbox, and its
-            options apply. On the other ranks, callbacks get only ``ParametersNotFinite``.
+            that the model is sharded over. All ranks make the session and call its methods
+            together. The first rank's mailbox and options apply; the others' callbacks get only
+            ``ParametersNotFinite``.
         stop_on: signals, such as ``(signal.SIGTERM, signal.SIGHUP)``, that make ``stopping`` true
             while the session is open. ``close`` then publishes the last steps. Needs the main
             thread. In a group, a signal at any rank stops all.
         stop_timeout: ``close`` ends within this many seconds of such a signal, so the time for
             your checkpoint counts. Default: ``close`` itself takes at most 25 s.
-        threads: the most threads that compute deltas and merges. Default: half of the cores that
-            this process may use and that no rank of the node trains on; 1 to 16.
+        threads: the most threads that compute deltas and merges. Default: half of the cores that no
+            rank trains on; 1 to 16.
 
     Raises:
         SchemaMismatch: the run there trains a model with other parameters.
