@@ -90,6 +90,28 @@ def test_an_error_in_a_forked_trainer_leaves_no_lease(monkeypatch):
     assert [path for path in Path(kit.RUN, "leases").rglob("*") if path.is_file()] == []
 
 
+UNEQUAL_SCORES = """
+import lightning as L, torch
+from tests.integrations.kit import LOCKSTEP, RUN, rows
+from tests.integrations.modules import QUIET, Module
+from gradientmail.integrations.lightning import GradientMailCallback
+class Scored(Module):
+    def validation_step(self, batch):
+        self.log("score", 0.25 if self.current_epoch and self.global_rank else 0.5)
+saver = L.pytorch.callbacks.ModelCheckpoint("best", "{epoch}", monitor="score", mode="max")
+options = {"strategy": "ddp_notebook", "devices": 2, "max_epochs": 2, **QUIET}
+loader = torch.utils.data.DataLoader(rows(8), 2)
+trainer = L.Trainer(callbacks=[saver, GradientMailCallback(RUN, **LOCKSTEP)], **options)
+trainer.fit(Scored(), loader, loader)
+"""
+
+
+def test_ranks_with_unequal_scores_judge_the_last_checkpoint_together(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
+    python("-c", UNEQUAL_SCORES)
+    assert [path.name for path in Path("best").iterdir()] == ["epoch=0.ckpt"]
+
+
 TOGETHER = """
 import functools, runpy, gradientmail as gm
 from gradientmail.patterns.barrier import Barrier

@@ -153,6 +153,20 @@ def test_nodes_with_other_batch_sizes_share_the_steps_of_the_creator(script, cap
     assert "total_samples" not in caplog.text
 
 
+def test_the_plan_follows_a_batch_size_that_the_trainer_has_lowered():
+    def run_out(_, __, batch):
+        if len(batch["labels"]) > 1:
+            raise RuntimeError("CUDA out of memory.")
+
+    callback = test_transformers.GradientMailCallback(RUN, **(node := planning()).options)
+    arguments = {"max_steps": -1, "num_train_epochs": 1, "auto_find_batch_size": True}
+    trainer = test_transformers.trainer_with(callback, data=rows(12), **arguments)
+    trainer.model.register_forward_pre_hook(run_out, with_kwargs=True)
+    node.watch(trainer.model, lambda: trainer.optimizer)
+    trainer.train()
+    assert (len(node.batches), length_and_progress()) == (12, (12, 1))
+
+
 def test_a_trainer_alone_ends_the_run_with_its_last_step_though_epochs_end_in_short_steps():
     arguments = {"max_steps": -1, "num_train_epochs": 3, "gradient_accumulation_steps": 2}
     callback = test_transformers.GradientMailCallback(RUN, total_samples="trainer")
@@ -211,6 +225,21 @@ def test_reloaded_loaders_keep_an_order_of_the_node_in_every_epoch():
         L.Trainer(callbacks=[callback], **QUIET | reloading).fit(module)
         orders |= set(map(str, itertools.batched(node.batches, 6)))
     assert len(orders) == 6
+
+
+def test_a_late_node_unfreezes_by_the_progress_of_the_run():
+    def unfreeze(trainer, module):
+        trainer.optimizers[0].param_groups[0]["lr"] = 0.01 * (callback.progress * 4 >= 3)
+
+    with pytest.raises(ZeroDivisionError):
+        lightning(Node(24, dies_at=6))
+    node, module = Node(24, "b"), Module()
+    node.watch(module.model, module.optimizers)
+    module.configure_optimizers = lambda: torch.optim.SGD(module.parameters(), lr=0.0)
+    callback = test_lightning.GradientMailCallback(RUN, submodule="model", **node.options)
+    hook = L.pytorch.callbacks.LambdaCallback(on_train_epoch_start=unfreeze)
+    test_lightning.fitted(callback, hook, module=module, max_epochs=4)
+    assert node.rates == [0, 0, 0, 10, 10, 10]
 
 
 def test_the_progress_of_the_run_can_be_read_in_any_hook():

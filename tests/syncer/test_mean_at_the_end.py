@@ -44,6 +44,18 @@ def test_records_say_which_rounds_took_the_mean(steps, period, total, means):
     assert [one["round"] for one in found if one.get("mean")] == means
 
 
+def test_each_fragment_takes_the_mean_when_one_node_of_two_leaves():
+    world = World(gm.DiLoCo.auto(fragments=4))
+    a, b = (world.node(name, poll=1.0) for name in "ab")
+
+    async def main():
+        await asyncio.gather(train_together([a], 50), train_together([b], 90))
+
+    run_virtual(main)
+    shared = [one for one in records(world.archive) if len(one["participants"]) == 2]
+    assert [one.get("mean", False) for one in shared[-8:]] == [False] * 4 + [True] * 4
+
+
 def test_both_kinds_of_commit_are_recomputed():
     store = RecordingMailbox(backend=NumpyBackend(), now=lambda: 0.0)
     train(35, 10, 2 * 8 * 35, store)

@@ -230,6 +230,12 @@ def test_a_slow_link_counts_where_that_helps(others, upload):
     assert period_limit(found[-1]) == f"n{others}'s uplink"
 
 
+def test_a_fixed_period_that_no_link_can_keep_still_has_the_slower_link():
+    options = DiLoCo(16, 4, delta_dtype="F4", commit_dtype="F4", full_every=16)
+    found = Fleet(link(30, 1), link(40, 1), poll=2.0, options=options).run(900)
+    assert [len(one.participants) for one in found[-8:]] == [2] * 8
+
+
 def test_otherwise_the_run_stays_quick_and_the_node_is_told():
     fleet = Fleet(link(), link(), link(), link(60, 1))
     found = fleet.run(300)

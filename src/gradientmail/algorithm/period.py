@@ -114,7 +114,7 @@ def choose(
     closing: Sequence[Limit],
     *,
     shortest: int,
-    longest: float = math.inf,
+    stretch: float = math.inf,
     steps: int = 0,
     is_billed: bool = False,
     out: Container[str] = (),
@@ -122,8 +122,8 @@ def choose(
     """The period with the highest speedup, after ``steps``. ``closing`` are the closer's limits.
 
     Learners are taken by the period that they need, as far as each adds more than that costs. One
-    that is ``out`` comes back only for a clear gain. A run with a ``longest`` period in steps takes
-    all that need no more.
+    that is ``out`` comes back only for a clear gain. A fixed period has a ``stretch``, and takes
+    all that need at most so many times as long as the quickest.
     """
     known = [one.step for one in learners.values() if one.step]
     step = max(min(known or [one.poll for one in learners.values()]), 1e-9)
@@ -141,12 +141,12 @@ def choose(
     }
     needs = {who: max(floor, egress, *closing, *own[who]).seconds for who in learners}
     speeds = {who: one.samples / max(one.step, step) for who, one in learners.items()}
-    most = max(longest * step, min(needs.values()))
+    most = stretch * min(needs.values())
     order = sorted((who for who in needs if needs[who] <= most), key=lambda x: (needs[x], x))
     totals = accumulate(speeds[who] / (STEADY if who in out else 1) for who in order)
     alone = 0.9 * max(speeds.values())  # not 1, or a second learner would be worth any period
     gains = [(x - alone) / (half + needs[who]) for x, who in zip(totals, order, strict=True)]
-    counted = order if longest < math.inf else order[: 1 + gains.index(max(gains))]
+    counted = order if stretch < math.inf else order[: 1 + gains.index(max(gains))]
     learning = (egress, *(limit for who in counted for limit in own[who]))
     return Choice(frozenset(counted), floor, tuple(closing), learning)
 

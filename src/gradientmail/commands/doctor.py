@@ -392,7 +392,7 @@ def _lines_of_estimates(
     follower, closer = (max(round(rate), 1) for rate in bill.link_megabits(plan))
     yield (
         f"A node's link must carry {follower:,} Mbit/s, and that of the node that closes rounds "
-        f"{closer:,} Mbit/s.\nFor slower links, --uplink predicts the period."
+        f"{closer:,} Mbit/s.\nSlower links (--uplink, --downlink) lengthen the period."
     )
     parts = ", ".join(f"{name} {dollars:.2f}" for name, dollars in costs.items())
     yield f"Estimate for a month of training: ${sum(costs.values()):,.2f} ({parts}),"

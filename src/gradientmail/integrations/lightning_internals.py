@@ -107,7 +107,8 @@ def save_if_best(trainer: Any, saver: Any) -> None:
     """Let ``saver`` judge the last validation, unless it has kept that model already."""
     metrics = saver._monitor_candidates(trainer)
     value = metrics.get(saver.monitor)
-    if value is not None and all(float(value) != float(x) for x in saver.best_k_models.values()):
+    is_new = value is not None and float(value) not in map(float, saver.best_k_models.values())
+    if trainer.strategy.reduce_boolean_decision(is_new, all=False):  # all ranks save, or none
         saver._save_topk_checkpoint(trainer, metrics)
 
 

@@ -56,8 +56,8 @@ def tell_of_epochs(trainer: Any, session: Session) -> None:
     if (own := trainer.current_epoch + 1) < (epochs := planned(trainer, "epoch")):
         logger.warning(
             "the run has ended in this node's epoch %d of %d: current_epoch counts only its own "
-            "batches. If something is to happen in a later epoch, such as unfreezing, let it "
-            "depend on callback.progress * %d",
+            "batches. If something is to happen in a later epoch, let it depend on "
+            "callback.progress * %d. To unfreeze a part, raise its learning rate from 0",
             own,
             *[math.ceil(epochs)] * 2,
         )

@@ -106,7 +106,8 @@ class GradientMailCallback(TrainerCallback):
                 "the trials of a hyperparameter search would all train one run; search without "
                 "GradientMailCallback"
             )
-        plan = Plan(state.max_steps, args.train_batch_size, args.gradient_accumulation_steps)
+        size = (state if args.auto_find_batch_size else args).train_batch_size
+        plan = Plan(state.max_steps, size, args.gradient_accumulation_steps)
         self._member.join(trainer.model, plan, ranks=args.world_size, sharing=_sharing(trainer))
         self._attach(trainer)
         if checkpoint is not None:

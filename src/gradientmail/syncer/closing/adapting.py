@@ -95,7 +95,7 @@ class Adapter:
             {who: capacity_of(one) for who, one in reports.items()},
             period.limits(run.traffic, own, self._closer, trains=trains, merges=len(active)),
             shortest=run.schedule.sync_every,
-            longest=math.inf if adapts else timing.STRETCH * run.schedule.sync_every,
+            stretch=math.inf if adapts else timing.STRETCH,
             steps=steps,
             is_billed=self._is_billed and adapts,
             out=self._too_slow,
