@@ -46,4 +46,4 @@ def test_bytes_and_the_hosts_work_take_as_long_as_at_full_size(fleet):
     figures = fleet.simulation.Simulation(one, gm.DiLoCo(4, 4), seed=0).run()
     assert figures["periods"] == 1
     assert figures["GB up"] == pytest.approx(4 + 3 * 4)
-    assert figures["join s"] == pytest.approx(40 + 4 * fleet.scaling.HASH + 1, abs=1)
+    assert figures["join s"] == pytest.approx(40 + 4 * fleet.scaling.HASH + 2, abs=1)

@@ -278,6 +278,12 @@ def test_a_slow_merger_gives_the_role_up_for_good():
     assert period(found) == 16
 
 
+def test_a_merger_on_a_busy_machine_keeps_the_role_beside_quick_steps():
+    fleet = Fleet(link(), steps=[0.01], options=replace(THIN, adaptive=False, overlap_steps=0))
+    found = fleet.run(40, fleet.merger(link(latency=0.1), after=1))
+    assert {one.merger for one in found[-10:]} == {"merge--1"}
+
+
 def test_a_spare_merger_keeps_waiting():
     fleet = Fleet(link())
     found = fleet.run(300, fleet.merger(link(), after=5), fleet.merger(link(), after=40))

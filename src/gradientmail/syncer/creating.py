@@ -142,19 +142,20 @@ async def create_run(
     payloads that the manifest does not name are deleted. They come from creators that died, or from
     this node if another node's manifest was stored first.
     """
-    fragments, plain = planned(draft.schema, draft.algorithm), dict[int, Sealed]()
+    fragments, ready = planned(draft.schema, draft.algorithm), dict[int, Sealed]()
+    is_shared = max(one.nbytes for one in draft.buffers) >= CHECKED_BYTES
 
     async def seal(index: int) -> Sealed:
         sealing = Sealing(draft.buffers[index], fragments[index].theta)
-        sealed = plain.get(index) or await seal_initial(exchange, index, sealing)
-        if sealed.stored is sealed.buffer:  # compressed copies would double the memory
-            plain[index] = sealed
+        sealed = ready.get(index) or await seal_initial(exchange, index, sealing)
+        if sealed.stored is sealed.buffer or not is_shared:  # or large copies would pile up
+            ready[index] = sealed
         return sealed
 
     refs = tuple([(await seal(one.index)).ref for one in fragments])
     upload = FirstUpload(exchange, refs, clock, settings.poll_interval, announce)
     with upload.reporting():
-        if is_shared := max(one.nbytes for one in draft.buffers) >= CHECKED_BYTES:
+        if is_shared:
             await upload.lead(seal)
         else:
             for one in fragments:

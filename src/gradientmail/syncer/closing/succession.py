@@ -16,6 +16,8 @@ from gradientmail.syncer.watch.roster import Roster
 
 QUICKER, ROUNDS = 1.5, 3
 """A link must close this many times as quickly as the closer's, in so many rounds in a row."""
+NOISE_SECONDS = 1.0
+"""Transfers of less than this a round show how busy a machine is, more than how quick its link."""
 
 
 class Succession:
@@ -45,6 +47,7 @@ class Succession:
 
         mine = closing(self._own, own)
         wanted = self._run.schedule.sync_every * (record.estimates.step or float("inf"))
+        wanted = max(wanted, NOISE_SECONDS * len(self._run.fragments))
         holds_up = mine > period.STEADY * max(wanted, record.period.even if record.period else 0)
         offers = {
             learner: closing(learner, capacity_of(one))
