@@ -52,7 +52,8 @@ def test_the_ranks_of_torchrun_are_one_node_with_every_framework(monkeypatch):
         with contextlib.chdir(framework):
             parts, committed = kit.participants(), commit(language_model())
             counts = [(part["steps"], part["tokens"]) for part in parts]
-            assert counts == [(4, 16), (4, 16), (2, 8)], framework
+            last = (4, 16) if framework in ("accelerate", "fabric") else (2, 8)
+            assert counts == [(4, 16), (4, 16), last], framework
             assert len({part["learner"] for part in parts}) == 1, framework
             assert all(same(torch.load(f"rank-{n}.pt"), committed) for n in (0, 1)), framework
             if framework == "transformers":

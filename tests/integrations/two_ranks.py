@@ -3,6 +3,7 @@
 import contextlib
 import gc
 import signal
+from dataclasses import replace
 from pathlib import Path
 
 import lightning as L
@@ -110,9 +111,11 @@ def with_snippet(heading):
     model = language_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     if dist.get_rank() == 0:
-        gm.Session(model, RUN, **LOCKSTEP).close()
+        run = replace(LOCKSTEP["algorithm"], total_samples=48)
+        gm.Session(model, RUN, algorithm=run, **JOINING).close()
     dist.barrier()
     code = kit.snippet(heading).replace("Fabric()", "Fabric(accelerator='cpu', devices=2)")
+    code = code.replace("100_000", "48")  # an epoch has 40
     exec(code, {"model": model, "optimizer": optimizer, "loader": DataLoader(rows(40), 2)})
     return model
 
