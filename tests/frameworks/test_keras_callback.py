@@ -120,6 +120,17 @@ def test_data_that_runs_out(options, steps):
     assert same(trained(model), commit())
 
 
+def test_the_hook_of_a_subclass_runs_on_the_thread_of_fit():
+    class Own(GradientMailCallback):
+        def on_train_batch_end(self, batch, logs=None):
+            super().on_train_batch_end(batch, logs)
+            threads.add(threading.get_ident())
+
+    threads = set()
+    new_model().fit(X, Y, verbose=0, callbacks=[Own("run")])
+    assert threads == {threading.get_ident()}
+
+
 def test_a_checkpoint_that_comes_first_in_the_list_has_the_commit():
     save = keras.callbacks.ModelCheckpoint("last.weights.h5", save_weights_only=True)
     fit(new_model(), save, GradientMailCallback("run", algorithm=QUICK), epochs=2)

@@ -96,7 +96,7 @@ rank = int(sys.argv[1])
 dist.init_process_group("gloo", "file://" + sys.argv[2], rank=rank, world_size=2)
 x, y, model = X[rank::2], Y[rank::2], new_model()
 try:
-    model.fit(x, y, verbose=0, callbacks=[GradientMailCallback("apart")])
+    model.fit(x, y, verbose=0, callbacks=[GradientMailCallback("run")])
 except ValueError as error:
     print(error)
 node = GradientMailCallback("run", algorithm=gm.DiLoCo(4, 1), group=dist.group.WORLD)

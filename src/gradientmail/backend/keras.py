@@ -102,14 +102,8 @@ class KerasParameters(AssignedParameters):
         return ops.convert_to_numpy(ops.copy(array.value) if _ON_JAX else array.value)
 
     def check_step(self) -> None:
-        """Raise ``ValueError`` if Keras has wrapped the model in DDP, as it does under torchrun."""
-        ddp = getattr(self._model, "ddp_model", None) if _ON_TORCH else None
-        if ddp is not None and ddp.process_group.size() > 1:
-            raise ValueError(
-                f"Keras replicates this model over {ddp.process_group.size()} processes, which "
-                "would drift apart as nodes. Start each without torch.distributed, or make them "
-                "one node with group=torch.distributed.group.WORLD"
-            )
+        """``fit`` may replicate the model after the session has begun."""
+        refuse_replicas(self._model)
 
     def finish_steps(self) -> None:
         """Wait for the device, by reading the smallest weight."""
@@ -158,3 +152,14 @@ def _layers(layer: Any) -> Iterator[Any]:
     for inner in layer.layers if isinstance(layer, keras.Model) else ():
         yield from _layers(inner)
     yield layer
+
+
+def refuse_replicas(model: object) -> None:
+    """Raise ``ValueError`` if Keras has wrapped the model in DDP, as it does under torchrun."""
+    ddp = getattr(model, "ddp_model", None) if _ON_TORCH else None
+    if ddp is not None and ddp.process_group.size() > 1:
+        raise ValueError(
+            f"Keras replicates this model over {ddp.process_group.size()} processes, which would "
+            "drift apart as nodes. Start each without torch.distributed, or make them one node "
+            "with group=torch.distributed.group.WORLD"
+        )

@@ -24,6 +24,7 @@ try:
 except ModuleNotFoundError as error:
     raise MissingExtra("keras", "keras") from error
 
+from gradientmail.backend.keras import refuse_replicas
 from gradientmail.events.reporting import logger
 from gradientmail.integrations import length
 from gradientmail.mailbox.base import Mailbox
@@ -102,8 +103,6 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     """
 
-    async_safe = True
-
     def __init__(
         self,
         mailbox: Mailbox | str | Path,
@@ -114,6 +113,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         **options: Any,
     ) -> None:
         super().__init__()
+        # A subclass's hook may touch the model, which is safe only while ``fit`` waits for it.
+        self.async_safe = type(self).on_train_batch_end is GradientMailCallback.on_train_batch_end
         inspect.signature(Session).bind(None, mailbox, **options)  # refuses an unknown option
         self._mailbox, self._options = mailbox, length.with_total(options, total_samples)
         self._learning_rate, self._is_planned = learning_rate, total_samples == "trainer"
@@ -158,6 +159,8 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     def _join(self, step_samples: int) -> Session:
         fit, options = self._fit, self._options
+        if options.get("group") is None:  # before a run with other names exists
+            refuse_replicas(self.model)
         if self._is_planned:
             options = length.with_plan(options, fit.steps, step_samples)
         self.session = session = Session(self.model, self._mailbox, **options)
