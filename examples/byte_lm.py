@@ -116,10 +116,11 @@ def train(
     text, generator = source_text(0, parts=1), torch.Generator()
     generator.manual_seed(session.seed if session else 0)
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.99))
-    began, done = time.monotonic(), session.progress if session else 0.0
+    has_length = session is not None and session.progress is not None
+    began, done = time.monotonic(), session.progress if has_length else 0.0
     progress.first_step = progress.step = int(done * steps)
     progress.send(pipe)
-    while not (session.stopping if session else done == 1):
+    while done < 1 and not (session and session.stopping):
         progress.made += 1
         decay = 0.55 + 0.45 * math.cos(math.pi * done)
         optimizer.param_groups[0]["lr"] = LEARNING_RATE * decay * min(1, progress.made / WARMUP)
@@ -130,7 +131,7 @@ def train(
         optimizer.step()
         if session:
             session.step(samples=BATCH * CONTEXT, loss=loss)
-        done = session.progress if session else progress.made / steps
+        done = session.progress if has_length else progress.made / steps
         progress.step, progress.loss = round(done * steps), loss.item()
         progress.seconds = time.monotonic() - began
         progress.send(pipe)

@@ -98,6 +98,17 @@ def test_training_together_is_compared_with_training_alone(
         assert (session.algorithm.total_samples, session.progress) == (98_304, 1)
 
 
+def test_a_learner_goes_by_its_own_steps_in_a_run_without_a_length(monkeypatch):
+    monkeypatch.syspath_prepend(str(EXAMPLES))
+    import byte_lm
+
+    model, progress = byte_lm.ByteModel(32, 1), byte_lm.Progress()
+    monkeypatch.setattr(byte_lm.Progress, "send", lambda *_: None)
+    with byte_lm.gm.Session(model, byte_lm.gm.MemoryMailbox(), callbacks=()) as session:
+        byte_lm.train(model, 3, progress, None, session)
+    assert (progress.made, progress.step) == (3, 3)
+
+
 def test_the_time_left_is_that_of_the_slowest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(EXAMPLES))
     from bars import Progress, summary

@@ -15,10 +15,12 @@ from tests.frameworks.test_jax import Net, descend, leaves, loss_of, new_params
 
 import gradientmail as gm
 
+TOTAL = 30 * len(X)
+
 
 def run(heading, **names):
     names |= {"mailbox": "run", "loader": [X] * 60}
-    exec(snippets("docs/frameworks.md")[heading][0], names)
+    exec(snippets("docs/frameworks.md")[heading][0].replace("100_000", str(TOTAL)), names)
     return names
 
 
@@ -27,7 +29,7 @@ def test_jax_ends_with_the_run():
         return descend(params), count + 1, jax.jit(loss_of)(params)
 
     commit = gm.Tree(new_params())
-    gm.Session(commit, "run", algorithm=replace(QUICK, total_samples=30 * len(X))).close()
+    gm.Session(commit, "run", algorithm=replace(QUICK, total_samples=TOTAL)).close()
     names = run("JAX", params=new_params(), opt_state=0, train_step=train_step)
     gm.align(commit, "run")
     assert 30 <= names["opt_state"] < 60
@@ -44,7 +46,15 @@ def test_nnx():
         return loss
 
     model, commit = Net(0), Net(0)
-    run("Flax NNX", model=model, train_step=train_step, nnx=nnx, optax=optax, gm=gm)
+    run(
+        "Flax NNX",
+        model=model,
+        train_step=train_step,
+        nnx=nnx,
+        optax=optax,
+        gm=gm,
+        run=replace(QUICK, total_samples=2 * TOTAL),
+    )
     gm.align(gm.Tree(commit, trained=nnx.LoRAParam), "run")
     assert same(leaves(commit.out), leaves(model.out))
     assert commit() < Net(0)()

@@ -2,7 +2,7 @@
 
 import random
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import ExitStack
 from typing import Any
 
@@ -64,6 +64,13 @@ def _in_epoch[T](loader: Iterable[T], seed: int, epoch: int) -> Iterable[T]:
     for part in _with_samplers([loader]):
         if hasattr(part, "set_epoch"):
             part.set_epoch(epoch)
+    stream: Any = getattr(loader, "dataset", loader)
+    if (
+        isinstance(stream, Iterable)
+        and not isinstance(stream, Sized)
+        and hasattr(stream, "set_epoch")
+    ):
+        stream.set_epoch((seed + epoch) % 2**31)  # it shuffles itself, by a seed of its own
     return loader
 
 
