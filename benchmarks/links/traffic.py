@@ -17,7 +17,7 @@ from links.network import DEVICE, publish, wait_for
 
 FRAGMENTS, STEP_SECONDS = 8, 0.5
 SKIPPED_ROUNDS, PERIODS = 8, 4
-"""In the measured periods, 2 of the 8 fragments are stored whole."""
+"""In the measured periods, 1 of the 8 fragments is stored whole."""
 METHODS = ("no options", "with merge")
 
 

@@ -132,8 +132,8 @@ def test_a_paused_node_holds_one_commit_and_its_origin_on_the_gpu(tmp_path):
 
 
 def large(gpu):
-    """Each payload is a little over a power of two, as with layers of 1024 by 1024."""
-    return gpu.model(*(torch.zeros(2**16) for _ in range(2)))
+    """Each payload and each accumulator is a little over a power of two."""
+    return gpu.model(*(torch.zeros(2**16 + 8) for _ in range(2)))
 
 
 def test_memory_is_pinned_without_a_context_on_another_gpu():

@@ -192,6 +192,6 @@ class Commits:
         verdict = judge(snapshot, digest=self._run.digest, base_version=record.version - 1)
         if verdict is not None:
             self._tell(Violation("bases", key, f"{verdict[0]}: {verdict[1]}"))
-        invariant = "snapshots" if complete else None
+        invariant = "snapshots" if complete and not snapshot.kept else None
         delta = await self.payload(snapshot.payload, fragment.delta, invariant)
         return None if delta is None else (snapshot, delta)
