@@ -82,7 +82,7 @@ class Session:
         stop_timeout: ``close`` ends within this many seconds of such a signal, so the time for
             your checkpoint counts. Default: ``close`` itself takes at most 25 s.
         threads: the most threads that compute deltas and merges. Default: half of the cores that no
-            rank trains on; 1 to 16.
+            rank trains on; 1 to 8.
 
     Raises:
         SchemaMismatch: the run there trains a model with other parameters.
