@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import numpy as np
 import pytest
-from tests.patterns.waiting import keys, started, until
+from tests.patterns.waiting import keys, only_leases_expire_of, started, until
 
 import gradientmail as gm
 from gradientmail.mailbox.wrapped import WrappedMailbox
@@ -93,9 +93,10 @@ def test_the_units_of_the_dead_go_to_one_node_each():
     put(box, {f"queue/open/x/0/u{i}": b"" for i in range(4)} | {"queue/done/u3": b""})
     put(box, {"units/u0": b"x", "units/u2": b"without-a-session", "units/u3": b"x"})
     put(box, {"leases/x/0000000001.json": b"{}"})
-    times = {"lease_timeout": 2.0, "lease_every": 0.1}
-    lives = [started(lambda name=name: all_of(box, name, **times)) for name in "abc"]
-    assert sorted(unit for life in lives for unit in life.result(90)) == [0, 1]
+    times = {"lease_timeout": 0.5, "lease_every": 0.1}
+    with only_leases_expire_of("x"):
+        lives = [started(lambda name=name: all_of(box, name, **times)) for name in "abc"]
+        assert sorted(unit for life in lives for unit in life.result(90)) == [0, 1]
 
 
 def test_the_units_of_a_node_without_a_session_stay_its_own():

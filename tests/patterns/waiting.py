@@ -6,8 +6,10 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from unittest.mock import patch
 
 import gradientmail as gm
+from gradientmail.exchange.lease_book import LeaseBook
 
 
 def started[T](work: Callable[[], T]) -> Future[T]:
@@ -30,6 +32,15 @@ def until(true: Callable[[], object]) -> None:
     while not true():
         assert time.monotonic() < ends, "it does not come true"
         time.sleep(0.005)
+
+
+def only_leases_expire_of(*dead):
+    """Within this block all other learners stay live, however late their beats are."""
+
+    def allow(book, learner, beat, seconds, real=LeaseBook.allow):
+        real(book, learner, beat, seconds if learner in dead else 300)
+
+    return patch.object(LeaseBook, "allow", allow)
 
 
 def keys(box: gm.Mailbox, prefix: str = "") -> list[str]:

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from tests.patterns.waiting import until
 from tests.session.models import QUICK, Events, equal, net, parameters, together, train_step
 
 import gradientmail as gm
@@ -52,14 +53,6 @@ def train(
     for step in steps:
         train_step(model, optimizer, step)
         session.step(samples=6)
-
-
-def until(reached: Callable[[], object]) -> None:
-    for _ in range(9000):
-        if reached():
-            return
-        time.sleep(0.01)
-    raise AssertionError("it does not happen")
 
 
 class Keeper(gm.MemoryMailbox):

@@ -188,6 +188,7 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The model then holds the newest commits that were known, and no local steps."""
+    monkeypatch.setattr(gradientmail.session.host, "BLOCKED_SECONDS", 90.0)
     monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", SOON)
     monkeypatch.setattr(timing, "leave", lambda *_: SOON)
     box, model, seen = Hanging(gm.MemoryMailbox(), "awaits"), net(), Events()

@@ -13,6 +13,7 @@ from typing import Any, override
 import numpy as np
 import pytest
 import torch
+from tests.patterns.waiting import until
 from tests.session.models import QUICK, net
 
 import gradientmail as gm
@@ -219,12 +220,8 @@ def test_a_session_that_has_ended_holds_no_buffer_though_its_name_lives(
     assert pool._lent > 2 * 5 * 4 * 90_000  # the parameters and the outer state
     if how == "exception":
         session.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
-        for _ in range(200):
-            gc.collect()  # calls that are cancelled end in cycles with their errors
-            pool.trim()
-            if not pool._lent:
-                break
-            time.sleep(0.05)
+        # Calls that are cancelled end in cycles with their errors.
+        until(lambda: (gc.collect(), pool.trim()) and not pool._lent)
     elif how == "with":
         session.__exit__(None, None, None)
     else:
@@ -299,9 +296,4 @@ def test_what_the_cancelled_publisher_has_held_is_released(monkeypatch) -> None:
     while not alive:
         time.sleep(0.002)
     session.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
-    for _ in range(100):
-        gc.collect()
-        if alive[0]() is None:
-            break
-        time.sleep(0.05)
-    assert alive[0]() is None
+    until(lambda: gc.collect() >= 0 and alive[0]() is None)

@@ -11,6 +11,7 @@ from collections import Counter
 import numpy as np
 import pytest
 from tests.forked import Forked, output_of
+from tests.patterns.waiting import only_leases_expire_of
 from tests.session.models import QUICK, Events, together
 
 import gradientmail as gm
@@ -166,9 +167,10 @@ UNITS = {f"u{number}": number for number in range(24)}
 def worker(folder, name):
     """Prints each finished unit. Until the file ``go`` exists, its second one never ends."""
     model, steps, algorithm = arrays(), 0, gm.DiLoCo(40, FRAGMENTS)
-    options = {"lease_timeout": 3.0, "lease_every": 0.2, "carry": 1.0, "stop_on": [TERM]}
+    options = {"lease_timeout": 1.0, "lease_every": 0.2, "carry": 1.0, "stop_on": [TERM]}
     node = {"mailbox": folder / "run", "learner_id": name}
     with (
+        only_leases_expire_of("a", "b"),
         joined(folder / "run", name, model, algorithm=algorithm, **options) as session,
         shared_queue(UNITS, load=int, prefetch=2, **node) as units,
     ):

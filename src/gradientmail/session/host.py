@@ -45,6 +45,8 @@ LEAVE_SECONDS = 30.0
 """Seconds that a clean exit waits for the store to finish a commit and delete the lease."""
 ABANDON_SECONDS = 0.8
 """Seconds that an exit by exception waits for the store to delete the lease."""
+BLOCKED_SECONDS = 0.3
+"""A loop thread that is overdue by this much counts as blocked, and is left behind."""
 LOANS_SECONDS = 10.0
 """Seconds that a clean exit waits for the store to mark a queue's units as finished."""
 CLOSED = "this session is closed; make a new Session to keep training"
@@ -288,11 +290,12 @@ class Host:
 
     def _sign_off(self, patience: float, *, finish: bool) -> None:
         with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out
-            self.thread.call(self.node.leave(patience=patience, finish=finish), patience + 0.3)
+            leaving = self.node.leave(patience=patience, finish=finish)
+            self.thread.call(leaving, patience + BLOCKED_SECONDS)
 
     def _let_go(self) -> None:
         """Free the payloads now: the session outlives its block."""
-        self.thread.stop(0.3)
+        self.thread.stop(BLOCKED_SECONDS)
         self.node.let_go()
         if not self._has_joined:
             self.handoff.anchors.clear()

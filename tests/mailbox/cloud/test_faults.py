@@ -196,15 +196,20 @@ def test_a_cancelled_upload_leaves_nothing(url_at, proxy, google, large):
 @only_google
 @pytest.mark.usefixtures("large")
 def test_uploads_share_one_limit_of_parts(box, proxy):
-    held, at_once = [], []
+    held, at_once, two_have_met = [], [], asyncio.Event()
+
+    async def hold():
+        await two_have_met.wait()
+        held.pop()
 
     def decide(request):
         if request.method != "PUT":
             return None
         held.append(request.path)
         at_once.append(len(held))
-        asyncio.get_running_loop().call_later(0.4, held.pop)  # before the answer leaves
-        return Fault("delay", seconds=0.5)
+        if len(held) > 1:
+            two_have_met.set()
+        return Fault("delay", seconds=0.5, hold=hold)
 
     async def main():
         sizes = 7 * 2**20, 4 * 2**20, 2 * 2**20, 2**20

@@ -9,7 +9,7 @@ import socket
 import struct
 import threading
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Literal, Self
@@ -27,7 +27,7 @@ class Fault:
     * ``drop before``, ``drop after``: the connection ends before or after the server has acted.
     * ``reset``: the same after it has, by a TCP reset.
     * ``truncate``: half of the answer's body comes.
-    * ``delay``: the answer comes ``seconds`` late.
+    * ``delay``: the answer comes ``seconds`` late, and not before ``hold()`` has returned.
     * ``lie``: a failed condition is reported as success.
     * ``answer``: the server never hears of it; the answer is ``status`` and ``code``, or ``body``.
     """
@@ -38,6 +38,7 @@ class Fault:
     seconds: float = 0.3
     headers: tuple[str, ...] = ()
     body: str = ""
+    hold: Callable[[], Awaitable[None]] | None = None
 
 
 @dataclass
@@ -228,6 +229,8 @@ async def _send_back(writer: asyncio.StreamWriter, answer: Message, fault: Fault
         case "delay":
             assert fault is not None
             await asyncio.sleep(fault.seconds)
+            if fault.hold:
+                await fault.hold()
         case "lie" if answer.status == 412:
             answer = Message(
                 "HTTP/1.1 200 OK", ['ETag: "lie"', "Content-Length: 0", "Connection: close"]

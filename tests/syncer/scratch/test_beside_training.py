@@ -4,11 +4,11 @@ import asyncio
 import mmap
 import sys
 import threading
-import time
 import weakref
 
 import numpy as np
 import pytest
+from tests.patterns.waiting import until
 from tests.session.models import QUICK
 
 import gradientmail as gm
@@ -35,11 +35,7 @@ def test_a_merged_snapshot_is_released_while_the_next_one_uploads():
     model = {name: np.zeros(3, np.float32) for name in "ab"}
     with gm.Session(model, Stuck(), algorithm=gm.DiLoCo(2, 2), learner_id="a", **QUICK) as session:
         anchor = weakref.ref(session._member.handoff.anchors[0].payload)
-        for _ in range(3000):
-            session.step(samples=1)
-            if anchor() is None:
-                break
-            time.sleep(0.005)
+        until(lambda: session.step(samples=1) or anchor() is None)
         found = session.rounds_seen, anchor()
         done.set()
     assert found == (0, None)
