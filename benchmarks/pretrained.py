@@ -17,6 +17,7 @@ import torch
 from pretrained_tasks import Task, Trainer, convolutions, encoder, lora
 
 import gradientmail as gm
+from gradientmail.algorithm.auto import THIN
 from gradientmail.syncer.settings import Settings
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import run_virtual
@@ -26,7 +27,6 @@ NODES, STEP_SECONDS = 4, 2.0
 MODELS = {"encoder": encoder, "lora": lora, "convolutions": convolutions}
 BATCHES = {"alone": 1, "parallel": NODES}
 EXACT = {"delta_dtype": None, "commit_dtype": None, "full_every": None}
-THIN = {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 16}
 FLEETS: dict[str, tuple[dict[str, Any], torch.dtype]] = {
     "rda": ({**EXACT, "merge": gm.Rda()}, torch.float32),
     "spectral": ({**EXACT, "merge": gm.Spectral()}, torch.float32),
