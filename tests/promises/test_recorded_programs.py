@@ -36,6 +36,7 @@ def test_it_opens_whole(recorded, run):
 
 @every_run
 @pytest.mark.parametrize("way", ["went on", "resumed"])
+@pytest.mark.each_value
 def test_it_goes_on_as_it_did(way, recorded, run):
     program = PROGRAMS[recorded.name]
     state = torch.load(recorded / "state.pt", weights_only=True) if way == "resumed" else None

@@ -15,6 +15,7 @@ import pytest
 import torch
 from tests.patterns.waiting import until
 from tests.session.models import QUICK, Events, equal, net, parameters, together, train_step
+from tests.sizes import full_size
 
 import gradientmail as gm
 from gradientmail import events
@@ -237,7 +238,7 @@ def test_a_clean_exit_and_a_return_lose_no_step_of_fragments_that_were_not_in_fl
     assert (snapshot["round"], snapshot["local_step"], snapshot["steps"]) == (1, 20, 20)
 
 
-@pytest.mark.parametrize("absent", [60, 1500])
+@pytest.mark.parametrize("absent", [60, *full_size(1500)])
 @pytest.mark.parametrize(("flush", "lost"), [(True, 0), (False, 3)])
 @pytest.mark.one_case
 def test_merged_steps_do_not_count_as_replaced_after_further_rounds(flush, lost, absent) -> None:

@@ -3,14 +3,14 @@
 from dataclasses import replace
 
 import pytest
-from tests.sizes import full_size
 
 from gradientmail.exchange.lease_book import kept_seconds
 from gradientmail.testing.plans import ALGORITHMS, Fault, NodePlan, Plan, long_plan
 from gradientmail.testing.schedules import simulate
 
 
-@pytest.mark.parametrize("crashes", [*full_size(4), 16])
+@pytest.mark.parametrize("crashes", [4, 16])
+@pytest.mark.full_size
 def test_objects_are_bounded_however_often_closers_die(crashes: int) -> None:
     """Three nodes die by turns, mostly between a commit and the end of its sweep."""
     faults = tuple(Fault(5.0 + 5.3 * n, "crash", n % 3, 2.0) for n in range(crashes))
@@ -49,7 +49,8 @@ def test_leases_are_bounded_however_many_learners_die() -> None:
     assert outcome.most_beats <= bound < died
 
 
-@pytest.mark.parametrize("seed", [0, *full_size(3)])
+@pytest.mark.parametrize("seed", [0, 3])
+@pytest.mark.full_size
 def test_who_wakes_when_its_lease_is_swept_does_no_harm(seed: int) -> None:
     """Hours in which learners with ids of their own die, and one sleeps for more than an hour."""
     assert simulate(long_plan(seed)).violations == ()

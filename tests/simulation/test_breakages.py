@@ -29,6 +29,7 @@ def end_once_told(monkeypatch, invariant):
 
 
 @pytest.mark.parametrize("breakage", BREAKAGES, ids=lambda one: one.name.replace(" ", "-"))
+@pytest.mark.one_case
 def test_a_breakage_is_told(
     breakage: Breakage, monkeypatch: pytest.MonkeyPatch, count: Callable[[str, int], None]
 ) -> None:
@@ -49,6 +50,7 @@ PLANS = list(dict.fromkeys(one.plan for one in BREAKAGES))
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=[str(number) for number in range(len(PLANS))])
+@pytest.mark.one_case
 def test_unbroken_it_holds_under_the_same_plans(plan: Plan) -> None:
     assert simulate(plan).violations == ()
 

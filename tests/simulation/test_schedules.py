@@ -165,6 +165,7 @@ strikes = st.builds(
     seed=0,
     formats=None,
 )
+@pytest.mark.full_size
 def test_schedules_that_shrink(
     algorithm: DiLoCo,
     link: Connection,
@@ -219,6 +220,7 @@ def test_a_run_without_options_has_a_merger_and_a_node_that_leaves_after_a_signa
     assert {fault.kind for plan in plans for fault in plan.faults} >= {"merger", "signal"}
 
 
+@pytest.mark.full_size
 def test_the_same_seed_gives_the_same_history() -> None:
     """In this process again, and in another one, whose strings hash otherwise."""
     seed = 3

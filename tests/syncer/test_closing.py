@@ -319,7 +319,7 @@ def test_the_record_says_when_and_what() -> None:
 
 
 @pytest.mark.parametrize("cut_at", [None, 30.9], ids=["first round", "later"])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_one_slow_round_leaves_nobody_out_of_those_after_it(cut_at: float | None) -> None:
     """The average of the time to a quorum says for dozens of rounds that it is long.
 

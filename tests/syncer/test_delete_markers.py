@@ -3,6 +3,7 @@
 import asyncio
 from typing import override
 
+import pytest
 from tests.syncer.worlds import Archive, World
 
 from gradientmail.algorithm.diloco import DiLoCo
@@ -39,6 +40,7 @@ async def train_to(archive, node, rounds):
         await node.train(4)
 
 
+@pytest.mark.full_size
 def test_rounds_walk_over_no_more_markers_as_the_run_grows():
     async def main():
         archive, node = await lone_node(1e-3)

@@ -103,7 +103,7 @@ def test_after_one_has_gone_the_other_goes_on_alone(how: str, quorum_size: int) 
 
 @pytest.mark.parametrize("slower", [3, 10])
 @pytest.mark.parametrize("quorum_size", [1, 2])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_slow_learner_is_in_the_rounds_with_the_steps_that_it_made(
     slower: int, quorum_size: int
 ) -> None:

@@ -241,7 +241,7 @@ def test_what_comes_and_goes_under_init_is_no_creator_at_work() -> None:
 
 
 @pytest.mark.parametrize("seconds", [1e300, 2.0**62, 2**62])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_an_absurd_time_in_one_record_does_not_make_later_rounds_wait(seconds: float) -> None:
     """The grace is a multiple of it; a learner that lives and does not step never ends it early."""
 

@@ -50,11 +50,12 @@ def test_ten_rounds_have_all_learners_whose_steps_outlast_the_polls(steps, optio
 
 
 @pytest.mark.parametrize("options", [{}, {"overlap_steps": 0}, {"in_flight": 1}])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_slower_learner_keeps_up_where_uploads_outlast_the_polls(options):
     assert participants((3.3, 4.5), options, gap=25, upload=11.0, rounds=20) == [2] * 20
 
 
+@pytest.mark.full_size
 def test_many_slower_learners_notice_the_few_fast_ones():
     steps = (0.58, 0.58, 0.73, 0.69, 0.76, 0.73)
     assert participants(steps, {"in_flight": 1}, gap=25) == [6] * 10
@@ -155,6 +156,7 @@ def test_the_first_rounds_wait_for_a_follower_that_still_downloads_a_commit() ->
     run_virtual(main, limit_seconds=2000)
 
 
+@pytest.mark.full_size
 def test_an_outage_during_a_commit_does_not_become_the_grace_of_later_rounds() -> None:
     class Hangs(WrappedMailbox):
         async def around(self, call, act):
@@ -219,6 +221,7 @@ def beside_an_idle_one(algorithm, step_seconds, steps, idle_after):
 
 
 @pytest.mark.parametrize("idle_after", [60])
+@pytest.mark.full_size
 def test_a_closer_that_waits_out_its_grace_is_not_replaced(idle_after):
     events, graces, *_ = beside_an_idle_one(DiLoCo(sync_warmup=10), 3.0, 330, idle_after)
     assert max(graces) > 30
@@ -229,19 +232,21 @@ def test_a_closer_that_waits_out_its_grace_is_not_replaced(idle_after):
     ("options", "step_seconds", "steps"),
     [({"sync_warmup": 10, "fragments": 1}, 3.0, 300), ({"sync_every": 100}, 15.0, 11)],
 )
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_leaving_learner_waits_longer_than_any_grace(options, step_seconds, steps):
     algorithm = DiLoCo(flush_on_close=True, **options)
     _, graces, patience, _ = beside_an_idle_one(algorithm, step_seconds, steps, steps - 2)
     assert 150 < max(graces) < patience
 
 
+@pytest.mark.full_size
 def test_a_flush_does_not_wait_in_each_round_for_a_learner_that_is_absent():
     gap_seconds = 12.5 * 5.0
     *_, took = beside_an_idle_one(DiLoCo(100, 8, flush_on_close=True), 5.0, 300, 200)
     assert took < 3 * gap_seconds
 
 
+@pytest.mark.full_size
 def test_a_follower_does_not_ask_for_the_snapshot_of_every_dead_lease(monkeypatch):
     asked, snapshot = Counter(), Exchange.snapshot
 

@@ -67,6 +67,7 @@ def site(world, name, classes):
     world.node(name, model=model, change=change)
 
 
+@pytest.mark.full_size
 def test_the_model_learns_the_classes_of_a_new_site():
     accuracies = []
     for guard in (False, True):
@@ -91,6 +92,7 @@ def test_a_late_joiner_spares_the_end_of_a_schedule_and_then_trains_on_alone():
 
 
 @pytest.mark.parametrize(("factor", "expected"), [(1, {1}), (100, {0})])
+@pytest.mark.full_size
 def test_an_old_learner_is_judged_by_its_past_beside_peers_that_warm_up(factor, expected):
     world = World(OPTIONS)
     old = wanderer(world, "old", lambda step: factor if step > 640 else 1)
@@ -142,10 +144,12 @@ def regression(rates, **options):
     return float(np.square(last["w"] - truth).sum() + last["b"][0] ** 2 + 0.09)
 
 
+@pytest.mark.full_size
 def test_a_learner_that_is_sick_from_its_first_step_costs_little():
     assert regression([0.02] * 3 + [2]) < 1.05 * regression([0.02] * 4)
 
 
+@pytest.mark.full_size
 def test_turning_the_guard_off_changes_nothing_else():
     assert regression([0.02] * 4, guard=False) == regression([0.02] * 4)
     assert regression([0.02] * 3 + [2], guard=False) > 1

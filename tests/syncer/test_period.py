@@ -106,6 +106,7 @@ def test_a_merger_is_advised_where_it_would_halve_the_period():
     assert period_limit(found[-1]).startswith("n0's downlink (gradientmail merge")
 
 
+@pytest.mark.full_size
 def test_it_follows_a_link_that_changes_without_swinging():
     fleet = Fleet(link(), link())
 
@@ -141,6 +142,7 @@ def test_an_outage_is_not_taken_for_a_slow_link():
     assert max(one.period.sized for one in found) < 16
 
 
+@pytest.mark.full_size
 def test_a_late_node_with_a_slow_downlink_catches_up():
     fleet = Fleet(link(), link(), link(6, 6), poll=1.0)
     late = fleet.nodes.pop()
@@ -224,6 +226,7 @@ def test_steps_in_bursts_do_not_postpone_the_rounds():
 
 
 @pytest.mark.parametrize(("others", "upload"), [(1, 60), (3, 6)])
+@pytest.mark.full_size
 def test_a_slow_link_counts_where_that_helps(others, upload):
     found = Fleet(*[link()] * others, link(upload, 1)).run(200 + 25 * upload)
     assert all(len(one.participants) == others + 1 for one in found[-8:])
@@ -236,6 +239,7 @@ def test_a_fixed_period_that_no_link_can_keep_still_has_the_slower_link():
     assert [len(one.participants) for one in found[-8:]] == [2] * 8
 
 
+@pytest.mark.full_size
 def test_otherwise_the_run_stays_quick_and_the_node_is_told():
     fleet = Fleet(link(), link(), link(), link(60, 1))
     found = fleet.run(300)
@@ -243,11 +247,13 @@ def test_otherwise_the_run_stays_quick_and_the_node_is_told():
     assert "would cost the run more" in fleet.heard(events.LearnerMissing)[-1].why
 
 
+@pytest.mark.full_size
 def test_a_node_with_slower_steps_is_in_every_round():
     found = Fleet(link(), link(), steps=[1.0, 6.0]).run(400)
     assert all(len(one.participants) == 2 for one in found[-20:])
 
 
+@pytest.mark.full_size
 def test_a_much_slower_node_does_not_set_the_period_and_joins_the_rounds_that_it_reaches():
     found = Fleet(*[link()] * 4, poll=1.0, steps=[4.0, 4.0, 4.0, 41.0]).run(1000)
     assert (period(found), found[-1].period.too_slow) == (pytest.approx(16, abs=1), ("n3",))
@@ -264,6 +270,7 @@ def test_a_dead_node_is_soon_not_awaited():
     assert period(fleet.run(150, train=train)) == 16
 
 
+@pytest.mark.full_size
 def test_the_quicker_downlink_closes_and_the_lost_momentum_is_reported():
     fleet = Fleet(*[link(0.5, 3)] * 3, link(0.5, 0.2))
     assert period(fleet.run(400)) <= 20
@@ -271,6 +278,7 @@ def test_the_quicker_downlink_closes_and_the_lost_momentum_is_reported():
     assert len(fleet.heard(events.MomentumReset)) == 1
 
 
+@pytest.mark.full_size
 def test_a_slow_merger_gives_the_role_up_for_good():
     fleet = Fleet(link(), link(), poll=1.0)
     found = fleet.run(400, fleet.merger(link(6, 0.1), after=5))
@@ -290,6 +298,7 @@ def test_a_spare_merger_keeps_waiting():
     assert {one.merger for one in found[10:]} == {"merge--5"}
 
 
+@pytest.mark.full_size
 def test_the_closer_keeps_up_with_many_distant_nodes():
     options = replace(THIN, delta_dtype=None)
     found = Fleet(*[link(latency=0.15)] * 24, poll=1.0, options=options).run(70)

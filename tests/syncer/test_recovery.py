@@ -8,7 +8,6 @@ from typing import Any, Literal, cast, override
 import numpy as np
 import pytest
 import torch
-from tests.sizes import full_size
 from tests.syncer.history import (
     check_history,
     check_settled,
@@ -177,7 +176,8 @@ def test_a_node_that_arrives_late_starts_from_the_newest_commit() -> None:
     run_virtual(main, limit_seconds=500)
 
 
-@pytest.mark.parametrize("seed", [0, *full_size(1, 2)])
+@pytest.mark.parametrize("seed", [0, 1, 2])
+@pytest.mark.full_size
 def test_a_node_joins_a_run_that_commits_faster_than_it_can_fetch(seed: int) -> None:
     """It downloads four fragments at a time; the payloads of the others are swept meanwhile."""
 
@@ -361,6 +361,7 @@ class SlowLine(WrappedMailbox):
         return await act()
 
 
+@pytest.mark.full_size
 def test_a_creator_whose_line_is_slow_is_not_taken_for_dead() -> None:
     """Its fragments follow each other, so that those who wait see each one come."""
 

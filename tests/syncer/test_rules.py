@@ -70,6 +70,7 @@ def test_a_short_run_moves_as_far_as_its_learners(warmup, least, most):
     assert [node.learner.outlook().samples_seen for node in world.nodes] == [2 * 70 * 8] * 2
 
 
+@pytest.mark.full_size
 def test_after_a_drop_of_the_rate_the_momentum_does_not_run_on():
     world = World(replace(FLUSHING, momentum_warmup=2))
     for name in "ab":
@@ -83,7 +84,7 @@ def test_after_a_drop_of_the_rate_the_momentum_does_not_run_on():
 @pytest.mark.parametrize(
     ("factor", "steps", "is_named"), [(8, 250, False), (8, 500, True), (100, 250, True)]
 )
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_newcomer_is_scaled_but_not_accused_of_its_fresh_optimizer(factor, steps, is_named):
     world = World(replace(FLUSHING, sync_every=100))
     old = world.node("old", change=drift(0))
@@ -216,7 +217,7 @@ def slow_world(up, down, algorithm=FLUSHING):
 
 
 @pytest.mark.parametrize(("up", "down"), [(15, 0), (30, 0), (15, 15), (2, 15)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_most_steps_of_a_slow_link_are_merged_and_nobody_waits(up, down):
     world, shares, _ = slow_world(up, down)
     assert min(shares.values()) > 0.5
@@ -224,12 +225,14 @@ def test_most_steps_of_a_slow_link_are_merged_and_nobody_waits(up, down):
     assert not happened(world.nodes[1], events.TookOver)[:-1]
 
 
+@pytest.mark.full_size
 def test_a_hopeless_link_does_not_stretch_the_rounds():
     world, shares, _ = slow_world(100, 0)
     assert len(records(world.archive)) > 90
     assert shares["a"] > 0.8
 
 
+@pytest.mark.full_size
 def test_with_overlap_steps_nobody_waits_for_a_slow_link():
     world, _, seconds = slow_world(15, 0, replace(FLUSHING, overlap_steps=12))
     assert seconds[0] < 1050

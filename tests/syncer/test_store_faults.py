@@ -106,6 +106,7 @@ def test_calls_that_fail_at_random_change_nothing(seed: int) -> None:
     run_virtual(main, limit_seconds=3000)
 
 
+@pytest.mark.full_size
 def test_a_learner_ten_times_slower_contributes() -> None:
     """It publishes when a round is about to close without it."""
 

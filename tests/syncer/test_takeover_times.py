@@ -157,6 +157,7 @@ def test_one_slow_upload_does_not_delay_the_takeover_of_a_run_that_knows_its_pac
     run_virtual(main, limit_seconds=2000)
 
 
+@pytest.mark.full_size
 def test_the_slow_round_of_a_large_fragment_is_not_taken_over_in_later_periods() -> None:
     class Slow(WrappedMailbox):
         async def around(self, call, act):

@@ -41,6 +41,7 @@ async def check(world):
     return late
 
 
+@pytest.mark.full_size
 def test_thin_commits_train_the_same_bytes_and_keep_little():
     async def main(options):
         world = World(replace(options, overlap_steps=0, quorum_size=2))
@@ -111,6 +112,7 @@ def test_a_kept_delta_is_lost_only_with_its_closer(fate, merged):
     assert record["rejected"] == []
 
 
+@pytest.mark.full_size
 def test_a_pause_in_training_does_not_cost_the_momentum():
     async def life(node):
         await node.join()
@@ -231,7 +233,7 @@ async def run_linked(world, steps=600):
         (FAT, (1e5, 1e7), []),  # closing holds nothing up
     ],
 )
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_the_quickest_link_closes(options, speeds, successors):
     world = linked(options, *speeds)
     run_virtual(lambda: run_linked(world))
@@ -256,7 +258,7 @@ async def merger(world, seconds, wrap=lambda box: box):
 
 
 @pytest.mark.parametrize("options", [FAT, replace(FAT, full_every=16)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_merger_is_preferred_never_awaited_and_replaced_when_it_dies(options):
     world = linked(replace(options, quorum_size=3, global_batch_size=60), 1e5, 1e5)
     for node in world.nodes:  # its lease outlasts the takeover

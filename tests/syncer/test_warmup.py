@@ -23,6 +23,7 @@ async def whole_life(node: SimulatedNode, steps: int) -> None:
     await node.close()
 
 
+@pytest.mark.full_size
 def test_rounds_come_often_at_first_and_then_evenly() -> None:
     """Three learners are in nearly all of them."""
 
@@ -47,7 +48,7 @@ def test_rounds_come_often_at_first_and_then_evenly() -> None:
 
 
 @pytest.mark.parametrize("slower", [3, 10])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_slow_learner_is_in_rounds_from_the_first_on(slower: int) -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=60, fragments=2, sync_warmup=10))
