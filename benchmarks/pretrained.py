@@ -89,7 +89,7 @@ def main() -> None:
             losses = [round(loss(model, row, seed), 4) for seed in args.seeds]
             found = json.dumps({"model": model, "row": row, "losses": losses})
             print(
-                found if args.json else f"{model:13}{row:14}{fmean(losses):.3f} {losses}",
+                found if args.json else f"{model:13}{row:18}{fmean(losses):.3f} {losses}",
                 flush=True,
             )
 
