@@ -27,7 +27,7 @@ from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import Run
 from gradientmail.syncer import deltas
-from gradientmail.syncer.closing import closer, collecting, sweeping
+from gradientmail.syncer.closing import collecting, sweeping, term
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.election import Election
 from gradientmail.syncer.closing.outer_state import Holding
@@ -133,7 +133,7 @@ def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = closer.make_commit
+    whole = term.make_commit
 
     async def make(node: Context, closing: Any, *rest: Any) -> Any:
         collector = closing.collector
@@ -145,7 +145,7 @@ def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
                     collector._lengths[learner] = 1.0
         return await whole(node, closing, *rest)
 
-    monkeypatch.setattr(closer, "make_commit", make)
+    monkeypatch.setattr(term, "make_commit", make)
 
 
 def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -200,7 +200,7 @@ def keeps_its_state_while_others_commit(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def adopts_without_comparing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(closer, "_payload_keys", lambda _: set())
+    monkeypatch.setattr(term, "_payload_keys", lambda _: set())
 
 
 def trusts_stale_leases(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,8 +18,8 @@ from tests.syncer.worlds import (
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import SnapshotRejected
 from gradientmail.exchange.records import SnapshotRecord
-from gradientmail.syncer.closing.closer import may_close
 from gradientmail.syncer.closing.collecting import judge
+from gradientmail.syncer.closing.waiting import may_close
 from gradientmail.testing.simulated import Connection, SimulatedMailbox
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode, train_together

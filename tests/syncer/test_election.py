@@ -218,9 +218,9 @@ def test_two_closers_of_one_round_make_one_record(seed: int) -> None:
             await asyncio.sleep(0.1)
         held.set()
         await asyncio.gather(*both)
-        for node in (closer, other):  # a follower holds nothing of the rounds that others close
-            assert node.node.closer is not None
-            assert node.node.closer.claim or node.node.closer._ahead is None
+        # A follower holds nothing of the rounds that others close.
+        merging = [task for task in asyncio.all_tasks() if "Term._merge" in repr(task.get_coro())]
+        assert len(merging) <= sum(bool(node.node.closer.claim) for node in (closer, other))
         await asyncio.gather(closer.close(), other.close())
         superseded = [e.round for e in happened(closer, RoundSuperseded)]
         committed = [e.round for e in happened(closer, RoundCommitted)]

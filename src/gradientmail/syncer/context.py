@@ -48,8 +48,9 @@ class Context:
     """Takes the deltas of a large round. A node without ``scratch`` may have it too."""
     deltas: dict[int, Payload] = field(default_factory=dict)
     """This learner's deltas by round, each kept until this node merges it or its round closes."""
-    may_commit: Flag = field(default_factory=Flag)
-    """Clear while this learner's final deltas go up, since only they would be lost with it."""
+    finals_sent: Flag = field(default_factory=Flag)
+    """The publisher clears it while this learner's final deltas go up. Commits wait meanwhile,
+    since only those deltas would be lost with the node."""
     kept: KeptDeltas = field(default_factory=KeptDeltas)
 
     @property
@@ -69,13 +70,10 @@ class Context:
         """Upload a payload, and time the link."""
         return await self.pacing.uplink.timed(self.exchange.store(sealed), sealed.buffer.nbytes)
 
-    async def attempt(
-        self, task: str, work: Callable[[], Awaitable[object]], number: int, *flags: Flag
-    ) -> bool:
+    async def attempt(self, task: str, work: Callable[[], Awaitable[object]], number: int) -> bool:
         """Run ``work`` for round ``number`` once, and return whether it succeeded.
 
-        After a failure, report it and pause, since another attempt moves whole payloads again. The
-        pause grows with each failure in a row. The round's commit or one of ``flags`` ends it.
+        After a failure, report it and ``back_off``.
         """
         try:
             await work()
@@ -84,6 +82,13 @@ class Context:
         else:
             self.failures.worked(task)
             return True
+        await self.back_off(task, number)
+        return False
+
+    async def back_off(self, task: str, number: int, *flags: Flag) -> None:
+        """Pause after a failure in a round, since another attempt moves whole payloads again.
+
+        The pause grows with each failure in a row. The round's commit or one of ``flags`` ends it.
+        """
         pause = self.failures.pause(task, self.settings.poll_interval)
         await self.watch.wait_past(number, pause, *flags)
-        return False

@@ -16,7 +16,7 @@ class KeptDeltas:
 
     def __init__(self) -> None:
         self.is_allowed = False
-        """True from a thin commit of this node until it loses the role, or fails in a round."""
+        """Only a ``Term`` sets it: from its first thin commit to its exit."""
         self.by_round: dict[int, tuple[Sealed, Payload]] = {}
         self._uploading = asyncio.Lock()
 

@@ -47,7 +47,7 @@ class Publisher:
             while self._handoff.outbox:
                 # A local variable would keep the snapshot's buffers alive until the next one.
                 await self._publish(self._handoff.outbox.popleft())
-            self._node.may_commit.set()
+            self._node.finals_sent.set()
             await self._prepare_blank()
             await self._page_in_anchor()
             await wait_any(woken, changed)
@@ -82,7 +82,7 @@ class Publisher:
             return
         self._last = number, outgoing.started
         if outgoing.final:
-            node.may_commit.clear()
+            node.finals_sent.clear()
             self._handoff.tell()  # the learner may copy the next fragment
         await self._prepare_blank()  # first, as the next round may become due at any moment
         if outgoing.final or not node.kept.is_allowed:
@@ -107,7 +107,7 @@ class Publisher:
         while self._node.watch.next_round <= number:
             if await self._node.attempt("publish", work, number):
                 return True
-            self._node.may_commit.set()  # the retries may last until the round closes
+            self._node.finals_sent.set()  # the retries may last until the round closes
         return False
 
     async def _upload_kept(self) -> None:

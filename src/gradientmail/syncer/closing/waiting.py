@@ -1,0 +1,103 @@
+"""Waits for a round's snapshots: until it has its quorum, and then for the grace.
+
+``adapting`` says which learners are worth waiting for, and ``timing`` for how long.
+"""
+
+from gradientmail.clock import Flag, wait_any, wait_or_sleep
+from gradientmail.runtime.daemon_calls import all_ended
+from gradientmail.syncer import timing
+from gradientmail.syncer.closing.adapting import Adapter, mean_step
+from gradientmail.syncer.closing.collecting import Collector
+from gradientmail.syncer.closing.wholes import Wholes
+from gradientmail.syncer.context import Context
+from gradientmail.syncer.facts import QuorumLacking
+
+
+def may_close(accepted: int, quorum_size: int, *, everyone: bool) -> bool:
+    """Whether a round has its quorum, or has one snapshot and every live learner has reported."""
+    return accepted >= quorum_size or (everyone and accepted >= 1)
+
+
+class Waiting:
+    """Decides when the rounds of one term may close. Used on the loop's thread."""
+
+    def __init__(
+        self, node: Context, adapter: Adapter, wholes: Wholes, stopping: Flag, first_round: int
+    ) -> None:
+        """``first_round`` was open when this node joined."""
+        self._node, self._watch, self._adapter = node, node.watch, adapter
+        self._wholes, self._stopping, self._first_round = wholes, stopping, first_round
+        self._quorum_size = node.run.algorithm.quorum_size
+
+    async def collect(self, collector: Collector) -> tuple[float, float] | None:
+        """Collect until the round may close. Return the seconds before and after its quorum."""
+        watch, number = self._watch, collector.number
+        began, quorum_at = self._node.clock.now(), None
+        while not self._stopping.is_set() and watch.next_round <= number:
+            changed = watch.changed.next
+            if await collector.take_new():
+                continue
+            everyone, now = watch.roster.live <= collector.reported, self._node.clock.now()
+            if watch.next_round < number and (self._is_new(number) or self._missing(collector)):
+                # A learner may need the commit that is under way, so no time counts against it.
+                await wait_any(changed, self._stopping)
+                began = self._node.clock.now()
+                continue
+            if not may_close(len(collector.accepted), self._quorum_size, everyone=everyone):
+                if everyone:
+                    watch.snapshots.forget_others(number)
+                self._tell_what_lacks(collector)
+                quorum_at, pause = None, watch.poll
+            elif not self._node.finals_sent.is_set():
+                self._wholes.cancel()  # it would share the uplink with the final deltas
+                await wait_any(changed, self._node.finals_sent, self._stopping)
+                continue
+            elif quorum_at is None:
+                quorum_at = now
+                await self._look_around(collector)
+                continue
+            elif (pause := quorum_at + self._grace(collector) - now) <= 1e-9:
+                if not everyone:  # a poll requests only some of the snapshots
+                    await watch.snapshots.ask_for_all(number)
+                    await collector.take_new()
+                await collector.settle()
+                return quorum_at - began, now - quorum_at
+            await wait_or_sleep(self._node.clock, pause, changed, self._stopping)
+        return None
+
+    def _tell_what_lacks(self, collector: Collector) -> None:
+        pace = self._node.pacing.slowest(mean_step(collector.accepted.values()))
+        live = self._watch.roster.live
+        accepted, rejected = collector.accepted.keys(), collector.rejected.keys()
+        fact = QuorumLacking(collector.number, accepted, rejected, live, pace.gap * pace.step)
+        self._node.observe(fact)
+
+    async def _look_around(self, collector: Collector) -> None:
+        """Before closing, find other snapshots of the round, and learners that have just joined."""
+        watch, number = self._watch, collector.number
+        if len(collector.accepted) < self._quorum_size or self._is_new(number):
+            await watch.list_snapshots(number)
+            await watch.refresh_leases()
+        else:
+            await all_ended((watch.list_snapshots(number), watch.look_for_newcomers()))
+
+    def _is_new(self, number: int) -> bool:
+        """Whether this node has seen too few rounds to know the run's timing."""
+        return number - self._first_round < timing.FIRST_ROUNDS
+
+    def _missing(self, collector: Collector) -> set[str]:
+        """The learners that count, and have not reported."""
+        return self._adapter.expected(self._watch.roster.live - collector.reported)
+
+    def _grace(self, collector: Collector) -> float:
+        number, options, found = collector.number, self._node.run.algorithm, collector.accepted
+        is_new, history = self._is_new(number), self._watch.progress.history
+        # With these two options, every step counts for more than time does.
+        is_in_step = options.flush_on_close and options.overlap_steps == 0
+        return timing.stays_open(
+            self._node.pacing.pace(mean_step(found.values()) if is_new else None),
+            self._missing(collector),
+            [history[one] for one in (number - 1, number - 2) if one in history],
+            is_new=is_new,
+            is_ending=is_in_step or any(one.final for one in found.values()),
+        )
