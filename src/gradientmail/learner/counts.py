@@ -4,6 +4,11 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+LEAST_HELD = 1 / 3
+"""If rounds close without a learner, ``carry`` keeps a part of its steps for a later one. Once a
+fragment holds less than this share of them, the older ones count as dropped."""
+MOST_DROPPED = 256
+
 
 @dataclass(slots=True)
 class FragmentCounts:
@@ -29,6 +34,8 @@ class Counts:
         self.resumed_at = 0
         self.restored = (0,) * fragments
         """By fragment, the unmerged steps that a checkpoint brought into this session."""
+        self._dropped: tuple[tuple[int, int], ...] = ()
+        """Sorted and apart: the steps after the first number, up to the second."""
 
     def unmerged(self, fragment: int) -> tuple[int, int]:
         """The steps and samples in the fragment's delta."""
@@ -55,9 +62,24 @@ class Counts:
         own.merged += merged
         if merged:  # later steps that the fragment has not kept are not worth waiting for
             own.committed = self.step - later if self.unmerged(fragment)[0] else self.step
+        elif self.unmerged(fragment)[0] < LEAST_HELD * (self.step - own.committed):
+            self._drop(own.committed, own.base_steps)
+
+    def _drop(self, after: int, last: int) -> None:
+        apart = list[tuple[int, int]]()
+        for other in self._dropped:
+            if other[1] < after or last < other[0]:
+                apart.append(other)
+            else:
+                after, last = min(after, other[0]), max(last, other[1])
+        self._dropped = tuple(sorted([*apart, (after, last)])[-MOST_DROPPED:])
+
+    def dropped_among(self, after: int, last: int) -> int:
+        """How many steps from ``after`` + 1 to ``last`` some fragment has dropped. Any thread."""
+        return sum(max(min(last, end) - max(after, start), 0) for start, end in self._dropped)
 
     def committed(self) -> int:
-        """The step up to which commits hold the training of all fragments."""
+        """The step up to which commits hold the training of all fragments, unless dropped."""
         return min(one.committed for one in self.fragments)
 
     def resume(self, step: int, rows: Sequence[tuple[int, int, int]]) -> None:

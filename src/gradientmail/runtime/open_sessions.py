@@ -30,7 +30,9 @@ class Peers:
 
 
 class Board(Protocol):
-    """Passes the units of a shared queue from a group's first rank to the others."""
+    """Passes a queue's units, or positions of data, from a group's first rank to the others."""
+
+    ranks: int
 
     def share(
         self, ids: Iterable[str], claimed: Iterator[str], has_ended: Callable[[], bool]

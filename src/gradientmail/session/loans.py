@@ -21,6 +21,8 @@ WORKER_STEPS = 4
 """Each worker adds so many steps to that. A ``DataLoader`` holds two batches for each."""
 LISTING_SHARE = 1 / 16
 """With a queue, the notes are listed after this share of the training time, or ``lease_every``."""
+DROPPED_SHARE = 0.25
+"""A unit is given out again, whole, if the commits lack more than this share of its steps."""
 
 
 class Loans:
@@ -35,13 +37,30 @@ class Loans:
         self._prefix = layout.notes_prefix(learner.name, node.token)
         self._last_steps: dict[Marker, int] = {}
         """For each unit, the last step that may train on it."""
+        self._steps: dict[Marker, tuple[int, int]] = {}
+        """The steps at which each unit was begun, and read to its end."""
+        self._newest: dict[str, tuple[int, int]] = {}
+        """By reader, those of its last unit."""
         self._notes: list[Note] = []
         self._turn = asyncio.Lock()
 
     def add(self, marker: Marker) -> None:
         """The training thread has read a unit to its end."""
         self._handoff.has_queue = True
-        self._last_steps[marker] = self._learner.counts.step + LOOKAHEAD_STEPS
+        self._note_read(marker, LOOKAHEAD_STEPS)
+
+    def _note_read(self, marker: Marker, ahead: int) -> None:
+        """Units that are reported at one step share the steps since the report before."""
+        counts = self._learner.counts
+        steps = self._newest.get(marker.holder, (counts.resumed_at, counts.resumed_at))
+        if (step := counts.step) > steps[1]:
+            steps = steps[1], step
+        self._steps[marker] = self._newest[marker.holder] = steps
+        self._last_steps[marker] = step + ahead
+
+    def _is_dropped(self, marker: Marker) -> bool:
+        after, last = self._steps[marker]
+        return self._learner.counts.dropped_among(after, last) > DROPPED_SHARE * (last - after)
 
     def idle(self, reader: str | None) -> None:
         """Publish all steps while ``reader`` waits at its queue's end. None ends the wait."""
@@ -97,22 +116,28 @@ class Loans:
             self._handoff.has_queue |= bool(notes)
             ahead = LOOKAHEAD_STEPS + WORKER_STEPS * len({note.reader for note in notes})
             for marker in filter(None, (note.marker for note in notes)):
-                self._last_steps.setdefault(marker, self._learner.counts.step + ahead)
+                if marker not in self._last_steps:
+                    self._note_read(marker, ahead)
 
     async def _settle(self) -> None:
-        """Mark the finished units, then delete their markers and the notes that have served."""
+        """Mark units as finished or free, then delete the markers and notes that have served."""
         async with self._turn:
             step, number = self._learner.counts.committed(), self._learner.rounds_seen
-            done = {one for one, last in self._last_steps.copy().items() if last <= step}
-            put, body = self._mailbox.put_if_absent, str(number).encode()
-            await asyncio.gather(*(put(layout.done_key(one.unit), body) for one in done))
+            read = self._last_steps.copy()
+            dropped = set(filter(self._is_dropped, read))
+            done = {one for one, last in read.items() if last <= step} - dropped
+            put, body, settled = self._mailbox.put_if_absent, str(number).encode(), done | dropped
+            await asyncio.gather(
+                *(put(layout.done_key(one.unit), body) for one in done),
+                *(put(layout.marker_key(one, free=True), b"") for one in dropped),
+            )
             gone = {note.reader for note in self._notes if note.state == "left"}
-            gone -= {one.holder for one in self._last_steps.copy().keys() - done}
-            served = {note for note in self._notes if note.marker in done or note.reader in gone}
+            gone -= {one.holder for one in self._last_steps.copy().keys() - settled}
+            served = {note for note in self._notes if note.marker in settled or note.reader in gone}
             if done or served:
                 await self._mailbox.delete(
                     [*map(layout.marker_key, done), *map(layout.note_key, served)]
                 )
             self._notes = [note for note in self._notes if note not in served]
-            for marker in done:
-                del self._last_steps[marker]
+            for marker in settled:
+                del self._last_steps[marker], self._steps[marker]

@@ -1,4 +1,4 @@
-"""Gives all ranks of a node the units of a shared queue, as the leader has claimed them.
+"""Gives all ranks of a node what the leader has claimed: a queue's units, or positions of data.
 
 The queue's threads run beside the training, so they use the group's store and not the meetings.
 """
@@ -13,7 +13,7 @@ from itertools import count, repeat
 from gradientmail.session.ranks.link import Link
 from gradientmail.session.ranks.rendezvous import turns
 
-POLL_SECONDS = 0.05
+POLL_SECONDS = 0.01
 END = "/"
 """No unit has this id."""
 
@@ -22,7 +22,7 @@ class Board:
     """The leader posts each queue's units under numbered keys, and the followers read them."""
 
     def __init__(self, link: Link) -> None:
-        self._link = link
+        self._link, self.ranks = link, len(link.members.ranks)
         self._opened = Counter[str]()
 
     def share(
@@ -59,7 +59,7 @@ class Board:
                 time.sleep(POLL_SECONDS)
             return END
 
-        opening = f"rank {link.members.ranks[0]} to open a shared_queue with the same ids"
+        opening = f"rank {link.members.ranks[0]} to open the same shared_queue or loader"
         read(turns(POLL_SECONDS, link.members.timeout, opening))
         while (unit := read(repeat(None))) != END:
             yield unit
