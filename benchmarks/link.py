@@ -2,7 +2,7 @@
 
     python benchmarks/link.py --short                  a tiny model, to see that everything works
     python benchmarks/link.py                          2 and 4 nodes at 20, 100 and 1000 Mbit/s
-    python benchmarks/link.py --report docs/link.svg   run nothing: the table and the plot
+    python benchmarks/link.py --report link.svg        run nothing: the table and the plot
     python benchmarks/link.py --traffic                the period that 20 Mbit/s up, 100 down allow
 
 Every node has a network namespace, a shaped link and, if there are enough, a core of its own. An S3

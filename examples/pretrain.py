@@ -2,15 +2,19 @@
 
     python pretrain.py MAILBOX --text corpus/*.txt                            one GPU
     torchrun --standalone --nproc-per-node gpu pretrain.py MAILBOX --text ...  all, as one node
+    python pretrain.py MAILBOX --token-files train.bin                        your own tokens
     python pretrain.py runs/tiny --tiny                                       a minute on a CPU
 
 MAILBOX is a folder that all machines reach, or a bucket such as s3://bucket/run. Machines may come
 and go. After SIGTERM a node saves a checkpoint, hands in its last steps, and exits with 143; the
-same command resumes. The tokens are bytes, so that the script needs only PyTorch.
+same command resumes. The tokens of --text are its bytes, so that it needs no tokenizer. A file of
+tokens has 16 bits for each and no header, as numpy.array(ids, "uint16").tofile(path) writes it.
 """
 
 import argparse
+import bisect
 import copy
+import functools
 import itertools
 import math
 import os
@@ -21,11 +25,13 @@ import uuid
 from contextlib import nullcontext
 from pathlib import Path
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.amp import GradScaler
 from torch.nn import functional
-from torch.utils.data import DataLoader, DistributedSampler, random_split
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset
 
 import gradientmail as gm
 
@@ -33,6 +39,16 @@ RANK, RANKS = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE",
 GPT2 = {"width": 768, "depth": 12, "context": 1024, "accumulation": 8, "learning_rate": 6e-4}
 TINY = {"width": 64, "depth": 1, "context": 32, "accumulation": 2, "learning_rate": 3e-3}
 WARMUP_STEPS, LOG_STEPS, HELD_OUT_WINDOWS = 100, 50, 256
+PRIME = 2**61 - 1
+
+
+def precision_on(device: torch.device) -> torch.dtype:
+    """The dtype to compute in. Parameters stay float32, so all machines fit into one run."""
+    if device.type != "cuda":
+        return torch.float32
+    # A T4 or a V100 only emulates bfloat16, slowly and in much more memory.
+    is_native = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if is_native else torch.float16
 
 
 class Block(nn.Module):
@@ -55,39 +71,72 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """Predicts the next byte."""
+    """Predicts the next token."""
 
-    def __init__(self, width: int, depth: int, context: int) -> None:
+    def __init__(self, width: int, depth: int, context: int, vocabulary: int = 256) -> None:
         super().__init__()
-        self.embed, self.position = nn.Embedding(256, width), nn.Embedding(context, width)
+        self.embed, self.position = nn.Embedding(vocabulary, width), nn.Embedding(context, width)
         self.blocks = nn.Sequential(*(Block(width) for _ in range(depth)))
-        self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 256))
+        self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, vocabulary))
         for table in (self.embed, self.position):
             nn.init.normal_(table.weight, std=0.02)
 
     def forward(self, windows: Tensor) -> Tensor:
         """The mean loss on ``windows``, which have the shape ``(batch, context + 1)``."""
         tokens = windows.to(self.embed.weight.device).long()
-        with torch.autocast(tokens.device.type, torch.bfloat16, enabled=tokens.is_cuda):
+        with torch.autocast("cuda", precision_on(tokens.device), enabled=tokens.is_cuda):
             logits = self.head(self.blocks(self.embed(tokens[:, :-1]) + self.position.weight))
         return functional.cross_entropy(logits.float().flatten(0, 1), tokens[:, 1:].flatten())
 
 
-def loaders(options: argparse.Namespace) -> tuple[DataLoader, DataLoader]:
-    """This rank's batches, and held-out ones, which are the same on every machine."""
-    text = bytearray().join(map(Path.read_bytes, options.text))
-    if len(text) <= (least := (HELD_OUT_WINDOWS + RANKS) * options.context):
-        sys.exit(f"the text has {len(text):,} bytes; it needs over {least:,}")
-    windows = torch.frombuffer(text, dtype=torch.uint8)
-    windows = windows.unfold(0, options.context + 1, options.context)
-    sizes = len(windows) - HELD_OUT_WINDOWS, HELD_OUT_WINDOWS
-    training, held_out = random_split(windows, sizes, torch.Generator().manual_seed(0))
-    sampler = DistributedSampler(training, RANKS, RANK)
-    return DataLoader(training, options.batch_size, sampler=sampler), DataLoader(held_out, 8)
+@functools.lru_cache(maxsize=128)  # a map keeps its file open, and macOS allows 256 open files
+def mapped(path: Path, dtype: np.dtype) -> np.ndarray:
+    """The file as an array that stays on the disk."""
+    return np.memmap(path, dtype, "r", shape=path.stat().st_size // dtype.itemsize)
+
+
+class Windows(Dataset):
+    """The files, joined and cut into windows of ``context + 1`` tokens."""
+
+    def __init__(self, paths: list[Path], dtype: str, context: int, vocabulary: int) -> None:
+        self.paths, self.dtype = paths, np.dtype(dtype)
+        self.context, self.vocabulary = context, vocabulary
+        lengths = (path.stat().st_size // self.dtype.itemsize for path in paths)
+        self.starts = [0, *itertools.accumulate(lengths)]
+
+    def __len__(self) -> int:
+        return (self.starts[-1] - 1) // self.context
+
+    def __getitem__(self, index: int) -> Tensor:
+        # The factor scatters the windows, so that the first ones are a sample of all files.
+        position = index * PRIME % len(self) * self.context
+        end, parts = position + self.context + 1, []
+        while position < end:
+            file = bisect.bisect(self.starts, position) - 1
+            path, start = self.paths[file], self.starts[file]
+            part = mapped(path, self.dtype)[position - start : end - start].astype(np.int64)
+            if part.max() >= self.vocabulary:
+                sys.exit(f"{path} has the token {part.max()}, so --vocabulary must be above that")
+            parts.append(part)
+            position += len(part)
+        return torch.from_numpy(np.concatenate(parts))
+
+
+def loaders(options: argparse.Namespace) -> tuple[DataLoader, list[Tensor]]:
+    """The training's batches, and held-out ones, which are the same on every machine."""
+    dtype = "uint16" if options.token_files else "uint8"
+    data = Windows(options.token_files or options.text, dtype, options.context, options.vocabulary)
+    if data.starts[-1] <= (least := (HELD_OUT_WINDOWS + RANKS) * options.context):
+        sys.exit(f"the files have {data.starts[-1]:,} tokens; they need over {least:,}")
+    held_out = Subset(data, range(HELD_OUT_WINDOWS))
+    training = Subset(data, range(HELD_OUT_WINDOWS, len(data)))
+    sampler = DistributedSampler(training, RANKS, RANK) if RANKS > 1 else None
+    loader = DataLoader(training, options.batch_size, shuffle=RANKS == 1, sampler=sampler)
+    return loader, list(DataLoader(held_out, 8))
 
 
 @torch.no_grad()
-def evaluate(model: Transformer, held_out: DataLoader, round_: int) -> None:
+def evaluate(model: Transformer, held_out: list[Tensor], round_: int) -> None:
     """Print the loss of a model that holds the commit of that round."""
     if RANK == 0:
         loss = torch.stack([model(batch) for batch in held_out]).mean()
@@ -119,24 +168,37 @@ def resume(session: gm.Session, optimizer: torch.optim.Optimizer, path: Path) ->
     return saved["step"]
 
 
-def accumulate(model: nn.Module, batches: tuple[Tensor, ...]) -> Tensor:
+def accumulate(model: nn.Module, batches: tuple[Tensor, ...], scaler: GradScaler) -> Tensor:
     """Sum the gradients of the batches, and return their mean loss. Ranks exchange only the sum."""
     mean, count = 0.0, sum(map(len, batches))
     for batch in batches:
         with model.no_sync() if RANKS > 1 and batch is not batches[-1] else nullcontext():
             loss = model(batch) * len(batch) / count
-            loss.backward()
+            scaler.scale(loss).backward()
         mean += loss.detach()
     return mean
+
+
+def update(model: nn.Module, optimizer: torch.optim.Optimizer, scaler: GradScaler) -> bool:
+    """Apply the clipped gradients. If they have overflowed in float16, drop them and say False."""
+    scale = scaler.get_scale()
+    scaler.unscale_(optimizer)
+    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    scaler.step(optimizer)
+    scaler.update()
+    optimizer.zero_grad()
+    return scaler.get_scale() >= scale
 
 
 def train(options: argparse.Namespace, device: torch.device) -> int:
     """Train until the run ends or a signal comes, and return the exit status."""
     loader, held_out = loaders(options)
     torch.manual_seed(0)  # equal weights spare a node the download of a new run
-    model = Transformer(options.width, options.depth, options.context).to(device)
+    model = Transformer(options.width, options.depth, options.context, options.vocabulary)
+    model.to(device)
     trained = nn.parallel.DistributedDataParallel(model) if RANKS > 1 else model
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0.1)
+    scaler = GradScaler(device.type, enabled=precision_on(device) == torch.float16)
     tokens = options.tokens or 20 * sum(one.numel() for one in model.parameters())
     checkpoint, committed = options.out / "checkpoint.pt", copy.deepcopy(model)
 
@@ -159,11 +221,9 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
             warmup = min(step / WARMUP_STEPS, 1)  # by this node's steps, like its optimizer
             decay = 0.55 + 0.45 * math.cos(math.pi * session.progress)
             optimizer.param_groups[0]["lr"] = options.learning_rate * warmup * decay
-            loss = accumulate(trained, batches)
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-            optimizer.zero_grad()
-            session.step(samples=sum(map(len, batches)) * options.context, loss=loss)
+            loss = accumulate(trained, batches, scaler)
+            if update(model, optimizer, scaler):
+                session.step(samples=sum(map(len, batches)) * options.context, loss=loss)
             if step % LOG_STEPS == 0 and RANK == 0:
                 print(f"step {step}: {session.progress:.1%} done, loss {loss:.3f}", flush=True)
             if step % options.save_every == 0 and not session.stopping:
@@ -188,15 +248,26 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("mailbox", help="the run's folder or bucket")
     add("--text", type=Path, nargs="+", default=python, help="files (default: Python's source)")
+    add("--token-files", type=Path, nargs="+", help="files of 16-bit tokens, in place of --text")
+    add("--vocabulary", type=int, default=256, help="of --token-files (default: 50304, for GPT-2)")
     add("--tiny", action="store_true", help="a model for a first try on a CPU")
     add("--tokens", type=int, help="of all nodes together (default: 20 for each parameter)")
-    add("--batch-size", type=int, default=16, help="windows at once on a GPU (default: 16)")
-    add("--accumulation", type=int, help="batches in a step (default: 8)")
+    add("--batch-size", type=int, help="windows at once on a GPU (default: 16, or 4 to fit)")
+    add("--accumulation", type=int, help="batches in a step (default: 8, or 32 to fit)")
     add("--learning-rate", type=float, help="the highest one (default: 6e-4)")
     add("--save-every", type=int, default=500, help="steps between checkpoints and evaluations")
     add("--out", type=Path, default="out", help="gets checkpoint.pt and model.pt (default: out)")
     add("--name", help="of this node. If a killed node keeps it, nobody waits for the old process")
-    parser.set_defaults(**TINY if parser.parse_args().tiny else GPT2)
+    given = parser.parse_args()
+    parser.set_defaults(**TINY if given.tiny else GPT2)
+    if given.token_files:
+        parser.set_defaults(vocabulary=50304)
+    # A large vocabulary needs more memory, and so does float32: make the same step in more parts.
+    needs_more = given.token_files or not torch.cuda.is_available()
+    if needs_more and not (given.tiny or given.batch_size or given.accumulation):
+        parser.set_defaults(batch_size=4, accumulation=32)
+    else:
+        parser.set_defaults(batch_size=16)
     return parser.parse_args()
 
 
@@ -206,8 +277,11 @@ def main() -> int:
     if torch.cuda.is_available():
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
         torch.cuda.set_device(device)
+    elif torch.backends.mps.is_available() and RANKS == 1:
+        device = torch.device("mps")
     elif options.tiny:
         torch.set_num_threads(1)  # other nodes may share this machine
+    print(f"training on {device} in {precision_on(device)}", flush=True)
     if RANKS == 1:
         return train(options, device)
     # After a restart by torchrun, the ranks must not read the addresses of the dead ones.

@@ -15,7 +15,14 @@ from torch import nn
 
 import gradientmail as gm
 
-ELSEWHERE = {"frameworks.md", "storage.md", "trainers.md", "troubleshooting.md", "tutorial.md"}
+ELSEWHERE = {
+    "fine-tuning.md",
+    "frameworks.md",
+    "storage.md",
+    "trainers.md",
+    "troubleshooting.md",
+    "tutorial.md",
+}
 """The pages whose snippets have tests of their own, some in other folders of tests/."""
 SECTIONS = [
     (page.name, heading)

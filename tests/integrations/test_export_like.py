@@ -93,6 +93,19 @@ def test_an_adapter_is_written_as_one(capsys):
     assert_same(peft.PeftModel.from_pretrained(type(base).from_pretrained("base"), "out"), model)
 
 
+def test_the_advice_for_an_adapter_never_leads_to_the_base_model(capsys):
+    import peft
+
+    model = peft.get_peft_model(saved("LlamaForCausalLM"), peft.LoraConfig(r=2))
+    assert train_and_export(model) == 2
+    assert "adapter_config.json" in capsys.readouterr().err
+    assert main(["export", "run", "out"]) == 0
+    said = "".join(capsys.readouterr())
+    assert "adapter_config.json" in said
+    assert "embed_tokens" not in said
+    assert " config.json" not in said
+
+
 def test_frozen_tensors_that_the_folder_lacks_are_named(tmp_path, capsys):
     model = saved("LlamaForCausalLM")
     model.model.embed_tokens.requires_grad_(False)

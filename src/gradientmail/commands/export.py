@@ -25,7 +25,13 @@ from gradientmail.commands.base import (
 from gradientmail.commands.models import target
 from gradientmail.commands.models.commits import Commits
 from gradientmail.commands.models.fingerprints import differs
-from gradientmail.commands.models.like import ADAPTER_CONFIG, Like, read_like
+from gradientmail.commands.models.like import (
+    ADAPTER_CONFIG,
+    ADAPTER_FOLDER,
+    Like,
+    has_lora,
+    read_like,
+)
 from gradientmail.commands.models.matching import untrained_of
 from gradientmail.commands.models.safetensors_file import Stored, sharded, writing
 from gradientmail.events.base import counted, shown_names
@@ -88,7 +94,8 @@ async def run(arguments: argparse.Namespace) -> int:
     when = f"as of round {commits.round}" if commits.round >= 0 else "from before the first round"
     copied = f", {len(like.tensors)} of them from {arguments.like}" if like.tensors else ""
     print(f"{out}: {counted(len(tensors), 'tensor')} {when}{copied}")
-    if out == folder and not any((out / name).exists() for name in ("config.json", ADAPTER_CONFIG)):
+    has_config = any((out / name).exists() for name in ("config.json", ADAPTER_CONFIG))
+    if out == folder and not has_config and not has_lora(one.name for one in tensors):
         print("from_pretrained also needs a config.json: pass a folder that has one as --like")
     return FINE
 
@@ -98,7 +105,9 @@ def _without_like(manifest: Manifest, out: Path, folder: Path) -> Like:
     target.check_nothing_is_lost(manifest, replaced)
     statistics = of_kind(manifest.untrained, STATISTIC)
     warnings = [missing_statistics(statistics, "the export lacks")] if statistics else []
-    if frozen := shown_names(untrained_of(manifest)):
+    if has_lora(spec.name for spec in manifest.schema):
+        warnings.append(f"the export is a bare adapter, which PEFT cannot load. {ADAPTER_FOLDER}")
+    elif frozen := shown_names(untrained_of(manifest)):
         lack = f"the export lacks the untrained {frozen}"
         warnings.append(f"{lack}. Unless loading rebuilds them, copy them with --like")
     return Like(warnings=warnings)

@@ -3,7 +3,7 @@
 import errno
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -30,6 +30,10 @@ ADAPTER_ALIASES = {
 }
 """PEFT saves DoRA's magnitudes and the prompts of prompt tuning under other names."""
 SAVE_IT = f"Build the run's model, save it with save_pretrained, and pass that folder. {WAY_OUT}"
+ADAPTER_FOLDER = (
+    f"Pass as --like the adapter's own folder, with its {ADAPTER_CONFIG}: a trainer's checkpoint, "
+    "or what the PEFT model's save_pretrained writes, even before training"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +73,11 @@ def read_like(folder: Path, manifest: Manifest) -> Like:
     }
     tensors = [*found.untrained, *(() if found.new else found.unknown)]
     return Like(stem, found.names, tensors, files, list(_warnings(folder, found, lacking)))
+
+
+def has_lora(names: Iterable[str]) -> bool:
+    """Whether some of these tensors belong to a LoRA adapter."""
+    return any(".lora_" in name for name in names)
 
 
 def _stem(folder: Path) -> str:
@@ -117,9 +126,10 @@ def _check(folder: Path, found: Match, lacking: Sequence[str], *, is_adapter: bo
             shapes = f"{old.tensor.shape} there and {spec.shape} in the run"
             raise ValueError(f"{folder} holds another model: {spec.name!r} is {shapes}. {SAVE_IT}")
     new = [spec.name for spec in found.new]
-    if new and (is_adapter or any(".lora_" in name for name in new)):  # PEFT would ignore them
+    if new and (is_adapter or has_lora(new)):  # PEFT would ignore them
         raise ValueError(
-            f"the run trains an adapter, and {folder} lacks its {shown_names(new)}. {SAVE_IT}"
+            f"the run trains an adapter, and {folder} lacks its {shown_names(new)}. "
+            f"{ADAPTER_FOLDER}. {WAY_OUT}"
         )
     if new and lacking:
         raise ValueError(f"{folder} lacks the run's frozen {shown_names(lacking)}. {SAVE_IT}")

@@ -1,0 +1,86 @@
+"""docs/fine-tuning.md step by step, and the README's callback, with a tiny model."""
+
+import contextlib
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from peft import AutoPeftModelForCausalLM
+from tests.docs.pages import snippets
+from tests.integrations import kit
+from transformers import Trainer, TrainingArguments
+
+from gradientmail.commands import main
+
+PAGE = "docs/fine-tuning.md"
+TEMPLATE = (
+    "{% for one in messages %}<s> {{ one.content }} a </s> {% endfor %}"
+    "{% if add_generation_prompt %}<s> {% endif %}"
+)
+
+
+def commands():
+    page = (kit.ROOT / PAGE).read_text("utf-8").replace("\\\n", "").replace("$RUN", kit.RUN)
+    return map(shlex.split, re.findall(r"^\$ (.*)", page, re.MULTILINE))
+
+
+@contextlib.contextmanager
+def node(*arguments):
+    with subprocess.Popen([sys.executable, *arguments]) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def generate():
+    names = {}
+    exec(snippets(PAGE)["Generate"][0], names)
+    assert len(names["tokens"]) > 0
+    return kit.weights(names["model"])
+
+
+@pytest.mark.timeout(600)
+def test_from_a_file_over_two_nodes_to_a_model_that_generates(monkeypatch):
+    monkeypatch.setenv("HF_DATASETS_CACHE", str(Path("cache").absolute()))
+    monkeypatch.setenv("PYTHONPATH", str(kit.ROOT / "src"))
+    shutil.copy(kit.ROOT / "examples/finetune.py", ".")
+    train, status, report, export, delete = commands()
+    tokenizer = kit.tokenizer()
+    tokenizer.chat_template = TEMPLATE
+    for part in (tokenizer, kit.language_model()):
+        part.save_pretrained(train[train.index("--model") + 1])
+    exec(snippets(PAGE)["Your file"][0], {})
+
+    endless = *train[1:], "--epochs=10000", "--eval-every=20"
+    with node(*endless) as a, node(*endless) as b:
+        while len({part["learner"] for part in kit.participants()}) < 2:
+            assert [a.poll(), b.poll()] == [None, None]
+            time.sleep(0.1)
+        assert main(export[1:]) == 0
+        early = generate()
+        assert main(["stop", kit.RUN]) == 0
+        assert [a.wait(), b.wait()] == [0, 0]
+
+    assert any(torch.any(tensor) for name, tensor in early.items() if "lora_B" in name)
+    main(status[1:])
+    assert [main(report[1:]), main(export[1:])] == [0, 0]
+    last = kit.commit(AutoPeftModelForCausalLM.from_pretrained("out", is_trainable=True))
+    subprocess.run(delete, check=True)
+    assert not Path(kit.RUN).exists()
+    assert kit.same(generate(), last)
+    assert not kit.same(early, last)
+
+
+def test_the_callback_of_the_readme():
+    arguments = TrainingArguments("out", max_steps=3, use_cpu=True, report_to="none")
+    trainer = Trainer(kit.language_model(), arguments, train_dataset=kit.rows(32))
+    exec(snippets("README.md")[""][1], {"trainer": trainer})
+    assert kit.same(kit.weights(trainer.model), kit.commit(kit.language_model()))
+    assert not kit.same(kit.weights(trainer.model), kit.weights(kit.language_model()))

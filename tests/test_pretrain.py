@@ -1,0 +1,93 @@
+"""examples/pretrain.py: its corpus, and its choice of device and precision."""
+
+import math
+import runpy
+import tracemalloc
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from tests.forked import script
+
+PATH = Path(__file__).parents[1] / "examples/pretrain.py"
+
+
+@pytest.fixture
+def example(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return runpy.run_path(str(PATH))["main"].__globals__
+
+
+@pytest.fixture
+def loaders(example, monkeypatch):
+    def of(*flags):
+        monkeypatch.setattr("sys.argv", ["", "run", "--tiny", *flags])
+        return example["loaders"](example["parse_options"]())
+
+    return of
+
+
+def test_each_window_of_the_joined_files_is_trained_on_or_held_out(loaders):
+    tokens = np.arange(40_000, dtype=np.uint16)
+    for name, part in zip("abcde", np.split(tokens, [5, 5, 12, 20_001]), strict=True):
+        part.tofile(name)
+    training, held_out = (torch.cat([*one]).tolist() for one in loaders("--token-files", *"abcde"))
+    assert sorted(training + held_out) == torch.arange(40_000).unfold(0, 33, 32).tolist()
+    assert len(held_out) == 256
+    assert {window[0] // 4000 for window in held_out} == set(range(10))
+
+
+def test_a_corpus_stays_on_the_disk(loaders):
+    with Path("large").open("wb") as file:
+        file.truncate(2**30 + 1)
+    tracemalloc.start()
+    try:
+        training, _ = loaders("--text", "large")
+        assert tracemalloc.get_traced_memory()[1] < 2**24
+    finally:
+        tracemalloc.stop()
+    assert len(training.dataset) == 2**25 - 256
+
+
+def test_tokens_train_if_the_vocabulary_has_them(example):
+    np.tile(np.arange(290, 300, dtype=np.uint16), 1000).tofile("a.bin")
+    line = PATH, "run", "--tiny", "--token-files=a.bin", "--tokens=5000"
+    with script(*line, "--vocabulary=299") as refused:
+        assert refused.wait() == 1
+        assert "a.bin has the token 299" in refused.stderr
+    assert not Path("run").exists()
+    with script(*line, "--vocabulary=300") as node:
+        assert node.wait() == 0
+    assert torch.load("out/model.pt")["embed.weight"].shape == (300, 64)
+
+
+@pytest.mark.parametrize(
+    ("machine", "said", "batch"),
+    [
+        ("T4", "cuda:0 in torch.float16", 16),
+        ("A100", "cuda:0 in torch.bfloat16", 16),
+        ("Mac", "mps in torch.float32", 4),
+    ],
+)
+def test_it_fits_the_machine(machine, said, batch, example, monkeypatch, capsys):
+    monkeypatch.setattr("torch.cuda.is_available", lambda: machine != "Mac")
+    monkeypatch.setattr("torch.cuda.set_device", lambda _: None)
+    monkeypatch.setattr("torch.backends.mps.is_available", lambda: machine == "Mac")
+    monkeypatch.setattr(
+        "torch.cuda.is_bf16_supported",
+        lambda including_emulation=True: including_emulation or machine == "A100",
+    )
+    monkeypatch.setattr("sys.argv", ["", "run"])
+    example["train"] = lambda options, _: (options.batch_size, options.accumulation)
+    assert example["main"]() == (batch, 128 // batch)
+    assert said in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("gradient", "weight"), [(0.25, -0.25), (4.0, -1), (math.inf, 0)])
+def test_scaled_gradients_are_clipped_at_their_true_size_or_dropped(gradient, weight, example):
+    model, scaler = torch.nn.Linear(1, 1, bias=False), torch.amp.GradScaler("cpu")
+    torch.nn.init.zeros_(model.weight)
+    example["accumulate"](model, (torch.tensor([gradient]),), scaler)
+    assert example["update"](model, torch.optim.SGD(model.parameters(), 1), scaler) == bool(weight)
+    assert model.weight.item() == pytest.approx(weight)
