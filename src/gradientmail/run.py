@@ -254,11 +254,19 @@ def matching_run(
         algorithm = replace(algorithm, flush_on_close=True)
     if algorithm is not None and (lines := algorithm.differences(run.algorithm)):
         shown = "\n  ".join(lines)
+        advice = "Use the run's options, or another folder or prefix for a new run."
+        if any(line.startswith("total_samples") for line in lines):
+            advice += f" {lengthening(algorithm.total_samples)}"
         raise RunConfigMismatch(
-            f"the run under this mailbox was created with other options:\n  {shown}\n"
-            "Use the run's options, or another folder or prefix for a new run."
+            f"the run under this mailbox was created with other options:\n  {shown}\n{advice}"
         )
     return run
+
+
+def lengthening(total: int | None) -> str:
+    """The advice for a user who wants a run to have this ``total_samples``."""
+    command = f"gradientmail fork URL NEW_URL --set total_samples={total}"
+    return f"To go on with the new length, train in a fork: {command}"
 
 
 def arrays_over(backend: Backend, buffer: memoryview, layout: PayloadLayout) -> dict[str, Array]:

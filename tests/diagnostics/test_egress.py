@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from dataclasses import replace
 
 import pytest
 from tests.syncer.worlds import World, happened
@@ -27,6 +28,7 @@ def test_a_node_says_once_what_its_downloads_can_cost(cloud, names, step, warns,
         world = World(DiLoCo(sync_every=6, fragments=2, quorum_size=len(names)))
         nodes = [world.node(name, step_seconds=step, poll=0.5) for name in names]
         for node in nodes:
+            node.settings = replace(node.settings, is_billed=True)
             await node.join()
         gigabyte = 10 * nodes[0].node.context.run.traffic.read
         monkeypatch.setattr("gradientmail.diagnostics.costs.GB", gigabyte)

@@ -17,9 +17,9 @@ from types import ModuleType
 
 import gradientmail as gm
 from gradientmail.commands import COMMANDS
-from gradientmail.commands.base import shown_seconds
 from gradientmail.commands.runs.bill import Plan
 from gradientmail.commands.runs.links import choices
+from gradientmail.events.base import shown_seconds
 from gradientmail.exchange import records
 
 DOCS = Path(__file__).parents[2] / "docs"

@@ -10,6 +10,7 @@ import pytest
 from keras.callbacks import LambdaCallback
 from keras.optimizers import SGD
 from tests.docs.pages import snippets
+from tests.evaluations import evaluations_in
 from tests.frameworks.keras_node import new_model
 from tests.frameworks.kit import NEVER, QUICK, X, Y, same
 
@@ -172,7 +173,7 @@ def test_a_node_with_other_batches_makes_the_rest_of_the_creators_steps(
     model = new_model(0, SGD(gradient_accumulation_steps=accumulation))
     fit(model, creator, stop, batch_size=48, initial_epoch=2, epochs=5)
     assert sum(samples for samples, _ in steps) == 4 * 48
-    assert model.optimizer.learning_rate.numpy() == pytest.approx(0.02)
+    assert model.optimizer.learning_rate.numpy() == pytest.approx(0.03 * (1 - 3 / 5))
     steps.clear()
     fit(new_model(1), GradientMailCallback("run", **options), WAITING, batch_size=16, epochs=4)
     assert [samples for samples, _ in steps] == [16] * (2 * 4 * 3)
@@ -253,3 +254,11 @@ def test_weights_that_another_callback_restores_are_not_published():
     callback = GradientMailCallback("run", algorithm=NEVER, stop_on=[signal.SIGUSR1])
     fit(model, restore, callback, epochs=2)
     assert same(commit(), trained(new_model()))
+
+
+def test_every_validation_reaches_the_run_and_the_last_is_of_the_commit():
+    callback = GradientMailCallback("run", total_samples="trainer")
+    history = fit(new_model(), callback, epochs=3, validation_data=(X, Y))
+    found = [one for one in evaluations_in("run") if one.name == "val_loss"]
+    assert [one.value for one in found] == pytest.approx(history["val_loss"])
+    assert [one.model for one in found] == ["node", "node", "commit"]

@@ -152,11 +152,3 @@ def table(rows: Sequence[Sequence[str]]) -> list[str]:
     """The lines of a table with aligned columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-
-
-def shown_seconds(seconds: float) -> str:
-    """A duration like ``0.25 s``, ``40 s``, ``12 min``, ``3.5 h`` or ``2.1 days``."""
-    for size, form, unit in ((86_400, ".1f", "days"), (3600, ".1f", "h"), (60, ".0f", "min")):
-        if seconds >= 2 * size:
-            return f"{seconds / size:{form}} {unit}"
-    return f"{seconds:.0f} s" if seconds >= 10 else f"{seconds:.2g} s"

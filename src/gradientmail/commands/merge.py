@@ -34,6 +34,11 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser.add_argument(
         "--threads", type=amount, help="for merging; default: one for each core that it may use"
     )
+    parser.add_argument(
+        "--billed",
+        choices=("yes", "no"),
+        help="whether the store's traffic costs money; default: as for a Session",
+    )
     return parser
 
 
@@ -44,6 +49,7 @@ async def run(arguments: argparse.Namespace) -> int:
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
     logger.setLevel(logging.INFO)
     logger.info("looking for the run in %s", arguments.url)
+    threads, billed = arguments.threads or cores(), {"yes": True, "no": False}.get(arguments.billed)
     with cancelled_by_signals():
-        await merge(store, backend, Announcer((log_events,)), arguments.threads or cores())
+        await merge(store, backend, Announcer((log_events,)), threads, billed=billed)
     return FINE

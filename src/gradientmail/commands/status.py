@@ -19,14 +19,13 @@ from gradientmail.commands.base import (
     Subcommands,
     find_run,
     open_exchange,
-    shown_seconds,
     table,
 )
 from gradientmail.commands.runs.learners import LearnerStatus
 from gradientmail.commands.runs.problems import Problem, expected, problems_of
 from gradientmail.commands.runs.state import Status, read_status
 from gradientmail.errors import MailboxRefused, MailboxUnavailable, ProtocolError
-from gradientmail.events.base import counted, shown_rate
+from gradientmail.events.base import counted, shown_rate, shown_seconds
 from gradientmail.exchange.layout import is_merger
 
 WATCH_SECONDS = 10.0

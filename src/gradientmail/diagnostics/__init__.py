@@ -31,7 +31,9 @@ def observer(
         Outliers(),
         Egress(run, cloud),
         Movement(len(run.fragments)),
-        Summary(len(run.fragments), clock, lambda: handoff.exchange_share),
+        Summary(
+            len(run.fragments), clock, lambda: handoff.exchange_share, run.algorithm.total_samples
+        ),
     )
 
     def observe(fact: Fact) -> None:

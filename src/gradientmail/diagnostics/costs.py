@@ -61,6 +61,7 @@ class Egress:
                 detail=f"at the present period this node downloads {follower:,.0f} GB a day, or "
                 f"{closer:,.0f} GB while it closes rounds. Outside the bucket's region, "
                 f"{self._cloud} bills up to ${follower * price:,.0f} or ${closer * price:,.0f} a "
-                "day for that",
-                advice="train in that region, or use a store with free egress",
+                "day for that in America and Europe, and more elsewhere",
+                advice="train in that region. A store with free egress helps only machines whose "
+                "uploads are free too",
             )

@@ -18,8 +18,15 @@ SAMPLED = 32
 class Summary:
     """Sums up the last two periods, when a round is committed and a report is due."""
 
-    def __init__(self, fragments: int, clock: Clock, exchange_share: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        fragments: int,
+        clock: Clock,
+        exchange_share: Callable[[], float],
+        total: int | None = None,
+    ) -> None:
         self._fragments, self._clock, self._exchange_share = fragments, clock, exchange_share
+        self._total = total
         self._records = deque[RoundRecord](maxlen=2 * fragments + 1)
         self._told_at, self._pause = clock.now(), FIRST_SECONDS
 
@@ -31,12 +38,16 @@ class Summary:
         if (now := self._clock.now()) >= self._told_at + self._pause:
             self._told_at, self._pause = now, min(2 * self._pause, LONGEST_SECONDS)
             records = list(self._records)
+            speed, total = mean_speed(records, SAMPLED), self._total or 0
+            done = min(fact.record.samples_so_far, total)
             yield TrainingProgress(
                 round=fact.record.round,
                 learners=len(fact.live),
                 loss=mean_loss(records[-self._fragments :], SAMPLED),
-                samples_per_second=mean_speed(records, SAMPLED),
+                samples_per_second=speed,
                 exchange_share=min(self._exchange_share(), 1.0),
                 period=period_steps(records, self._fragments),
                 limit=period_limit(fact.record),
+                progress=done / total if total else None,
+                seconds_left=(total - done) / speed if total and speed else None,
             )

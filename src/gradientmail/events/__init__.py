@@ -77,7 +77,13 @@ from gradientmail.events.resources import (
     ScratchFailed,
     Uploading,
 )
-from gradientmail.events.restarts import RunResumed, RunUnfinished, SameBatches, StopIgnored
+from gradientmail.events.restarts import (
+    RunResumed,
+    RunUnfinished,
+    SameBatches,
+    StopIgnored,
+    TakenOut,
+)
 
 __all__ = [
     "AdaptersMerged",
@@ -138,6 +144,7 @@ __all__ = [
     "StoreAvailable",
     "StoreOverdue",
     "StoreUnavailable",
+    "TakenOut",
     "TaskFailed",
     "TookOver",
     "TrainingProgress",

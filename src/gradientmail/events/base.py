@@ -95,6 +95,14 @@ def shown_rate(rate: float) -> str:
     return format(rate, ",.0f" if rate >= 10 else ".2g")
 
 
+def shown_seconds(seconds: float) -> str:
+    """A duration like ``0.25 s``, ``40 s``, ``12 min``, ``3.5 h`` or ``2.1 days``."""
+    for size, form, unit in ((86_400, ".1f", "days"), (3600, ".1f", "h"), (60, ".0f", "min")):
+        if seconds >= 2 * size:
+            return f"{seconds / size:{form}} {unit}"
+    return f"{seconds:.0f} s" if seconds >= 10 else f"{seconds:.2g} s"
+
+
 def counted(count: int, noun: str) -> str:
     """``1 round``, ``2 rounds``."""
     return f"{count} {noun}{'' if count == 1 else 's'}"

@@ -12,6 +12,7 @@ from gradientmail.events.base import (
     shown_learners,
     shown_names,
     shown_rate,
+    shown_seconds,
 )
 from gradientmail.runtime.pickles import set_fields
 
@@ -271,6 +272,17 @@ class TrainingProgress(Event):
     """The steps in which the whole model was lately exchanged."""
     limit: str = ""
     """What keeps an adaptive run's period from being shorter."""
+    progress: float | None = None
+    """The share of ``total_samples`` that is committed; None without that option."""
+    seconds_left: float | None = None
+
+    @property
+    def done(self) -> str:
+        """The run's progress and time left, in words; empty if it has no length."""
+        if self.progress is None:
+            return ""
+        left = f", about {shown_seconds(self.seconds_left)} left" if self.seconds_left else ""
+        return f"{int(100 * self.progress + 1e-9)}% of the run is done{left}"
 
     def __str__(self) -> str:
         loss = "" if self.loss is None else f", loss {self.loss:.4g}"
@@ -282,6 +294,7 @@ class TrainingProgress(Event):
             f"{self.exchange_share:.1%} of the time in the exchange"
             + (f", a period of {self.period:,} steps" if self.period else "")
             + (f", limited by {self.limit}" if self.period and self.limit else "")
+            + (f"; {self.done}" if self.done else "")
         )
 
 

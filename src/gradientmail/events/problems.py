@@ -255,7 +255,7 @@ class DeltaTooLong(Event):
         return (
             f"round {self.round}: the delta of {self.learner} is far longer than the others. It "
             f"is {what}. Check that node's learning rate and data; a node that is late or slow "
-            "should take its rate from session.samples_seen"
+            "should take its rate from session.progress. gradientmail stop --node takes it out"
         )
 
 
@@ -469,15 +469,17 @@ class TaskFailed(Event):
     """A background task failed; a retry may succeed."""
 
     task: str
-    """``poll``, ``publish``, ``fetch``, ``close round``, ``sweep`` or ``lease``."""
+    """``poll``, ``publish``, ``fetch``, ``close round``, ``sweep``, ``lease`` or ``evaluation``."""
     error: str
     round: int | None = None
     repeated: bool = True
-    """False if the node is leaving and will not retry."""
+    """False if the node will not retry."""
     times: int = 1
     """The number of failures in a row. A repeated error is reported at 1, 2, 4, … failures."""
 
     def __str__(self) -> str:
+        if self.task == "evaluation":
+            return f"status and report will lack an evaluation, which was not stored: {self.error}"
         if not self.repeated and self.task == "lease":
             return f"this node leaves without deleting its lease, which will expire: {self.error}"
         if not self.repeated:

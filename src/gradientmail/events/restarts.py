@@ -7,6 +7,19 @@ from gradientmail.events.base import Event, event_class
 
 
 @event_class(WARNING)
+class TakenOut(Event):
+    """``gradientmail stop --node`` has taken this node out of the run."""
+
+    learner: str
+
+    def __str__(self) -> str:
+        return (
+            f"{self.learner} is taken out of the run: session.stopping is true, and its steps are "
+            f"not merged. gradientmail stop URL --node {self.learner} --cancel lets it in again"
+        )
+
+
+@event_class(WARNING)
 class StopIgnored(Event):
     """This node trains on long after ``session.stopping`` has turned true."""
 

@@ -17,10 +17,10 @@ round is part of a burst if one of the last ``BURST_ROUNDS`` took over ``BURST``
 def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | None:
     """The sample-weighted mean loss, or None if no learner reported a loss.
 
-    Only the first ``most`` learners of each record count.
+    Only the first ``most`` learners of each record count, each as far as the guard has let it.
     """
     those = [one for record in records for one in record.participants[:most]]
-    parts = [(dict(one.metrics).get(LOSS), one.tokens) for one in those]
+    parts = [(dict(one.metrics).get(LOSS), one.tokens * one.scale) for one in those]
     known = [(loss, tokens) for loss, tokens in parts if loss is not None]
     total = sum(tokens for _, tokens in known)
     return sum(loss * tokens for loss, tokens in known) / total if total else None

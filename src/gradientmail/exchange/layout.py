@@ -32,6 +32,10 @@ The prefix cannot clash with a learner's, because ids cannot contain ``_``.
 """
 STOPS = "leases/_stop/"
 """The prefix of stop requests. Every node sees them when it lists the leases."""
+OUT = "leases/_out/"
+"""The prefix of the names of nodes that are taken out of the run. Older versions ignore it."""
+EVALUATIONS_ALL = "evaluations/all/"
+EVALUATIONS_NEWEST = "evaluations/newest/"
 BLOBS = "blobs/"
 BLOBS_INIT = "blobs/init/"
 BLOBS_ROUNDS = "blobs/rounds/"
@@ -71,6 +75,8 @@ _BEAT = re.compile(rf"leases/{_LEARNER}/{_LONG}\.json")
 _SWEPT = re.compile(rf"leases/_swept/{_LONG}\.json")
 _SEED = re.compile(rf"{SEEDS}(0|[1-9][0-9]{{0,18}})/({_ID.pattern})")
 _STOP = re.compile(r"leases/_stop/(round|samples)-([0-9]{1,18})\.json")
+_OUT = re.compile(rf"{OUT}{_LEARNER}\.json")
+_EVALUATIONS = re.compile(r"evaluations/(all|newest)/[0-9a-f]{32}\.json")
 _INIT_BLOB = re.compile(rf"blobs/init/{_SHORT}/{_STORED}")
 _ROUND_BLOB = re.compile(rf"blobs/rounds/{_LONG}/{_STORED}")
 _SNAPSHOT_BLOB = re.compile(rf"blobs/snapshots/{_LONG}/{_LEARNER}/{_STORED}")
@@ -275,6 +281,26 @@ def parse_stop_key(key: str) -> tuple[str, int] | None:
     """The unit (``round`` or ``samples``) and the number in a stop request's key."""
     match = _STOP.fullmatch(key)
     return (match[1], int(match[2])) if match else None
+
+
+def out_key(learner: str) -> str:
+    """The key that takes ``learner`` out of the run, for as long as it exists."""
+    return f"{OUT}{check_learner_id(learner)}.json"
+
+
+def out_among(keys: Iterable[str]) -> frozenset[str]:
+    """The nodes that ``keys`` take out of the run."""
+    return frozenset(match[1] for match in map(_OUT.fullmatch, keys) if match)
+
+
+def new_evaluations_key(prefix: str) -> str:
+    """A random key under ``EVALUATIONS_ALL`` or ``EVALUATIONS_NEWEST``."""
+    return f"{prefix}{os.urandom(16).hex()}.json"
+
+
+def is_evaluations_key(key: str) -> bool:
+    """Whether ``new_evaluations_key`` could have made ``key``."""
+    return _EVALUATIONS.fullmatch(key) is not None
 
 
 # Payloads

@@ -154,13 +154,23 @@ _spec = instance(TensorSpec, {"name": _name, "dtype": _dtype, "shape": _shape})
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """The run that ``gradientmail fork`` began a run from."""
+    """The run that ``gradientmail fork`` began a run from, or a trainer's earlier steps."""
 
     round: Annotated[int, integer(-1, layout.MAX_ROUND)]
     samples: _Count
     """The samples up to that round. The fork counts on from them."""
     lineage: Annotated[tuple[str, ...], sequence(_token)]
     """The ``checkpoint_id`` of that run, and of the runs that it was forked from."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unit:
+    """How the callback that has created a run counts its samples."""
+
+    count: Annotated[str, any_text]
+    """``trainer`` for its batch size, or its argument ``count``: ``auto`` or ``samples``."""
+    step_samples: _Count = 0
+    """With ``trainer``, the samples in one of the creator's steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,6 +193,8 @@ class Manifest(_Record):
     created_at: _WallTime = None
     """Seconds since 1970 by the creator's clock."""
     parent: Annotated[Parent | None, annotated(Parent)] = None
+    unit: Annotated[Unit | None, annotated(Unit)] = None
+    """None if the creator's own code counts the samples."""
 
     def __post_init__(self) -> None:
         """Refuse a schema, plan and payloads that do not belong together."""

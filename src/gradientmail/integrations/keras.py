@@ -18,6 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail.errors import MissingExtra
+from gradientmail.events import log_events
+from gradientmail.events.reporting import checked
+from gradientmail.integrations.watching import pass_evaluation, show_progress
 
 try:
     import keras
@@ -68,6 +71,10 @@ class _Fit:
     accumulation: int = 1
     steps: float = -1
     """Of the optimizer, if this node were alone; −1 if that is unknown."""
+    steps_done: int = 0
+    """Those of them that lie before ``initial_epoch``."""
+    session: Session | None = None
+    """It gets the validations, of which the last comes after its ``close``."""
     step_samples: int = 0
     """In a full step; 0 before the first batch."""
     has_joined: bool = False
@@ -151,7 +158,9 @@ class GradientMailCallback(keras.callbacks.Callback):
         if fit.has_joined:
             return
         if self.params["steps"]:
-            fit.steps = (epochs - epoch) * self.params["steps"] // fit.accumulation
+            fit.steps = epochs * self.params["steps"] // fit.accumulation
+            left = (epochs - epoch) * self.params["steps"] // fit.accumulation
+            fit.steps_done = int(fit.steps) - left
         if self.model.built and (self._batch_size or not self._is_planned):
             self._join((self._batch_size or 0) * fit.accumulation)
         elif self._learning_rate is not None:
@@ -161,9 +170,13 @@ class GradientMailCallback(keras.callbacks.Callback):
         fit, options = self._fit, self._options
         if options.get("group") is None:  # before a run with other names exists
             refuse_replicas(self.model)
-        if self._is_planned:
-            options = length.with_plan(options, fit.steps, step_samples)
-        self.session = session = Session(self.model, self._mailbox, **options)
+        if self.params.get("verbose"):
+            callbacks = checked(options.get("callbacks", (log_events,)))
+            options = options | {"callbacks": (*callbacks, show_progress)}
+        count = "trainer" if self._is_planned else "samples"  # both are examples
+        steps = length.Steps(fit.steps, fit.steps_done, step_samples)
+        session = length.TrainerSession(self.model, self._mailbox, options, count, steps)
+        self.session = fit.session = session
         state, self._state, fit.has_joined = self._state, dict[str, Any](), True
         try:
             if state:
@@ -290,6 +303,10 @@ class GradientMailCallback(keras.callbacks.Callback):
         """After a signal, end the validation: the checkpoint needs the time."""
         if self.session is not None and self.session.stop_signal:
             self.model.stop_evaluating = True
+
+    def on_test_end(self, logs: Any = None) -> None:
+        """Pass a validation on to the run, under the names that ``fit`` gives its results."""
+        pass_evaluation(self._fit.session, {f"val_{name}": x for name, x in (logs or {}).items()})
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         """Leave the run if the training ends here. Then skip to a validation that is due."""

@@ -46,6 +46,8 @@ class LightningHooks:
     """The step that was saved after a signal. It is not saved again: a kill may come any time."""
     _common_batches = 0
     """How many more batches of this validation all ranks have."""
+    _metrics_before: dict[str, Any] | None = None
+    """The trainer's metrics when this validation began."""
 
     def __init__(
         self,
@@ -94,7 +96,7 @@ class LightningHooks:
         A running trainer sends one to each spawned worker of a data module. A worker needs no
         options, so a lambda among them must not keep it from starting.
         """
-        idle: dict[str, Any] = dict.fromkeys(("_undo", "_seeds", "_trainer"))
+        idle: dict[str, Any] = dict.fromkeys(("_undo", "_seeds", "_trainer", "_metrics_before"))
         state = vars(self) | idle | {"_schedules": (), "_losses": []}
         trainer = None if self._trainer is None else self._trainer()
         if trainer and trainer.state.status == "running" and get_spawning_popen() is not None:
@@ -144,6 +146,7 @@ class LightningHooks:
         self._member.join(
             model, lightning_run.plan_of(trainer), ranks=trainer.world_size, sharing=sharing
         )
+        self._member.shows_progress = trainer.progress_bar_callback is not None
         state, self._state = self._state, dict[str, Any]()
         if state:
             self._member.restore(state)
@@ -222,6 +225,7 @@ class LightningHooks:
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         """Agree on the batches after which to check for a signal: ranks may have unequal shares."""
         self._is_validated = self.session is None and not self.stop_signal
+        self._metrics_before = dict(trainer.callback_metrics)
         if self._member.awaits_signal:
             own = sum(trainer.num_val_batches)
             known = own if math.isfinite(own) else 0
@@ -233,6 +237,11 @@ class LightningHooks:
         if self._member.awaits_signal and (trainer.world_size == 1 or self._common_batches >= 0):
             self._member.check_signal(pl_module.device)
             self._save_if_preempted(trainer)
+
+    def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
+        """Pass on what this validation has logged."""
+        before, after = self._metrics_before or {}, trainer.callback_metrics.items()
+        self._member.log_evaluation({name: x for name, x in after if x is not before.get(name)})
 
     def _save_if_preempted(self, trainer: Any) -> None:
         if self.stop_signal and self._preempted_at is None:
@@ -271,6 +280,7 @@ class LightningHooks:
             return
         self._unhook()
         self._close(trainer)
+        self._member.abandon()  # later validations may be those of any model
         self._log(trainer)
         self._save(trainer, internals.savers(trainer))
         for saver in internals.savers(trainer) if self._is_validated else ():

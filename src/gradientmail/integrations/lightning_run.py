@@ -81,7 +81,8 @@ def plan_of(trainer: Any) -> Plan:
     parts = loader, getattr(loader, "batch_sampler", None)
     sizes = (getattr(part, "batch_size", None) for part in parts)
     size = next((one for one in sizes if type(one) is int), 1)
-    return Plan(planned(trainer), size, trainer.accumulate_grad_batches)
+    done = trainer.global_step // max(len(trainer.optimizers), 1)  # it counts each optimizer
+    return Plan(planned(trainer), size, trainer.accumulate_grad_batches, done)
 
 
 def planned(trainer: Any, interval: str = "step") -> float:

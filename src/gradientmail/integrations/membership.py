@@ -20,7 +20,14 @@ from gradientmail.events.reporting import checked, logger
 from gradientmail.integrations.advice import Advice
 from gradientmail.integrations.callers import is_handling_signal
 from gradientmail.integrations.counting import Count, counter_for
-from gradientmail.integrations.length import TotalSamples, warn_if_short, with_plan, with_total
+from gradientmail.integrations.length import (
+    Steps,
+    TotalSamples,
+    TrainerSession,
+    warn_if_short,
+    with_total,
+)
+from gradientmail.integrations.watching import pass_evaluation, show_progress
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import stop_signals, workers
 from gradientmail.session.session import Session
@@ -46,6 +53,8 @@ class Plan(NamedTuple):
     batch_size: int
     """On each rank."""
     accumulation: int
+    done: int = 0
+    """The steps in the checkpoint that it resumes from."""
 
 
 class Membership:
@@ -55,6 +64,12 @@ class Membership:
     """
 
     _is_stripped = False
+    shows_progress = False
+    """Whether to print the run's progress now and then."""
+    _evaluated: Session | None = None
+    """The session that gets the trainer's evaluations. The last one comes after its ``close``."""
+    _unit = ""
+    """The session's ``count``."""
     _advice: Advice | None = None
     _plan = Plan(-1, 1, 1)
     _step_samples = 0
@@ -96,7 +111,7 @@ class Membership:
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy has not joined."""
-        idle = {"session": None, "_advice": None, "_samples": 0}
+        idle = {"session": None, "_evaluated": None, "_advice": None, "_samples": 0}
         return vars(self) | idle | {"_metrics": self._metrics.copy()}
 
     @classmethod
@@ -122,19 +137,27 @@ class Membership:
         self._counts = sharing == 1 or dist.get_rank() % sharing == 0
         self._metrics.clear()
         options = self._options | {"callbacks": (*self._options["callbacks"], self._note)}
-        if self._is_planned:
-            step_samples = plan.batch_size * plan.accumulation * self._readers
-            options = with_plan(options, plan.steps, step_samples)
+        samples = plan.batch_size * plan.accumulation * self._readers
+        steps = Steps(plan.steps, plan.done, samples)
         if ranks > 1:
             options.setdefault("group", dist.group.WORLD)
         self._end_predecessor()
-        self.session = Session(model, self._mailbox, **options)
+        session = TrainerSession(model, self._mailbox, options, self._wanted_unit(), steps)
+        self.session = self._evaluated = session
+        self._unit = session.count
+        if not callable(self._count):
+            self._counter = counter_for("auto" if self._unit == "auto" else "samples")
         workers.release(self)  # the session has taken over
         self._advice = Advice(self.session) if ranks == 1 or dist.get_rank() == 0 else None
         _joined.last = weakref.ref(self)
         if parent_process() is not None and threading.current_thread() is threading.main_thread():
             # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
             Finalize(self, _leave_at_exit, (weakref.ref(self),), exitpriority=0)
+
+    def _wanted_unit(self) -> str:
+        if callable(self._count):
+            return ""
+        return "trainer" if self._is_planned else self._count
 
     def _end_predecessor(self) -> None:
         """End a session that an interrupted trainer has left open in this node's place.
@@ -170,7 +193,7 @@ class Membership:
     def count(self, batch: object) -> None:
         """Add a micro-batch to the next step. The sum stays on the batch's device until then."""
         if self._counts:
-            added = self._plan.batch_size if self._is_planned else self._counter(batch)
+            added = self._plan.batch_size if self._unit == "trainer" else self._counter(batch)
             self._samples = self._samples + added
         if self._advice is not None:
             self._advice.see_batch(batch)
@@ -186,7 +209,9 @@ class Membership:
         if self.session is not None and not skipped:
             # Count a step even if its batches had no labels. It still moves the parameters, and all
             # ranks must count the same steps. In a plan, an epoch's last step counts as a full one.
-            least = self._plan.batch_size * self._plan.accumulation if self._is_planned else 1
+            least = (
+                self._plan.batch_size * self._plan.accumulation if self._unit == "trainer" else 1
+            )
             own = max(int(samples), least) if self._counts else 0
             self.session.step(samples=own, loss=loss)
             is_first, self._step_samples = not self._step_samples, own * self._readers
@@ -195,6 +220,10 @@ class Membership:
                 unit = "the results of count=" if callable(self._count) else unit
                 warn_if_short(self.session, self._plan.steps, self._step_samples, unit)
             self.stop_signal = self.stop_signal or self.session.stop_signal
+
+    def log_evaluation(self, metrics: Mapping[str, Any]) -> None:
+        """Pass on an evaluation from between ``join`` and ``abandon``."""
+        pass_evaluation(self._evaluated, metrics)
 
     @property
     def awaits_signal(self) -> bool:
@@ -232,6 +261,7 @@ class Membership:
     def abandon(self, error: BaseException | None = None) -> None:
         """Leave the run at once; the model stays as it is. The other ranks report ``error``."""
         session, self.session = self.session, None
+        self._evaluated = None
         workers.release(self)
         if session is not None:
             session.__exit__(BaseException, error if isinstance(error, Exception) else None, None)
@@ -245,6 +275,8 @@ class Membership:
 
     def _note(self, event: Event) -> None:
         self._metrics.update(metrics_of(event))
+        if self.shows_progress:
+            show_progress(event)
 
 
 def _leave_at_exit(member: weakref.ref[Membership]) -> None:

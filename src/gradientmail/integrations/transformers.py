@@ -42,6 +42,8 @@ STATE_FILE = "gradientmail.pt"
 """The file in a checkpoint's folder that holds the session's state."""
 PRINTED = frozenset(PREFIX + name for name in ("round", "learners", "loss"))
 """The run's metrics in the trainer's log line. Its loggers get all."""
+NO_RESULTS = ("epoch", "_runtime", "_per_second", "_time", "_tokens", "_tokens_seen")
+"""The endings of the entries in an evaluation that say nothing of the model."""
 
 type Method = Callable[..., Any]
 
@@ -107,9 +109,10 @@ class GradientMailCallback(TrainerCallback):
                 "GradientMailCallback"
             )
         size = (state if args.auto_find_batch_size else args).train_batch_size
-        plan = Plan(state.max_steps, size, args.gradient_accumulation_steps)
+        plan = Plan(state.max_steps, size, args.gradient_accumulation_steps, state.global_step)
         self._member.join(trainer.model, plan, ranks=args.world_size, sharing=_sharing(trainer))
         self._attach(trainer)
+        self._member.shows_progress = not (args.disable_tqdm or _bars(trainer))  # in a notebook
         if checkpoint is not None:
             self._saved_at = state.global_step
             saved = _read(Path(checkpoint, STATE_FILE)) if state.is_world_process_zero else None
@@ -124,7 +127,7 @@ class GradientMailCallback(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Count the optimizer step; after the last one, leave the run."""
-        if self.session is None:
+        if (session := self.session) is None:
             return
         loss, self._loss = self._loss, None
         self._member.step(loss, skipped=self._trainer.accelerator.optimizer_step_was_skipped)
@@ -134,6 +137,15 @@ class GradientMailCallback(TrainerCallback):
             self._member.see_rate(rate_of(self._trainer.optimizer))
         if control.should_training_stop or self._stop_postponed or self._member.stopping:
             self._finish(args, state, control)
+        self._move_bar(state, session.progress)
+
+    def _move_bar(self, state: Any, progress: float | None) -> None:
+        """Let the bar show the run, or the trainer's own steps if these will end it sooner."""
+        for one in _bars(self._trainer):
+            if progress is not None and one.training_bar is not None:
+                step = max(int(progress * state.max_steps), state.global_step)
+                one.training_bar.update(step - one.training_bar.n)
+                one.current_step = state.global_step  # so that it adds nothing itself
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Leave the run if training ends here unexpectedly, as when the data runs out."""
@@ -153,6 +165,12 @@ class GradientMailCallback(TrainerCallback):
                 raise _Preempted
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Pass the results on to the run."""
+        found = (kwargs.get("metrics") or {}).items()
+        self._member.log_evaluation({name: x for name, x in found if not name.endswith(NO_RESULTS)})
+        self.on_save(args, state, control)
+
+    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """If a stop is requested after a step has ended (early stopping), delay it by one step.
 
         This step's metrics and checkpoint come from the local parameters, and may be the best so
@@ -163,14 +181,12 @@ class GradientMailCallback(TrainerCallback):
         elif self.session is not None and control.should_training_stop:
             control.should_training_stop, self._stop_postponed = False, True
 
-    on_save = on_evaluate
-
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Shorten the line that is printed next, and go on as after an evaluation."""
+        """Shorten the line that is printed next, and go on as after a checkpoint."""
         logs = kwargs["logs"]
         for name in (self._member.metrics().keys() - PRINTED) & logs.keys():
             del logs[name]
-        self.on_evaluate(args, state, control)
+        self.on_save(args, state, control)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Detach without writing a commit: the trainer may have loaded its best checkpoint."""
@@ -301,6 +317,10 @@ class GradientMailCallback(TrainerCallback):
             # There is no time to wait for rounds.
             self._member.abandon()
         return result
+
+
+def _bars(trainer: Any) -> list[Any]:
+    return [one for one in trainer.callback_handler.callbacks if type(one) is ProgressCallback]
 
 
 def _restore_scheduler(trainer: Any) -> None:

@@ -184,6 +184,8 @@ class Handoff:
     """While fetching fails, the newest committed round; otherwise −1."""
     stop_round: int | None = None
     """The round after which the run stops; None unless a stop was requested."""
+    is_out: bool = False
+    """Whether ``gradientmail stop --node`` has taken this node out. It then publishes nothing."""
     failure: BaseException | None = None
     """Why this node cannot go on; ``step`` raises it."""
 

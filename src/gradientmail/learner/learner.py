@@ -185,7 +185,8 @@ class Learner:
 
     def _has_ended(self) -> bool:
         stop = self._handoff.stop_round
-        return self._length.is_reached or (stop is not None and self.rounds_seen >= stop)
+        is_stopped = stop is not None and self.rounds_seen >= stop
+        return self._length.is_reached or is_stopped or self._handoff.is_out
 
     def _check_overrun(self) -> None:
         if not self._has_ended():
@@ -259,6 +260,8 @@ class Learner:
         )
 
     def _due_at(self) -> float:
+        if self._handoff.is_out:
+            return NEVER
         standing = self._standing()
         number, others = self._handoff.others
         closing = number == next_round(standing) and others >= enough_others(
@@ -317,6 +320,8 @@ class Learner:
 
     def _can_publish(self, in_flight: int) -> bool:
         """Whether the next round may go out now, and its fragment has been trained."""
+        if self._handoff.is_out:
+            return False
         standing = self._standing()
         if self._is_flushing and self._carry:  # carried steps also count as training
             bases = tuple(one.base_steps for one in self.counts.fragments)
@@ -436,13 +441,17 @@ class Learner:
 
     def in_flight(self) -> tuple[int, ...]:
         """The rounds that this learner published and whose commits the model lacks."""
+        if self._handoff.is_out:  # they may never close
+            return ()
         return tuple(number for number, _ in self._published if number > self.rounds_seen)
 
     def _waits_at(self) -> float:
         """The step at which ``step`` starts to wait for a commit; infinity if it will not."""
         overlap = self._algorithm.overlap_steps
         sent = (at for number, at in self._published if number > self.rounds_seen)
-        return NEVER if overlap is None else min(sent, default=NEVER) + overlap
+        return (
+            NEVER if overlap is None or self._handoff.is_out else min(sent, default=NEVER) + overlap
+        )
 
     def is_ahead(self) -> bool:
         """Whether a round published ``overlap_steps`` or more steps ago is still in flight."""

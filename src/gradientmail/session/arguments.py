@@ -1,11 +1,13 @@
 """Checks the arguments of ``Session``, ``align`` and ``step``. Each error says what to pass."""
 
+import math
 import operator
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import fields, replace
 from functools import partial, wraps
 from pathlib import Path
+from typing import cast
 
 from gradientmail.algorithm.auto import for_schema
 from gradientmail.algorithm.diloco import DiLoCo
@@ -111,6 +113,18 @@ def numbers_of(loss: object, metrics: object) -> dict[str, object]:
     return named | dict(metrics)
 
 
+def values_of(metrics: object) -> dict[str, float | None]:
+    """Return an evaluation's metrics as floats, with None for one that is not finite."""
+    values: dict[str, float | None] = {}
+    for name, value in numbers_of(None, metrics).items():
+        try:
+            number = float(value.item() if hasattr(value, "item") else cast("float", value))
+        except (TypeError, ValueError, RuntimeError) as error:
+            raise ValueError(f"the metric {name!r} must be one number: {error}") from None
+        values[name] = number if math.isfinite(number) else None
+    return values
+
+
 def share_of(name: str, value: float) -> float:
     """Return ``value`` if it is a number from 0 to 1; else raise an error that names ``name``."""
     if isinstance(value, bool) or not isinstance(value, int | float):
@@ -192,8 +206,10 @@ def store_in_use(address: object) -> Mailbox | None:
     return found if isinstance(found, Mailbox) else None
 
 
-def check_arguments(algorithm: object, backend: object) -> None:
+def check_arguments(algorithm: object, backend: object, billed: object = None) -> None:
     """Raise ``TypeError`` or ``ValueError`` if one of these arguments is unusable."""
+    if not isinstance(billed, bool | None):
+        raise TypeError(f"billed must be True, False or None, not {billed!r}")
     if algorithm is not None and not isinstance(algorithm, DiLoCo):
         given = "the class: write DiLoCo()" if algorithm is DiLoCo else type(algorithm).__name__
         raise TypeError(f"algorithm must be a DiLoCo, not {given}")

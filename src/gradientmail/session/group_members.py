@@ -1,9 +1,10 @@
 """The members of a node of several ranks. Each call is a meeting of all ranks."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.diagnostics.same_batches import FirstBatches
+from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import open_sessions
@@ -41,6 +42,9 @@ class FollowingMember:
     def outlook(self) -> Outlook:
         """The state of the run as of the last meeting, the same on all ranks."""
         return self._rank.outlook
+
+    def log(self, evaluations: Sequence[Evaluation]) -> None:
+        """Only the leader's evaluations count."""
 
     def save(self) -> dict[str, Any]:
         """Send this rank's part of the state to the leader."""
@@ -102,6 +106,10 @@ class LeadingMember:
     def outlook(self) -> Outlook:
         """The state of the run as of the last meeting, the same on all ranks."""
         return self._rank.outlook
+
+    def log(self, evaluations: Sequence[Evaluation]) -> None:
+        """Store evaluations, without a meeting."""
+        self._host.log(evaluations)
 
     def save(self) -> dict[str, Any]:
         """The state of the whole model. The meeting's result would travel to all ranks."""

@@ -13,13 +13,15 @@ from gradientmail.diagnostics.lost_steps import lost_steps, run_unfinished, skip
 from gradientmail.diagnostics.model import model_warnings
 from gradientmail.diagnostics.same_batches import FirstBatches, compare
 from gradientmail.errors import SessionClosed
-from gradientmail.events import Closed, Event, NeverClosed
-from gradientmail.events.reporting import Announcer
+from gradientmail.events import Closed, Event, NeverClosed, TaskFailed
+from gradientmail.events.reporting import Announcer, in_words
+from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
 from gradientmail.exchange.records import Start
 from gradientmail.learner.checkpoint import Checkpoint
 from gradientmail.learner.handoff import Handoff
 from gradientmail.learner.learner import Learner, Outlook
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.blocking import Store
 from gradientmail.run import Run
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.loop_thread import LoopThread
@@ -49,6 +51,8 @@ BLOCKED_SECONDS = 0.3
 """A loop thread that is overdue by this much counts as blocked, and is left behind."""
 LOANS_SECONDS = 10.0
 """Seconds that a clean exit waits for the store to mark a queue's units as finished."""
+EVALUATION_SECONDS = 10.0
+"""Seconds that a closed session waits for the store to take an evaluation."""
 CLOSED = "this session is closed; make a new Session to keep training"
 
 
@@ -90,7 +94,7 @@ class Host:
         self.first_batches = FirstBatches(own, self._compare_start)
         for event in model_warnings(self.parameters, run, request.buffers):
             handoff.announce(event)
-        return Terms(learner.name, run.algorithm, node.settings.shortest_poll)
+        return Terms(learner.name, run.algorithm, node.settings.shortest_poll, run.manifest.unit)
 
     def _peers(self, run: Run) -> Peers:
         handoff, watch = self.handoff, self.node.context.watch
@@ -99,7 +103,7 @@ class Host:
 
         def is_ending() -> bool:
             last, total = handoff.stop_round, run.algorithm.total_samples
-            is_over = last is not None and watch.next_round > last
+            is_over = handoff.is_out or (last is not None and watch.next_round > last)
             if total and (latest := watch.progress.latest):
                 is_over |= latest.samples_so_far >= total
             return is_over or handoff.failure is not None or self.learner.signal is not None
@@ -110,7 +114,7 @@ class Host:
     def _start(self, request: Request) -> None:
         """Check the arguments, bind the model, and start the loop thread."""
         leader, announce = self._leader, self._announce
-        check_arguments(request.algorithm, request.backend)
+        check_arguments(request.algorithm, request.backend, request.billed)
         settings = request.settings(None if leader is None else leader.link.members.learner_id)
         self.store = store = reopened(
             store_at(request.mailbox, announce=announce), announce=announce
@@ -137,7 +141,7 @@ class Host:
         call = partial(inline, thread.call)
         machine = Machine(offload=thread.offload, hashing=thread.hash, call=call)
         self._life = life = Lifecycle(store, settings, backend, handoff, machine, announce)
-        life.merging = request.backend
+        life.merging, life.counting, life.billed = request.backend, request.counting, request.billed
         self.node, self._is_running = life.node, True
 
     # Training
@@ -158,6 +162,20 @@ class Host:
                 self._announce(event)
 
         self.thread.notify(lambda: self.node.advise(work))
+
+    def log(self, evaluations: Sequence[Evaluation]) -> None:
+        """Store evaluations in the background. After leaving, wait for the store."""
+        if self._is_running:
+            self.thread.notify(partial(self.node.evaluations.add, evaluations))
+        elif self.store is not None:
+            store = Store(self.store, "gradientmail-evaluation")
+            try:
+                log = EvaluationLog(store.mailbox, self.node.exchange.run_id)
+                store.call(log.append(evaluations), EVALUATION_SECONDS)
+            except Exception as error:  # the program may not have saved its model yet
+                self._announce(TaskFailed(task="evaluation", error=in_words(error), repeated=False))
+            finally:
+                store.stop()
 
     def save(self) -> dict[str, Any]:
         """The state for ``Session.state_dict``."""
@@ -216,11 +234,17 @@ class Host:
             patience = ABANDON_SECONDS if learner.signal or given_up else LOANS_SECONDS
             self.thread.call(self._loans.close(), patience)
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
-        if event and learner.outlook().progress != 1:
+        if event and learner.outlook().progress != 1 and not self._is_left_out():
             self._announce.unless_blocked(event)
         if warning := run_unfinished(learner.outlook(), learner.counts):
             self._announce.unless_blocked(warning)
         self._stop(clean=True)
+
+    def _is_left_out(self) -> bool:
+        """Whether ``stop --node`` or the guard drops this node's steps. Each warns by itself."""
+        records = list(self.node.context.watch.progress.history.values())
+        parts = filter(None, (record.part_of(self.learner.name) for record in records))
+        return self.handoff.is_out or any(part.scale == 0 for part in parts)
 
     def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
         """Leave at once, without publishing or waiting for a round."""

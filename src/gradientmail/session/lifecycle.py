@@ -8,7 +8,7 @@ import asyncio
 import itertools
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from typing import Any, cast
@@ -40,6 +40,7 @@ from gradientmail.learner.checkpoint import differs
 from gradientmail.learner.handoff import Blank, Handoff, rounds_held
 from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.billing import is_private
 from gradientmail.mailbox.filesystem.store import folder_of
 from gradientmail.run import Fragment, Run, arrays_over, costs_of, matching_run, planned
 from gradientmail.session.arguments import (
@@ -49,7 +50,7 @@ from gradientmail.session.arguments import (
     in_the_runs_names,
     options_for,
 )
-from gradientmail.syncer.creating import Draft, Search, seal_initial
+from gradientmail.syncer.creating import Counting, Draft, Search, seal_initial
 from gradientmail.syncer.first_upload import FirstUpload
 from gradientmail.syncer.joining import report_pauses, useful_keys
 from gradientmail.syncer.node import Node
@@ -97,6 +98,9 @@ class Lifecycle:
         self.backend = self._arithmetic = backend
         self.merging: Backend | None = None
         """Computes the rounds that this node closes, if the user has chosen a backend."""
+        self.counting = Counting()
+        self.billed: bool | None = None
+        """Whether the store's traffic costs money, if the user has said so."""
         self.handoff, self.pool = handoff, backend.pool()
         self._signalled_at = math.inf
         self._scratch: Scratch | None = None
@@ -247,7 +251,9 @@ class Lifecycle:
             buffers.append(buffer if scratch is None else await self._call(scratch.copy(buffer)))
         untrained = {name + STATISTIC: "" for name in local_statistics(parameters)}
         untrained |= parameters.fingerprints()
-        draft = Draft(parameters.schema, algorithm, buffers, parameters.averaged, untrained)
+        draft = Draft(
+            parameters.schema, algorithm, buffers, parameters.averaged, untrained, self.counting
+        )
         return await self._call(self.node.create(draft))
 
     async def enter(
@@ -255,13 +261,16 @@ class Lifecycle:
     ) -> None:
         """Get the run's newest parameters, from the model if it has them, and take the lease."""
         self._check_formats(run.fragments, run.algorithm)
+        if (is_billed := self.billed) is None:  # only a store that has answered knows its address
+            is_billed = self.node.settings.is_billed and not is_private(self._store)
+        self.node.settings = replace(self.node.settings, is_billed=is_billed)
         observe = diagnostics.observer(
             run,
             self.node.settings,
             self._machine.clock,
             self._announce,
             mailbox=called(self._store),
-            cloud=cloud_of(self._store),
+            cloud=cloud_of(self._store) if is_billed else "",
             handoff=self.handoff,
         )
         survey, exchange = await self._call(self.node.survey(run, observe)), self.node.exchange

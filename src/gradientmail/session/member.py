@@ -4,7 +4,7 @@ A process that is a node by itself is a ``Host``. In a group of ranks, the first
 wraps a host, and the others are followers (``group_members``).
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -13,9 +13,12 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend
 from gradientmail.diagnostics.same_batches import FirstBatches
 from gradientmail.events import Callback
+from gradientmail.exchange.evaluations import Evaluation
+from gradientmail.exchange.records import Unit
 from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime.open_sessions import Board, Peers
+from gradientmail.syncer.creating import Counting
 from gradientmail.syncer.settings import Settings
 
 
@@ -28,6 +31,8 @@ class Request:
     algorithm: DiLoCo | None
     backend: Backend | None
     buffers: str
+    billed: bool | None
+    counting: Counting
     callbacks: tuple[Callback, ...]
     settings: Callable[[str | None], Settings]
     """Checks the node's own settings, given the learner id to use if the session has none."""
@@ -39,6 +44,7 @@ class Terms(NamedTuple):
     learner_id: str
     algorithm: DiLoCo
     poll_interval: float
+    unit: Unit | None
 
 
 class Member(Protocol):
@@ -72,6 +78,10 @@ class Member(Protocol):
     @property
     def outlook(self) -> Outlook:
         """The state of the run that a training loop may act on."""
+        ...
+
+    def log(self, evaluations: Sequence[Evaluation]) -> None:
+        """Store evaluations, also after leaving. The ranks do not meet for that."""
         ...
 
     def save(self) -> dict[str, Any]:

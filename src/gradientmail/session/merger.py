@@ -53,7 +53,7 @@ class Merger:
         self._announce(event)
 
     async def run(self) -> None:
-        """Work until cancelled. The caller then makes the node leave."""
+        """Work until cancelled or taken out. The caller then makes the node leave."""
         life, node = self.life, self.life.node
         while (manifest := await find_manifest(node.exchange)) is None:
             await self._clock.sleep(node.settings.poll_interval)
@@ -63,6 +63,8 @@ class Merger:
         node.start_closing(life.merging)
         life.handoff.anchors.clear()
         while life.handoff.failure is None and len(self._missed) < TURNS:
+            if node.context.watch.roster.is_out:
+                return
             await self._clock.sleep(node.settings.poll_interval)
         raise life.handoff.failure or GradientMailError(
             "this node does not get its rounds closed, so it leaves them to the learners. Mend "
@@ -70,7 +72,14 @@ class Merger:
         )
 
 
-async def merge(store: Mailbox, backend: Backend, announce: Callback, threads: int) -> None:
+async def merge(
+    store: Mailbox,
+    backend: Backend,
+    announce: Callback,
+    threads: int,
+    *,
+    billed: bool | None = None,
+) -> None:
     """Be the merger of the run in ``store`` until cancelled."""
     name = layout.merger_id()
     settings = Settings(
@@ -78,6 +87,7 @@ async def merge(store: Mailbox, backend: Backend, announce: Callback, threads: i
     )
     machine = Machine(offload=Pool(threads, f"gradientmail-{name}").offload)
     merger = Merger(store, for_store(settings, store), backend, machine, announce)
+    merger.life.billed = billed
     try:
         await merger.run()
     finally:

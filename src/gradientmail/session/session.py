@@ -5,6 +5,7 @@ import gc
 import itertools
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,8 @@ from gradientmail.backend.base import Backend
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Callback, log_events
 from gradientmail.events.reporting import checked
+from gradientmail.exchange.evaluations import Evaluation
+from gradientmail.exchange.layout import MAX_ROUND
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import open_sessions, stop_signals
 from gradientmail.runtime.loop_thread import is_background_thread
@@ -28,11 +31,13 @@ from gradientmail.session.arguments import (
     positive_integer,
     refusing_run_options,
     settings_of,
+    values_of,
 )
 from gradientmail.session.group_members import FollowingMember, LeadingMember
 from gradientmail.session.host import CLOSED, Host
 from gradientmail.session.member import Member, Request
 from gradientmail.session.ranks.membership import connect
+from gradientmail.syncer.creating import Counting
 from gradientmail.syncer.settings import Settings
 
 GAVE_WAY = "this session was closed: another Session was made with its model"
@@ -83,6 +88,8 @@ class Session:
             your checkpoint counts. Default: ``close`` itself takes at most 25 s.
         threads: the most threads that compute deltas and merges. Default: half of the cores that no
             rank trains on; 1 to 8.
+        billed: whether the store's traffic costs money, so that a long run should lengthen its
+            period. Default: yes, except in a folder or on a server with a private address.
 
     Raises:
         SchemaMismatch: the run there trains a model with other parameters.
@@ -94,6 +101,9 @@ class Session:
     """
 
     _is_finalizing = staticmethod(sys.is_finalizing)  # by then, a module's globals may be None
+    _counting = Counting()
+    _holds_commit = False
+    _entry: OpenSession | None = None
 
     @refusing_run_options
     def __init__(
@@ -116,6 +126,7 @@ class Session:
         stop_on: Iterable[int] = (),
         stop_timeout: float | None = None,
         threads: int | None = None,
+        billed: bool | None = None,
     ) -> None:
         """Join the run. Blocks until the model holds its newest parameters."""
         require_posix()
@@ -131,13 +142,17 @@ class Session:
             algorithm=algorithm,
             backend=backend,
             buffers=buffers,
+            billed=billed,
+            counting=self._counting,
             callbacks=checked(callbacks),
             settings=settings,
         )
         signals, self._model = stop_signals.checked(stop_on), model  # no other object gets its id
         self._closed_because, self._epochs = "", itertools.count()
-        self._entry: OpenSession | None = None
         self._member = _member_for(request, group)
+        self._join(mailbox, signals)
+
+    def _join(self, mailbox: object, signals: frozenset[int]) -> None:
         try:
             self._terms = self._member.join()
             self._step: Callable[[int], None] = self._member.step
@@ -197,6 +212,7 @@ class Session:
 
         ``loss`` and the values of ``metrics`` are numbers or one-element tensors. ``step`` does not
         wait for a tensor's device. Snapshots record the means, which ``gradientmail status`` shows.
+        A metric may come at few steps only, as a held-out loss does.
 
         In a group each rank passes its own samples, and they are summed. If several ranks see the
         same batch, all but one pass 0. Metrics are averaged over the ranks that pass them.
@@ -214,6 +230,28 @@ class Session:
             if loss is not None:
                 self._member.first_batches.add_loss(loss)
         self._step(samples)
+
+    def log_evaluation(self, metrics: Mapping[str, object], *, commit: int | None = None) -> None:
+        """Store the results of an evaluation for ``gradientmail status`` and ``report``.
+
+        They count as those of this node's model, which after ``close`` is the last commit. If you
+        have evaluated a copy, pass the round that ``align`` has returned as ``commit``.
+
+        It waits for the store only after ``close``. In a group, only the first rank's call counts.
+
+        Raises:
+            ValueError, TypeError: a metric is not one number, or ``commit`` is not a round.
+
+        """
+        number = self.rounds_seen if commit is None else commit
+        if type(number) is not int or not -1 <= number <= MAX_ROUND:
+            raise ValueError(f"commit must be the round that gm.align has returned, not {commit!r}")
+        model = "commit" if commit is not None or self._holds_commit else "node"
+        if evaluations := [
+            Evaluation(name, value, self.learner_id, number, time.time(), model)
+            for name, value in values_of(metrics).items()
+        ]:
+            self._member.log(evaluations)
 
     @property
     def learner_id(self) -> str:
@@ -256,8 +294,8 @@ class Session:
     def stopping(self) -> bool:
         """Whether to leave the training loop. If you stay, ``step`` still works.
 
-        It is true after a signal of ``stop_on``, when ``progress`` is 1, and once the model holds
-        the round at which ``gradientmail stop`` ends the run.
+        It is true after a signal of ``stop_on``, when ``progress`` is 1, once the model holds the
+        round at which ``gradientmail stop`` ends the run, and while that command has this node out.
         """
         return self._member.outlook.stopping
 
@@ -332,6 +370,7 @@ class Session:
         try:
             self._refuse_from_now(CLOSED)
             self._member.close()
+            self._holds_commit = True
         except BaseException as error:
             self._end(error)
             raise

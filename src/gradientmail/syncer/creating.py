@@ -19,7 +19,16 @@ from gradientmail.events import Callback, Event, WaitingForCreator
 from gradientmail.events.reporting import is_due
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import BEAT_SECONDS, MANIFEST_LIMIT, Beat, Manifest, Ref, Wanted
+from gradientmail.exchange.records import (
+    BEAT_SECONDS,
+    MANIFEST_LIMIT,
+    Beat,
+    Manifest,
+    Parent,
+    Ref,
+    Unit,
+    Wanted,
+)
 from gradientmail.exchange.sealing import Payload, Sealed, Sealing
 from gradientmail.run import Fragment, planned
 from gradientmail.schema import Schema
@@ -40,6 +49,15 @@ CHECKED_BYTES = 2**20
 
 
 @dataclass(frozen=True, slots=True)
+class Counting:
+    """What a trainer knows of the samples of a run that it creates."""
+
+    unit: Unit | None = None
+    done: int = 0
+    """The samples that the model has been trained on already. The run counts on from them."""
+
+
+@dataclass(frozen=True, slots=True)
 class Draft:
     """A run that is yet to be created."""
 
@@ -51,6 +69,7 @@ class Draft:
     """The tensors in ``schema`` that are buffers of the model, such as batch norm's."""
     untrained: Mapping[str, str] = field(default_factory=dict)
     """The fingerprints of the model's tensors outside ``schema``."""
+    counting: Counting = field(default_factory=Counting)
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,4 +216,6 @@ def _manifest(
         averaged=tuple(sorted(draft.averaged)),
         untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),
         created_at=now,
+        parent=Parent(-1, draft.counting.done, ()) if draft.counting.done else None,
+        unit=draft.counting.unit,
     )

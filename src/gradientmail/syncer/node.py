@@ -48,6 +48,7 @@ from gradientmail.syncer.chains import Chains
 from gradientmail.syncer.closing.closer import Closer
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.creating import Draft, Search, create_run, find_run
+from gradientmail.syncer.evaluating import Evaluations
 from gradientmail.syncer.facts import Observe
 from gradientmail.syncer.failures import Failures
 from gradientmail.syncer.fetching import Fetcher
@@ -81,10 +82,12 @@ class Node:
     """The loop half of a node. Used on the loop's thread, one call at a time.
 
     To join, call ``find`` and ``create`` if there is no run yet, then ``survey``, ``enter``,
-    ``hold_lease`` and ``start``. ``enter`` sets ``context``, and ``start`` sets ``fetcher``.
+    ``hold_lease`` and ``start``. ``enter`` sets ``context`` and ``evaluations``, and ``start``
+    sets ``fetcher``.
     """
 
     context: Context
+    evaluations: Evaluations
     fetcher: Fetcher
 
     def __init__(
@@ -231,6 +234,7 @@ class Node:
             scratch=scratch,
             overflow=overflow,
         )
+        self.evaluations = Evaluations(self.context)
 
     async def hold_lease(self) -> None:
         """Take the lease unless it is held, and keep it. An older session with this id stops."""
@@ -245,11 +249,12 @@ class Node:
         """Start the background tasks. ``merging`` computes the rounds that this node closes."""
         node, handoff, woken = self.context, self._handoff, self.woken
         blanks, origins = Blanks(node, handoff), Origins(node, handoff)
-        publisher = Publisher(node, handoff, blanks, origins, woken)
+        publisher = Publisher(node, handoff, blanks, origins, woken, self.evaluations)
         relay = Relay(node, handoff, blanks, publisher, woken)
         self.fetcher = Fetcher(node, handoff, parameters, blanks, origins, woken)
         self.start_closing(merging)
         self._serving += map(self._start, (relay.run(), publisher.run(), self.fetcher.run()))
+        self._finishing.append((self._start(self.evaluations.run()), float("inf")))
 
     def start_closing(self, merging: Backend | None) -> None:
         """Start the tasks that a node needs even if it trains nothing."""
@@ -288,6 +293,7 @@ class Node:
             async with asyncio.timeout(patience):
                 if finish and self.closer is not None:
                     self.closer.stop()
+                    self.evaluations.stop()
                     for task, seconds in self._finishing:
                         await asyncio.wait([task], timeout=min(seconds, patience / 2))
                 await self._stop_serving()

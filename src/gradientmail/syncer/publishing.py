@@ -16,6 +16,7 @@ from gradientmail.learner.handoff import Handoff, Outgoing, Repair
 from gradientmail.syncer.closing.collecting import judge
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.deltas import Delta, make_delta
+from gradientmail.syncer.evaluating import Evaluations
 from gradientmail.syncer.facts import DeltaSent
 from gradientmail.syncer.origins import Origins
 from gradientmail.syncer.snapshot_buffers import Blanks
@@ -29,11 +30,17 @@ class Publisher:
     """Moves snapshots from the handoff to the mailbox. Used on the loop's thread."""
 
     def __init__(
-        self, node: Context, handoff: Handoff, blanks: Blanks, origins: Origins, woken: Signal
+        self,
+        node: Context,
+        handoff: Handoff,
+        blanks: Blanks,
+        origins: Origins,
+        woken: Signal,
+        evaluations: Evaluations,
     ) -> None:
         """``woken`` is set whenever the handoff has changed."""
         self._node, self._handoff, self._woken = node, handoff, woken
-        self._blanks, self._origins = blanks, origins
+        self._blanks, self._origins, self._evaluations = blanks, origins, evaluations
         self._last = -1, 0.0
         """The round and start time of the last snapshot taken from the outbox."""
         self._paged_in = -1
@@ -89,6 +96,7 @@ class Publisher:
             await self._upload_kept()
         if (delta := await self._delta(outgoing)) is None:
             return
+        self._evaluations.add_rare(outgoing, delta.metrics)
         sealed: Sealed | None = None
 
         async def upload() -> None:

@@ -1,7 +1,7 @@
 """Passes news between the learner and the watch."""
 
 from gradientmail.clock import Signal, wait_or_sleep
-from gradientmail.events import StopRequested
+from gradientmail.events import StopRequested, TakenOut
 from gradientmail.learner.handoff import Handoff
 from gradientmail.syncer import timing
 from gradientmail.syncer.context import Context
@@ -59,6 +59,11 @@ class Relay:
         if handoff.stop_round != watch.stops.round:
             handoff.stop_round = watch.stops.round
             node.announce(StopRequested(round=handoff.stop_round))
+            handoff.tell()
+        if handoff.is_out != watch.roster.is_out:
+            handoff.is_out = watch.roster.is_out
+            if handoff.is_out:
+                node.announce(TakenOut(learner=node.learner))
             handoff.tell()
         was_live, handoff.live = handoff.live, len(watch.roster.present)
         if number is not None:

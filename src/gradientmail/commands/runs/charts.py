@@ -7,12 +7,11 @@ from dataclasses import replace
 from importlib.resources import files
 from itertools import groupby, pairwise
 
-from gradientmail.commands.base import shown_seconds
 from gradientmail.commands.runs.bill import MONTH_SECONDS, Prices, monthly_dollars, plan_of
 from gradientmail.commands.runs.learners import merged_share
 from gradientmail.commands.runs.records import mean_metrics, newest_rated
 from gradientmail.costs import EGRESS, GB
-from gradientmail.events.base import counted, shown_bytes
+from gradientmail.events.base import counted, shown_bytes, shown_seconds
 from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run

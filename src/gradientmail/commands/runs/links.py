@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 
 from gradientmail.algorithm import period
 from gradientmail.algorithm.auto import THIN
-from gradientmail.commands.base import shown_seconds
 from gradientmail.commands.runs.bill import Plan
+from gradientmail.events.base import shown_seconds
 
 
 @dataclass(frozen=True, slots=True)

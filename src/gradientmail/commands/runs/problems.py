@@ -3,10 +3,9 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from gradientmail.commands.base import shown_seconds
 from gradientmail.commands.runs.learners import LearnerStatus
 from gradientmail.commands.runs.state import Status
-from gradientmail.events.base import counted, shown_names
+from gradientmail.events.base import counted, shown_names, shown_seconds
 from gradientmail.exchange.layout import is_merger
 
 STALL_ROUNDS, STALL_SECONDS = 5, 60.0

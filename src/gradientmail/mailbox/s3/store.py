@@ -266,9 +266,14 @@ class _Process:
             self.takes_batches = False
 
 
+def endpoint_of(mailbox: object) -> str:
+    """Where an ``S3Mailbox`` has sent its requests, which boto3's configuration may decide."""
+    return mailbox._here().bucket.endpoint if isinstance(mailbox, S3Mailbox) else ""  # noqa: SLF001
+
+
 def is_at_aws(mailbox: object) -> bool:
     """Whether a mailbox's requests have gone to AWS itself, and not to another server of S3."""
-    url = mailbox._here().bucket.endpoint if isinstance(mailbox, S3Mailbox) else ""  # noqa: SLF001
+    url = endpoint_of(mailbox)
     return url.startswith("https://s3") and ".amazonaws.com" in url
 
 

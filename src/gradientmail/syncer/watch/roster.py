@@ -26,6 +26,10 @@ class Roster:
         self._lease_timeout = lease_timeout
         self._announce = announce
         self.book = LeaseBook(lease_timeout)
+        self.out = frozenset[str]()
+        """The nodes that ``gradientmail stop --node`` has taken out. Others count them as gone."""
+        self.is_out = False
+        """Whether this node is one of them."""
         self._holders = frozenset({learner})
         """All nodes whose leases have not timed out."""
         self.live = frozenset[str]() if layout.is_merger(learner) else self._holders
@@ -57,8 +61,9 @@ class Roster:
             self._announce(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
 
     def update(self) -> bool:
-        """Follow ``book``. Return whether a node has come or gone."""
-        expiries = self.book.live()
+        """Follow ``book`` and ``out``. Return whether a node has come or gone."""
+        expiries = {who: at for who, at in self.book.live().items() if who not in self.out}
+        was_out, self.is_out = self.is_out, self._learner in self.out
         expiries.pop(self._learner, None)
         self.next_expiry = min(expiries.values(), default=math.inf)
         old = self._left_over.items()
@@ -69,7 +74,7 @@ class Roster:
         self._report_changes(present)
         self._holders, self.live, self.present = holders, live, present
         self.others = tuple(sorted(live - {self._learner}))
-        return has_changed
+        return has_changed or self.is_out != was_out
 
     def lives(self, node: str | None) -> bool:
         """Whether a learner or a merger holds a lease that has not timed out."""
@@ -91,11 +96,12 @@ class Roster:
         return [key for key in silent if not key.startswith(own)]
 
     def _report_changes(self, present: frozenset[str]) -> None:
-        gone = sorted(self.present - present)
+        gone = self.present - present
+        lost = {who for who in gone - self.out if self.book.newest_beat(who) is not None}
         for kind, learners in (
             (LearnerAppeared, sorted(present - self.present)),
-            (LearnerLost, [who for who in gone if self.book.newest_beat(who) is not None]),
-            (LearnerLeft, [who for who in gone if self.book.newest_beat(who) is None]),
+            (LearnerLost, sorted(lost)),
+            (LearnerLeft, sorted(gone - lost)),
         ):
             for event in of_each(kind, learners):
                 self._announce(event)

@@ -150,6 +150,7 @@ class Watch:
         """Update the live learners and the requests to stop from a fresh listing of all leases."""
         is_first, self._leases_listed = math.isinf(self._leases_listed), self._clock.now()
         self.stops.observe(keys, self.progress.latest)
+        self.roster.out = layout.out_among(keys)
         self.roster.book.observe(keys, self._leases_listed)
         if is_first:
             self.roster.find_left_over(keys, self.progress.history.values())

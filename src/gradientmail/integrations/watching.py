@@ -1,0 +1,34 @@
+"""Passes a trainer's evaluations to the run, and the run's progress to the trainer's terminal."""
+
+import logging
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from gradientmail.events import Event, TrainingProgress
+from gradientmail.events.reporting import logger
+from gradientmail.exchange.records import MOST_METRICS, is_metric
+from gradientmail.session.session import Session
+
+
+def pass_evaluation(session: Session | None, metrics: Mapping[str, Any]) -> None:
+    """Log those of a trainer's metrics that a run can store, losses first.
+
+    After a signal there is no time for that, and the evaluation may have been broken off.
+    """
+    if session is None or session.stop_signal:
+        return
+    numbers: dict[str, float] = {}
+    for name in sorted(metrics, key=lambda name: "loss" not in name):
+        if is_metric(name) and len(numbers) < MOST_METRICS - 1:
+            with suppress(TypeError, ValueError, RuntimeError):  # it is not one number
+                numbers[name] = float(metrics[name])
+    session.log_evaluation(numbers)
+
+
+def show_progress(event: Event) -> None:
+    """A session's callback, for a trainer whose own progress bar cannot follow the run."""
+    is_logged = logger.isEnabledFor(logging.INFO)
+    if isinstance(event, TrainingProgress) and event.done and not is_logged:
+        sys.stderr.write(f"\ngradientmail: {event.done}\n")

@@ -1,0 +1,74 @@
+"""Sends a node's evaluations to the mailbox, apart from its snapshots.
+
+A snapshot may miss its round, and the one after a long evaluation often does.
+"""
+
+from collections import deque
+from collections.abc import Iterable
+
+from gradientmail.clock import Flag, wait_any, wait_or_sleep
+from gradientmail.events import TaskFailed
+from gradientmail.events.reporting import in_words
+from gradientmail.exchange.curves import LOSS
+from gradientmail.exchange.evaluations import MOST_IN_BATCH, Evaluation, EvaluationLog
+from gradientmail.exchange.records import Metrics
+from gradientmail.learner.handoff import Outgoing
+from gradientmail.syncer.context import Context
+
+PAUSE_POLLS = 60
+"""A node waits so many polls after each batch, so that frequent evaluations add few requests."""
+
+
+class Evaluations:
+    """The evaluations that wait to be stored. Used on the loop's thread."""
+
+    def __init__(self, node: Context) -> None:
+        self._node = node
+        self._waiting = deque[Evaluation](maxlen=MOST_IN_BATCH)
+        self._added, self._stopping = Flag(), Flag()
+        self._step: int | None = None
+        """That of the last snapshot."""
+        self._regular: dict[str, Evaluation] = {}
+        """The metrics that every snapshot has had so far. The newest rounds show these."""
+
+    def add(self, evaluations: Iterable[Evaluation]) -> None:
+        """Store them soon."""
+        self._waiting.extend(evaluations)
+        if self._waiting:
+            self._added.set()
+
+    def add_rare(self, snapshot: Outgoing, metrics: Metrics) -> None:
+        """Add a metric of ``step`` once any snapshot has lacked it."""
+        if snapshot.local_step == self._step:  # no step has passed any since the last one
+            return
+        learner, now = self._node.learner, self._node.clock.wall() or 0.0
+        found = {
+            name: Evaluation(name, value, learner, snapshot.rounds_seen, now)
+            for name, value in metrics
+            if name != LOSS
+        }
+        before = found if self._step is None else self._regular
+        self._regular = {name: one for name, one in found.items() if name in before}
+        self._step = snapshot.local_step
+        self.add(one for name, one in (before | found).items() if name not in self._regular)
+
+    def stop(self) -> None:
+        """Let ``run`` store the rest at once, and return."""
+        self._stopping.set()
+
+    async def run(self) -> None:
+        """Work until ``stop``. If the store refuses a batch, report that and drop it."""
+        node = self._node
+        log = EvaluationLog(node.exchange.mailbox, node.exchange.run_id)
+        while True:
+            await wait_any(self._added, self._stopping)
+            if not (batch := list(self._waiting)):
+                return
+            self._waiting.clear()
+            self._added.clear()
+            try:
+                await log.append(batch)
+            except Exception as error:
+                node.announce(TaskFailed(task="evaluation", error=in_words(error), repeated=False))
+            pause = PAUSE_POLLS * node.settings.shortest_poll
+            await wait_or_sleep(node.clock, pause, self._stopping)

@@ -1,0 +1,13 @@
+"""Reads the evaluations of a run in a folder."""
+
+import json
+from pathlib import Path
+
+from gradientmail.exchange.evaluations import Evaluation
+
+
+def evaluations_in(folder, which="all"):
+    """Oldest first."""
+    paths = Path(folder, "evaluations", which).glob("*.json")
+    rows = [row for path in paths for row in json.loads(path.read_bytes())["evaluations"]]
+    return sorted((Evaluation(**row) for row in rows), key=lambda one: one.at)

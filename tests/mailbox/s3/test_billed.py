@@ -1,0 +1,30 @@
+"""Which stores make a long run save egress."""
+
+import numpy as np
+import pytest
+
+import gradientmail as gm
+from gradientmail.mailbox import billing
+from gradientmail.session.session import member_of
+
+PRIVATE = ["127.0.0.1:9000", "[::1]", "10.1.2.3", "100.64.0.7", "localhost", "minio", "nas.local"]
+
+
+@pytest.mark.parametrize("host", [*PRIVATE, "store.example.com", "11.0.0.1"])
+def test_a_server_is_known_by_its_address(host, monkeypatch):
+    monkeypatch.setattr(billing, "endpoint_of", lambda _: f"http://{host}")
+    assert billing.is_private(gm.MemoryMailbox()) == (host in PRIVATE)
+
+
+def is_billed(store, **options):
+    with gm.Session({"w": np.ones(3, np.float32)}, store, **options) as session:
+        return member_of(session).node.context.settings.is_billed
+
+
+def test_the_address_decides_unless_the_user_does(moto, prefix, tmp_path, monkeypatch):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", moto)
+    box = gm.S3Mailbox("tests", prefix, region="us-east-1")
+    assert (is_billed(box), is_billed(box, billed=True)) == (False, True)
+    assert (is_billed(tmp_path), is_billed(tmp_path, billed=True)) == (False, True)
+    monkeypatch.setattr(billing, "endpoint_of", lambda _: "https://store.example.com")
+    assert (is_billed(box), is_billed(box, billed=False)) == (True, False)
