@@ -136,11 +136,12 @@ def loaders(options: argparse.Namespace) -> tuple[DataLoader, list[Tensor]]:
 
 
 @torch.no_grad()
-def evaluate(model: Transformer, held_out: list[Tensor], round_: int) -> None:
-    """Print the loss of a model that holds the commit of that round."""
+def evaluate(session: gm.Session, model: Transformer, held_out: list[Tensor], round_: int) -> None:
+    """Print the loss of a model that holds that round's commit, and tell `status` and `report`."""
     if RANK == 0:
         loss = torch.stack([model(batch) for batch in held_out]).mean()
         print(f"round {round_}: held-out loss {loss:.3f}", flush=True)
+        session.log_evaluation(metrics={"held_out_loss": loss}, commit=round_)
 
 
 def save(state: dict, path: Path) -> None:
@@ -214,7 +215,7 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
         group=dist.group.WORLD,  # None without torchrun
         stop_on=(signal.SIGTERM, signal.SIGHUP),
     ) as session:
-        evaluate(model, held_out, session.rounds_seen)
+        evaluate(session, model, held_out, session.rounds_seen)
         step = resume(session, optimizer, checkpoint)
         for batches in itertools.batched(session.batches(loader), options.accumulation):
             step += 1
@@ -229,12 +230,12 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
             if step % options.save_every == 0 and not session.stopping:
                 save_checkpoint()
                 if RANK == 0:  # ``model`` is ahead of the commit by this node's newest steps
-                    evaluate(committed, held_out, gm.align(committed, options.mailbox))
+                    evaluate(session, committed, held_out, gm.align(committed, options.mailbox))
         if session.progress < 1:
             save_checkpoint()  # before leaving, which may take all the time that is left
     if session.stop_signal:
         return 143
-    evaluate(model, held_out, session.rounds_seen)
+    evaluate(session, model, held_out, session.rounds_seen)
     save(model.state_dict(), options.out / "model.pt")
     return 0
 

@@ -49,7 +49,7 @@ def test_the_bucket_works_with_its_keys_on_one_port_and_after_a_reboot(tmp_path,
         {listening}
         until gradientmail export {address} model.safetensors; do sleep 1; done
         {delete}
-        ! gradientmail status {address} 2> deleted
+        ! gradientmail status {address} > deleted
     """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
