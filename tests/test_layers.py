@@ -23,7 +23,7 @@ LAYERS = {
     "run": 6,
     "learner": 7,
     "syncer": 8,
-    "diagnostics": 9,
+    **dict.fromkeys(("data", "diagnostics"), 9),
     "session": 10,
     **dict.fromkeys(("patterns", "verification"), 11),
     **dict.fromkeys(("testing", "__init__"), 12),

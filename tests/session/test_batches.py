@@ -41,18 +41,7 @@ class Shuffling:
         yield from torch.tensor(order).split(2)
 
 
-class Stream(torch.utils.data.IterableDataset):
-    epoch = 0
-
-    def set_epoch(self, epoch):
-        self.epoch = epoch
-
-    def __iter__(self):
-        return iter(random.Random(42 + self.epoch).sample(range(SIZE), SIZE))
-
-
 LOADERS = {
-    "stream": lambda: DataLoader(Stream(), 2),
     "shuffle": lambda: DataLoader(DATA, 2, shuffle=True),
     "generator": lambda: DataLoader(DATA, 2, True, generator=torch.Generator().manual_seed(0)),
     "workers": lambda: DataLoader(DATA, 2, True, num_workers=1, persistent_workers=True),

@@ -27,9 +27,12 @@ from gradientmail.commands.base import (
     warn,
 )
 from gradientmail.commands.models.commits import Commits
+from gradientmail.data.departed import cursors_at
 from gradientmail.errors import GradientMailError
+from gradientmail.events import CursorDamaged
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.fields import canonical
 from gradientmail.exchange.records import SMALL_LIMIT, Parent, Ref
 from gradientmail.exchange.sealing import Sealing
 from gradientmail.mailbox.base import get_at_most
@@ -104,6 +107,7 @@ async def run(arguments: argparse.Namespace) -> int:
         try:
             await _copy(commits, old, fragments, target, refs)
             await _copy_finished(source, target, parent.round)
+            await _copy_cursors(source, target, old, parent.round)
             manifest = replace(
                 old.manifest,
                 plan=tuple(tuple(spec.name for spec in one.specs) for one in fragments),
@@ -166,6 +170,17 @@ async def _copy_finished(source: Exchange, target: Exchange, number: int) -> Non
         await asyncio.gather(*map(copy, keys))
 
 
+async def _copy_cursors(source: Exchange, target: Exchange, old: Run, number: int) -> None:
+    """Let dealt data go on after what the commits up to round ``number`` hold."""
+
+    def report(error: Exception) -> None:
+        warn(str(CursorDamaged(error=str(error))))
+
+    await target.delete(await target.keys(layout.CURSORS))  # of a fork that was killed
+    for name, cursor in (await cursors_at(source, len(old.fragments), number, report)).items():
+        await target.mailbox.put_if_absent(layout.cursor_key(name, 0), canonical(cursor))
+
+
 async def _same_fragments(commits: Commits) -> AsyncGenerator[tuple[Fragment, memoryview]]:
     async for fragment, payload in commits.fragments():
         buffer = payload.buffer
@@ -201,5 +216,6 @@ async def _remove_unused(target: Exchange, refs: Sequence[Ref]) -> None:
     """Delete the uploads, unless a manifest names them: its creation may have gone unanswered."""
     with suppress(GradientMailError, OSError):
         if (manifest := await target.manifest()) is None:
-            await target.delete(await target.keys(layout.QUEUE_DONE))
+            for prefix in (layout.QUEUE_DONE, layout.CURSORS):
+                await target.delete(await target.keys(prefix))
         await target.delete(ref.key for ref in refs if not (manifest and ref in manifest.init))

@@ -1,19 +1,20 @@
-"""Finds learners that read the same batches, however far apart they have started.
+"""Finds learners that read the same examples, however far apart they have started.
 
 Each learner describes its first batches once, by their digest or by their losses: a batch that is
-hard for a young model is hard for an older one too.
+hard for a young model is hard for an older one too. Hashes of its first examples also show the same
+data in another order.
 """
 
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 from gradientmail.backend.base import Parameters
 from gradientmail.events import SameBatches
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import FIRST_LOSSES, Start
+from gradientmail.exchange.records import FIRST_EXAMPLES, FIRST_LOSSES, Start
 
 SLOTS = 16
 """A run keeps so many different starts. Later learners only compare theirs."""
@@ -21,16 +22,40 @@ NEIGHBORS = 4
 """A loss is compared with the mean of so many steps on either side."""
 SIGMAS = 5.0
 """Two series of losses are alike if their correlation is so many standard errors above 0."""
+OVERLAP = 0.05
+"""Two learners read the same examples if this share of the first ones are common to both."""
+
+
+class Description(NamedTuple):
+    """One of the three ways to describe the first batches."""
+
+    digest: str = ""
+    losses: Sequence[Any] = ()
+    """Any thread may pass them to ``float``."""
+    examples: tuple[int, ...] = ()
 
 
 class FirstBatches:
-    """Collects the description on the training thread, and calls ``send`` once."""
+    """Collects the descriptions on the training thread, and sends each when it is complete."""
 
-    def __init__(self, own: Parameters, send: Callable[[str, Sequence[Any]], None]) -> None:
-        """``send`` gets a digest, or losses that any thread may pass to ``float``."""
+    cursor = advice = ""
+    """The name under which the batches are dealt, and what to do if another node has the same."""
+
+    def __init__(self, own: Parameters, send: Callable[[Description], None]) -> None:
         self._own, self._send = own, send
         self._losses: list[Any] = []
-        self.is_open, self._has_digest = True, False
+        self._examples: list[int] = []
+        self._batches = 0
+        self.is_open, self.wants_examples, self._has_digest = True, True, False
+
+    def add_examples(self, hashes: Sequence[int]) -> None:
+        """Note the examples of a batch. Call it while ``wants_examples``."""
+        self._examples += hashes
+        self._batches += 1
+        if len(self._examples) >= FIRST_EXAMPLES or self._batches >= FIRST_LOSSES:
+            self.wants_examples = False
+            if self._examples:
+                self._send(Description(examples=tuple(self._examples[:FIRST_EXAMPLES])))
 
     def add_loss(self, loss: object) -> None:
         """Note a step's loss, without waiting for its device. All ranks call it."""
@@ -38,13 +63,13 @@ class FirstBatches:
             self._losses.append(self._own.add_number(None, loss))
             self.is_open = len(self._losses) < FIRST_LOSSES
             if not (self.is_open or self._has_digest):
-                self._send("", [self._own.readable(one) for one in self._losses])
+                self._send(Description(losses=[self._own.readable(one) for one in self._losses]))
 
     def add_digest(self, digest: str) -> None:
         """Describe the batches by their contents, in place of the losses."""
         if self.is_open:
             self._has_digest = True
-            self._send(digest, ())
+            self._send(Description(digest))
 
 
 async def compare(
@@ -56,12 +81,26 @@ async def compare(
     """
     for slot in range(SLOTS):
         other = await exchange.start(slot, own)
-        if other is not None and (other == own or are_alike(own, other)):
+        if other is None or _kind(other) != _kind(own):
+            continue
+        if other.cursor == own.cursor != "":  # that start stands for all who share its cursor
+            return None
+        if other == own or are_alike(own, other):
             if other.learner == own.learner:
                 return None
             if counts(other.learner):
                 return SameBatches(learner=own.learner, other=other.learner)
     return None
+
+
+def _kind(start: Start) -> tuple[bool, bool]:
+    return bool(start.digest), bool(start.examples)
+
+
+def _overlap(one: Sequence[int], other: Sequence[int]) -> bool:
+    """Data with duplicates has them within a learner, and about twice as many between two."""
+    duplicates = max(1 - len(set(each)) / len(each) for each in (one, other))
+    return len(set(one) & set(other)) / min(len(one), len(other)) > OVERLAP + 3 * duplicates
 
 
 def are_alike(one: Start, other: Start) -> bool:
@@ -70,6 +109,8 @@ def are_alike(one: Start, other: Start) -> bool:
     The standard error is Bartlett's, ``√((1 + 2·Σ ρ₁(k)·ρ₂(k)) / n)`` over the autocorrelations.
     It is large for smooth or periodic losses, which resemble each other on any data.
     """
+    if one.examples and other.examples:
+        return _overlap(one.examples, other.examples)
     if not len(one.losses) == len(other.losses) == FIRST_LOSSES:
         return one.digest == other.digest != ""
     a, b = _ups_and_downs(one.losses), _ups_and_downs(other.losses)

@@ -78,6 +78,7 @@ from gradientmail.events.resources import (
     Uploading,
 )
 from gradientmail.events.restarts import (
+    CursorDamaged,
     RunResumed,
     RunUnfinished,
     SameBatches,
@@ -96,6 +97,7 @@ __all__ = [
     "Closing",
     "ClosingWaits",
     "Contribution",
+    "CursorDamaged",
     "DeltaTooLong",
     "DeltasParallel",
     "DeltasUnequal",

@@ -469,7 +469,7 @@ class TaskFailed(Event):
     """A background task failed; a retry may succeed."""
 
     task: str
-    """``poll``, ``publish``, ``fetch``, ``close round``, ``sweep``, ``lease`` or ``evaluation``."""
+    """Such as ``poll``, ``publish``, ``fetch``, ``close round``, ``deal`` or ``lease``."""
     error: str
     round: int | None = None
     repeated: bool = True

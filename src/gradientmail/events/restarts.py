@@ -48,18 +48,31 @@ class RunUnfinished(Event):
 
 @event_class(WARNING)
 class SameBatches(Event):
-    """This node's first batches, or the ups and downs of their losses, are those of another."""
+    """This node's first examples, or the ups and downs of their losses, are those of another."""
 
     learner: str
     other: str
+    advice: str = ""
 
     def __str__(self) -> str:
-        return (
-            f"{self.learner} seems to read the same batches as {self.other}, which wastes most of "
-            "its work. Give a loader that shuffles to session.batches, or to a trainer whose "
-            "callback has total_samples. Other data, as in Keras's fit, needs another order or "
-            "shard on each node: seed it with session.seed"
+        advice = self.advice or (
+            "Take the batches from session.batches(loader), which deals them out. Other data, as "
+            "in Keras's fit, needs another order or shard on each node: seed it with session.seed"
         )
+        return (
+            f"{self.learner} seems to read the same examples as {self.other}, which wastes its "
+            f"work. {advice}"
+        )
+
+
+@event_class(WARNING)
+class CursorDamaged(Event):
+    """A record of how far the data is dealt cannot be read, so some examples come again."""
+
+    error: str
+
+    def __str__(self) -> str:
+        return f"some examples will be read again, since a record is damaged: {self.error}"
 
 
 @event_class(WARNING)

@@ -44,6 +44,7 @@ STARTS = "starts/"
 UPLOADS = "starts/uploads/"
 WANTED = "starts/uploads/wanted.json"
 SEEDS = "seeds/"
+CURSORS = "cursors/"
 UNITS = "units/"
 QUEUE = "queue/"
 QUEUE_OPEN = "queue/open/"
@@ -77,6 +78,7 @@ _SEED = re.compile(rf"{SEEDS}(0|[1-9][0-9]{{0,18}})/({_ID.pattern})")
 _STOP = re.compile(r"leases/_stop/(round|samples)-([0-9]{1,18})\.json")
 _OUT = re.compile(rf"{OUT}{_LEARNER}\.json")
 _EVALUATIONS = re.compile(r"evaluations/(all|newest)/[0-9a-f]{32}\.json")
+_CURSOR = re.compile(rf"{CURSORS}([0-9a-f]{{32}})/(chain|past)/{_LONG}\.json")
 _INIT_BLOB = re.compile(rf"blobs/init/{_SHORT}/{_STORED}")
 _ROUND_BLOB = re.compile(rf"blobs/rounds/{_LONG}/{_STORED}")
 _SNAPSHOT_BLOB = re.compile(rf"blobs/snapshots/{_LONG}/{_LEARNER}/{_STORED}")
@@ -268,6 +270,22 @@ def parse_seed_key(key: str) -> tuple[int, str] | None:
     """The seed and the learner in such a key."""
     match = _SEED.fullmatch(key)
     return (int(match[1]), match[2]) if match else None
+
+
+def cursor_prefix(name: str) -> str:
+    """The prefix of the chain of the data set ``name``."""
+    return f"{CURSORS}{name}/chain/"
+
+
+def cursor_key(name: str, number: int, kind: str = "chain") -> str:
+    """The key of a record in the ``"chain"``, or of a ``"past"`` one from round ``number``."""
+    return f"{CURSORS}{name}/{kind}/{number:010d}.json"
+
+
+def parse_cursor_key(key: str) -> tuple[str, str, int] | None:
+    """The data set's name, the kind and the number in such a key."""
+    match = _CURSOR.fullmatch(key)
+    return (match[1], match[2], int(match[3])) if match else None
 
 
 def stop_key(after: Literal["round", "samples"], number: int) -> str:

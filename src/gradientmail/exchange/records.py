@@ -286,16 +286,20 @@ class Beat(_Record):
         return canonical({name: value for name, value in members.items() if value is not None})
 
 
-FIRST_LOSSES = 128
+FIRST_LOSSES, FIRST_EXAMPLES = 128, 2048
 
 
 @dataclass(frozen=True, slots=True)
 class Start(_Record):
-    """A learner's first batches, as a digest of their contents or as ``FIRST_LOSSES`` losses."""
+    """A learner's first batches: their digest, ``FIRST_LOSSES`` losses, or their examples."""
 
     learner: _Learner
     digest: Annotated[str, any_text] = ""
     losses: Annotated[tuple[float, ...], sequence(signed_number, FIRST_LOSSES)] = ()
+    examples: Annotated[tuple[int, ...], sequence(integer(), FIRST_EXAMPLES)] = ()
+    """A hash of each."""
+    cursor: Annotated[str, any_text] = ""
+    """The data set's name, if it is dealt."""
 
 
 # Rounds

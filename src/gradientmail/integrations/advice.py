@@ -1,15 +1,16 @@
 """Warns if a trainer's batches or its schedule do not fit the run."""
 
-import hashlib
-import secrets
-from collections.abc import Iterator, Mapping
-from typing import Any
-
+from gradientmail.data.contents import digest
+from gradientmail.data.feed import Feed
 from gradientmail.events.reporting import logger
+from gradientmail.session.reading import note_batch
 from gradientmail.session.session import Session, member_of
 
-BATCHES, VALUES = 4, 4096
-"""The digest covers so many batches, and about so many values of each array."""
+BATCHES = 4
+"""The digest covers so many batches."""
+NO_LENGTH = (
+    'In a run that GradientMailCallback begins with total_samples="trainer", it deals them out'
+)
 ADVANCED = 0.1
 """A trainer's place in its schedule may differ from the run's by this share."""
 
@@ -19,16 +20,18 @@ class Advice:
 
     def __init__(self, session: Session) -> None:
         self._session, self._member = session, member_of(session)
+        self._member.first_batches.advice = NO_LENGTH
         self._digests: list[str] = []
         self._samples_per_node = session.samples_seen / self._member.outlook.live
         self._first_rate: float | None = None
 
-    def see_batch(self, batch: object) -> None:
+    def see_batch(self, batch: object, feed: Feed | None) -> None:
         """Have the first batches compared with those of other nodes, unless they are all equal."""
+        note_batch(self._member, batch, feed)
         if len(self._digests) < BATCHES:
-            self._digests.append(_digest(list(_contents(batch))))
+            self._digests.append(digest(batch))
             if len(self._digests) == BATCHES and len(set(self._digests)) > 1:
-                self._member.first_batches.add_digest(_digest(self._digests))
+                self._member.first_batches.add_digest(digest(self._digests))
 
     def see_rate(self, rate: float, planned_samples: float) -> None:
         """Note a step of a schedule that began at 0, and that goes by this node's own steps."""
@@ -42,21 +45,3 @@ class Advice:
                 'schedule follow a new run: give GradientMailCallback total_samples="trainer"',
                 self._session.samples_seen,
             )
-
-
-def _digest(value: object) -> str:
-    return hashlib.sha256(repr(value).encode()).hexdigest()
-
-
-def _contents(value: Any) -> Iterator[object]:
-    if isinstance(value, (Mapping, list, tuple)):
-        for member in value.values() if isinstance(value, Mapping) else value:
-            yield from _contents(member)
-    elif isinstance(value, str | int | float):
-        yield value
-    else:
-        try:
-            flat = value.reshape(-1)
-            yield flat[:: len(flat) // VALUES | 1].tolist()
-        except Exception:  # no dense array: it may differ, so no other digest must equal this one
-            yield None if value is None else secrets.token_hex()

@@ -2,7 +2,7 @@
 
 import math
 import weakref
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from multiprocessing.context import get_spawning_popen
 from pathlib import Path
@@ -10,10 +10,12 @@ from typing import Any
 
 from torch import Tensor
 
+from gradientmail.data.loaders import checked_deal
 from gradientmail.integrations import lightning_internals as internals
 from gradientmail.integrations import lightning_run
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.length import TotalSamples
+from gradientmail.integrations.lightning_data import Loaders, Stream
 from gradientmail.integrations.membership import NO_DEEPSPEED, Membership
 from gradientmail.integrations.schedules import Following, rate_of
 from gradientmail.mailbox.base import Mailbox
@@ -40,8 +42,8 @@ class LightningHooks:
     """Whether the run had ended before this node joined."""
     _is_validated = False
     """Whether the training has ended with a validation of the commit."""
-    _seeds: ExitStack | None = None
-    """Restores the seeds of the loaders in use."""
+    _deal: bool | str = True
+    _loaders: Loaders | None = None
     _preempted_at: int | None = None
     """The step that was saved after a signal. It is not saved again: a kill may come any time."""
     _common_batches = 0
@@ -56,6 +58,7 @@ class LightningHooks:
         total_samples: TotalSamples = None,
         count: Count = "auto",
         submodule: str | None = "",
+        deal: bool | str = True,
         **options: Any,
     ) -> None:
         """Keep the arguments; the node joins when the training starts.
@@ -69,6 +72,7 @@ class LightningHooks:
                 counts samples. A function gets the batch and returns its count.
             submodule: the attribute of the ``LightningModule`` that is the run's model, such as
                 ``"model"``. Default: the whole module.
+            deal: as in ``Session.batches``. Only a run with a length deals the data.
             options: passed to ``Session``.
 
         """
@@ -78,7 +82,7 @@ class LightningHooks:
                 f"{type(submodule).__name__}; leave it out to exchange the whole module"
             )
         self._member = Membership(mailbox, count, total_samples, options)
-        self._submodule = submodule or ""
+        self._submodule, self._deal = submodule or "", checked_deal(deal)
         self._state: dict[str, Any] = {}
         """The session's state while no session is open: before joining, or after an exception."""
         self._losses: list[Any] = []
@@ -96,7 +100,7 @@ class LightningHooks:
         A running trainer sends one to each spawned worker of a data module. A worker needs no
         options, so a lambda among them must not keep it from starting.
         """
-        idle: dict[str, Any] = dict.fromkeys(("_undo", "_seeds", "_trainer", "_metrics_before"))
+        idle: dict[str, Any] = dict.fromkeys(("_undo", "_loaders", "_trainer", "_metrics_before"))
         state = vars(self) | idle | {"_schedules": (), "_losses": []}
         trainer = None if self._trainer is None else self._trainer()
         if trainer and trainer.state.status == "running" and get_spawning_popen() is not None:
@@ -122,6 +126,11 @@ class LightningHooks:
     def progress(self) -> float:
         """The run's progress, 0 to 1, for any hook. It is 0 before joining, or without a length."""
         return self._progress if self.session is None else self.session.progress or 0.0
+
+    @staticmethod
+    def stream(loader: Iterable[Any]) -> Iterable[Any]:
+        """Wrap the loader of a stream, so that it is dealt. The result has no length."""
+        return Stream(loader)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Forget the state of an earlier call. The trainer loads its checkpoint after this."""
@@ -157,20 +166,20 @@ class LightningHooks:
             undo.callback(optimizer.register_step_post_hook(self._note_step).remove)
         self._is_fresh, self._was_finished = trainer.global_step == 0, self._member.stopping
         if (session := self.session) is not None and session.progress is not None:
-            self._seeds = undo.enter_context(ExitStack())
-            lightning_run.shuffle(trainer, session, self._seeds)
+            self._loaders = Loaders(trainer, session, self._deal)
+            undo.callback(self._loaders.close)
             self._schedules = tuple(lightning_run.take_schedules(trainer, session, undo))
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        """Give reloaded loaders the node's seed too."""
-        if self.session and self._seeds and trainer.reload_dataloaders_every_n_epochs:
-            lightning_run.shuffle_again(trainer, self.session, self._seeds)
+        """Deal this epoch's data."""
+        if self.session is not None and self._loaders is not None:
+            self._loaders.begin_epoch()
 
     def _note_step(self, *_: object) -> None:
         self._stepped = True
 
     def _unhook(self) -> None:
-        self._stepped, self._schedules, self._seeds = False, (), None
+        self._stepped, self._schedules, self._loaders = False, (), None
         if self._undo is not None:
             self._undo.close()
 
@@ -184,8 +193,10 @@ class LightningHooks:
         if (session := self.session) is None:
             return
         self._has_trained = True
+        if self._loaders is not None:
+            self._loaders.count_batch()
         if batch is not None:
-            self._member.count(batch)
+            self._member.count(batch, self._loaders.feeds[0] if self._loaders else None)
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor):
             self._losses.append(loss.detach().float().mean())

@@ -1,4 +1,4 @@
-"""Fits a Lightning trainer's data and schedules to a run with ``total_samples``."""
+"""Fits a Lightning trainer's schedules and its end to a run with ``total_samples``."""
 
 import math
 import sys
@@ -7,37 +7,12 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
-
 from gradientmail.events.reporting import logger
 from gradientmail.integrations import lightning_internals as internals
 from gradientmail.integrations.length import has_end
 from gradientmail.integrations.membership import Plan
 from gradientmail.integrations.schedules import Following, can_follow
 from gradientmail.session.session import Session
-from gradientmail.session.shuffling import reseed
-
-
-def shuffle(trainer: Any, session: Session, undo: ExitStack) -> None:
-    """Use the session's seed. Workers have fetched batches already, so the loaders begin again.
-
-    A stream would lose those batches, and a resumed loader with a state would lose its place.
-    """
-    loaders = internals.train_loaders(trainer)
-    reseed(loaders, session.seed, trainer.global_step, undo)
-    if all(
-        isinstance(one, DataLoader)
-        and not isinstance(one.dataset, IterableDataset)
-        and not (trainer.global_step and hasattr(one, "state_dict"))
-        for one in loaders
-    ):
-        internals.restart_loaders(trainer)
-
-
-def shuffle_again(trainer: Any, session: Session, undo: ExitStack) -> None:
-    """Use the seed for loaders that may be new. ``undo`` lets go of the earlier ones first."""
-    undo.close()
-    reseed(internals.train_loaders(trainer), session.seed, trainer.global_step, undo)
 
 
 def validate_now(trainer: Any, undo: ExitStack) -> None:

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from gradientmail.data.feed import Feed
 from gradientmail.events import Event, log_events
 from gradientmail.events.metrics import ROUND, metrics_of
 from gradientmail.events.reporting import checked, logger
@@ -190,13 +191,13 @@ class Membership:
             return {}
         return self.session.state_dict()
 
-    def count(self, batch: object) -> None:
+    def count(self, batch: object, feed: Feed | None = None) -> None:
         """Add a micro-batch to the next step. The sum stays on the batch's device until then."""
         if self._counts:
             added = self._plan.batch_size if self._unit == "trainer" else self._counter(batch)
             self._samples = self._samples + added
         if self._advice is not None:
-            self._advice.see_batch(batch)
+            self._advice.see_batch(batch, feed)
 
     def see_rate(self, rate: float) -> None:
         """Note the rate of a schedule that began at 0 and ignores the run."""

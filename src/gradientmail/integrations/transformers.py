@@ -2,12 +2,12 @@
 
 A callback is not given the batches, the loss of a step, or the checkpoint that training resumes
 from. ``Trainer`` also calls its own loggers before a user's callbacks. So this callback finds the
-trainer that calls it, and wraps five of the trainer's methods during training.
+trainer that calls it, and wraps six of the trainer's methods during training.
 """
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from functools import partial, update_wrapper
 from pathlib import Path
@@ -25,6 +25,10 @@ except ModuleNotFoundError as error:
     _package = _module if _module in ("torch", "accelerate") else "transformers"
     raise MissingExtra("transformers", _package) from error
 
+from gradientmail.data.feed import Feed
+from gradientmail.data.indexed import SamplerFeed
+from gradientmail.data.loaders import checked_deal
+from gradientmail.data.streams import StreamFeed
 from gradientmail.events.metrics import PREFIX
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.callers import calling_trainer
@@ -33,8 +37,8 @@ from gradientmail.integrations.length import TotalSamples
 from gradientmail.integrations.membership import NO_DEEPSPEED, Membership, Plan
 from gradientmail.integrations.schedules import Following, can_follow, rate_of
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.session.session import Session
-from gradientmail.session.shuffling import reseed
+from gradientmail.session.reading import open_feed
+from gradientmail.session.session import Session, member_of
 
 __all__ = ["GradientMailCallback"]
 
@@ -66,9 +70,15 @@ class GradientMailCallback(TrainerCallback):
         count: how to count a batch, unless ``total_samples`` is ``"trainer"``. ``"auto"`` counts
             labelled tokens if the batch has them, else samples. ``"samples"`` always counts
             samples. A function gets the batch and returns its count.
+        deal: as in ``Session.batches``. Only a run with a length deals the data.
         options: passed to ``Session``.
 
     """
+
+    _deal: bool | str = True
+    _feed: Feed | None = None
+    _epoch: tuple[object, Iterator[Any]] | None = None
+    """The trainer's iterator over this epoch, and the one that is read in its place."""
 
     def __init__(
         self,
@@ -76,9 +86,11 @@ class GradientMailCallback(TrainerCallback):
         *,
         total_samples: TotalSamples = None,
         count: Count = "auto",
+        deal: bool | str = True,
         **options: Any,
     ) -> None:
         self._member = Membership(mailbox, count, total_samples, options)
+        self._deal = checked_deal(deal)
         self._trainer: Any = None
         self._wrapped = ExitStack()
         self._loss: torch.Tensor | None = None
@@ -120,10 +132,17 @@ class GradientMailCallback(TrainerCallback):
                 self._member.restore(saved or {})
         self._is_fresh = state.global_step == 0
         if (session := self.session) is not None and session.progress is not None:
-            reseed([kwargs["train_dataloader"]], session.seed, state.global_step, self._wrapped)
+            done = 0 if args.ignore_data_skip else state.global_step * plan.accumulation
+            self._open_feed(session, kwargs["train_dataloader"], done)
             if can_follow(session, own := trainer.lr_scheduler, state.max_steps):
                 self._wrapped.callback(_restore_scheduler, trainer)
                 trainer.lr_scheduler = Following(session, own, state.max_steps, own.step)
+
+    def _open_feed(self, session: Session, loader: Any, done: int) -> None:
+        self._feed = feed = open_feed(member_of(session), loader, self._deal, done)
+        self._wrapped.callback(feed.close)
+        if isinstance(feed, StreamFeed) and hasattr(loader, "set_epoch"):
+            feed.before_pass = loader.set_epoch  # as the trainer does, but by the run's epochs
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Count the optimizer step; after the last one, leave the run."""
@@ -238,6 +257,7 @@ class GradientMailCallback(TrainerCallback):
             key=lambda one: (type(one) in (PrinterCallback, ProgressCallback), one is self),
         )
         wrappers: dict[str, Method] = {
+            "get_batch_samples": self._get_batch_samples,
             "training_step": self._training_step,
             "compute_loss": self._compute_loss,
             "log": self._log,
@@ -253,9 +273,17 @@ class GradientMailCallback(TrainerCallback):
             setattr(trainer, name, update_wrapper(partial(wrapper, method), method))
 
     def _detach(self) -> None:
-        self._trainer = None
+        self._trainer = self._feed = self._epoch = None
         self._wrapped.close()
         self._member.abandon()
+
+    def _get_batch_samples(self, method: Method, batches: Any, *a: Any, **kw: Any) -> Any:
+        """Read dealt data from the feed. A resumed trainer's own iterator would discard some."""
+        if isinstance(self._feed, SamplerFeed | StreamFeed) and self.session is not None:
+            if self._epoch is None or self._epoch[0] is not batches:
+                self._epoch = batches, self._feed.epoch()
+            batches = self._epoch[1]
+        return method(batches, *a, **kw)
 
     def _training_step(self, method: Method, model: Any, inputs: Any, *a: Any, **kw: Any) -> Any:
         """Count a micro-batch, and add its share of the step's loss."""
@@ -264,7 +292,7 @@ class GradientMailCallback(TrainerCallback):
             # later, so counting must wait.
             self._uncounted = not isinstance(inputs, Mapping)
             if not self._uncounted:
-                self._member.count(inputs)
+                self._member.count(inputs, self._feed)
             loss = method(model, inputs, *a, **kw)
             self._count_late(inputs)
         except BaseException as error:  # the trainer does not notify callbacks of exceptions
@@ -281,7 +309,7 @@ class GradientMailCallback(TrainerCallback):
     def _count_late(self, inputs: object) -> None:
         if self._uncounted:
             self._uncounted = False
-            self._member.count(inputs)
+            self._member.count(inputs, self._feed)
 
     def _log(self, method: Method, logs: dict[str, float], *a: Any, **kw: Any) -> Any:
         """Add the run's metrics to the trainer's logs, before any logger gets them."""

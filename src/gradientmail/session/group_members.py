@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.same_batches import FirstBatches
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.learner.learner import Outlook
@@ -23,6 +24,7 @@ class FollowingMember:
     least_samples = 0
     first_batches: FirstBatches
     store: Mailbox | None = None
+    dealer: Dealer | None = None
     peers: Peers | None = None
 
     def __init__(self, request: Request, rank: "Rank") -> None:
@@ -82,6 +84,7 @@ class LeadingMember:
 
     least_samples = 0
     first_batches: FirstBatches
+    dealer: Dealer | None = None
     peers: Peers | None = None
 
     def __init__(self, request: Request, rank: "Leader") -> None:
@@ -95,6 +98,7 @@ class LeadingMember:
         terms = self._rank.meet("Session", self._lead)
         self.identity, self.store = self._host.identity, self._host.store
         self.peers, self.first_batches = self._host.peers, self._host.first_batches
+        self.dealer = self._host.dealer
         return terms
 
     def _lead(self) -> Terms:

@@ -5,13 +5,15 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from random import Random
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.backend import backend_for
 from gradientmail.clock import MonotonicClock, at_once, inline
+from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
 from gradientmail.diagnostics.model import model_warnings
-from gradientmail.diagnostics.same_batches import FirstBatches, compare
+from gradientmail.diagnostics.same_batches import Description, FirstBatches, compare
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Closed, Event, NeverClosed, TaskFailed
 from gradientmail.events.reporting import Announcer, in_words
@@ -50,7 +52,7 @@ ABANDON_SECONDS = 0.8
 BLOCKED_SECONDS = 0.3
 """A loop thread that is overdue by this much counts as blocked, and is left behind."""
 LOANS_SECONDS = 10.0
-"""Seconds that a clean exit waits for the store to mark a queue's units as finished."""
+"""Seconds that a clean exit waits for the store to note which data is done."""
 EVALUATION_SECONDS = 10.0
 """Seconds that a closed session waits for the store to take an evaluation."""
 CLOSED = "this session is closed; make a new Session to keep training"
@@ -64,6 +66,7 @@ class Host:
     note: Callable[[Mapping[str, object]], None]
     learner: Learner
     first_batches: FirstBatches
+    dealer: Dealer | None = None
     peers: Peers | None = None
     board: Board | None = None
 
@@ -73,7 +76,7 @@ class Host:
         self._leader, self._announce = leader, Announcer(request.callbacks)
         self.identity = frozenset({id(request.model)})
         self.store: Mailbox | None = None
-        self._is_running = self._has_joined = self._has_resumed = False
+        self._is_running = self._has_joined = self._has_resumed = self._has_warned = False
 
     # Joining
 
@@ -90,6 +93,8 @@ class Host:
         self._checkpoint = Checkpoint(run, learner, handoff.anchors, self.parameters, life.backend)
         self.step, self.note, self._has_joined = learner.step, learner.note, True
         self.peers = self._peers(run)
+        self.dealer = Dealer(node, learner, handoff, Random(), self.thread.notify)
+        self.thread.submit(self.dealer.run())
         own = self.parameters if self._leader is None else self._leader.part.own
         self.first_batches = FirstBatches(own, self._compare_start)
         for event in model_warnings(self.parameters, run, request.buffers):
@@ -151,15 +156,19 @@ class Host:
         """The state of the run now."""
         return self.learner.outlook()
 
-    def _compare_start(self, digest: str, losses: Sequence[Any]) -> None:
+    def _compare_start(self, described: Description) -> None:
         def counts(other: str) -> bool:  # a node that resumes may repeat its earlier process
             return not self._has_resumed or self.node.context.watch.roster.lives(other)
 
         async def work() -> None:
-            read = await self.thread.offload(lambda: [float(one) for one in losses])
-            own = Start(self.learner.name, digest, tuple(filter(math.isfinite, read)))
-            if event := await compare(self.node.exchange, own, counts):
-                self._announce(event)
+            read = await self.thread.offload(lambda: [float(one) for one in described.losses])
+            losses, first = tuple(filter(math.isfinite, read)), self.first_batches
+            own = Start(
+                self.learner.name, described.digest, losses, described.examples, first.cursor
+            )
+            if (event := await compare(self.node.exchange, own, counts)) and not self._has_warned:
+                self._has_warned = True
+                self._announce(replace(event, advice=first.advice))
 
         self.thread.notify(lambda: self.node.advise(work))
 
@@ -230,9 +239,9 @@ class Host:
         moved_unseen = self._checkpoint.has_moved_unseen()
         wait = partial(inline, self.handoff.wait)
         given_up = at_once(self._life.finish(wait, self._announce.unless_blocked))
-        with suppress(Exception):  # at worst, some units are trained twice
+        with suppress(Exception):  # at worst, some data is trained on twice
             patience = ABANDON_SECONDS if learner.signal or given_up else LOANS_SECONDS
-            self.thread.call(self._loans.close(), patience)
+            self.thread.call(self._settle_data(), patience)
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
         if event and learner.outlook().progress != 1 and not self._is_left_out():
             self._announce.unless_blocked(event)
@@ -245,6 +254,11 @@ class Host:
         records = list(self.node.context.watch.progress.history.values())
         parts = filter(None, (record.part_of(self.learner.name) for record in records))
         return self.handoff.is_out or any(part.scale == 0 for part in parts)
+
+    async def _settle_data(self) -> None:
+        await self._loans.close()
+        if self.dealer is not None:
+            await self.dealer.close()
 
     def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
         """Leave at once, without publishing or waiting for a round."""

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend
+from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.same_batches import FirstBatches
 from gradientmail.events import Callback
 from gradientmail.exchange.evaluations import Evaluation
@@ -56,6 +57,8 @@ class Member(Protocol):
     """The mailbox, if this process uses it."""
     peers: Peers | None
     """What the node knows of the run, if this process uses the mailbox."""
+    dealer: Dealer | None
+    """None if this process does not use the mailbox."""
     board: Board | None
     first_batches: FirstBatches
     least_samples: int

@@ -2,7 +2,6 @@
 
 import atexit
 import gc
-import itertools
 import sys
 import threading
 import time
@@ -14,6 +13,7 @@ from typing import Any, Literal, NoReturn, Self
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend
+from gradientmail.data.loaders import checked_deal
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Callback, log_events
 from gradientmail.events.reporting import checked
@@ -24,7 +24,7 @@ from gradientmail.runtime import open_sessions, stop_signals
 from gradientmail.runtime.loop_thread import is_background_thread
 from gradientmail.runtime.open_sessions import OpenSession
 from gradientmail.runtime.systems import require_posix
-from gradientmail.session import shuffling
+from gradientmail.session import reading
 from gradientmail.session.arguments import (
     MOST_SAMPLES,
     numbers_of,
@@ -148,7 +148,7 @@ class Session:
             settings=settings,
         )
         signals, self._model = stop_signals.checked(stop_on), model  # no other object gets its id
-        self._closed_because, self._epochs = "", itertools.count()
+        self._closed_because = ""
         self._member = _member_for(request, group)
         self._join(mailbox, signals)
 
@@ -181,12 +181,18 @@ class Session:
 
     # Training
 
-    def batches[T](self, loader: Iterable[T]) -> Iterator[T]:
-        """Yield the batches of ``loader``, epoch after epoch, until the session is ``stopping``.
+    def batches[T](self, loader: Iterable[T], *, deal: bool | str = True) -> Iterator[T]:
+        """Yield this node's batches of ``loader``, epoch after epoch, until it is ``stopping``.
 
-        Each node and each epoch gets another order. For that, it shifts the seeds of Python, NumPy,
-        PyTorch and the loader's sampler by ``seed``, and calls ``set_epoch`` where there is one. It
-        shuffles a list itself. A ``DataLoader`` needs ``shuffle=True`` or a sampler that shuffles.
+        Nodes that have the same data share it, so that an epoch reads each example once. A node
+        that joins or restarts goes on where the commits are. A loader that cannot be dealt, such as
+        one with a weighted sampler, gets an order of the node's own. The global generators of
+        Python, NumPy and PyTorch are shifted by ``seed``. In a group, all ranks call it.
+
+        Args:
+            loader: a ``DataLoader``, a sequence of batches, or any other iterable of batches.
+            deal: True recognizes the same data by some of its examples. Where that fails, pass a
+                name: nodes share the data that they name alike. False reads all of the loader.
 
         Raises:
             ValueError: the loader is empty, or cannot start again.
@@ -198,8 +204,7 @@ class Session:
             self._check_open()
             return self.stopping
 
-        # A node that resumes has its old seed again, and must not repeat its first epochs.
-        return shuffling.batches(loader, self.seed + self.samples_seen, self._epochs, is_stopping)
+        return reading.batches(self._member, loader, checked_deal(deal), is_stopping)
 
     def step(
         self, *, samples: int, loss: object = None, metrics: Mapping[str, object] | None = None

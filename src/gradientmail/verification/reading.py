@@ -26,7 +26,14 @@ OURS = (
     layout.BLOBS,
 )
 """The prefixes of all keys that are verified."""
-NOT_OURS = (layout.UNITS, layout.QUEUE, layout.BARRIERS, layout.STARTS, layout.SEEDS)
+NOT_OURS = (
+    layout.UNITS,
+    layout.QUEUE,
+    layout.BARRIERS,
+    layout.STARTS,
+    layout.SEEDS,
+    layout.CURSORS,
+)
 """The prefixes of the keys on which no round depends. These are not verified."""
 
 

@@ -1,0 +1,105 @@
+"""What the dealer knows of one hand: which positions it holds, and how many more it needs."""
+
+import math
+from typing import NamedTuple
+
+from gradientmail.data.hand import FEW_BATCHES, Hand
+from gradientmail.data.spans import size_of, split
+from gradientmail.exchange.cursors import Chain, Grant, Spans
+from gradientmail.learner.counts import Counts
+
+GRANT_ROUNDS, GRANT_SECONDS = 8, 2.0
+"""A grant lasts at least so long, so that claims are a small part of a node's requests."""
+TURNS = 4
+"""It also lasts while each node could claim so many times, since only one can do so at once."""
+GROWTH = 8
+"""While a node's speed is uncertain, a grant is at most so many times what it has read."""
+LAST_GRANTS = 3
+"""What a node has left to do is cut into so many grants, so that it ends with few unread."""
+
+
+class Moment(NamedTuple):
+    """A point in a run."""
+
+    seconds: float
+    round: int
+    progress: float
+    """0 in a run without a length."""
+
+
+class Account:
+    """Used on the loop's thread."""
+
+    def __init__(self, hand: Hand, chain: Chain, loop: int, opened: Moment) -> None:
+        self.hand, self.chain, self.loop, self._opened = hand, chain, loop, opened
+        self.held: Spans = ()
+        """The positions whose fate is open."""
+        self.unread: Spans = ()
+        self.dropped: Spans = ()
+        """Like ``unread``, these go back with the next record. The commits lack their steps."""
+        self.granted = self.highest = 0
+        """The number of all positions that were granted, and the end of the last grant."""
+        self._settled = 0
+
+    def settle(self, counts: Counts, *, is_last: bool) -> None:
+        """Sort out the positions whose fate is known. If this ``is_last``, that is all of them."""
+        hand, committed = self.hand, counts.committed()
+        while hand.marks:
+            step, positions = hand.marks[0]
+            is_dropped = counts.dropped_among(step - 1, step) > 0
+            if step > committed and not is_dropped:
+                break
+            batch, self.held = split(self.held, positions - self._settled)
+            if is_dropped:
+                self.dropped += batch
+            self._settled = hand.marks.popleft().positions
+        if is_last or hand.is_released:
+            self.held, rest = split(self.held, 0 if is_last else hand.given_out - self._settled)
+            self.unread += rest
+
+    def is_due(self) -> bool:
+        """Whether there is a reason to write a record."""
+        if self.hand.is_released:
+            return bool(self.unread) or not self.held
+        return self.hand.drawn >= self.hand.refill_at
+
+    def wanted(self, now: Moment, claim_seconds: float, live: int) -> tuple[int, bool]:
+        """The size of the next grant, and whether the run's end limits it.
+
+        All durations are taken as multiples of the time so far, in which ``drawn`` were read.
+        """
+        hand, opened, per_batch = self.hand, self._opened, self.hand.source.per_batch
+        seconds = max(now.seconds - opened.seconds, 1e-9)
+        least = TURNS * live * claim_seconds / seconds
+        usual = max(GRANT_ROUNDS / max(now.round - opened.round, 1), GRANT_SECONDS / seconds)
+        usual, last = min(usual, GROWTH), math.inf
+        if now.progress > opened.progress:
+            last = (1 - now.progress) / (now.progress - opened.progress) / LAST_GRANTS
+            if now.round - opened.round < 2:  # the progress lacks the other nodes' samples
+                last /= live
+        share = max(min(usual, last), min(least, GROWTH, last * LAST_GRANTS))
+        batches = math.ceil(share * hand.stepped.positions / per_batch)
+        fewest = 1 if last < usual and hand.stepped.positions else FEW_BATCHES
+        if not hand.stepped.positions:  # the loader fills its workers, or the first step
+            batches = hand.drawn // per_batch
+        return max(batches, fewest) * per_batch, last < usual
+
+    def grant(self, learner: str, token: str, claimed: Spans, number: int) -> Grant:
+        """This hand's entry in a record of round ``number``."""
+        step, positions = self.hand.stepped
+        per_step = positions / max(step - self.hand.began.step, 1)
+        if positions < self._settled:  # a commit holds the step that was made just now
+            step, positions = step + 1, self._settled
+        spans, trained = self.held + claimed, positions - self._settled
+        since = self._opened.round
+        return Grant(learner, token, self.loop, spans, since, number, step, trained, per_step)
+
+    def receive(self, claimed: Spans) -> None:
+        """The record is written: pass ``claimed`` on, and claim again when half of it is left."""
+        self.unread = self.dropped = ()
+        self.held += claimed
+        self.granted += size_of(claimed)
+        self.hand.refill_at = self.granted - size_of(claimed) // 2
+        for span in claimed:
+            self.highest = span[1]
+            self.hand.grants.put(span)

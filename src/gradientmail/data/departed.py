@@ -1,0 +1,74 @@
+"""What becomes of the grants of nodes that are gone: the records show what they had committed."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import replace
+
+from gradientmail.data.spans import size_of, split, with_returned
+from gradientmail.errors import ProtocolError
+from gradientmail.exchange import layout
+from gradientmail.exchange.cursors import Cursor, Grant, read_cursor
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import RoundRecord
+
+SILENT_PERIODS = 3
+"""A node that has been in no commit for so many periods has stopped training."""
+
+
+class Commits:
+    """The records before round ``end``. It reads each one once."""
+
+    def __init__(
+        self, read: Callable[[int], Awaitable[RoundRecord | None]], fragments: int, end: int
+    ) -> None:
+        self._read, self._fragments, self._end = read, fragments, end
+        self._periods: dict[int, list[RoundRecord]] = {}
+
+    async def revoke(self, cursor: Cursor, grants: Collection[Grant]) -> Cursor:
+        """``cursor`` without ``grants``. What has not reached all fragments is dealt again."""
+        for grant in grants:
+            cursor = with_returned(cursor, split(grant.spans, await self._done(grant))[1])
+        return replace(cursor, grants=tuple(one for one in cursor.grants if one not in grants))
+
+    async def _done(self, grant: Grant) -> int:
+        """How many of the grant's positions the commits hold."""
+        steps, done = [0] * self._fragments, 0
+        heard = grant.round // self._fragments
+        period = max(heard - 1, 0)
+        while period <= heard + SILENT_PERIODS and done < size_of(grant.spans):
+            for record in await self._period(period):
+                part = record.part_of(grant.learner)
+                if part and part.merged_steps and record.round >= grant.since:
+                    steps[record.fragment], heard = part.local_step, max(heard, period)
+            if all(steps):
+                later = (min(steps) - grant.step) * grant.per_step
+                done = grant.trained + round(min(max(later, -grant.trained), size_of(grant.spans)))
+            period += 1
+        return done
+
+    async def _period(self, period: int) -> list[RoundRecord]:
+        if period not in self._periods:
+            first = period * self._fragments
+            reads = map(self._read, range(first, min(first + self._fragments, self._end)))
+            found = filter(None, await asyncio.gather(*reads))
+            self._periods[period] = [one for one in found if one.fragment < self._fragments]
+        return self._periods[period]
+
+
+async def cursors_at(
+    exchange: Exchange, fragments: int, last: int, on_damage: Callable[[ProtocolError], None]
+) -> dict[str, Cursor]:
+    """By data set, where a run goes on that begins from the commits up to round ``last``."""
+    commits, found = Commits(exchange.readable_round, fragments, last + 1), dict[str, Cursor]()
+    keys = filter(None, map(layout.parse_cursor_key, await exchange.keys(layout.CURSORS)))
+    for name, kind, number in sorted(keys, key=lambda key: (key[1] == "past", -key[2])):
+        if name in found or (kind == "past" and number > last + 1):
+            continue
+        try:
+            cursor = await read_cursor(exchange.mailbox, layout.cursor_key(name, number, kind))
+        except ProtocolError as error:
+            on_damage(error)
+            continue
+        if cursor is not None and cursor.round <= last + 1:
+            found[name] = replace(await commits.revoke(cursor, cursor.grants), round=0)
+    return found

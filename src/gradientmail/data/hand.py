@@ -1,0 +1,132 @@
+"""The positions of one loop over data, as the training thread and the loop's thread share them.
+
+Each field has one writer, and the queues change by atomic operations. A lock would not do: Ctrl-C
+or a signal handler could leave it held.
+"""
+
+import queue
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from random import Random
+from typing import NamedTuple
+
+from gradientmail.data.order import random_epoch
+from gradientmail.exchange.cursors import Span
+from gradientmail.learner.counts import Counts
+
+PATIENCE_SECONDS = 5.0
+"""A node without positions waits this long for a silent store, once in an outage."""
+FEW_BATCHES = 4
+"""The size of the first grant, and of each piece that a node reads without a grant."""
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A data set, as one node reads it."""
+
+    name: str
+    """The same on all nodes that have this data."""
+    length: int | None
+    """None for a stream, which cannot go back."""
+    per_batch: int
+    """The positions in one batch of all ranks."""
+    start: int = 0
+    """How far into its first epoch a new cursor begins."""
+
+
+class Piece(NamedTuple):
+    """Consecutive positions to read."""
+
+    start: int
+    stop: int
+    is_granted: bool
+
+
+class Mark(NamedTuple):
+    """The learner's steps up to ``step`` train on so many granted ``positions``."""
+
+    step: int
+    positions: int
+
+
+class Hand:
+    """Passes grants to the training thread, and tells the dealer how far that has come."""
+
+    def __init__(
+        self, source: Source, counts: Counts, random: Random, wake: Callable[[], None]
+    ) -> None:
+        self.source, self._counts, self._random, self._wake = source, counts, random, wake
+        self.began = self.stepped = self._newest = Mark(counts.step, 0)
+        """``stepped`` is the mark of the last step that is known to be complete."""
+        self.marks = deque[Mark]()
+        """One for each batch. The dealer removes those whose fate is known."""
+        self.drawn = 0
+        """The granted positions that the loader has asked for. It works ahead of the steps."""
+        self.reached = 0
+        """The end of the last piece that the training thread has taken."""
+        self.is_released = False
+        self._taken = 0
+
+        # From the dealer
+        self.grants = queue.SimpleQueue[Span | None]()
+        """None says that the store answers, although it has granted nothing yet."""
+        self.refill_at = 0
+        """The dealer claims more once ``drawn`` has come this far."""
+        self.readers = 1
+        """The loops, on all nodes, that read this data."""
+        self.has_failed = False
+
+    def pieces(self, patience: float = PATIENCE_SECONDS) -> Iterator[Piece]:
+        """The granted positions, without end. While there are none, the node chooses its own."""
+        spare: Iterator[Piece] | None = None
+        while True:
+            if (span := self._next_grant(0 if spare else patience)) is None:
+                spare = spare or self._spare()
+                piece = next(spare)
+            else:
+                spare, piece = None, Piece(*span, is_granted=True)
+                self._taken += piece.stop - piece.start
+            self.reached = piece.stop
+            yield piece
+
+    def _next_grant(self, patience: float) -> Span | None:
+        self._draw(self._taken)
+        with suppress(queue.Empty):
+            while True:
+                if span := self.grants.get(timeout=0 if self.has_failed else patience):
+                    return span
+        return None
+
+    def _spare(self) -> Iterator[Piece]:
+        """Pieces that other nodes in the same outage are unlikely to choose."""
+        length, size = self.source.length, FEW_BATCHES * self.source.per_batch
+        start = self.reached
+        if length is not None:
+            start = random_epoch(length, self._random) + self._random.randrange(length)
+        while True:
+            if length is None:
+                start += size * self._random.randrange(2 * self.readers - 1)
+            yield Piece(start, start + size, is_granted=False)
+            start += size
+
+    def train_on(self, granted: int, ahead: int) -> None:
+        """The next step trains on so many more ``granted`` positions; the loader is ``ahead``."""
+        step, positions = self._counts.step + 1, self._newest.positions + granted
+        if step > self._newest.step:
+            self.stepped = self._newest
+        self._newest = Mark(step, positions)
+        if granted:
+            self.marks.append(self._newest)
+        self._draw(min(positions + ahead, self._taken))
+
+    def _draw(self, drawn: int) -> None:
+        before, self.drawn = self.drawn, max(self.drawn, drawn)
+        if before < self.refill_at <= drawn:
+            self._wake()
+
+    @property
+    def given_out(self) -> int:
+        """The granted positions in the batches that the loop has got."""
+        return self._newest.positions

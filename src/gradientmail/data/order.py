@@ -1,0 +1,38 @@
+"""The shuffled order of indexed data. It is part of the wire format, so it never changes."""
+
+from functools import lru_cache
+from hashlib import sha256
+from random import Random
+from struct import unpack
+
+POSITIONS = 2**61
+"""A cursor begins below this, so that its positions fit into 64 bits."""
+_WORD = 2**64 - 1
+
+
+def shuffled(position: int, length: int) -> int:
+    """The index at ``position``. Each epoch of ``length`` positions is another permutation.
+
+    That is a Feistel network of four rounds, keyed by the epoch. It permutes the numbers below a
+    power of four, and is applied again until the result is below ``length`` (cycle walking).
+    """
+    epoch, index = divmod(position, length)
+    bits = (length.bit_length() + 1) // 2
+    while True:
+        left, right = divmod(index, 1 << bits)
+        for key in _keys(epoch):
+            mixed = (right + key) * 0x9E3779B97F4A7C15 & _WORD
+            mixed = (mixed ^ mixed >> 32) * 0xBF58476D1CE4E5B9 & _WORD
+            left, right = right, left ^ mixed >> (64 - bits)
+        if (index := left << bits | right) < length:
+            return index
+
+
+@lru_cache(maxsize=8)
+def _keys(epoch: int) -> tuple[int, ...]:
+    return unpack("<4Q", sha256(b"%d" % epoch).digest())
+
+
+def random_epoch(length: int, random: Random) -> int:
+    """The first position of a random epoch. Beginning there gives each run another order."""
+    return length * random.randrange(max(POSITIONS // length, 1))

@@ -1,0 +1,49 @@
+"""Arithmetic on spans of positions, and the two changes of a cursor: claiming and returning."""
+
+from dataclasses import replace
+
+from gradientmail.exchange.cursors import Cursor, Span, Spans
+
+MOST_RETURNED = 256
+"""A cursor forgets the oldest returned spans beyond so many. Streams leave such spans behind."""
+
+
+def size_of(spans: Spans) -> int:
+    """The number of positions."""
+    return sum(stop - start for start, stop in spans)
+
+
+def split(spans: Spans, count: int) -> tuple[Spans, Spans]:
+    """The first ``count`` positions, and the rest."""
+    first, rest = list[Span](), list[Span]()
+    for start, stop in spans:
+        cut = min(start + max(count, 0), stop)
+        if start < cut:
+            first.append((start, cut))
+        if cut < stop:
+            rest.append((cut, stop))
+        count -= cut - start
+    return tuple(first), tuple(rest)
+
+
+def with_returned(cursor: Cursor, spans: Spans) -> Cursor:
+    """``cursor`` with ``spans`` to be dealt again."""
+    joined = list[Span]()
+    for start, stop in sorted(cursor.returned + spans):
+        if joined and start <= joined[-1][1]:
+            joined[-1] = joined[-1][0], max(joined[-1][1], stop)
+        else:
+            joined.append((start, stop))
+    return replace(cursor, returned=tuple(joined[-MOST_RETURNED:]))
+
+
+def claim(cursor: Cursor, count: int, least: int) -> tuple[Spans, Cursor]:
+    """The lowest ``count`` free positions from ``least`` on, and the cursor without them."""
+    below = sum(max(min(stop, least) - start, 0) for start, stop in cursor.returned)
+    behind, ahead = split(cursor.returned, below)
+    claimed, ahead = split(ahead, count)
+    end = cursor.end
+    if lacking := count - size_of(claimed):
+        end = max(end, least) + lacking
+        claimed += ((end - lacking, end),)
+    return claimed, replace(cursor, end=end, returned=behind + ahead)

@@ -1,0 +1,129 @@
+"""How far the nodes have come in a data set, as a chain of records that are each created once.
+
+The newest record holds the whole state. To change it, a node creates the next one. A node that has
+slept may create a swept key again. No listing takes that for the newest, so it costs only repeats.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Annotated
+
+from gradientmail.errors import ProtocolError
+from gradientmail.exchange import layout
+from gradientmail.exchange.fields import (
+    annotated,
+    any_text,
+    canonical,
+    integer,
+    number,
+    pair,
+    parse,
+    sequence,
+)
+from gradientmail.exchange.records import ROUND_LIMIT
+from gradientmail.mailbox.base import Mailbox, get_at_most
+
+RETAINED = 8
+"""A sweep leaves so many records, so that older ones can stand in for a damaged one."""
+
+type Span = tuple[int, int]
+"""The positions from the first number up to the second, which is not among them."""
+type Spans = tuple[Span, ...]
+
+_Count = Annotated[int, integer()]
+_Round = Annotated[int, integer(0, layout.MAX_ROUND)]
+_Spans = Annotated[Spans, sequence(pair(integer(), integer()))]
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """The positions that one loop of a node holds, and that have not reached commits."""
+
+    learner: Annotated[str, any_text]
+    token: Annotated[str, any_text]
+    """That of the learner's lease."""
+    loop: _Count
+    """Numbers the loops over data in that session."""
+    spans: _Spans
+    """In the order of reading."""
+    since: _Round
+    """The round in which the loop began. Earlier ones may hold another process with this id."""
+    round: _Round
+    """The round that was open when the grant was written."""
+    step: _Count
+    trained: _Count
+    """How many of the positions the learner had trained on by ``step``."""
+    per_step: Annotated[float, number]
+
+
+@dataclass(frozen=True, slots=True)
+class Cursor:
+    """Each position before ``end`` is returned, granted, or done."""
+
+    end: _Count
+    round: _Round = 0
+    """The round that was open when the record was written."""
+    returned: _Spans = ()
+    grants: Annotated[tuple[Grant, ...], sequence(annotated(Grant))] = ()
+
+    def __post_init__(self) -> None:
+        """Refuse empty spans."""
+        for spans in (self.returned, *(one.spans for one in self.grants)):
+            if any(start >= stop for start, stop in spans):
+                raise ValueError("a span does not end after its start")
+
+
+_read = annotated(Cursor)
+
+
+async def read_cursor(mailbox: Mailbox, key: str) -> Cursor | None:
+    """The record under ``key``; None if it is gone. Raises ``ProtocolError`` if it is damaged."""
+    data = await get_at_most(mailbox, key, ROUND_LIMIT)
+    return None if data is None else _read(parse(data, key, ROUND_LIMIT), key)
+
+
+class Chain:
+    """The records of one data set. Call ``newest`` before each ``append``."""
+
+    def __init__(self, mailbox: Mailbox, name: str, fragments: int) -> None:
+        self._mailbox, self._name, self._fragments = mailbox, name, fragments
+        self._numbers: list[int] = []
+        self._previous: Cursor | None = None
+
+    async def newest(self, on_damage: Callable[[ProtocolError], None]) -> Cursor | None:
+        """The newest sound record; None if there is none."""
+        # A bucket with versions lists deleted keys slowly, so begin near the end.
+        oldest = min(self._numbers, default=0)
+        after = layout.cursor_key(self._name, oldest - 1) if oldest else ""
+        keys = await self._mailbox.list(layout.cursor_prefix(self._name), after=after)
+        self._numbers = [found[2] for found in map(layout.parse_cursor_key, keys) if found]
+        self._previous = None
+        for index in reversed(self._numbers):
+            try:
+                key = layout.cursor_key(self._name, index)
+                self._previous = await read_cursor(self._mailbox, key)
+            except ProtocolError as error:
+                on_damage(error)
+            if self._previous is not None:
+                break
+        return self._previous
+
+    async def append(self, cursor: Cursor) -> bool:
+        """Create the next record; False if another node has done so first."""
+        key = layout.cursor_key(self._name, max(self._numbers, default=-1) + 1)
+        if await self._mailbox.put_if_absent(key, canonical(cursor)):
+            return True
+        try:  # the answer to an earlier attempt may have been lost
+            return await read_cursor(self._mailbox, key) == cursor
+        except ProtocolError:
+            return False
+
+    async def sweep(self, appended: Cursor) -> None:
+        """Delete old records. The last one of each period is copied first, for forks."""
+        previous, fragments = self._previous, self._fragments
+        if previous and previous.round // fragments < appended.round // fragments:
+            key = layout.cursor_key(self._name, previous.round, "past")
+            await self._mailbox.put_if_absent(key, canonical(previous))
+        if len(self._numbers) >= 2 * RETAINED:
+            old = self._numbers[:-RETAINED]
+            await self._mailbox.delete([layout.cursor_key(self._name, index) for index in old])

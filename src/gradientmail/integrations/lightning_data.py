@@ -1,0 +1,87 @@
+"""Deals a Lightning trainer's data. The trainer iterates its loaders itself."""
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from gradientmail.data.feed import Feed
+from gradientmail.data.indexed import SamplerFeed
+from gradientmail.data.samplers import has_sampler, has_state
+from gradientmail.data.streams import StreamFeed
+from gradientmail.events.reporting import logger
+from gradientmail.integrations import lightning_internals as internals
+from gradientmail.session.reading import open_feed
+from gradientmail.session.session import Session, member_of
+
+UNWRAPPED = (
+    "Give the trainer callback.stream(loader), so that the nodes share the stream and go on in it "
+    "after a restart. If you see to that yourself, give the callback deal=False"
+)
+
+
+class Stream:
+    """A loader of which a node reads only its part, once it has joined."""
+
+    def __init__(self, loader: Iterable[Any]) -> None:
+        self.loader, self.batch_size = loader, getattr(loader, "batch_size", None)
+        self.feed: StreamFeed | None = None
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.loader) if self.feed is None else self.feed.uncounted_epoch()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A spawned worker gets the loader too, if its data set refers to the trainer."""
+        return Stream, (self.loader,)
+
+
+class Loaders:
+    """The feeds of one training."""
+
+    def __init__(self, trainer: Any, session: Session, deal: bool | str) -> None:
+        """Workers have fetched batches already, so the loaders begin again.
+
+        A bare stream could lose those batches, and a resumed loader with a state its place.
+        """
+        self._trainer, self._member, self._deal = trainer, member_of(session), deal
+        self._loaders: list[Any] = []
+        self.feeds: list[Feed] = []
+        self.begin_epoch()
+        bare = [one for one in self._loaders if not (has_sampler(one) or isinstance(one, Stream))]
+        if bare and deal and trainer.is_global_zero:
+            logger.warning("this node reads its stream from the first example on. %s", UNWRAPPED)
+        if not bare and not (trainer.global_step and any(map(has_state, self._loaders))):
+            internals.restart_loaders(trainer)
+
+    def begin_epoch(self) -> None:
+        """Deal the next pass of each loader. The trainer may have made new ones."""
+        loaders = internals.train_loaders(self._trainer)
+        if list(map(id, loaders)) != list(map(id, self._loaders)):
+            self.close()
+            self._loaders, self.feeds = [*loaders], [*map(self._open, loaders, range(len(loaders)))]
+        for feed in self.feeds:
+            if isinstance(feed, SamplerFeed):
+                feed.deal_next_pass()
+
+    def _open(self, loader: Any, number: int) -> Feed:
+        deal = f"{self._deal} {number}" if number and isinstance(self._deal, str) else self._deal
+        if isinstance(loader, Stream):
+            feed = open_feed(self._member, loader.loader, deal, 0)
+            loader.feed = feed if isinstance(feed, StreamFeed) else None
+        elif has_sampler(loader):
+            feed = open_feed(self._member, loader, deal, 0)
+        else:
+            feed = open_feed(self._member, loader, deal=False, done=0)
+            feed.advice = UNWRAPPED
+        return feed
+
+    def count_batch(self) -> None:
+        """The node's next step trains on one more batch of each loader."""
+        for feed in self.feeds:
+            if isinstance(feed, SamplerFeed | StreamFeed):
+                feed.count_batch()
+
+    def close(self) -> None:
+        """Leave the loaders as they were."""
+        for loader, feed in zip(self._loaders, self.feeds, strict=True):
+            feed.close()
+            if isinstance(loader, Stream):
+                loader.feed = None

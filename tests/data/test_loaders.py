@@ -1,0 +1,242 @@
+"""What real sessions read from each kind of loader."""
+
+import itertools
+import os
+import random
+import tracemalloc
+from contextlib import suppress
+
+import pytest
+import torch
+import torch.distributed as dist
+from tests.session.models import QUICK, Events, net
+from tests.session.ranks.launch import on_ranks
+from torch.utils import data
+from torch.utils.data import DataLoader, DistributedSampler
+
+import gradientmail as gm
+from gradientmail.commands import main
+from gradientmail.data import streams
+from gradientmail.events import SameBatches, TaskFailed
+from gradientmail.patterns.shared_queue import shared_queue
+from gradientmail.testing.faults import FaultyMailbox
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+ALL = list(range(60))
+
+
+def node(store, every=2, **options):
+    run = gm.DiLoCo(every, 1, overlap_steps=0, flush_on_close=True, keep_every=1)
+    return gm.Session(net(), store, algorithm=run, **QUICK | options)
+
+
+def train(session, batches, steps):
+    read = []
+    for batch in itertools.islice(batches, steps):
+        read += (batch["row"] if isinstance(batch, dict) else batch).tolist()
+        session.step(samples=1)
+    return read
+
+
+def life(store, loader, steps, deal=True, **options):
+    with node(store, **options) as session:
+        return train(session, session.batches(loader, deal=deal), steps)
+
+
+class Stream(data.IterableDataset):
+    def __init__(self, rows=ALL):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+    def set_epoch(self, epoch):
+        raise AssertionError("an epoch may move examples between the stream's splits")
+
+
+class Augmented:
+    def __len__(self):
+        return len(ALL)
+
+    def __getitem__(self, row):
+        return {"row": row, "flipped": random.random() < 0.5}
+
+
+class OpensInWorkers(Augmented):
+    def __getitem__(self, row):
+        assert data.get_worker_info() is not None
+        return row
+
+
+LOADERS = {
+    "shuffled": lambda size: DataLoader(ALL, size, shuffle=True),
+    "unshuffled": lambda size: DataLoader(ALL, size),
+    "augmented": lambda size: DataLoader(Augmented(), size, shuffle=True),
+    "workers": lambda size: DataLoader(OpensInWorkers(), size, True, num_workers=1),
+    "distributed": lambda size: DataLoader(ALL, size, sampler=DistributedSampler(ALL, 1, 0)),
+    "subset": lambda size: DataLoader(range(99), size, sampler=data.SubsetRandomSampler(ALL)),
+    "stream": lambda size: DataLoader(Stream(), size),
+}
+
+
+@pytest.mark.parametrize("kind", LOADERS)
+def test_nodes_with_other_batch_sizes_go_on_where_the_last_has_left(kind):
+    store, new = gm.MemoryMailbox(), LOADERS[kind]
+    read = life(store, new(2), 9) + life(store, new(3), 4) + life(store, new(5), 6)
+    assert sorted(read) == ALL
+    assert (read == ALL) == (kind in ("unshuffled", "stream"))
+    assert sorted(life(store, new(6), 10)) == ALL
+
+
+@pytest.mark.parametrize("kind", [list, iter])
+def test_batches_of_any_library_are_dealt(kind):
+    store, batches = gm.MemoryMailbox(), torch.arange(60).split(2)
+    assert sorted(life(store, kind(batches), 11) + life(store, kind(batches), 19)) == ALL
+
+
+@pytest.mark.parametrize("kind", ["shuffled", "stream"])
+def test_steps_that_no_commit_holds_are_dealt_again(kind):
+    store = gm.MemoryMailbox()
+    with suppress(ZeroDivisionError), node(store, every=5, learner_id="a") as session:
+        first = train(session, session.batches(LOADERS[kind](2)), 13)
+        raise ZeroDivisionError
+    assert sorted(first[:20] + life(store, LOADERS[kind](2), 20, every=5)) == ALL
+
+
+@pytest.mark.parametrize(("flags", "held"), [([], 40), (["--round", "4"], 20)])
+def test_a_fork_goes_on_after_its_commits(flags, held, tmp_path):
+    new = LOADERS["shuffled"]
+    read = [row for _ in range(10) for row in life(tmp_path / "old", new(2), 2)]
+    assert main(["fork", str(tmp_path / "old"), str(tmp_path / "new"), *flags]) == 0
+    assert sorted(read[:held] + life(tmp_path / "new", new(2), (60 - held) // 2)) == ALL
+
+
+SHARDS = {
+    "data": lambda part: DataLoader(ALL[part::2], 2, shuffle=True),
+    "stream": lambda part: DataLoader(Stream(ALL[part::2]), 2),
+    "sampler": lambda part: DataLoader(ALL, 2, sampler=DistributedSampler(ALL, 2, part)),
+}
+
+
+@pytest.mark.parametrize("kind", SHARDS)
+def test_a_node_reads_all_of_its_own_shard_and_nothing_else_across_restarts(kind):
+    store, read = gm.MemoryMailbox(), ([], [])
+    for steps, part in itertools.product((6, 24), (0, 1)):
+        read[part].extend(life(store, SHARDS[kind](part), steps))
+    for part, own in enumerate(read):
+        shard = sorted(torch.cat(list(SHARDS[kind](part))).tolist())
+        assert sorted(own[:30]) == sorted(own[30:]) == shard
+
+
+def test_a_name_says_which_data_is_the_same():
+    def noisy():
+        return DataLoader(Stream([{"row": row, "path": os.urandom(8).hex()} for row in ALL]), 2)
+
+    store = gm.MemoryMailbox()
+    read = [life(store, noisy(), 1, deal) for deal in ("x", "x", "y", True, False)]
+    assert read == [[0, 1], [2, 3], [0, 1], [0, 1], [0, 1]]
+    with pytest.raises(ValueError, match="deal"):
+        life(store, noisy(), 1, deal=3)
+
+
+def test_a_weighted_sampler_keeps_its_weights_in_an_order_for_each_node():
+    def weighted():
+        seeded = torch.Generator().manual_seed(0)
+        return DataLoader(ALL, 6, sampler=data.WeightedRandomSampler([1, 0] * 30, 60, True, seeded))
+
+    store = gm.MemoryMailbox()
+    first, second = life(store, weighted(), 4), life(store, weighted(), 4)
+    assert first != second
+    assert {row % 2 for row in first + second} == {0}
+
+
+def test_a_short_batch_that_is_dropped_loses_no_example():
+    assert life(gm.MemoryMailbox(), DataLoader(ALL, 25, drop_last=True), 4) == ALL + ALL[:40]
+
+
+def test_the_loader_stays_whole_inside_the_loop_and_a_second_loop_goes_on():
+    loader = DataLoader(ALL, 2)
+    with node(gm.MemoryMailbox()) as session:
+        read = train(session, batches := session.batches(loader), 5)
+        assert torch.cat(list(loader)).tolist() == ALL
+        read += train(session, batches, 6)
+        batches.close()
+        assert read + train(session, session.batches(loader), 19) == ALL
+
+
+def test_a_billion_indices_take_no_memory():
+    with node(gm.MemoryMailbox()) as session:
+        tracemalloc.start()
+        try:
+            read = train(session, session.batches(DataLoader(range(10**9), 50, shuffle=True)), 4)
+            assert tracemalloc.get_traced_memory()[1] < 50e6
+        finally:
+            tracemalloc.stop()
+    assert (len(set(read)), max(read) > 9e8) == (200, True)
+
+
+@pytest.mark.parametrize("kind", ["shuffled", "stream"])
+def test_a_store_that_refuses_the_cursor_stops_no_training(kind):
+    def refuse(_, key):
+        if key.startswith("cursors/"):
+            raise PermissionError(key)
+
+    store, events = FaultyMailbox(gm.MemoryMailbox(), refuse), Events()
+    assert set(life(store, LOADERS[kind](6), 20, callbacks=[events])) == set(ALL)
+    assert events.of(TaskFailed)[0].task == "deal"
+
+
+def test_a_node_says_that_it_is_catching_up(monkeypatch, caplog):
+    monkeypatch.setattr(streams, "SLOW_SECONDS", 0)
+    life(store := gm.MemoryMailbox(), LOADERS["stream"](2), 4)
+    assert "passed over" not in caplog.text
+    life(store, LOADERS["stream"](2), 1)
+    assert "3 more follow" in caplog.text
+
+
+def test_nothing_is_passed_over_of_what_a_queue_has_dealt(tmp_path):
+    for epoch in ("first", "second"):
+        with (
+            node(tmp_path, learner_id="a") as session,
+            shared_queue({epoch: 8}, mailbox=tmp_path, learner_id="a", load=torch.arange) as units,
+        ):
+            batches = (batch for unit in units for batch in unit.split(2))
+            assert train(session, session.batches(batches), 4) == ALL[:8]
+
+
+def test_nodes_that_read_one_stream_in_two_orders_are_told_and_dealt_ones_are_not():
+    def told(name, seed):
+        loader = DataLoader(Stream(random.Random(seed).sample(range(4096), 4096)), 512)
+        life(store, loader, 8, learner_id=name, callbacks=[events := Events()])
+        return [(one.other, "one seed" in str(one)) for one in events.of(SameBatches)]
+
+    store = gm.MemoryMailbox()
+    assert [told("a", 0), told("b", 0), told("c", 1)] == [[], [], [("a", True)]]
+
+
+def test_the_seeds_of_gpus_still_differ(monkeypatch):
+    seeds = []
+    with node(gm.MemoryMailbox()) as session, monkeypatch.context() as patch:
+        patch.setattr(torch.cuda, "is_initialized", lambda: True)
+        patch.setattr(torch.cuda, "manual_seed", seeds.append)
+        for own in (5, 6):
+            patch.setattr(torch.cuda, "initial_seed", lambda own=own: own)
+            next(session.batches([1]))
+    assert seeds == [session.seed + 5, session.seed + 6]
+
+
+def rank_reads(folder, kind, steps):
+    loader = DataLoader(Stream(ALL[dist.get_rank() :: 2]), 2)
+    if kind == "indexed":
+        loader = DataLoader(ALL, 2, sampler=DistributedSampler(ALL))
+    return life(folder, loader, steps, group=dist.group.WORLD)
+
+
+def test_a_group_shares_an_epoch_with_a_single_process(tmp_path):
+    ours, theirs = on_ranks(2, rank_reads, tmp_path, "indexed", 9)
+    assert sorted(ours + theirs + life(tmp_path, LOADERS["shuffled"](3), 8)) == ALL
+
+
+def test_the_ranks_of_a_group_pass_over_the_same_batches_of_their_streams(tmp_path):
+    on_ranks(2, rank_reads, tmp_path, "stream", 6)
+    assert list(on_ranks(2, rank_reads, tmp_path, "stream", 9)) == [ALL[24::2], ALL[25::2]]

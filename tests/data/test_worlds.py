@@ -1,0 +1,244 @@
+"""The dealing in simulated worlds: under kills, pauses and outages, and what it costs."""
+
+import asyncio
+import itertools
+from collections import Counter, deque
+from random import Random
+
+import numpy as np
+import pytest
+from tests.syncer.worlds import World, happened
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.data.dealer import Dealer
+from gradientmail.data.hand import PATIENCE_SECONDS, Source
+from gradientmail.data.order import shuffled
+from gradientmail.events import CursorDamaged, TaskFailed
+from gradientmail.exchange import layout
+from gradientmail.exchange.cursors import RETAINED
+from gradientmail.testing.faults import FaultyMailbox
+from gradientmail.testing.simulated import Connection
+from gradientmail.testing.virtual_time import run_virtual
+
+NAME = "0" * 32
+LINK = Connection(latency_seconds=0.02, jitter_seconds=0.02)
+
+
+def move(model, _):
+    for weights in model.values():
+        weights[:] += 0.01
+
+
+class Loop:
+    """A node that reads what it is dealt. It waits by sleeping, where a real one blocks."""
+
+    def __init__(self, fleet, name, step_seconds=0.5, batch=4, connection=LINK):
+        self.node = fleet.world.node(
+            name,
+            step_seconds=step_seconds,
+            samples=batch,
+            poll=0.5,
+            lease_every=60,
+            lease_timeout=120,
+            connection=connection,
+            wrap=lambda view: FaultyMailbox(view, fleet.count),
+            model={f"w{number}": np.zeros(2, np.float32) for number in range(4)},
+            change=move,
+        )
+        self.view, self.source = fleet.world.store.views[-1], Source(NAME, fleet.length, batch)
+        self.read, self.ungranted, self.awake = [], 0, asyncio.Event()
+        self.awake.set()
+        self.task = asyncio.ensure_future(self.live())
+
+    async def live(self):
+        node, batch = self.node, self.source.per_batch
+        await node.join()
+        dealer = Dealer(node.node, node.learner, node.handoff, Random(node.seed), lambda f: f())
+        self.dealing, hand = asyncio.ensure_future(dealer.run()), dealer.open(self.source)
+        pieces, ready, is_granted = hand.pieces(patience=0), deque(), True
+        while not node.learner.outlook().stopping:
+            await self.awake.wait()
+            while len(ready) < batch:
+                if is_granted:
+                    await self.wait_for(hand, len(ready))
+                start, stop, is_granted = next(pieces)
+                ready += zip(range(start, stop), itertools.repeat(is_granted))
+            positions, granted = zip(*(ready.popleft() for _ in range(batch)), strict=True)
+            hand.train_on(sum(granted), 0)
+            await node.train(1)
+            self.read += [shuffled(one, self.source.length) for one in positions]
+            self.ungranted += batch - sum(granted)
+        await node.life.finish(node._wait, node._tell)
+        await dealer.close()
+        self.dealing.cancel()
+        await node.node.leave(patience=30, finish=True)
+
+    async def wait_for(self, hand, ahead):
+        hand.train_on(0, ahead)
+        silent = 0.0
+        while silent < PATIENCE_SECONDS:
+            news = [hand.grants.get() for _ in range(hand.grants.qsize())]
+            for span in filter(None, news):
+                hand.grants.put(span)
+            if any(news):
+                return
+            await asyncio.sleep(0.05)
+            silent = 0.0 if news else silent + 0.05
+
+    async def kill(self):
+        self.task.cancel()
+        self.dealing.cancel()
+        await self.node.kill()
+
+    async def pause(self, seconds):
+        self.view.pause()
+        self.awake.clear()
+        await asyncio.sleep(seconds)
+        self.view.resume()
+        self.awake.set()
+
+
+class Fleet:
+    def __init__(self, length, seed=0, **options):
+        self.world = World(DiLoCo.auto(**{"total_samples": length} | options), seed)
+        self.length, self.loops, self.requests = length, [], Counter()
+
+    def count(self, _, key):
+        self.requests[key.startswith(layout.CURSORS)] += 1
+
+    def start(self, name, **options):
+        self.loops.append(Loop(self, name, **options))
+        return self.loops[-1]
+
+    def run(self, story):
+        """The share of the data that was read, and the share of repeats among what was read."""
+
+        async def main():
+            await story()
+            done, _ = await asyncio.wait([one.task for one in self.loops])
+            assert [one.result() for one in done if not one.cancelled()]
+
+        run_virtual(main)
+        failed = [x for one in self.loops for x in happened(one.node, TaskFailed)]
+        assert not [one for one in failed if one.task == "deal"]
+        read = [index for one in self.loops for index in one.read]
+        print(figures := (len(set(read)) / self.length, 1 - len(set(read)) / len(read)))
+        return figures
+
+
+seeds = pytest.mark.parametrize("seed", range(3))
+
+
+@seeds
+@pytest.mark.one_case
+def test_unequal_nodes_read_each_example_once_though_answers_are_lost(seed):
+    async def story():
+        link = Connection(latency_seconds=0.02, jitter_seconds=0.02, failures=0.01)
+        for name, seconds, batch in zip("abcd", (0.4, 0.5, 0.7, 0.9), (4, 7, 3, 8), strict=True):
+            fleet.start(name, step_seconds=seconds, batch=batch, connection=link)
+
+    covered, repeats = (fleet := Fleet(8000, seed)).run(story)
+    assert (covered >= 0.99, repeats < 0.03) == (True, True)
+    assert len(fleet.world.archive.now(layout.cursor_prefix(NAME))) <= 2 * RETAINED + 1
+
+
+@seeds
+@pytest.mark.parametrize("fate", ["killed", "restarted", "paused", "leaves"])
+@pytest.mark.each_value
+def test_the_rest_of_a_node_is_dealt_again(fate, seed):
+    async def story():
+        victim = [fleet.start(name) for name in "abc"][seed]
+        await asyncio.sleep(Random(seed).uniform(40, 120))
+        if fate == "leaves":
+            victim.node.life.hurry(15)
+        elif fate != "paused":
+            await victim.kill()
+        fleet.start("abc"[seed] if fate == "restarted" else "late")
+        if fate == "paused":
+            await victim.pause(150)
+
+    covered, repeats = (fleet := Fleet(8000, seed)).run(story)
+    least = 0.98 if fate == "paused" else 0.99  # a sleeper finishes the grant that it has lost
+    assert (covered >= least, repeats < 0.04) == (True, True)
+
+
+def test_what_a_killed_node_had_not_committed_is_read_again_and_nothing_else():
+    async def story():
+        first = fleet.start("a")
+        while len(first.read) < 4 * 47:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        await first.kill()
+        fleet.start("a")
+
+    fleet = Fleet(1000, total_samples=400, sync_every=10, sync_warmup=0, fragments=1)
+    fleet.run(story)
+    first, second = (one.read for one in fleet.loops)
+    assert second[:28] == first[160:]
+    assert not set(first[:160]) & set(second)
+
+
+def test_nodes_train_through_an_outage_and_are_dealt_to_again():
+    async def story():
+        loops = [fleet.start(name) for name in "abc"]
+        await asyncio.sleep(40)
+        before = [len(one.read) for one in loops]
+        for one in loops:
+            one.view.connected = False
+        await asyncio.sleep(60)
+        for one, read in zip(loops, before, strict=True):
+            one.view.connected = True
+            assert len(one.read) - read >= 8 * (60 - PATIENCE_SECONDS - 1)
+        await asyncio.sleep(45)
+        ungranted.extend(one.ungranted for one in loops)
+
+    ungranted = []
+    _, repeats = (fleet := Fleet(10**6, total_samples=5000)).run(story)
+    assert repeats < 0.01
+    assert min(ungranted) > 0
+    assert ungranted == [one.ungranted for one in fleet.loops]
+
+
+def test_what_the_commits_drop_of_a_slow_node_goes_to_the_others():
+    async def story():
+        fleet.start("a")
+        fleet.start("b")
+        await asyncio.sleep(5)
+        slow = fleet.start("slow", step_seconds=1.0)
+        await asyncio.sleep(5)
+        slow.view.connection = Connection(up=0.01)  # no delta arrives, but its claims do
+        await asyncio.sleep(100)
+        await slow.kill()
+
+    (fleet := Fleet(10**6, total_samples=3000)).run(story)
+    a, b, slow = (one.read for one in fleet.loops)
+    assert len(slow) > 300
+    assert set(slow[40:]) <= {*a, *b}
+
+
+@pytest.mark.parametrize("damage", [b"", b"{", b'{"end":-1}', b'{"end":5,"returned":[[4,2]]}'])
+@pytest.mark.one_case
+def test_a_damaged_record_is_reported_and_costs_only_repeats(damage):
+    async def story():
+        for name in "ab":
+            fleet.start(name)
+        await asyncio.sleep(60)
+        archive = fleet.world.archive
+        await archive.delete([newest := archive.now(layout.cursor_prefix(NAME))[-1]])
+        archive.plant(newest, damage)
+
+    covered, repeats = (fleet := Fleet(2000, total_samples=2200)).run(story)
+    assert (covered, repeats < 0.12) == (1, True)
+    assert any(happened(one.node, CursorDamaged) for one in fleet.loops)
+
+
+@pytest.mark.parametrize("nodes", [1, 4, pytest.param(32, marks=pytest.mark.full_size)])
+@pytest.mark.parametrize(("step_seconds", "steps"), [(0.1, 1500), (10.0, 100)])
+def test_dealing_adds_at_most_a_fifth_to_the_requests(nodes, step_seconds, steps):
+    async def story():
+        for number in range(nodes):
+            fleet.start(f"n{number}", step_seconds=step_seconds)
+
+    covered, _ = (fleet := Fleet(4 * steps * nodes)).run(story)
+    print(share := fleet.requests[True] / fleet.requests[False])
+    assert (share <= 0.2, covered >= 0.98) == (True, True)
+    assert not any(one.ungranted for one in fleet.loops)

@@ -1,0 +1,187 @@
+"""What the trainers read, and the loaders and streams of their libraries."""
+
+import itertools
+import json
+import re
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import datasets
+import lightning as L
+import pytest
+import torch
+from accelerate import Accelerator
+from accelerate.data_loader import prepare_data_loader
+from accelerate.state import AcceleratorState
+from datasets.distributed import split_dataset_by_node
+from tests.data.test_loaders import ALL, Stream, life, node, train
+from tests.integrations import kit, test_lightning, test_transformers
+from tests.integrations.kit import RUN
+from tests.integrations.modules import QUIET
+from tests.session.models import net
+from tests.session.ranks.launch import on_ranks
+from torch.utils.data import DataLoader
+from transformers.trainer_pt_utils import LengthGroupedSampler
+from trl.trainer.grpo_trainer import RepeatSampler
+
+import gradientmail as gm
+
+ROWS = [{"row": row} for row in ALL]
+OPTIONS = {
+    "algorithm": gm.DiLoCo(2, 1, overlap_steps=0, flush_on_close=True, total_samples=60),
+    "count": "samples",
+}
+
+
+class Noting(L.LightningModule):
+    """Dies in the batch after its first ``most`` rows."""
+
+    def __init__(self, most):
+        super().__init__()
+        self.weight, self.read, self.most = torch.nn.Parameter(torch.ones(2)), [], most
+
+    def forward(self, row):
+        if len(self.read) == self.most:
+            raise ZeroDivisionError
+        self.read += row.tolist()
+        return {"loss": self.weight.sum()}
+
+    def training_step(self, batch):
+        return self(**batch)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01)
+
+
+def files():
+    for number, part in enumerate(itertools.batched(ROWS, 10)):
+        Path(f"{number}.jsonl").write_text("\n".join(map(json.dumps, part)))
+    return datasets.load_dataset(
+        "json", data_files="*.jsonl", split="train", streaming=True, cache_dir="cache"
+    )
+
+
+def transformers(data, size, most=None, workers=0, resume=None, **arguments):
+    callback, model = test_transformers.GradientMailCallback(RUN, **OPTIONS), Noting(most)
+    arguments |= {"per_device_train_batch_size": size, "dataloader_num_workers": workers}
+    trainer = test_transformers.trainer_with(
+        callback, model=model, data=data, max_steps=60, **arguments
+    )
+    with suppress(ZeroDivisionError):
+        trainer.train(resume)
+    return model.read
+
+
+def lightning(data, size, most=None, workers=0, wraps=True, **arguments):
+    callback, model = test_lightning.GradientMailCallback(RUN, **OPTIONS), Noting(most)
+    loader = DataLoader(data, size, shuffle=data is ROWS, num_workers=workers)
+    trainer = L.Trainer(callbacks=[callback], max_steps=60, **QUIET | arguments)
+    with suppress(ZeroDivisionError):
+        trainer.fit(model, callback.stream(loader) if wraps and data is not ROWS else loader)
+    return model.read
+
+
+@pytest.mark.parametrize("script", [transformers, lightning])
+@pytest.mark.parametrize(("kind", "workers"), [("table", 0), ("table", 1), ("stream", 0)])
+def test_a_replacement_reads_what_the_commits_lack(script, kind, workers):
+    def data():
+        return ROWS if kind == "table" else files().shuffle(seed=1, buffer_size=5)
+
+    first = script(data(), 2, 26, workers)
+    assert sorted(first[:24] + script(data(), 3, None, workers)) == ALL
+
+
+@pytest.mark.parametrize("kind", ["table", "stream"])
+def test_a_trainer_that_resumes_discards_nothing(kind):
+    data = ROWS if kind == "table" else files()
+    options = {"save_steps": 4, "gradient_accumulation_steps": 3}
+    first = transformers(data, 1, 18, **options)
+    assert sorted(first + transformers(data, 1, resume="out/checkpoint-4", **options)) == ALL
+
+
+def test_short_epochs_lose_nothing_that_workers_have_fetched():
+    assert sorted(lightning(ROWS, 2, workers=1, limit_train_batches=8)) == ALL
+
+
+def test_lightning_warns_of_a_stream_without_the_line(caplog):
+    lightning(Stream(ROWS), 2, 4)
+    assert "callback.stream" not in caplog.text
+    assert lightning(Stream(ROWS), 2, 4, wraps=False) == ALL[:4]
+    assert "callback.stream" in caplog.text
+
+
+@pytest.mark.parametrize("cut", [lambda x: x.skip(30), lambda x: split_dataset_by_node(x, 0, 2)])
+def test_a_split_of_a_stream_holds_in_every_epoch(cut):
+    part = cut(files().shuffle(seed=1, buffer_size=20))
+    rows = [one["row"] for one in part]
+    assert life(RUN, DataLoader(part, 1), 3 * len(rows), every=30) == 3 * rows
+
+
+def test_a_prepared_stream_is_dealt():
+    AcceleratorState._reset_state(reset_partial_state=True)
+    first, second = (Accelerator(cpu=True).prepare(DataLoader(files(), 2)) for _ in range(2))
+    assert life(RUN, first, 12) + life(RUN, second, 18) == ALL
+
+
+def rank_reads(folder):
+    rank, group = torch.distributed.get_rank(), torch.distributed.group.WORLD
+    loader = prepare_data_loader(DataLoader(ALL, 2, True), num_processes=2, process_index=rank)
+    return life(folder, loader, 9, group=group)
+
+
+def test_accelerate_divides_the_dealt_examples_among_its_ranks(tmp_path):
+    ours, theirs = on_ranks(2, rank_reads, tmp_path / RUN)
+    assert sorted(ours + theirs + life(RUN, DataLoader(ALL, 3, True), 8)) == ALL
+
+
+def test_the_repeats_of_grpo_stay_together():
+    def loader():
+        return DataLoader(ALL, 6, sampler=RepeatSampler(ALL, 2, 3, repeat_count=2, seed=0))
+
+    read = life(RUN, loader(), 14) + life(RUN, loader(), 26)
+    assert Counter(read) == dict.fromkeys(ALL, 4)
+    for chunk in itertools.batched(read, 12):
+        assert (chunk[:6], chunk[::2]) == (chunk[6:], chunk[1::2])
+
+
+def test_examples_stay_grouped_by_length():
+    def loader():
+        return DataLoader(ALL, 3, sampler=LengthGroupedSampler(3, lengths=ALL))
+
+    read = life(RUN, loader(), 7) + life(RUN, loader(), 13)
+    assert sorted(read) == ALL
+    assert all([*group] == sorted(group, reverse=True) for group in itertools.batched(read, 15))
+
+
+@pytest.mark.parametrize("kind", ["stream", "shuffle", "sampler"])
+def test_a_restored_loader_goes_on_at_its_position(kind):
+    stateful = pytest.importorskip("torchdata.stateful_dataloader")
+    read, saved = [], None
+    for steps in (12, 18):
+        sampler = stateful.sampler.StatefulDistributedSampler(ROWS, 1, 0)
+        options = {"shuffle": {"shuffle": True}, "sampler": {"sampler": sampler}}.get(kind, {})
+        loader = stateful.StatefulDataLoader(ROWS if options else files(), 2, **options)
+        with node(RUN) as session:
+            if saved:
+                session.load_state_dict(saved[0])
+                loader.load_state_dict(saved[1])
+            read += train(session, session.batches(loader), steps)
+            saved = session.state_dict(), loader.state_dict()
+    assert sorted(read) == ALL
+
+
+def test_the_recipe_for_a_large_corpus_reads_each_file_once():
+    def train_on(session, loader):
+        if len(read) == 20 and not left:
+            left.append(session.close())
+            raise ZeroDivisionError
+        read.extend(train(session, loader, None))
+
+    page, read, left = (kit.ROOT / "docs/data.md").read_text("utf-8"), [], []
+    recipe = re.search(r"## Large corpora.*?```python\n(.*?)```", page, re.DOTALL)[1]
+    names = {"gm": gm, "model": net(), "mailbox": RUN, "stream": files(), "train": train_on}
+    with pytest.raises(ZeroDivisionError):
+        exec(recipe, names)
+    exec(recipe, names)
+    assert sorted(read) == ALL
