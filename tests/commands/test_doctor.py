@@ -349,7 +349,7 @@ def test_the_keys_of_the_json(cli):
     assert found["findings"][0].keys() == {"check", "state", "detail", "advice"}
     assert found["latency_ms"]["put"].keys() == {"operation", "median", "p95"}
     assert found["round"].keys() == {"seconds", "puts", "lists", "gets", "received_bytes"}
-    assert found["monthly_dollars"].keys() == {"PUT", "LIST", "GET", "storage", "egress"}
+    assert found["monthly_dollars"].keys() == {"PUT", "LIST", "GET", "storage", "egress", "uploads"}
     assert found["link_megabits"].keys() == {"follower", "closer"}
     assert (found["usable"], found["plan"]["fragments"]) == (True, 4)
 
@@ -430,3 +430,11 @@ def test_large_payloads_are_several_requests():
     # 400 MB go in 16 parts, with one request to begin and one to end.
     assert large.puts - small.puts == 4 * (2 + 16 - 1)
     assert large.gets - small.gets == pytest.approx(2 * (16 - 1))
+
+
+def test_uploads_have_a_price_and_a_line(cli):
+    flags = "doctor --nodes 8 --params 1B --sync-every 200"
+    gigabytes = (7 + 1) * 4.25 / 8 + 4 / 32  # seven deltas, an update, sometimes a whole commit
+    dollars = cli(f"{flags} --price-uploads 0.09 --json").json["monthly_dollars"]["uploads"]
+    assert dollars == pytest.approx(0.09 * gigabytes * 730 * 3600 / 200, rel=0.001)
+    assert f"${dollars:,.0f} for uploads" in cli(flags).out

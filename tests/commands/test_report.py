@@ -32,6 +32,7 @@ document.title = JSON.stringify({
     const pixels = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data
     return new Set(new Uint32Array(pixels.buffer)).size
   }),
+  text: document.body.innerText,
   labels, wide: document.documentElement.scrollWidth, window: innerWidth, ready: performance.now()
 })
 </script>"""

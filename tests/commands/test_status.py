@@ -46,6 +46,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
         "rejected": [],
         "merged_share": pytest.approx(0.5, abs=0.03),
         "scaled": 0,
+        "left_out": 0,
     }
     numbers = {
         "parameters": 6,
@@ -66,7 +67,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert [status.pop(x) for x in ("metrics", "stop", "damaged")] == [{"accuracy": 0.5}, None, []]
     assert [status.pop(x) for x in ("passed_stop", "progress", "seconds_left")] == [None] * 3
     times = {"created_at", "committed_at", "joined_at"}
-    assert status.keys() == {"options", "created_by", "learners", "kept", *times}
+    assert status.keys() == {"options", "created_by", "learners", "kept", "evaluations", *times}
     text = cli("status run").out
     assert all(x in text for x in ("sync_every=20, delta_dtype='F16'", "360 rounds", "loss 2.615"))
 

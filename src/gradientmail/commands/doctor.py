@@ -65,6 +65,7 @@ PRICES = {
     "reads": "per million GET requests",
     "storage": "per GB stored for a month",
     "egress": "per GB that leaves the store",
+    "uploads": "per GB that a node sends, which its own cloud may bill",
 }
 FIELDS = {"params": "parameters", "precision": "delta_dtype", "commit_precision": "commit_dtype"}
 """The fields of ``Plan`` whose flags have another name."""
@@ -267,7 +268,7 @@ def _lack_of_room(folder: Path, plan: Plan) -> Iterator[Finding]:
 
 def _soft_delete(url: str, plan: Plan, prices: Prices) -> Finding:
     cost = soft_delete.monthly_dollars(
-        bill.deleted_bytes(plan) / plan.round_seconds, prices.storage
+        bill.uploaded_bytes(plan) / plan.round_seconds, prices.storage
     )
     one = soft_delete.caution(cloud_address(url), f"{cost} a month more than the estimate")
     return Finding(one.subject, "warning", one.detail, one.advice)
@@ -402,9 +403,11 @@ def _lines_of_estimates(
             f"In a bucket the period grows from {plan.sync_every} steps, to save egress. The "
             f"estimate is for the month's mean, {month.sync_every}."
         )
+    aws = bill.monthly_dollars(month, Prices(egress=EGRESS["AWS"], uploads=EGRESS["AWS"]))
     if not costs["egress"]:
-        outside = bill.monthly_dollars(month, Prices(egress=EGRESS["AWS"]))["egress"]
-        yield f"That assumes free downloads. AWS would add ${outside:,.0f} for nodes outside it."
+        yield f"A store at AWS would add ${aws['egress']:,.0f} for downloads by nodes outside it."
+    if not costs["uploads"]:
+        yield f"Nodes at AWS would add ${aws['uploads']:,.0f} for uploads to a store outside it."
     if plan == links.adapted(Plan().with_options(DiLoCo.auto())):
         yield "This run is an example. Describe yours with --params, --nodes and --step-seconds."
     where = "warning: on this machine" if isinstance(memory, MemoryShort) else "On this machine"

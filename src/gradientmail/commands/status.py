@@ -47,8 +47,9 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "status",
         help="show who trains in a run, how fast, and what is wrong",
         description=(
-            "Read the newest records of a run and show its learners, its pace and loss, and what "
-            "is wrong. It takes about forty requests, however long the run is. Exit status: 0 if "
+            "Read the newest records of a run and show its evaluations, learners, pace and loss, "
+            "and what is wrong. "
+            "It takes about forty requests, however long the run is. Exit status: 0 if "
             "nothing is wrong, 2 for a wrong command line, and 1 if something is wrong, no run is "
             "there, or all learners have left before total_samples or a gradientmail stop."
         ),
@@ -129,6 +130,11 @@ def _lines(url: str, status: Status, now: float) -> Iterator[Line]:
     fragments = counted(status.fragments, "fragment")
     yield Line(f"{url}: {status.parameters:,} parameters in {fragments}, {created}")
     yield Line(f"options: {', '.join(_options(status))}")
+    for one in status.evaluations:
+        value = "NaN" if one.value is None else f"{one.value:.4g}"
+        when = f"at round {one.round}" if one.round >= 0 else "before the first round"
+        age = shown_seconds(max(now - one.at, 0.0))
+        yield Line(f"{one.name} {value} ({one.source} {when}, {age} ago)", "bold")
     yield Line(", ".join(_pace(status, now)) if status.round >= 0 else "no round is committed yet")
     if status.period:
         limit = f", limited by {status.period_limit}" if status.period_limit else ""
@@ -182,8 +188,9 @@ def _pace(status: Status, now: float) -> Iterator[str]:
         yield f"{status.samples:,} samples so far"
     if status.loss is not None:
         number, earlier = status.losses[len(status.losses) // 4]
-        yield f"loss {status.loss:.4g} ({earlier:.4g} in round {number})"
-    yield from (f"{name} {value:.4g}" for name, value in status.metrics.items())
+        yield f"training loss {status.loss:.4g} ({earlier:.4g} in round {number})"
+    shown = {one.name for one in status.evaluations}
+    yield from (f"{name} {x:.4g}" for name, x in status.metrics.items() if name not in shown)
 
 
 def _table(learners: Sequence[LearnerStatus]) -> Iterator[Line]:

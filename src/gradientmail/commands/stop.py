@@ -1,4 +1,4 @@
-"""``gradientmail stop URL``: all learners end their training at the same round."""
+"""``gradientmail stop URL``: all learners end their training at the same round, or one does."""
 
 import argparse
 import math
@@ -16,8 +16,9 @@ from gradientmail.commands.base import (
     open_exchange,
     round_number,
 )
-from gradientmail.commands.runs.records import newest_round, read_records
+from gradientmail.commands.runs.records import RECENT, newest_round, read_records
 from gradientmail.errors import ProtocolError
+from gradientmail.events.base import shown_learners
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
@@ -39,7 +40,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "stop",
-        help="have all learners of a run end at one round",
+        help="have all learners of a run end at one round, or take one out",
         description="Ask all learners to end at the same round. session.stopping turns true there, "
         "and the training loop should leave then. A run that is started again goes on.",
     )
@@ -53,7 +54,16 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         help="after this many samples in total over all learners, counting the samples passed to "
         "session.step",
     )
-    when.add_argument("--cancel", action="store_true", help="take the request back")
+    when.add_argument(
+        "--cancel",
+        action="store_true",
+        help="take back all requests, or with --node the one for that node",
+    )
+    parser.add_argument(
+        "--node",
+        metavar="NAME",
+        help="end only this node, and merge nothing from that name until --cancel",
+    )
     return parser
 
 
@@ -61,7 +71,11 @@ async def run(arguments: argparse.Namespace) -> int:
     """Write or remove the stop request."""
     exchange = await open_exchange(arguments.url)
     found = await find_run(exchange, arguments.url)
-    if arguments.cancel:
+    if arguments.node is not None:
+        if arguments.at_round is not None or arguments.at_tokens is not None:
+            raise ValueError("--node ends a node now: leave out --at-round and --at-tokens")
+        print(await stop_node(exchange, found, arguments.node, cancel=arguments.cancel))
+    elif arguments.cancel:
         print(await cancel(exchange, found))
     else:
         print(await stop(exchange, found, arguments.at_round, arguments.at_tokens))
@@ -93,16 +107,39 @@ async def stop(
     return f"the learners end {text}"
 
 
+async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = False) -> str:
+    """Take a node out, or let it in again, and say so. ``ValueError`` for an unknown name."""
+    leases = await exchange.keys(layout.LEASES)
+    out, holders = layout.out_among(leases), {who for who, _ in layout.beats_among(leases)}
+    if name not in holders | out:  # it may be between two starts
+        recent = range(await newest_round(exchange, run) + 1)[-RECENT:]
+        records = await read_records(exchange, recent)
+        known = holders | out | {part.learner for one in records for part in one.participants}
+        if name not in known:
+            names = shown_learners(sorted(known), 100) or "none"
+            raise ValueError(f"the run has no node {name!r}; its nodes are: {names}")
+    if cancel:
+        await exchange.delete([layout.out_key(name)])
+        return f"{name} may take part again" if name in out else f"{name} was not taken out"
+    await exchange.mailbox.put_if_absent(layout.out_key(name), b"{}")
+    is_last = all(map(layout.is_merger, holders - out - {name}))
+    rest = "No other learner is in the run now" if is_last else "The others go on"
+    return f"{name} ends within a few rounds, and stays out until --cancel. {rest}"
+
+
 async def cancel(exchange: Exchange, run: Run) -> str:
-    """Withdraw the request, and say so."""
+    """Withdraw all requests, and say so."""
+    out = sorted(layout.out_among(await exchange.keys(layout.OUT)))
+    await exchange.delete(map(layout.out_key, out))
+    lines = [f"{name} may take part again" for name in out]
     keys = await exchange.keys(layout.STOPS)
     if not keys:
-        return "nobody has asked the run to stop"
+        return "\n".join(lines) or "nobody has asked the run to stop"
     await exchange.delete(keys)
     withdrawn, is_late = set(filter(None, map(layout.parse_stop_key, keys))), False
     with suppress(ProtocolError):  # the request of a damaged run can be withdrawn too
         is_late = _any_near(run, *await _newest_and_notice(exchange, run), withdrawn)
-    return "the request is withdrawn" + TOO_NEAR * is_late
+    return "\n".join([*lines, "the request is withdrawn" + TOO_NEAR * is_late])
 
 
 async def _newest_and_notice(exchange: Exchange, run: Run) -> tuple[RoundRecord | None, int]:

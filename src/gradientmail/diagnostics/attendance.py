@@ -74,7 +74,7 @@ class Attendance:
     def _count(self, fact: RoundRead) -> None:
         self._times.append(now := self._clock.now())
         missing = fact.live.difference(part.learner for part in fact.record.participants)
-        if self._handoff.is_idle:
+        if self._handoff.is_idle or self._handoff.is_out:
             missing -= {self._own}
         self._streaks = {who: self._streaks.get(who) or _Streak(now) for who in missing}
         reasons = dict(fact.record.rejected)

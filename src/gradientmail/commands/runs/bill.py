@@ -119,18 +119,20 @@ class Prices:
     """Prices in dollars.
 
     ``writes`` is per million PUTs, LISTs or uploaded parts, and ``reads`` is per million GETs.
-    ``storage`` is per GB and month, and ``egress`` is per GB. The defaults are those of AWS S3
-    Standard in us-east-1, for nodes in the same region.
+    ``storage`` is per GB and month. ``egress`` is per GB that leaves the store, and ``uploads`` per
+    GB that leaves the nodes. The defaults are those of AWS S3 Standard in us-east-1, for nodes in
+    the same region.
     """
 
     writes: float = 5.0
     reads: float = 0.4
     storage: float = 0.023
     egress: float = 0.0
+    uploads: float = 0.0
 
     def __post_init__(self) -> None:
         """Refuse negative and infinite prices."""
-        for name in ("writes", "reads", "storage", "egress"):
+        for name in ("writes", "reads", "storage", "egress", "uploads"):
             if not 0 <= getattr(self, name) < float("inf"):
                 raise ValueError(f"a price must be 0 or more, not {getattr(self, name)!r} ({name})")
 
@@ -209,8 +211,8 @@ def polls_of_round(plan: Plan) -> float:
     return sparse + min(SOONER_POLLS, seconds / poll) + HURRIED
 
 
-def deleted_bytes(plan: Plan) -> float:
-    """What a round deletes, which in the long run is what it uploads."""
+def uploaded_bytes(plan: Plan) -> float:
+    """What a round uploads, which in the long run is what it deletes."""
     return fmean(plan.costs.moved(part, plan.nodes)[0] for part in plan.costs.parts)
 
 
@@ -234,6 +236,7 @@ def monthly_dollars(plan: Plan, prices: Prices) -> dict[str, float]:
         "GET": round_.gets * rounds * prices.reads / 1e6,
         "storage": round_.stored_bytes / GB * prices.storage,
         "egress": round_.received_bytes * rounds / GB * prices.egress,
+        "uploads": uploaded_bytes(plan) * rounds / GB * prices.uploads,
     }
 
 

@@ -1,15 +1,18 @@
-"""One HTML page that plots the whole history of a run, and works offline."""
+"""One HTML page that plots the whole history of a run or compares several, and works offline."""
 
 import json
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from importlib.resources import files
 from itertools import groupby, pairwise
 
 from gradientmail.commands.runs.bill import MONTH_SECONDS, Prices, monthly_dollars, plan_of
+from gradientmail.commands.runs.comparison import Comparison
+from gradientmail.commands.runs.history import History
 from gradientmail.commands.runs.learners import merged_share
-from gradientmail.commands.runs.records import mean_metrics, newest_rated
+from gradientmail.commands.runs.records import headline_first, headlines, mean_metrics, newest_rated
 from gradientmail.costs import EGRESS, GB
 from gradientmail.events.base import counted, shown_bytes, shown_seconds
 from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
@@ -29,8 +32,23 @@ def as_html(data: Mapping[str, object]) -> str:
     return page.replace("DATA", text, 1)
 
 
-def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, object]:
+def compared(histories: Sequence[History], comparison: Comparison) -> dict[str, object]:
+    """The data of a page for several runs."""
+    return {
+        "title": f"{len(histories)} runs",
+        "about": comparison.about,
+        "table": comparison.table,
+        "runs": [one.url for one in histories],
+        "curves": [
+            ("Training loss" if name == LOSS else name, [curve.points for curve in curves])
+            for name, curves in comparison.curves.items()
+        ],
+    }
+
+
+def columns(history: History) -> dict[str, object]:
     """The page's data. Each series has one value per round, and None marks a missing value."""
+    run, records = history.run, history.records
     counts = Counter(part.learner for record in records for part in record.participants)
     names = sorted(name for name, _ in counts.most_common(MOST_LEARNERS))
     times = [record.closed_at for record in records]
@@ -43,10 +61,11 @@ def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, o
     total = sum(up + down for up, down in traffic)
     known = [time for time in times if time is not None]
     return {
-        "title": title,
+        "title": history.url,
         "about": f"{sum(spec.count for spec in run.schema):,} parameters in "
         f"{counted(len(run.fragments), 'fragment')}, created by {run.manifest.created_by}",
         "facts": [
+            *_headlines(history),
             ["rounds", f"{len(records):,}"],
             ["learners", f"{len(counts):,}"],
             [
@@ -62,7 +81,8 @@ def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, o
         "times": times if len(known) == len(times) else None,
         "samples": None if None in samples else samples,
         "loss": _rounded([mean_loss([record]) for record in records]),
-        "metrics": _metrics(records),
+        "evaluations": _evaluations(history),
+        "metrics": _metrics(records, {one.name for one in history.evaluations}),
         "rate": _by_period(records, samples_per_second(records), seconds),
         "cosine": _by_period(records, [one.cosine for one in records], [1] * len(records)),
         "quorum": _rounded([record.quorum_seconds for record in records]),
@@ -77,10 +97,38 @@ def columns(run: Run, records: Sequence[RoundRecord], title: str) -> dict[str, o
     }
 
 
-def _metrics(records: Sequence[RoundRecord]) -> list[tuple[str, list[float | None]]]:
-    """Each metric but the loss, with its mean in each round."""
+def _headlines(history: History) -> list[list[str]]:
+    return [
+        [f"{one.name}, {one.source}", "NaN" if one.value is None else f"{one.value:.4g}"]
+        for one in headlines(history.evaluations)[:2]
+    ]
+
+
+def _evaluations(history: History) -> list[tuple[str, list[dict[str, object]]]]:
+    """For each metric, a line for the commit and for each learner: pairs of index and value."""
+    rounds = [record.round for record in history.records]
+    found: dict[str, dict[tuple[bool, str], list[tuple[int, float]]]] = {}
+    for one in history.evaluations:
+        if one.value is not None:
+            index = min(bisect_left(rounds, one.round), len(rounds) - 1)
+            line = found.setdefault(one.name, {}).setdefault(
+                (one.model != "commit", one.source), []
+            )
+            line.append((index, one.value))
+
+    def lines(name: str) -> list[dict[str, object]]:
+        chosen = sorted(found[name].items())[: 1 + MOST_LEARNERS]
+        return [{"name": source, "bold": not is_own, "points": x} for (is_own, source), x in chosen]
+
+    return [(name, lines(name)) for name in sorted(found, key=headline_first)[:MOST_METRICS]]
+
+
+def _metrics(
+    records: Sequence[RoundRecord], drawn: Collection[str]
+) -> list[tuple[str, list[float | None]]]:
+    """Each metric but the loss and those ``drawn``, with its mean in each round."""
     means = [mean_metrics([record]) for record in records]
-    counts = Counter(name for one in means for name in one)
+    counts = Counter(name for one in means for name in one if name not in drawn)
     names = sorted(name for name, _ in counts.most_common(MOST_METRICS))
     return [(name, _rounded([one.get(name) for one in means])) for name in names]
 

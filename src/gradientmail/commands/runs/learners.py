@@ -3,7 +3,7 @@
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal
 
@@ -20,7 +20,7 @@ SILENT_BEATS = 3
 FEW_ROUNDS = 4
 """A new learner may miss this many rounds before it counts as late."""
 
-type State = Literal["live", "starting", "late", "silent", "left", "unknown", "merges"]
+type State = Literal["live", "starting", "late", "silent", "left", "unknown", "merges", "out"]
 type Contributions = Sequence[tuple[RoundRecord, Participant]]
 
 
@@ -44,6 +44,8 @@ class LearnerStatus:
     """The share of its steps that have reached the newest commits; None while that is unknown."""
     scaled: int
     """In how many of the newest rounds the guard has scaled its delta down or left it out."""
+    left_out: int
+    """In how many of those it has left it out."""
 
 
 async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]:
@@ -59,9 +61,13 @@ async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]
 
 
 def learners_of(
-    records: Sequence[RoundRecord], beats: Mapping[str, Beat], now: float, fragments: int
+    records: Sequence[RoundRecord],
+    beats: Mapping[str, Beat],
+    now: float,
+    fragments: int,
+    out: frozenset[str] = frozenset(),
 ) -> tuple[LearnerStatus, ...]:
-    """The learners that hold a lease or appear in ``records``, sorted by id."""
+    """The learners that hold a lease, appear in ``records`` or are taken ``out``, sorted by id."""
     merged: dict[str, list[tuple[RoundRecord, Participant]]] = {}
     rejected: dict[str, list[str]] = {}
     for record in records:
@@ -69,7 +75,7 @@ def learners_of(
             merged.setdefault(part.learner, []).append((record, part))
         for learner, reason in record.rejected:
             rejected.setdefault(learner, []).append(reason)
-    return tuple(
+    found = (
         _learner(
             who,
             merged.get(who, []),
@@ -79,8 +85,9 @@ def learners_of(
             now,
             fragments=fragments,
         )
-        for who in sorted({*beats, *merged, *rejected})
+        for who in sorted({*beats, *merged, *rejected, *out})
     )
+    return tuple(replace(one, state="out") if one.learner in out else one for one in found)
 
 
 def _learner(
@@ -120,6 +127,7 @@ def _learner(
         if merged or len(possible) <= FEW_ROUNDS
         else 0.0,
         scaled=sum(part.scale < 1 and is_outlier(record, part) for record, part in merged),
+        left_out=sum(part.scale == 0 for _, part in merged),
     )
 
 

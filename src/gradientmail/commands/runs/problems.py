@@ -31,10 +31,11 @@ class Problem:
 def problems_of(status: Status, now: float) -> list[Problem]:
     """The problems of a run at the time ``now``; none for a healthy run."""
     if status.progress == 1:
-        return list(_damage(status))
+        return [*_damage(status), *_guarded(status)]
     return [
         *_damage(status),
         *_attendance(status),
+        *_guarded(status),
         *_stragglers(status),
         *_stall(status, now),
         *_training(status),
@@ -49,7 +50,8 @@ def _damage(status: Status) -> Iterator[Problem]:
 
 def expected(status: Status) -> list[LearnerStatus]:
     """The learners that should be training. The run needs no merger."""
-    return [one for one in status.learners if one.state != "left" and not is_merger(one.learner)]
+    present = (one for one in status.learners if one.state not in ("left", "out"))
+    return [one for one in present if not is_merger(one.learner)]
 
 
 def _attendance(status: Status) -> Iterator[Problem]:
@@ -70,17 +72,25 @@ def _attendance(status: Status) -> Iterator[Problem]:
         if one.rejected:
             reasons = ", ".join(one.rejected)
             yield Problem(f"Snapshots of {one.learner} are rejected ({reasons}): look at its log")
-        if one.scaled:
-            yield Problem(
-                f"Deltas of {one.learner} are far longer than the others, and were scaled down or "
-                f"left out in {counted(one.scaled, 'recent round')}: check its learning rate"
-            )
     if late := [one for one in present if one.state == "late" and not one.rejected]:
         yield Problem(
             f"Most of the newest rounds closed without {_named(late)}. Unless that was a pause, "
             "such as an evaluation, use a faster link or machine, or raise quorum_size or "
             "sync_every in the next run"
         )
+
+
+def _guarded(status: Status) -> Iterator[Problem]:
+    """Once a learner or the run has ended, only deltas that were left out are worth a word."""
+    for one in status.learners:
+        is_over = one.state == "left" or status.progress == 1
+        rounds = one.left_out if is_over else one.scaled
+        if rounds and one.state != "out":
+            ending = "" if is_over else f". gradientmail stop URL --node {one.learner} takes it out"
+            yield Problem(
+                f"Deltas of {one.learner} are far longer than the others, and were scaled down or "
+                f"left out in {counted(rounds, 'recent round')}: check its learning rate{ending}"
+            )
 
 
 def _stragglers(status: Status) -> Iterator[Problem]:
@@ -90,7 +100,8 @@ def _stragglers(status: Status) -> Iterator[Problem]:
     if slow and status.grace_share > 0.5:
         yield Problem(
             f"Rounds wait {min(status.grace_share, 1):.0%} of their time for {_named(slow)}. "
-            "Unless that was a pause, give a slow learner smaller batches, or take it out"
+            "Unless that was a pause, give a slow learner smaller batches, or take it out with "
+            "gradientmail stop URL --node NAME"
         )
 
 

@@ -1,11 +1,14 @@
 """Finds and reads the newest records of a run that may be live, or damaged."""
 
 import asyncio
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from gradientmail.errors import ProtocolError
+from gradientmail.exchange import evaluations as stored
 from gradientmail.exchange import layout
 from gradientmail.exchange.curves import LOSS
+from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
@@ -60,10 +63,41 @@ def newest_rated(run: Run, records: Sequence[RoundRecord]) -> list[RoundRecord]:
 
 
 def mean_metrics(records: Sequence[RoundRecord]) -> dict[str, float]:
-    """The mean of each metric but the loss, over all contributions that have it."""
+    """The mean of each metric but the loss, over all merged contributions that have it."""
     values: dict[str, list[float]] = {}
-    for part in (part for record in records for part in record.participants):
+    for part in (part for record in records for part in record.participants if part.scale):
         for name, value in part.metrics:
             if name != LOSS and value is not None:
                 values.setdefault(name, []).append(value)
     return {name: sum(x / len(found) for x in found) for name, found in sorted(values.items())}
+
+
+def is_held_out_loss(name: str) -> bool:
+    """Whether a metric is named like ``held_out``, ``eval_loss``, ``val/loss`` or ``test_loss``."""
+    words = set(re.findall("[a-z]+", name.lower()))
+    splits = {"held", "heldout", "eval", "val", "valid", "validation", "test"}
+    return words == {"held", "out"} or (LOSS in words and not words.isdisjoint(splits))
+
+
+def headline_first(name: str) -> tuple[bool, str]:
+    """The key by which evaluations are sorted for people."""
+    return not is_held_out_loss(name), name
+
+
+def reported(records: Sequence[RoundRecord], wanted: Callable[[str], bool]) -> Iterator[Evaluation]:
+    """The ``wanted`` metrics of ``step`` as evaluations, without the training loss."""
+    for record in records:
+        for part in record.participants:
+            for name, value in part.metrics:
+                if name != LOSS and wanted(name):
+                    yield Evaluation(
+                        name, value, part.learner, record.round - 1, record.closed_at or 0.0
+                    )
+
+
+def headlines(evaluations: Iterable[Evaluation]) -> list[Evaluation]:
+    """Each metric's newest value for the commit, and the newest other one if that is newer."""
+    found = stored.newest(evaluations)
+    commits = {one.name: (one.round, one.at) for one in found if one.model == "commit"}
+    fresh = (one for one in found if (one.round, one.at) >= commits.get(one.name, (-1, 0.0)))
+    return sorted(fresh, key=lambda one: headline_first(one.name))

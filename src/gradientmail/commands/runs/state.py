@@ -8,19 +8,23 @@ from itertools import pairwise
 from gradientmail.commands.runs.learners import LearnerStatus, learners_of, read_beats
 from gradientmail.commands.runs.records import (
     RECENT,
+    headlines,
+    is_held_out_loss,
     mean_metrics,
     newest_rated,
     newest_round,
     read_records,
+    reported,
 )
 from gradientmail.exchange import layout
 from gradientmail.exchange.curves import mean_loss, period_limit, period_steps
+from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
 from gradientmail.verification.reading import sound_round
 
-OLDER = 16
+OLDER = 14
 """Up to this many older rounds are sampled for their losses."""
 YOUNG = 500
 """The cosines of a run's first rounds are read until the run reaches this round."""
@@ -79,6 +83,8 @@ class Status:
     """The share of ``total_samples`` that is committed; None without that option."""
     seconds_left: float | None
     """The time to ``total_samples`` at the present speed."""
+    evaluations: tuple[Evaluation, ...]
+    """The newest value of each rare metric, held-out losses first."""
 
     @property
     def stop_reached(self) -> bool:
@@ -92,18 +98,16 @@ async def read_status(exchange: Exchange, run: Run, now: float) -> Status:
     newest = await newest_round(exchange, run)
     recent = range(newest + 1)[-RECENT:]
     records = await read_records(exchange, recent)
-    older = await read_records(exchange, range(0, recent.start, 1 + recent.start // OLDER))
     kept = await read_records(exchange, run.kept_rounds(newest)[-MOST_KEPT:])
     leases = await exchange.keys(layout.LEASES)
     beats = await read_beats(exchange, leases)
-    learners = learners_of(records, beats, now, len(run.fragments))
-    present = (beats[one.learner] for one in learners if one.state not in ("left", "silent"))
+    learners = learners_of(records, beats, now, len(run.fragments), layout.out_among(leases))
+    present = (beats[one.learner] for one in learners if one.state not in ("left", "silent", "out"))
     joined_at = min((beat.since or 0.0 for beat in present), default=0.0)
     seconds = _round_seconds(records, joined_at)
     speeds = [one.tokens_per_second for one in learners if one.state in ("live", "late")]
     rated = newest_rated(run, records)
-    means = [(one.round, mean_loss([one])) for one in (*older, *records)]
-    losses = tuple((number, loss) for number, loss in means if loss is not None)
+    losses = await _losses(exchange, recent, records)
     cosines, graces = _cosines(run, records), [one.grace_seconds for one in records[1:]]
     request = next(filter(None, map(layout.parse_stop_key, leases)), None)
     stop = await _stop(exchange, run, request, newest, len(learners))
@@ -136,7 +140,23 @@ async def read_status(exchange: Exchange, run: Run, now: float) -> Status:
         passed_stop=None if stop else request,
         progress=progress,
         seconds_left=seconds_left,
+        evaluations=await _evaluations(exchange, records),
     )
+
+
+async def _losses(
+    exchange: Exchange, recent: range, records: Sequence[RoundRecord]
+) -> tuple[tuple[int, float], ...]:
+    older = await read_records(exchange, range(0, recent.start, 1 + recent.start // OLDER))
+    means = [(one.round, mean_loss([one])) for one in (*older, *records)]
+    return tuple((number, loss) for number, loss in means if loss is not None)
+
+
+async def _evaluations(
+    exchange: Exchange, records: Sequence[RoundRecord]
+) -> tuple[Evaluation, ...]:
+    stored = await EvaluationLog(exchange.mailbox, exchange.run_id).summary()
+    return tuple(headlines([*stored, *reported(records, is_held_out_loss)]))
 
 
 async def _period(

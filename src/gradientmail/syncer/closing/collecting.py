@@ -98,6 +98,7 @@ class Collector:
             (learner, raw)
             for learner, raw in sorted(self._node.watch.snapshots.of(self.number).items())
             if learner not in self.accepted and self._judged.get(learner) != raw
+            if learner not in self._node.watch.roster.out
         ]
         await all_ended(self.take(learner, raw) for learner, raw in fresh)
         return bool(fresh)

@@ -165,11 +165,18 @@ def _samples(node: Context, collector: Collector) -> int | None:
     For each contributor, the total grows by the steps since its previous contribution, multiplied
     by its current samples per step. If the contributor has restarted or has no recent contribution,
     the total grows by the samples in its snapshot.
+
+    Only merged steps count. So a delta that the guard leaves out adds nothing. A learner that is
+    too slow to be waited for misses most fragments, and adds only this fragment's share.
     """
-    progress, left = node.watch.progress, dict(collector.accepted)
+    progress = node.watch.progress
     total = node.run.manifest.samples if progress.latest is None else progress.latest.samples
     if total is None:
         return None
+    left = {one.learner: one for one in collector.participants() if one.scale}
+    period = progress.latest.period if progress.latest else None
+    for learner in left.keys() & (period.too_slow if period else ()):
+        total += left.pop(learner).tokens // len(node.run.fragments)
     for number in sorted(progress.history, reverse=True):
         for earlier in progress.history[number].participants if left else ():
             if (now := left.pop(earlier.learner, None)) is not None:

@@ -11,7 +11,7 @@ Claims only avoid duplicate work: if two nodes close one round, the first record
 
 from dataclasses import dataclass
 
-from gradientmail.clock import Clock, Flag, wait_or_sleep
+from gradientmail.clock import Clock, Flag, wait_any, wait_or_sleep
 from gradientmail.events import Callback, HandedOver, RoundClaimed, TookOver
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.syncer import timing
@@ -55,7 +55,7 @@ class Election:
     async def wait(self, number: int) -> int | None:
         """Wait for this node's turn to close the round; return the number of its claim.
 
-        Returns None if another node commits the round meanwhile, or if this node is leaving.
+        Returns None if another node commits the round meanwhile, or this one is leaving or out.
         """
         began = self._clock.now()
         # In two cases this node reads the claims at once, and claims the round if nobody has: it
@@ -65,6 +65,9 @@ class Election:
         claim = await self._exchange.last_claim(number) if looked else None
         while self._watch.next_round == number and not self._stopping.is_set():
             changed = self._watch.changed.next
+            if self._watch.roster.is_out:
+                await wait_any(changed, self._stopping)
+                return None
             if claim is not None:
                 self._closer = claim[1]
                 if claim[1] == self._learner:

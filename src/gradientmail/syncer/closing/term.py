@@ -75,7 +75,8 @@ class Term:
     @property
     def lasts(self) -> bool:
         """Whether this node has claimed the open round, and is not leaving."""
-        return self.claim.round == self._watch.next_round and not self._tools.stopping.is_set()
+        is_leaving = self._tools.stopping.is_set() or self._watch.roster.is_out
+        return self.claim.round == self._watch.next_round and not is_leaving
 
     async def __aenter__(self) -> None:
         """Nothing is done ahead before the first commit."""

@@ -33,7 +33,7 @@ class Waiting:
         """Collect until the round may close. Return the seconds before and after its quorum."""
         watch, number = self._watch, collector.number
         began, quorum_at = self._node.clock.now(), None
-        while not self._stopping.is_set() and watch.next_round <= number:
+        while not (self._stopping.is_set() or watch.roster.is_out) and watch.next_round <= number:
             changed = watch.changed.next
             if await collector.take_new():
                 continue

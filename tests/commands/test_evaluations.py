@@ -1,0 +1,183 @@
+"""Evaluations on their way from a loop to ``status`` and ``report``, and runs side by side."""
+
+import asyncio
+import shlex
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+from tests.commands.histories import history, plant
+from tests.commands.test_report import data_of, drawn
+from tests.evaluations import evaluations_in
+from tests.session.models import QUICK
+from tests.syncer.history import records
+from tests.syncer.worlds import World
+
+import gradientmail as gm
+from gradientmail.exchange import layout
+from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
+from gradientmail.exchange.records import Manifest
+from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.testing.simulated import Connection
+from gradientmail.testing.virtual_time import run_virtual
+
+MARKUP = "<img src=x onerror=labels=0>&"
+
+
+def session(**options):
+    model, algorithm = {"w": np.ones(3, np.float32)}, gm.DiLoCo(2, 1, overlap_steps=0)
+    return gm.Session(model, "run", algorithm=algorithm, learner_id="a", **QUICK, **options)
+
+
+def shown(cli):
+    found = cli("status run --json").json["status"]["evaluations"]
+    return [(one["name"], one["value"], one["model"], one["round"]) for one in found]
+
+
+def page():
+    return Path("run.html").read_text("utf-8")
+
+
+def evaluate(values, name="eval_loss", ago=0.0):
+    run_id = Manifest.from_bytes(Path("run", layout.MANIFEST).read_bytes()).run_id
+    found = [Evaluation(name, x, "a", n, time.time() - ago, "commit") for n, x in values.items()]
+    asyncio.run(EvaluationLog(gm.FilesystemMailbox("run"), run_id).append(found))
+
+
+def test_metrics_of_step_are_shown_however_long_ago_they_came(cli):
+    rare = {0: {"bleu": 7}, 4: {"held_out": 2.5}, 8: {"held_out": 1.25}}
+    with session() as one:
+        for step in range(70):
+            one.step(samples=1, loss=1.0, metrics={"rate": 0.5} | rare.get(step, {}))
+    assert shown(cli) == [("held_out", 1.25, "", 3), ("bleu", 7, "", -1)]
+    cli("report run")
+    name, (line,) = data_of(page())["evaluations"][0]
+    assert (name, line["points"]) == ("held_out", [[1, 2.5], [3, 1.25]])
+    assert [name for name, _ in data_of(page())["metrics"]] == ["rate"]
+    assert cli("verify run").status == 0
+
+
+class SlowSnapshots(WrappedMailbox):
+    async def around(self, call, act):
+        if call.operation == "put_if_absent" and call.key.startswith(layout.SNAPSHOTS):
+            await asyncio.sleep(30)
+        return await act()
+
+
+def test_a_metric_arrives_although_its_snapshot_misses_the_round():
+    async def main():
+        world = World(gm.DiLoCo(8, 2))
+        quick, slow = world.node("a"), world.node("b", wrap=SlowSnapshots)
+        await quick.join()
+        training = asyncio.ensure_future(quick.train(600))
+        await slow.join()
+        await slow.train(20)
+        slow.learner.note({"held_out": 1.5})
+        await asyncio.gather(slow.train(580), training)
+        await asyncio.gather(quick.kill(), slow.kill())
+        assert "held_out" not in str(records(world.archive))
+        return await EvaluationLog(world.store.view(), quick.node.exchange.run_id).summary()
+
+    assert [(one.learner, one.value) for one in run_virtual(main)] == [("b", 1.5)]
+
+
+def test_an_evaluation_says_whose_model_it_is_of(cli):
+    with session() as one:
+        for _ in range(6):
+            one.step(samples=1)
+        one.log_evaluation({"val_loss": np.float32(3)}, commit=1)
+        one.log_evaluation({"val_loss": np.nan})
+    assert shown(cli) == [("val_loss", 3, "commit", 1), ("val_loss", None, "node", 2)]
+    assert "val_loss NaN (the model of a" in cli("status run").out
+    one.log_evaluation({"val_loss": 2})
+    assert shown(cli) == [("val_loss", 2, "commit", 2)]
+    assert len(evaluations_in("run")) == 3
+
+
+def test_a_bad_argument_raises_and_a_refusing_store_only_warns(monkeypatch):
+    async def refuse(*_):
+        raise gm.MailboxRefused("no room")
+
+    events = []
+    (one := session(callbacks=[events.append])).close()
+    with pytest.raises(ValueError, match="'a' must be one number"):
+        one.log_evaluation({"a": np.ones(2)})
+    with pytest.raises(ValueError, match="commit"):
+        one.log_evaluation({"a": 1}, commit=True)
+    monkeypatch.setattr(gm.FilesystemMailbox, "put_if_absent", refuse)
+    one.log_evaluation({"a": 1})
+    assert "no room" in str(events[-1])
+
+
+def test_writers_at_once_lose_nothing_and_leave_one_summary():
+    async def main():
+        log = EvaluationLog(World(gm.DiLoCo()).store.view(Connection(0.1)), "run")
+
+        async def write(name, delay):
+            for number in range(10):
+                await asyncio.sleep(delay)
+                await log.append([Evaluation(name, number, name, number, 0.0)])
+
+        await asyncio.gather(write("a", 0.0), write("b", 0.0), write("c", 0.13))
+        return await log.summary(), await log.mailbox.list(layout.EVALUATIONS_NEWEST)
+
+    found, keys = run_virtual(main)
+    assert ({one.name: one.value for one in found}, len(keys)) == (dict.fromkeys("abc", 9), 1)
+
+
+def test_status_gives_the_age_and_passes_over_damage(cli):
+    history()
+    evaluate({3: 2.5}, ago=3 * 3600)
+    for prefix in (layout.EVALUATIONS_ALL, layout.EVALUATIONS_NEWEST):
+        plant(layout.new_evaluations_key(prefix), b'{"run":')
+    assert "eval_loss 2.5 (the commit at round 3, 3.0 h ago)" in cli("status run").out
+    assert cli("report run").status == 0
+
+
+@pytest.fixture
+def runs():
+    """Rounds take 10 s. ``one`` ends at 2 after 400 s, which the other passes after 150 s."""
+    history(learners=lambda _: "a")
+    evaluate({9: 4.0, 19: 3.0, 39: 2.0})
+    Path("run").rename("one")
+    history(learners=lambda _: "abc", loss=lambda number: 3 - 3 * number / 100)
+    evaluate({9: 2.5, 19: 1.5, 39: 1.0})
+    Path("run").rename(MARKUP)
+    return f"one {shlex.quote(MARKUP)}"
+
+
+def test_runs_are_compared_at_the_loss_that_all_have_reached(runs, cli):
+    assert "eval_loss 2," in cli(f"report {runs}").err
+    assert data_of(page())["table"][1:] == [
+        ["one", "1", "7 min", "1.00", "3,200", "2", "the commit"],
+        [MARKUP, "3", "2 min", "2.67", "3,600", "1", "the commit"],
+    ]
+
+
+def test_without_a_shared_evaluation_the_training_loss_decides(runs, cli):
+    history()
+    assert "training loss of 2.61" in cli(f"report {runs} run").err
+    assert [row[3] for row in data_of(page())["table"][1:]] == ["1.00", "2.86", "1.00"]
+    ended = cli(f"report {runs} --metric bleu")
+    assert (ended.status, "eval_loss" in ended.err) == (2, True)
+
+
+@pytest.mark.parametrize("width", [1400, 390])
+def test_a_browser_draws_the_runs_together_and_their_names_stay_text(runs, width, cli, tmp_path):
+    cli(f"report {runs}")
+    found = drawn(page(), tmp_path, width)
+    assert len(found["pixels"]) == 4
+    assert min(found["pixels"]) > 50
+    assert {"2 min", "6 min"} <= set(found["labels"])
+    assert found["text"].count(MARKUP) == 5  # in the table, and beside each chart
+    assert found["wide"] <= found["window"] <= width
+
+
+def test_a_browser_draws_the_evaluations_of_a_run_first(cli, tmp_path):
+    history()
+    evaluate({5: 70.0, 30: 90.0}, MARKUP)
+    cli("report run")
+    found = drawn(page(), tmp_path, 1400)
+    assert found["text"].rindex(MARKUP) < found["text"].index("Training loss")
+    assert (len(found["pixels"]), "85" in found["labels"]) == (8, True)

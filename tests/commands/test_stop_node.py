@@ -1,0 +1,135 @@
+"""Nodes whose steps are not merged: by ``gradientmail stop --node``, or by the guard."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from tests.commands.histories import history
+from tests.syncer.history import records
+from tests.syncer.test_guard import OPTIONS, live, wanderer
+from tests.syncer.test_period import Fleet, link
+from tests.syncer.worlds import World, happened
+
+import gradientmail as gm
+from gradientmail.commands.base import find_run
+from gradientmail.commands.runs.problems import problems_of
+from gradientmail.commands.runs.state import read_status
+from gradientmail.commands.stop import stop_node
+from gradientmail.exchange import layout
+from gradientmail.exchange.curves import mean_loss
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.verification.reading import reading_exchange
+
+RUNS = {
+    "plain": gm.DiLoCo(8, 2),
+    "lockstep": gm.DiLoCo(8, 2, quorum_size=3, overlap_steps=0),
+    "thin": gm.DiLoCo.auto(sync_every=8, fragments=2, full_every=4),
+}
+
+
+@pytest.mark.parametrize("options", RUNS)
+@pytest.mark.parametrize("role", ["closer", "follower", "follower of 0.4.0"])
+def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role, options):
+    async def main():
+        world = World(RUNS[options])
+        nodes = [world.node(name) for name in "abc"]
+        await asyncio.gather(*(node.join() for node in nodes))
+        training = asyncio.gather(*(node.train(10_000) for node in nodes))
+        await asyncio.sleep(30)
+        own = next(one for one in nodes if bool(one.node.closer.claim) == (role == "closer"))
+        if is_old := "0.4.0" in role:
+            watch, observe = own.node.watch, own.node.watch.observe_leases
+            watch.observe_leases = lambda keys: observe([x for x in keys if layout.OUT not in x])
+        exchange, name = reading_exchange(world.store.view()), own.settings.learner
+        for cancel, expected in ((False, set("abc") - {name}), (True, set("abc"))):
+            before = len(records(world.archive))
+            await stop_node(exchange, await find_run(exchange, ""), name, cancel=cancel)
+            await asyncio.sleep(60)
+            later = records(world.archive)[before + 4 :]
+            assert len(later) >= 8
+            assert all({x["learner"] for x in one["participants"]} == expected for one in later)
+            stopping = [one for one in nodes if one.learner.outlook().stopping]
+            assert stopping == ([] if cancel or is_old else [own])
+            assert cancel or own.node.closer.claim is None
+        assert not happened(own, gm.events.LearnerMissing) or is_old
+        training.cancel()
+        await asyncio.gather(training, *(node.kill() for node in nodes), return_exceptions=True)
+
+    run_virtual(main, limit_seconds=1000)
+
+
+def test_the_only_node_ends_with_the_commit_and_stays_out_after_a_restart(cli):
+    model, events = {"w": np.zeros(3, np.float32)}, []
+    options = {"algorithm": gm.DiLoCo.auto(sync_every=2, overlap_steps=0), "learner_id": "a"}
+    with gm.Session(model, "run", callbacks=[events.append], **options) as session:
+        assert "No other learner" in cli("stop run --node a").out
+        while not session.stopping:
+            model["w"] += 1
+            session.step(samples=1)
+    kinds = {type(one) for one in events}
+    assert kinds.isdisjoint({gm.events.GaveUp, gm.events.StepsDropped, gm.events.NothingShared})
+    assert gm.events.TakenOut in kinds
+    last = gm.align(committed := {"w": np.zeros(3, np.float32)}, "run")
+    with gm.Session(model, "run", **options) as again:
+        assert again.stopping
+        for _ in range(10):
+            model["w"] += 1
+            again.step(samples=1)
+    assert (again.rounds_seen, list(model["w"])) == (last, list(committed["w"]))
+    assert cli("verify run").status == cli("stop run --cancel").status == 0
+    with gm.Session(model, "run", **options) as again:
+        assert not again.stopping
+
+
+def test_requests_for_nodes_and_for_the_run_leave_each_other_alone(cli):
+    history()
+    for flags in ("--node a", "--node b", "--at-round 99", "--node a --cancel"):
+        assert cli(f"stop run {flags}").status == 0
+    found = cli("status run --json").json
+    assert [one["state"] for one in found["status"]["learners"]] == ["live", "out"]
+    assert (found["status"]["stop"], found["problems"]) == (["round", 99], [])
+
+
+@pytest.mark.parametrize("name", ["c", "../B", "''"])
+def test_an_unknown_name_lists_the_known_ones(name, cli):
+    history(live="a")
+    ended = cli(f"stop run --node {name}")
+    assert (ended.status, "a, b" in ended.err, Path("run", layout.OUT).exists()) == (2, True, False)
+
+
+def test_a_node_that_the_guard_leaves_out_uses_up_no_samples_and_stays_a_problem():
+    world = World(replace(OPTIONS, total_samples=8 * 300))
+    wanderer(world, "good", lambda _: 0.01)
+    wanderer(world, "hot", lambda _: 1.0)
+    live(world, (0, 300), (0, 300))
+    first, last = records(world.archive)[6], records(world.archive)[26]
+    steps = last["participants"][0]["local_step"] - first["participants"][0]["local_step"]
+    assert last["samples"] - first["samples"] == 8 * steps
+
+    async def look():
+        exchange = reading_exchange(world.archive)
+        return await read_status(exchange, await find_run(exchange, ""), 0.0)
+
+    status = asyncio.run(look())
+    assert (status.progress, ["hot" in one.text for one in problems_of(status, 0.0)]) == (1, [True])
+
+
+def test_the_loss_of_such_a_node_is_not_the_runs():
+    history(1)
+    record = RoundRecord.from_bytes(Path("run", layout.round_key(0)).read_bytes())
+    good, hot = record.participants
+    hot = replace(hot, scale=0.0, metrics=(("loss", 50.0),))
+    assert mean_loss([replace(record, participants=(good, hot))]) == 3.0
+
+
+@pytest.mark.full_size
+def test_a_node_that_misses_most_rounds_counts_by_the_fragments_that_it_reaches():
+    fleet = Fleet(*[link()] * 4, poll=1.0, steps=[4.0, 4.0, 4.0, 41.0])
+    first, *later = fleet.run(1000)[-30:]
+    slow = [part.tokens // 4 for one in later if (part := one.part_of("n3"))]
+    quick = zip(first.participants[:3], later[-1].participants, strict=False)
+    others = sum((b.local_step - a.local_step) * b.tokens // b.steps for a, b in quick)
+    assert later[-1].samples - first.samples - others == sum(slow) > 0
