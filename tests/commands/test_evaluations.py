@@ -39,9 +39,9 @@ def page():
     return Path("run.html").read_text("utf-8")
 
 
-def evaluate(values, name="eval_loss", ago=0.0):
+def evaluate(values, name="eval_loss", ago=0.0, model="commit"):
     run_id = Manifest.from_bytes(Path("run", layout.MANIFEST).read_bytes()).run_id
-    found = [Evaluation(name, x, "a", n, time.time() - ago, "commit") for n, x in values.items()]
+    found = [Evaluation(name, x, "a", n, time.time() - ago, model) for n, x in values.items()]
     asyncio.run(EvaluationLog(gm.FilesystemMailbox("run"), run_id).append(found))
 
 
@@ -155,10 +155,18 @@ def test_runs_are_compared_at_the_loss_that_all_have_reached(runs, cli):
     ]
 
 
+def test_the_last_commits_of_three_trainers_do_not_hide_the_way_there(runs, cli):
+    history()
+    evaluate({4: 3.0, 9: 2.0, 19: 1.5, 29: 1.2}, model="node")
+    evaluate({37: 1.0, 38: 1.0, 39: 1.0})
+    cli("report one run")
+    assert data_of(page())["table"][2][3] == "4.00"
+
+
 def test_without_a_shared_evaluation_the_training_loss_decides(runs, cli):
     history()
     assert "training loss of 2.61" in cli(f"report {runs} run").err
-    assert [row[3] for row in data_of(page())["table"][1:]] == ["1.00", "2.86", "1.00"]
+    assert [row[3] for row in data_of(page())["table"][1:]] == ["1.00", "2.79", "1.00"]
     ended = cli(f"report {runs} --metric bleu")
     assert (ended.status, "eval_loss" in ended.err) == (2, True)
 

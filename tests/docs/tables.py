@@ -110,7 +110,7 @@ def command(module: ModuleType) -> str:
     usage, rows = [parser.prog], []
     for one in parser._actions[1:]:  # the first is --help
         if not one.option_strings:
-            usage.append(f"[{one.dest}]" if one.nargs == "?" else one.dest)
+            usage.append(f"[{one.dest}]" if one.nargs in ("?", "*") else one.dest)
         if one.dest != "url":
             rows.append(argument(one))
     about = textwrap.fill(parser.description.partition(" Exit status")[0], 100)

@@ -1,8 +1,7 @@
 """Compares runs by the time and the samples that each took to a loss that all have reached."""
 
-import math
 from collections.abc import Sequence
-from itertools import batched, groupby, pairwise
+from itertools import groupby, pairwise
 from statistics import fmean
 from typing import NamedTuple
 
@@ -11,10 +10,8 @@ from gradientmail.commands.runs.records import is_held_out_loss
 from gradientmail.events.base import shown_seconds
 from gradientmail.exchange.curves import LOSS, mean_loss
 
-STRETCHES = 50
+STRETCHES = 20
 """The training loss is noisy, so a run gets at most this many means of it."""
-FEW = 3
-"""With fewer evaluations of the commit than this, those of the nodes' models count too."""
 
 
 class Point(NamedTuple):
@@ -85,16 +82,20 @@ def reaching(points: Sequence[Point], target: float) -> Point:
 
 
 def _curve(history: History, name: str) -> Curve:
-    values, measured = _training_loss(history) if name == LOSS else _evaluated(history, name)
     places = _places(history)
+    values, measured = _training_loss(history) if name == LOSS else _evaluated(history, name)
     return Curve([Point(*places[n], value) for n, value in values.items() if n in places], measured)
 
 
 def _training_loss(history: History) -> tuple[dict[int, float], str]:
-    """The mean of each stretch of rounds, by the round in its middle."""
-    size = max(math.ceil(len(history.records) / STRETCHES), 1)
-    means = {some[len(some) // 2].round: mean_loss(some) for some in batched(history.records, size)}
-    return {number: x for number, x in means.items() if x is not None}, "the nodes' models"
+    """The mean over each equal share of the samples, by the round in its middle."""
+    records, means = history.records, dict[int, float]()
+    start = records[0].samples_so_far
+    span = max(records[-1].samples_so_far - start, 0) + 1
+    for _, group in groupby(records, lambda x: (x.samples_so_far - start) * STRETCHES // span):
+        if (mean := mean_loss(stretch := list(group))) is not None:
+            means[stretch[len(stretch) // 2].round] = mean
+    return means, "the nodes' models"
 
 
 def _evaluated(history: History, name: str) -> tuple[dict[int, float], str]:
@@ -102,14 +103,14 @@ def _evaluated(history: History, name: str) -> tuple[dict[int, float], str]:
     found = [one for one in history.evaluations if one.name == name and one.value is not None]
     commits = [one for one in found if one.model == "commit"]
     sick = {p.learner for record in history.records for p in record.participants if not p.scale}
-    if len({one.round for one in commits}) >= FEW:
+    if 2 * len(commits) > len(found):
         found = commits
     found = [one for one in found if one.model == "commit" or one.learner not in sick] or found
     means: dict[int, float] = {}
     for number, group in groupby(found, lambda one: one.round):
         means[number] = fmean(one.value or 0.0 for one in group)
     words = {"commit": "the commit", "node": "the nodes' models"}
-    return means, ", ".join(sorted({words.get(one.model, "unknown") for one in found}))
+    return means, ", ".join(sorted({words.get(one.model, "unnamed models") for one in found}))
 
 
 def _places(history: History) -> dict[int, tuple[float, float]]:
