@@ -229,6 +229,10 @@ def rank_reads(folder, kind, steps):
     loader = DataLoader(Stream(ALL[dist.get_rank() :: 2]), 2)
     if kind == "indexed":
         loader = DataLoader(ALL, 2, sampler=DistributedSampler(ALL))
+    if kind == "prepared":  # for tests/integrations, whose modules take long to import
+        from accelerate.data_loader import prepare_data_loader
+
+        loader = prepare_data_loader(DataLoader(ALL, 2, True), None, 2, dist.get_rank())
     return life(folder, loader, steps, group=dist.group.WORLD)
 
 

@@ -33,14 +33,10 @@ def train(session, batches):
         session.step(samples=len(batch))
 
 
-def read(path):
-    return [torch.randn(16, 4) for _ in range(10)]
-
-
 model = new_model()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
 loader = [torch.randn(16, 4) for _ in range(60)]
-mailbox, paths, nodes = "runs/example", "abcdef", 1
+mailbox, nodes = "runs/example", 1
 run = gm.DiLoCo(10, 2, overlap_steps=0, total_samples=960)
 """
 

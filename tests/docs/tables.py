@@ -20,7 +20,7 @@ from gradientmail.commands import COMMANDS
 from gradientmail.commands.runs.bill import Plan
 from gradientmail.commands.runs.links import choices
 from gradientmail.events.base import shown_seconds
-from gradientmail.exchange import records
+from gradientmail.exchange import cursors, records
 
 DOCS = Path(__file__).parents[2] / "docs"
 MARKED = re.compile(r"^(<!-- generated: (\w+) -->\n).*?(?=^<!-- end -->)", re.MULTILINE | re.DOTALL)
@@ -130,6 +130,8 @@ def record_fields() -> str:
         "claim": records.Claim,
         "beat": records.Beat,
         "start": records.Start,
+        "cursor": cursors.Cursor,
+        "a cursor's grant": cursors.Grant,
     }
 
     def names(kind: type, *, required: bool) -> str:

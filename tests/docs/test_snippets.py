@@ -16,6 +16,7 @@ from torch import nn
 import gradientmail as gm
 
 ELSEWHERE = {
+    "data.md",
     "fine-tuning.md",
     "frameworks.md",
     "storage.md",
@@ -104,11 +105,6 @@ def test_the_loop_of_the_readme(names):
     before, after = (names["loss_of"](x, batch) for x in (names["new_model"](), names["model"]))
     assert after < before / 2
     assert same(names["model"], newest_commit(names))
-
-
-def test_the_queue_gives_out_every_shard(names):
-    run(LOOP, "Data", names)
-    assert sorted(x.name for x in Path("runs/example/units").iterdir()) == sorted(names["shards"])
 
 
 def test_a_step_that_the_scaler_skips_is_not_counted(names, monkeypatch):

@@ -12,10 +12,9 @@ import lightning as L
 import pytest
 import torch
 from accelerate import Accelerator
-from accelerate.data_loader import prepare_data_loader
 from accelerate.state import AcceleratorState
 from datasets.distributed import split_dataset_by_node
-from tests.data.test_loaders import ALL, Stream, life, node, train
+from tests.data.test_loaders import ALL, Stream, life, node, rank_reads, train
 from tests.integrations import kit, test_lightning, test_transformers
 from tests.integrations.kit import RUN
 from tests.integrations.modules import QUIET
@@ -95,9 +94,9 @@ def test_a_replacement_reads_what_the_commits_lack(script, kind, workers):
 @pytest.mark.parametrize("kind", ["table", "stream"])
 def test_a_trainer_that_resumes_discards_nothing(kind):
     data = ROWS if kind == "table" else files()
-    options = {"save_steps": 4, "gradient_accumulation_steps": 3}
+    options = {"save_steps": 2, "gradient_accumulation_steps": 3}
     first = transformers(data, 1, 18, **options)
-    assert sorted(first + transformers(data, 1, resume="out/checkpoint-4", **options)) == ALL
+    assert sorted(first + transformers(data, 1, resume="out/checkpoint-2", **options)) == ALL
 
 
 def test_short_epochs_lose_nothing_that_workers_have_fetched():
@@ -124,14 +123,8 @@ def test_a_prepared_stream_is_dealt():
     assert life(RUN, first, 12) + life(RUN, second, 18) == ALL
 
 
-def rank_reads(folder):
-    rank, group = torch.distributed.get_rank(), torch.distributed.group.WORLD
-    loader = prepare_data_loader(DataLoader(ALL, 2, True), num_processes=2, process_index=rank)
-    return life(folder, loader, 9, group=group)
-
-
 def test_accelerate_divides_the_dealt_examples_among_its_ranks(tmp_path):
-    ours, theirs = on_ranks(2, rank_reads, tmp_path / RUN)
+    ours, theirs = on_ranks(2, rank_reads, tmp_path / RUN, "prepared", 9)
     assert sorted(ours + theirs + life(RUN, DataLoader(ALL, 3, True), 8)) == ALL
 
 

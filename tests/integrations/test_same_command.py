@@ -112,11 +112,12 @@ def test_a_schedule_by_epochs_follows_the_run_inside_an_epoch():
     assert node.rates == [20, 20, 15, 15, 10, 10, 5, 5]
 
 
-def test_a_checkpoint_keeps_the_order_of_the_data_and_the_run_sets_the_rate():
+def test_after_an_older_checkpoint_the_run_sets_the_data_and_the_rate():
     with pytest.raises(ZeroDivisionError):
         transformers(first := Node(20, dies_at=6), save_steps=4)
     second = transformers(Node(20), "out/checkpoint-4")
-    assert (second.batches[:2], second.rates[:2]) == (first.batches[4:], [8, 6])
+    assert second.rates[:2] == [8, 6]
+    assert not any(batch in first.batches for batch in second.batches)
 
 
 def test_a_longer_fork_takes_the_schedule_of_a_checkpoint_back():

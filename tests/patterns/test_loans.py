@@ -11,6 +11,7 @@ from tests.patterns.waiting import keys, started, until
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.session.session import member_of
 
 EXACT = gm.DiLoCo(10, 2, overlap_steps=0, outer_lr=1.0, outer_momentum=0.0)
 
@@ -146,3 +147,24 @@ def test_a_fork_has_finished_the_units_of_its_state(tmp_path):
             until(lambda n=unit: len(list(tmp_path.glob("old/queue/done/*"))) == n)
     assert main(["fork", old, new, "--round", "7"]) == main(["fork", new, third]) == 0
     assert rest(new, 4) == rest(third, 4) == [3]
+
+
+def test_a_unit_whose_steps_the_commits_have_dropped_is_given_out_again():
+    box, run = gm.MemoryMailbox(), gm.DiLoCo(10, 1, overlap_steps=0, quorum_size=1)
+    model, options = {key: np.zeros(4, "f4") for key in "xy"}, {"algorithm": run, "carry": 0}
+    with (
+        gm.Session(model, box, learner_id="slow", **options) as slow,
+        queue_of(box, "slow") as units,
+    ):
+        assert next(units) == 0
+        for _ in range(5):
+            slow.step(samples=1)
+        with (quick := Node(box, "quick", run)).session:
+            quick.train(20)
+        until(lambda: member_of(slow).handoff.arrivals)
+        slow.step(samples=1)  # the others' commit replaces these steps
+        assert next(units) == 1
+        for _ in range(40):
+            slow.step(samples=1)
+        next(units)
+    assert rest(box, 2) == [0]

@@ -24,7 +24,7 @@ def _leaves(value: Any) -> Iterator[object]:
         yield f"{value:.2g}"  # the last digits differ between machines
     elif isinstance(value, str | bytes | int | None):
         yield value
-    elif isinstance(value, Mapping | list | tuple):
+    elif isinstance(value, (Mapping, list, tuple)):
         for field in _fields(value):
             yield from _leaves(field)
     else:
@@ -38,7 +38,7 @@ def _leaves(value: Any) -> Iterator[object]:
 def _fields(value: object) -> Sequence[Any]:
     if isinstance(value, Mapping):
         return [value[key] for key in sorted(value, key=str)]
-    return value if isinstance(value, list | tuple) else [value]
+    return value if isinstance(value, (list, tuple)) else [value]
 
 
 def probed(length: int) -> list[int]:
@@ -62,7 +62,7 @@ def name_of_indexed(probes: Sequence[Sequence[str]]) -> str:
 
 def example_hashes(batch: object) -> list[int]:
     """A hash of 32 bits for each row of a batch; none if it has no arrays with rows."""
-    if isinstance(batch, list) and all(isinstance(one, Mapping | str) for one in batch):
+    if isinstance(batch, list) and all(isinstance(one, (Mapping, str)) for one in batch):
         return [zlib.crc32(digest(one).encode()) for one in batch]
     columns = list[list[list[Any]]]()
     for array in _fields(batch):

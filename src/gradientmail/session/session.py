@@ -280,7 +280,7 @@ class Session:
 
     @property
     def seed(self) -> int:
-        """A seed for the order of the data: another on each node, and after each fresh start.
+        """A seed for data that is not dealt: another on each node, and after each fresh start.
 
         It is below 2³¹, and the same on all ranks of a group. ``load_state_dict`` restores it,
         unless another node that holds a lease has saved or loaded that seed.
