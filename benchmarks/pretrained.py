@@ -1,49 +1,51 @@
-"""Real models: the held-out loss of four nodes, beside one machine and data parallelism.
+"""Fine-tuning: how much sooner four nodes that share an epoch's steps are than one machine.
 
-    uv run --group trainers benchmarks/pretrained.py    about 25 minutes of one core
-    uv run --group trainers benchmarks/pretrained.py --models lora --rows rda spectral --seeds 0
+    uv run --group trainers benchmarks/pretrained.py    about 40 minutes of one core
+    uv run --group trainers benchmarks/pretrained.py --jobs lora --merge spectral --seeds 0
 
-The nodes run the library itself in virtual time, on a quick link. Each makes as many steps as the
-one machine. "parallel" makes them with four times the batch. The pretrained models are downloaded
-from Hugging Face.
+One machine makes a quarter, half or all of the job's steps, each time with a whole schedule. Data
+parallelism makes a quarter of them with four times the batch. The nodes run the library itself,
+with no options, in virtual time on a quick link. A speedup is the steps that one machine needs for
+the same held-out loss, over a node's steps. The models are downloaded from Hugging Face.
 """
 
 import argparse
 import json
+from dataclasses import replace
 from statistics import fmean
-from typing import Any
 
 import torch
-from pretrained_tasks import Task, Trainer, convolutions, encoder, lora
+from pretrained_tasks import (
+    Task,
+    Trainer,
+    bfloat16,
+    convolutions,
+    encoder,
+    epoch,
+    lora,
+    reward,
+    whole,
+)
 
 import gradientmail as gm
-from gradientmail.algorithm.auto import THIN
 from gradientmail.syncer.settings import Settings
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode, Training, train_together
 
-NODES, STEP_SECONDS = 4, 2.0
-MODELS = {"encoder": encoder, "lora": lora, "convolutions": convolutions}
-BATCHES = {"alone": 1, "parallel": NODES}
-EXACT = {"delta_dtype": None, "commit_dtype": None, "full_every": None}
-FLEETS: dict[str, tuple[dict[str, Any], torch.dtype]] = {
-    "rda": ({**EXACT, "merge": gm.Rda()}, torch.float32),
-    "spectral": ({**EXACT, "merge": gm.Spectral()}, torch.float32),
-    "thin": (THIN, torch.float32),
-    "bfloat16-rda": ({**EXACT, "merge": gm.Rda()}, torch.bfloat16),
-    "bfloat16-spectral": ({**EXACT, "merge": gm.Spectral()}, torch.bfloat16),
-    "bfloat16-thin": (THIN, torch.bfloat16),
-}
-"""The arguments of ``DiLoCo.auto``, and the parameters' dtype."""
-ROWS = [*BATCHES, *FLEETS]
+NODES, STEP_SECONDS = 4, 8.0
+JOBS = {job.__name__: job for job in (whole, lora, bfloat16, encoder, reward, convolutions)}
+BASELINES = {"quarter": (4, 1), "half": (2, 1), "all": (1, 1), "parallel": (NODES, NODES)}
+"""By what each divides the job's steps, and multiplies its batch."""
+MERGES = {"auto": {}, "rda": {"merge": gm.Rda()}, "spectral": {"merge": gm.Spectral()}}
 
 
-async def together(task: Task, seed: int, options: dict[str, Any], dtype: torch.dtype) -> Trainer:
+async def together(task: Task, seed: int, merge: str) -> Trainer:
     """Train on all nodes, and return the one that has the last commit."""
-    store, algorithm = SimulatedStore(seed=seed), gm.DiLoCo.auto(**options)
-    trainers = [Trainer(task, NODES * seed + index, task.batch, dtype) for index in range(NODES)]
-    nodes = []
+    algorithm = gm.DiLoCo.auto(total_samples=task.steps * task.batch, **MERGES[merge])
+    rows, share = epoch(task, seed), replace(task, steps=task.steps // NODES)
+    trainers = [Trainer(share, rows) for _ in range(NODES)]
+    store, nodes = SimulatedStore(seed=seed), []
     for index, trainer in enumerate(trainers):
         training = Training(
             trainer.model,
@@ -54,44 +56,54 @@ async def together(task: Task, seed: int, options: dict[str, Any], dtype: torch.
         )
         link, settings = store.view(Connection(latency_seconds=0.03)), Settings(f"node-{index}")
         nodes.append(SimulatedNode(link, settings, algorithm, training, seed=index))
-    await train_together(nodes, task.steps)
+    await train_together(nodes, share.steps)
     return trainers[max(range(NODES), key=lambda index: nodes[index].learner.rounds_seen)]
 
 
-def loss(model: str, row: str, seed: int) -> float:
-    """The held-out loss of one run."""
+def loss(job: str, row: str, seed: int, rate: float = 1.0) -> float:
+    """The held-out loss of a baseline, or of nodes with a merge. ``rate`` multiplies the job's."""
     torch.manual_seed(seed)
-    task = MODELS[model]()
-    if row in FLEETS:
-        return run_virtual(lambda: together(task, seed, *FLEETS[row])).held_out_loss()
-    trainer = Trainer(task, NODES * seed, BATCHES[row] * task.batch)
-    for step in range(task.steps):
+    task = JOBS[job]()
+    task = replace(task, rate=rate * task.rate)
+    if row in MERGES:
+        return run_virtual(lambda: together(task, seed, row)).held_out_loss()
+    fewer, larger = BASELINES[row]
+    changed = replace(task, steps=task.steps // fewer, batch=task.batch * larger)
+    trainer = Trainer(changed, epoch(task, seed))
+    for step in range(changed.steps):
         trainer.step(step)
     return trainer.held_out_loss()
 
 
+def speedup(losses: dict[str, float], row: str) -> float:
+    """Interpolates one machine's losses in the logarithm of its steps, or extrapolates them."""
+    gain = losses["half"] - losses[row]
+    doubling = losses["half"] - losses["all"] if gain > 0 else losses["quarter"] - losses["half"]
+    return 2 * 2 ** (gain / doubling)
+
+
 def main() -> None:
-    """Print each row as it is done."""
+    """Print each job as it is done."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--models", choices=MODELS, nargs="+", default=list(MODELS))
-    parser.add_argument(
-        "--rows", choices=ROWS, nargs="+", help="default: four; all for the encoder"
-    )
+    parser.add_argument("--jobs", choices=JOBS, nargs="+", default=list(JOBS))
+    parser.add_argument("--merge", choices=MERGES, default="auto")
+    parser.add_argument("--rate", type=float, default=1.0, help="multiplies the nodes' rate")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    for model in args.models:
-        for row in args.rows or (ROWS if model == "encoder" else ROWS[:4]):
-            losses = [round(loss(model, row, seed), 4) for seed in args.seeds]
-            found = json.dumps({"model": model, "row": row, "losses": losses})
-            print(
-                found if args.json else f"{model:13}{row:18}{fmean(losses):.3f} {losses}",
-                flush=True,
-            )
+    for job in args.jobs:
+        losses = {row: fmean(loss(job, row, seed) for seed in args.seeds) for row in BASELINES}
+        losses["nodes"] = fmean(loss(job, args.merge, seed, args.rate) for seed in args.seeds)
+        speedups = {row: speedup(losses, row) for row in ("parallel", "nodes")}
+        if args.json:
+            print(json.dumps({"job": job, "losses": losses, "speedups": speedups}), flush=True)
+        else:
+            print(f"{job:13}loss:", *(f"{row} {one:.3f} " for row, one in losses.items()), end="")
+            print(" speedup:", *(f"{row} {one:.2f} " for row, one in speedups.items()), flush=True)
 
 
 if __name__ == "__main__":

@@ -5,11 +5,14 @@ To save time, the pretrained models keep only those rows of their vocabulary tha
 
 import copy
 import functools
+import math
 import random
 import sysconfig
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -30,6 +33,7 @@ class Task:
     steps: int
     batch: int
     rate: float
+    dtype: torch.dtype = torch.float32
 
     def loss(self, model: nn.Module, rows: Tensor) -> Tensor:
         """The mean cross entropy of these rows."""
@@ -52,46 +56,79 @@ def lines() -> tuple[list[str], Tensor]:
     return texts, torch.tensor([modules[line] for line in texts])
 
 
-def encoder() -> Task:
-    """All of MiniLM, and a new classifier, learn from which module a line comes."""
+def _minilm(labels: int) -> tuple[nn.Module, Tensor]:
+    """MiniLM with a new classifier, and 12 tokens of each line."""
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-    name, (texts, modules) = "sentence-transformers/all-MiniLM-L6-v2", lines()
+    name = "sentence-transformers/all-MiniLM-L6-v2"
     tokens = AutoTokenizer.from_pretrained(name)(
-        texts, max_length=12, truncation=True, padding=True
+        lines()[0][:2000], max_length=12, truncation=True, padding=True
     )
     used, inputs = torch.tensor(tokens.input_ids).unique(return_inverse=True)
-    model = AutoModelForSequenceClassification.from_pretrained(name, num_labels=MODULES)
+    model = AutoModelForSequenceClassification.from_pretrained(name, num_labels=labels)
     table = model.get_input_embeddings().weight.detach()[used]
     model.set_input_embeddings(nn.Embedding.from_pretrained(table, freeze=False))
+    return model, inputs
+
+
+def _classify(model: nn.Module, x: Tensor) -> Tensor:
+    return model(x, attention_mask=x > 0).logits
+
+
+def encoder() -> Task:
+    """All of MiniLM learns from which module a line comes."""
+    model, inputs = _minilm(MODULES)
+    return Task(model, _classify, inputs, lines()[1], held_out=500, steps=240, batch=4, rate=2e-4)
+
+
+def reward() -> Task:
+    """All of MiniLM, as a reward model, learns to prefer a line to its tokens in a wrong order."""
+    model, chosen = _minilm(1)
+    rejected, draw = chosen.clone(), random.Random(0)
+    for row in rejected:
+        start = draw.randrange(1, 8)
+        row[start : start + 4] = row[start : start + 4].flip(0)
 
     def logits(model: nn.Module, x: Tensor) -> Tensor:
-        return model(x, attention_mask=x > 0).logits
+        return _classify(model, x.flatten(0, 1)).view(-1, 2)
 
-    return Task(model, logits, inputs, modules, held_out=600, steps=96, batch=4, rate=2e-4)
+    pairs, better = torch.stack([chosen, rejected], 1), torch.zeros(len(chosen), dtype=torch.long)
+    return Task(model, logits, pairs, better, held_out=300, steps=160, batch=2, rate=5e-5)
 
 
-def lora() -> Task:
-    """Adapters of rank 8 teach distilgpt2 to continue the lines."""
-    from peft import LoraConfig, get_peft_model
+def whole() -> Task:
+    """All blocks of distilgpt2 learn to continue the lines."""
     from transformers import AutoModel, AutoTokenizer
 
     name = "distilbert/distilgpt2"
     tokens = AutoTokenizer.from_pretrained(name)(lines()[0][:2000]).input_ids
     rows = torch.tensor([line[:13] for line in tokens if len(line) >= 13])
     used, rows = rows.unique(return_inverse=True)
-    base = AutoModel.from_pretrained(name)
-    table = base.get_input_embeddings().weight.detach()[used]
-    base.set_input_embeddings(nn.Embedding.from_pretrained(table))
-    adapters = LoraConfig(r=8, lora_alpha=16, target_modules=["c_attn"], fan_in_fan_out=True)
-    model = get_peft_model(base, adapters).eval()
+    model = AutoModel.from_pretrained(name).requires_grad_(False)
+    table = model.get_input_embeddings().weight[used]
+    model.set_input_embeddings(nn.Embedding.from_pretrained(table))
+    model.h.requires_grad_(True)
 
     def logits(model: nn.Module, x: Tensor) -> Tensor:
         return model(x, use_cache=False).last_hidden_state @ table.T
 
-    return Task(
-        model, logits, rows[:, :-1], rows[:, 1:], held_out=150, steps=80, batch=2, rate=3e-3
-    )
+    inputs, targets = rows[:, :-1], rows[:, 1:]
+    return Task(model, logits, inputs, targets, held_out=150, steps=128, batch=2, rate=5e-5)
+
+
+def bfloat16() -> Task:
+    """The same, with parameters that are rounded to bfloat16 after every step."""
+    return replace(whole(), dtype=torch.bfloat16)
+
+
+def lora() -> Task:
+    """The same for adapters of rank 8."""
+    from peft import LoraConfig, get_peft_model
+
+    task = whole()
+    adapters = LoraConfig(r=8, lora_alpha=16, target_modules=["c_attn"], fan_in_fan_out=True)
+    model = get_peft_model(cast("Any", task.model), adapters).eval()
+    return replace(task, model=model, steps=160, rate=3e-3)
 
 
 def convolutions() -> Task:
@@ -108,31 +145,34 @@ def convolutions() -> Task:
     def logits(model: nn.Module, x: Tensor) -> Tensor:
         return model.get_submodule("body")(model.get_submodule("embed")(x).mT)
 
-    return Task(model, logits, inputs, modules, held_out=3000, steps=400, batch=16, rate=1e-2)
+    return Task(model, logits, inputs, modules, held_out=3000, steps=800, batch=16, rate=1e-2)
+
+
+def epoch(task: Task, seed: int) -> Iterator[int]:
+    """The rows of the job, each once."""
+    rows = range(task.held_out, task.held_out + task.steps * task.batch)
+    return iter(random.Random(seed).sample(rows, len(rows)))
 
 
 class Trainer:
-    """A copy of the task's model, its own stream of batches, and AdamW with a linear decay."""
+    """A copy of the task's model, and AdamW with a warmup and a linear decay over its steps."""
 
-    def __init__(
-        self, task: Task, seed: int, batch: int, dtype: torch.dtype = torch.float32
-    ) -> None:
-        """``model`` has parameters of ``dtype``. Steps compute in float32, for speed on a CPU."""
+    def __init__(self, task: Task, rows: Iterator[int]) -> None:
+        """``model`` has the task's dtype. Steps compute in float32, for speed on a CPU."""
         frozen = {id(one): one for one in task.model.parameters() if not one.requires_grad}
-        self._wide = copy.deepcopy(task.model, frozen)
-        self.model = self._wide if dtype == torch.float32 else copy.deepcopy(task.model).to(dtype)
+        self.model = self._wide = copy.deepcopy(task.model, frozen)
+        if task.dtype != torch.float32:
+            self.model = copy.deepcopy(task.model).to(task.dtype)
         self._trained = [one for one in self._wide.parameters() if one.requires_grad]
         self._optimizer = torch.optim.AdamW(self._trained, fused=True)
-        self._task, self._batch, self._random = task, batch, torch.Generator().manual_seed(seed)
+        self._task, self._rows = task, rows
 
     def step(self, number: int) -> None:
-        """Train on one batch."""
+        """Train on the next batch of the rows, which other trainers may share."""
         task = self._task
-        share = min((number + 1) / 10, 1) * (1 - number / task.steps)
-        self._optimizer.param_groups[0]["lr"] = task.rate * share
-        rows = torch.randint(
-            task.held_out, len(task.inputs), (self._batch,), generator=self._random
-        )
+        warmup = min((number + 1) / math.ceil(task.steps / 20), 1)
+        self._optimizer.param_groups[0]["lr"] = task.rate * warmup * (1 - number / task.steps)
+        rows = torch.tensor(list(islice(self._rows, task.batch)))
         _copy(self.model, self._wide)
         task.loss(self._wide, rows).backward()
         nn.utils.clip_grad_norm_(self._trained, 1.0)
