@@ -46,7 +46,7 @@ def main() -> None:
         "accumulate": lambda: backend.accumulate(out, x, keep=1.0, scale=0.5),
         "combine": lambda: backend.combine(((0.5, x), (0.5, y)), out),
         "nesterov": lambda: backend.nesterov(((0.5, x),), m, y, **step),
-        "flatten": lambda: flatten(drawn[4].data.cast("B"), SHAPE),
+        "flatten": lambda: flatten(drawn[4].data.cast("B"), SHAPE, 4),
     }
     pool = Pool(args.threads, "arithmetic")
     seconds = wall_seconds(*(partial(pool.run, work) for work in works.values()))

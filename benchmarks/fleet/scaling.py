@@ -65,9 +65,9 @@ def at_scale(scale: float) -> ExitStack:
     return stack
 
 
-def _flatten(buffer: memoryview, shape: tuple[int, ...]) -> None:
+def _flatten(buffer: memoryview, shape: tuple[int, ...], bound: float) -> None:
     _owed.append(math.prod(shape) * SPECTRAL)
-    flatten(buffer, shape)
+    flatten(buffer, shape, bound)
 
 
 def in_equal_parts(model: Model, fragments: int) -> Model:

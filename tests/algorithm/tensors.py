@@ -38,10 +38,12 @@ def encoded(payload: Mapping[str, Placed], dtype: str | None = None) -> Encoded:
     return Encoded(lambda name: payload[name].memory, dtype)
 
 
-def merge_of(backend, method, specs, deltas: Iterable[tuple[Encoded, float]], averaged=()):
+def merge_of(
+    backend, method, specs, deltas: Iterable[tuple[Encoded, float]], averaged=(), bounded=True
+):
     """The merged tensors by name, and the cosine."""
     measured = [Delta(one, one.squares(backend, specs), weight) for one, weight in deltas]
-    merge, tensors = Merge(method, measured, backend, take, averaged), {}
+    merge, tensors = Merge(method, measured, backend, take, averaged, bounded), {}
     return tensors, merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
 
 

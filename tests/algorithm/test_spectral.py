@@ -18,11 +18,13 @@ from gradientmail.verification.reading import memory
 norm = np.linalg.norm
 
 
-def merged(deltas, merge=Spectral, backend=NumpyBackend, averaged=()):
+def merged(deltas, merge=Spectral, backend=NumpyBackend, averaged=(), bounded=True):
     backend, shape = backend(), deltas[0].shape
     buffers = [memoryview(np.float32(delta).tobytes()) for delta in deltas]
     given = [(Encoded({"w": buffer}.get, None), 1.0) for buffer in buffers]
-    tensors, _ = merge_of(backend, merge(), [TensorSpec("w", "F32", shape)], given, averaged)
+    tensors, _ = merge_of(
+        backend, merge(), [TensorSpec("w", "F32", shape)], given, averaged, bounded
+    )
     out = memory(4 * deltas[0].size)
     backend.combine(tensors["w"], backend.array(out, "F32", shape))
     return np.frombuffer(out, np.float32).reshape(shape)
@@ -34,20 +36,25 @@ def skewed(count, rows=70, columns=90):
     return mixing @ draw.normal(size=(count, rows, columns))
 
 
-def by_the_formula(block):
+def by_the_formula(block, bound):
     left, values, right = np.linalg.svd(np.float64(block), full_matrices=False)
-    flat = values / np.sqrt(values**2 + DAMPING * norm(values) ** 2)
+    factors = 1 / np.sqrt(values**2 + DAMPING * norm(values) ** 2)
+    factors *= norm(values) / norm(factors * values)
+    if bound:
+        square = (factors - bound) ** 2
+        factors = (factors + bound - (square + 0.5) / np.sqrt(square + 1)) / 2
     limit = GROWTH * abs(block)
-    return (left * (flat * norm(values) / norm(flat)) @ right).clip(-limit, limit)
+    return (left * (factors * values) @ right).clip(-limit, limit)
 
 
-@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize(("count", "bound"), [(2, 2), (3, 3), (2, None), (3, None)])
 @pytest.mark.parametrize("backend", [NumpyBackend, TorchBackend, VectorBackend])
-def test_each_block_of_the_shorter_side_follows_the_formula(backend, count):
+def test_each_block_of_the_shorter_side_follows_the_formula(backend, count, bound):
     deltas = skewed(count)
-    expected = np.vstack([*map(by_the_formula, np.split(merged(deltas, Rda), [64]))])
-    assert norm(merged(deltas, backend=backend) - expected) < 1e-3 * norm(expected)
-    assert norm(merged(deltas.swapaxes(1, 2), backend=backend).T - expected) < 1e-3 * norm(expected)
+    expected = np.vstack([by_the_formula(x, bound) for x in np.split(merged(deltas, Rda), [64])])
+    how = {"backend": backend, "bounded": bool(bound)}
+    assert norm(merged(deltas, **how) - expected) < 1e-3 * norm(expected)
+    assert norm(merged(deltas.swapaxes(1, 2), **how).T - expected) < 1e-3 * norm(expected)
 
 
 def test_a_large_matrix_follows_it_in_all_pieces(monkeypatch):
@@ -55,9 +62,15 @@ def test_a_large_matrix_follows_it_in_all_pieces(monkeypatch):
     for rows, columns in ((200, 1000), (330, 335)):
         deltas = skewed(2, rows, columns)
         blocks = np.split(merged(deltas, Rda), range(64, rows, 64))
-        expected = np.vstack([*map(by_the_formula, blocks)])
+        expected = np.vstack([by_the_formula(block, 2) for block in blocks])
         assert norm(merged(deltas) - expected) < 1e-3 * norm(expected)
         assert norm(merged(deltas.swapaxes(1, 2)).T - expected) < 1e-3 * norm(expected)
+
+
+@pytest.mark.parametrize(("count", "factor"), [(2, 2), (4, 4), (8, 8), (40, 11.3)])
+def test_a_weak_direction_goes_no_further_than_the_sum_of_the_deltas(count, factor):
+    found = merged([np.diag([1, 0.001])] * count)
+    assert np.diag(found) == pytest.approx([1, 0.001 * factor], rel=0.04)
 
 
 def test_the_size_of_the_deltas_does_not_matter():
@@ -91,7 +104,8 @@ def test_it_does_not_matter_whether_a_sum_cancels_exactly_or_nearly():
 def test_the_rounding_noise_of_a_low_rank_stays_small():
     draw = np.random.default_rng(0)
     exact = np.outer(draw.normal(size=64), draw.normal(size=200))
-    assert norm(merged([np.float16(exact)] * 2) - exact) < 3e-3 * norm(exact)
+    assert norm(merged([np.float16(exact)] * 2, bounded=False) - exact) < 3e-3 * norm(exact)
+    assert norm(merged([np.float16(exact)] * 2) - merged([exact] * 2)) < 1e-3 * norm(exact)
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from tests.session.models import QUICK, net, train_step
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 import gradientmail as gm
+from gradientmail.algorithm import spectral
 from gradientmail.runtime.buffers import HOST, BufferPool
 
 pytestmark = [
@@ -69,6 +70,23 @@ def test_a_fork_waits_for_whoever_is_in_the_mailbox() -> None:
 
     assert in_a_child(put) == "works"
     assert put()
+
+
+def test_a_fork_waits_for_a_piece_of_the_merge(monkeypatch: pytest.MonkeyPatch) -> None:
+    """OpenBLAS takes a lock in each product, which a child would find held forever."""
+    inside, of_blas = threading.Event(), threading.Lock()
+
+    def multiply(*_: object) -> None:
+        with of_blas:
+            inside.set()
+            time.sleep(0.2)
+
+    monkeypatch.setattr(spectral, "_flatten", multiply)
+    thread = threading.Thread(target=spectral.flatten, args=(memoryview(bytearray(16)), (2, 2)))
+    thread.start()
+    assert inside.wait(90)
+    assert in_a_child(lambda: not of_blas.locked()) == "works"
+    thread.join(90)
 
 
 def test_a_child_cannot_train_in_its_parents_session_but_in_its_own() -> None:

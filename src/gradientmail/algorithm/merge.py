@@ -71,6 +71,8 @@ class Merge:
     """Supplies the accumulator of each tensor."""
     averaged: Container[str] = ()
     """These tensors get the weighted mean, whatever the ``method``."""
+    bounded: bool = False
+    """Whether ``Spectral`` bounds its factors, which it did not before version 0.5.0."""
 
     def run(
         self, specs: Sequence[TensorSpec], use: Callable[[TensorSpec, Combination], object]
@@ -113,7 +115,7 @@ class Merge:
             out = self.backend.array(buffer, "F32", spec.shape)
             norm, pairs = self._sum(spec, moved, factors, buffer)
             if isinstance(self.method, Spectral) and not is_direct:
-                flatten(buffer, spec.shape)
+                flatten(buffer, spec.shape, count if self.bounded else math.inf)
         if is_direct:
             return ((back, out),), pairs
         if norm <= (count + 1) * NOISE * math.sumprod(factors, norms):

@@ -6,9 +6,15 @@ so that time and memory are linear::
 
     X ← c · (X·Xᵀ + λ·‖X‖²·I)^(−1/2) · X        with the c that keeps ‖X‖
 
-A singular value σ thus becomes ``c·σ / √(σ² + λ·‖X‖²)``. None grows by more than ``√(1 + 1/λ)``,
-so rounding noise stays small. Last, each element is clipped to 1024 times its former size, so that
-weights that nobody moved, such as pruned ones, stay still.
+A singular value σ is thus multiplied by ``f = c / √(σ² + λ·‖X‖²)``, at most by ``√(1 + 1/λ)``. So
+long a step overshoots where few directions matter, as in an output layer. Therefore ``f`` is
+bounded by the number of deltas ``n``, whose sum would go about that far. A smooth minimum needs no
+eigenvectors::
+
+    f ← (f + n − |f − n|) / 2        with |d| ≈ (d² + ½) / √(d² + 1)
+
+Last, each element is clipped to 1024 times its former size, so that weights that nobody moved, such
+as pruned ones, stay still.
 """
 
 import math
@@ -19,12 +25,14 @@ from types import ModuleType
 
 from gradientmail.backend.base import Array
 from gradientmail.errors import MissingExtra
+from gradientmail.runtime.fork_safety import lock_over_forks
 from gradientmail.runtime.pool import PIECE, spread
 
 BLOCK = 64
 """The rows of a block. OpenBLAS multiplies squares of this size without waking other threads."""
 DAMPING = 1 / 128
 """λ."""
+LARGEST_FACTOR = math.sqrt(1 + 1 / DAMPING)
 GROWTH = 1024
 """Unlike a test for zero, a bound does not depend on how the merge was rounded."""
 LEAST = 1e-30
@@ -39,7 +47,7 @@ def matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
     )
 
 
-def flatten(buffer: memoryview, shape: tuple[int, ...]) -> None:
+def flatten(buffer: memoryview, shape: tuple[int, ...], bound: float = math.inf) -> None:
     """Flatten the F32 tensor in ``buffer``, whose norm is 1 at most. A vector stays as it is."""
     short, long = sorted(shape := matrix_shape(shape))
     if short < 2:
@@ -47,8 +55,12 @@ def flatten(buffer: memoryview, shape: tuple[int, ...]) -> None:
     xp = _array_library()
     matrix = xp.frombuffer(buffer, dtype=xp.float32).reshape(shape)
     wide = matrix if len(matrix) == short else matrix.T
-    stacks = _cut(short, min(BLOCK, short), PIECE // long)
-    spread(lambda cut: _flatten(xp, wide[cut[0]].reshape(-1, cut[1], long)), stacks)
+
+    def flatten_stack(cut: tuple[slice, int]) -> None:
+        with lock_over_forks():  # OpenBLAS's own locks would stay held in a forked child
+            _flatten(xp, wide[cut[0]].reshape(-1, cut[1], long), bound)
+
+    spread(flatten_stack, _cut(short, min(BLOCK, short), PIECE // long))
 
 
 def _cut(size: int, part: int, most: int) -> list[tuple[slice, int]]:
@@ -68,7 +80,7 @@ def _array_library() -> ModuleType:
     raise MissingExtra("numpy", "numpy")
 
 
-def _flatten(xp: ModuleType, blocks: Array) -> None:
+def _flatten(xp: ModuleType, blocks: Array, bound: float) -> None:
     """Apply the formula in place to a stack of blocks, each cut into tiles of ``BLOCK²``."""
     count, rows, columns = blocks.shape
     pieces = [
@@ -82,6 +94,8 @@ def _flatten(xp: ModuleType, blocks: Array) -> None:
     gram = xp.where(is_flattened, gram, identity) / xp.where(is_flattened, square, rows)
     root = _inverse_root(gram, identity)
     root = root / xp.sqrt(((root @ gram) * root).sum((1, 2)))[:, None, None]
+    if bound < LARGEST_FACTOR:
+        root = _smooth_minimum(root, bound, identity)
     root = xp.where(is_flattened, root, identity)[:, None]
     for tiles in pieces:
         new = root @ tiles
@@ -90,8 +104,16 @@ def _flatten(xp: ModuleType, blocks: Array) -> None:
         xp.maximum(new, xp.negative(limit, out=limit), out=tiles)
 
 
+def _smooth_minimum(factors: Array, bound: float, identity: Array) -> Array:
+    """The symmetric matrices ``factors``, with their eigenvalues bounded."""
+    excess = factors - bound * identity
+    square = excess @ excess
+    inverse_root = _inverse_root(DAMPING * square, identity) / LARGEST_FACTOR  # of square + I
+    return (factors + bound * identity - (square + 0.5 * identity) @ inverse_root) / 2
+
+
 def _inverse_root(gram: Array, identity: Array) -> Array:
-    """A multiple of ``(gram + λ·I)^(−1/2)``, for a trace of 1, by scaled Newton–Schulz steps."""
+    """``((gram + λ·I) / (1 + λ))^(−1/2)`` for eigenvalues up to 1, by Newton–Schulz steps."""
     rest, root = (gram + DAMPING * identity) / (1 + DAMPING), identity
     least = math.sqrt(DAMPING / (1 + DAMPING))  # the eigenvalues of √rest lie from this to 1
     while least < 0.999:
