@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -39,6 +40,12 @@ def node(*arguments):
             process.kill()
 
 
+def both_have_trained():
+    """In more rounds than there are fragments: a round changes only one."""
+    rounds = Counter(part["learner"] for part in kit.participants())
+    return len(rounds) == 2 and min(rounds.values()) > 16
+
+
 def generate():
     names = {}
     exec(snippets(PAGE)["Generate"][0], names)
@@ -60,7 +67,7 @@ def test_from_a_file_over_two_nodes_to_a_model_that_generates(monkeypatch):
 
     endless = *train[1:], "--epochs=10000", "--eval-every=20"
     with node(*endless) as a, node(*endless) as b:
-        while len({part["learner"] for part in kit.participants()}) < 2:
+        while not both_have_trained():
             assert [a.poll(), b.poll()] == [None, None]
             time.sleep(0.1)
         assert main(export[1:]) == 0

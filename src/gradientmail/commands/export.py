@@ -58,7 +58,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         metavar="FOLDER",
         help="the model that the run began with, as save_pretrained writes it: its untrained "
         "tensors and its other files, such as configuration and tokenizer, are copied, so that "
-        "from_pretrained loads OUT",
+        "from_pretrained loads OUT. For an adapter, the adapter's folder and not the base model's",
     )
     return parser
 
