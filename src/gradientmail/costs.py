@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 
 from gradientmail.algorithm import period
-from gradientmail.algorithm.diloco import DiLoCo, Spectral
+from gradientmail.algorithm.diloco import DiLoCo, Spectral, shortest_period
 from gradientmail.algorithm.period import Capacity, Limit, Traffic
 from gradientmail.algorithm.precision import QUANTIZED
 from gradientmail.schema import Schema
@@ -73,7 +73,8 @@ class Costs:
         """The bytes of one period."""
         deltas, read = [x.delta for x in self.parts], sum(x.read for x in self.parts)
         stored, largest = sum(map(self.stored, self.parts)), max(deltas) / sum(deltas)
-        return Traffic(sum(deltas), read, stored, len(deltas), largest, self.is_thin)
+        in_flight = self.options.in_flight
+        return Traffic(sum(deltas), read, stored, len(deltas), largest, self.is_thin, in_flight)
 
     def limit(self, node: Capacity, nodes: int, *, has_merger: bool = False) -> Limit:
         """The period with which so many nodes begin, given the links, polls and steps of one."""
@@ -88,4 +89,5 @@ class Costs:
         closer = Capacity() if has_merger else learner
         closer = replace(closer, arithmetic=closer.arithmetic + merges * scale / SPREAD)
         closing = period.limits(traffic, closer, trains=not has_merger, merges=nodes)
-        return period.choose(traffic, {"": learner}, closing, shortest=options.sync_every).limit
+        shortest = shortest_period(options)
+        return period.choose(traffic, {"": learner}, closing, shortest=shortest).limit

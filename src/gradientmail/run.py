@@ -105,7 +105,12 @@ class Run:
         self.traffic = self.costs.traffic
 
     def gap_seconds(self, period: Period, round_: int) -> float:
-        """The time from the round before to this one: what that round's fragment needs."""
+        """The time from the round before to this one: what that round's fragment needs.
+
+        If rounds share steps, it is the time from one burst to the next.
+        """
+        if period.bursts:
+            return max(period.even, period.sized) / period.bursts
         share = (
             self.fragments[self.schedule.fragment(round_ - 1)].delta.nbytes / self.traffic.deltas
         )

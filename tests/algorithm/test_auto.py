@@ -19,9 +19,9 @@ def chosen(parameters, width=4, **options):
 @pytest.mark.parametrize(
     ("parameters", "width", "expected"),
     [
-        (2**22 - 1, 4, (16, 8, None, None, None)),
-        (2**22, 4, (16, 8, "F4", "F4", 32)),
-        (1e8, 2, (27, 8, "F4", "F4", 32)),  # 4.25 bits in 27 steps, against 16 in 100
+        (2**22 - 1, 4, (8, 8, None, None, None)),
+        (2**22, 4, (8, 8, "F4", "F4", 32)),
+        (1e8, 2, (8, 8, "F4", "F4", 32)),  # 4.25 bits in 27 steps, against 16 in 100
         (7e9, 4, (24, 24, "F4", "F4", 32)),
     ],
 )

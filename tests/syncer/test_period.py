@@ -15,7 +15,8 @@ from gradientmail.backend import NumpyBackend
 from gradientmail.clock import at_once, inline
 from gradientmail.commands.runs import links
 from gradientmail.commands.runs.bill import Plan
-from gradientmail.exchange.curves import period_limit, period_steps
+from gradientmail.diagnostics.lost_steps import lost_steps
+from gradientmail.exchange.curves import mean_loss, mean_speed, period_limit, period_steps
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.session.lifecycle import Machine
 from gradientmail.session.merger import Merger
@@ -26,7 +27,8 @@ from gradientmail.testing.virtual_time import VirtualClock, run_virtual
 from gradientmail.testing.world import SimulatedNode, Training
 from gradientmail.verification import verify
 
-THIN = DiLoCo.auto(delta_dtype="F4", full_every=16, fragments=4)
+OPEN = DiLoCo.auto(delta_dtype="F4", full_every=16, fragments=4)
+THIN = replace(OPEN, sync_every=16)
 SIZE = 4096
 DELTA = SIZE * 4.25 / 8
 
@@ -90,6 +92,69 @@ def test_a_quick_link(poll, steps, limit):
     assert (period(found), line.period, line.limit) == (steps, steps, limit)
     assert found[-1].step == pytest.approx(found[-1].participants[0].local_step, rel=0.1)
     assert asyncio.run(verify(fleet.store.mailbox, backend=NumpyBackend())).violations == ()
+
+
+@pytest.mark.parametrize(
+    ("options", "poll", "steps"),
+    [
+        (OPEN, 1.0, 2),
+        (OPEN, 2.5, 3),
+        (replace(OPEN, in_flight=1), 1.0, 4),
+        (replace(OPEN, sync_every=6), 1.0, 6),
+    ],
+)
+def test_slow_steps_take_as_many_rounds_as_polls_and_options_allow(options, poll, steps):
+    fleet = Fleet(link(0.1), link(0.1), poll=poll, steps=[10.0, 10.0], options=options)
+
+    async def train(node):
+        while True:
+            node.learner.note({"loss": 3.0})
+            await node.train(1)
+            assert len(node.learner.in_flight()) <= options.in_flight
+
+    found = fleet.run(400, train=train)
+    made = found[-1].participants[0].local_step
+    assert made - found[-13].participants[0].local_step == 3 * steps
+    assert (period(found), found[-1].step) == (steps, pytest.approx(made, abs=2))
+    assert {(len(one.participants), mean_loss([one])) for one in found} == {(2, 3.0)}
+    speed = sum(node.training.samples for node in fleet.nodes) / 10
+    assert mean_speed(found[-17:]) == pytest.approx(speed, rel=0.05)
+    assert asyncio.run(verify(fleet.store.mailbox, backend=NumpyBackend())).violations == ()
+
+
+def test_the_late_steps_of_a_short_period_draw_no_warning():
+    fleet = Fleet(link(), link(), poll=1.0, steps=[10.0, 10.0], options=OPEN)
+    fleet.run(400)
+    for node in fleet.nodes:
+        counts = node.learner.counts
+        counts.step += 8  # as if the last ones were not flushed
+        assert counts.merged_share() < 0.5
+        assert lost_steps("", node.node.context.run, counts, moved_unseen=False) is None
+
+
+def test_a_short_run_does_not_leave_a_slower_node_out_for_a_shorter_period():
+    nodes = {who: Capacity(step=step) for who, step in zip("abcd", (1, 1, 1, 3), strict=True)}
+    traffic = Traffic(1, 1, 1, 4, 0.25, in_flight=2)
+    choice = choose(traffic, nodes, (), shortest=None, samples_left=300)
+    assert choice.limit == (6, "steps", "d")
+
+
+@pytest.mark.parametrize(("steps", "expected"), [(0, 2), (250, 3), (1500, 8), (10**6, 16)])
+def test_the_shortest_period_grows_with_the_run(steps, expected):
+    traffic, nodes = Traffic(1, 1, 1, 4, 0.25, in_flight=4), {"a": Capacity(step=1.0)}
+    assert choose(traffic, nodes, (), shortest=None, steps=steps).limit.seconds == expected
+
+
+def test_a_run_that_is_known_to_be_short_spends_more_on_copies():
+    def seconds(steps):
+        samples = steps and steps * Fleet(link()).nodes[0].training.samples
+        fleet = Fleet(link(), poll=1.0, steps=[10.0], options=replace(OPEN, total_samples=samples))
+        (node,) = fleet.nodes
+        node.posted = lambda _: setattr(node, "busy", node.busy + 1)
+        return fleet.run(500)[-1].period.even
+
+    assert seconds(None) == pytest.approx((2 * 4 * 10.5 * 1500 / 24) ** 0.5, rel=0.12)
+    assert seconds(250) == pytest.approx((2 * 4 * 11.3 * 250 / 24) ** 0.5, rel=0.12)
 
 
 def test_a_slow_link_gets_the_period_that_doctor_predicts():

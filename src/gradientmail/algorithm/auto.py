@@ -4,7 +4,7 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from gradientmail.algorithm.diloco import SYNC_EVERY, DiLoCo, Rda
+from gradientmail.algorithm.diloco import DiLoCo, Rda, shortest_period
 from gradientmail.schema import Schema
 
 ROUNDED_FROM = 16 * 2**20
@@ -18,8 +18,6 @@ commits less late, but each round takes its polls."""
 NARROW = 8
 """Adapters may be passed without their frozen base, as is usual in JAX. They are then known by
 matrices this many times as long as wide."""
-F4_BITS = 4.25
-"""With the scales."""
 
 
 def for_schema(options: DiLoCo, schema: Schema, frozen: int = 0) -> DiLoCo:
@@ -46,16 +44,15 @@ def for_size(options: DiLoCo, *, nbytes: float, parameters: float, tensors: int)
             chosen["full_every"] = None
         if "in_flight" in free and options.adaptive:
             in_flight = IN_FLIGHT
-        if may_lengthen:  # no more bytes a step than unrounded payloads move in ``SYNC_EVERY``
-            period = max(period, math.ceil(SYNC_EVERY * F4_BITS * parameters / (8 * nbytes)))
     if "merge" in free and nbytes < 3 * parameters:  # in 16 bits, a flat spectrum trained worse
         chosen["merge"] = Rda()
     if "fragments" in free:
         wanted = min(math.ceil(math.sqrt(nbytes / 2**20) / 2), MOST_FRAGMENTS)
         fragments = min(max(fragments, wanted if may_lengthen else min(wanted, period)), tensors)
+    is_open = may_lengthen and shortest_period(options) is None
     return replace(
         options,
-        sync_every=max(period, fragments),
+        sync_every=fragments if is_open else max(period, fragments),
         fragments=fragments,
         in_flight=min(in_flight, fragments),
         automatic=(),

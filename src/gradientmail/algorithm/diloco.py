@@ -26,8 +26,7 @@ MOMENTUM_WARMUP = 60
 
 OUTER_LR = 0.7
 
-SYNC_EVERY, SHORTEST_PERIOD = 100, 16
-"""The default ``sync_every``, and that of an adaptive run: shorter periods train worse."""
+SYNC_EVERY = 100
 
 RULES, AUTO_RULES = 2, 3
 """In a manifest, the generation of ``rules`` of a plain ``DiLoCo``, and of ``DiLoCo.auto``."""
@@ -150,7 +149,8 @@ class DiLoCo:
         version of a fragment is also stored whole. The momentum stays with the node that merges.
     guard: whether the closer may scale down or leave out a harmful delta.
     total_samples: the run ends once its nodes have trained on this many samples together.
-    adaptive: whether the run may lengthen ``sync_every`` as its links and machines need.
+    adaptive: whether the run chooses its period as its links and machines need. A ``sync_every``
+        above ``fragments`` is then the shortest period.
     automatic: the options that are left to the run. Only ``DiLoCo.auto`` sets it.
     """
 
@@ -197,7 +197,7 @@ class DiLoCo:
         if not options.get("adaptive", all(value is None for value in fixing)):
             return replace(given, sync_warmup=options.get("sync_warmup", 10))
         return replace(
-            given, sync_every=options.get("sync_every") or SHORTEST_PERIOD, adaptive=True
+            given, sync_every=options.get("sync_every") or given.fragments, adaptive=True
         )
 
     def __post_init__(self) -> None:
@@ -366,6 +366,12 @@ class DiLoCo:
             for name in (option.name for option in fields(DiLoCo) if option.name not in free)
             if (ours := getattr(self, name)) != (theirs := getattr(with_warmups(other), name))
         ]
+
+
+def shortest_period(options: DiLoCo) -> int | None:
+    """The fewest steps of a period; None if that is left to the run."""
+    is_open = options.adaptive and options.sync_every == options.fragments
+    return None if is_open else options.sync_every
 
 
 def with_fragments(options: DiLoCo, fragments: int) -> DiLoCo:

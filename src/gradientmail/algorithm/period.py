@@ -5,7 +5,8 @@ the samples of the quickest one, and spend C steps a period on copies, have a sp
 
     (1 + (S − 1) · T / (T + K·H)) · H / (H + C)
 
-So K periods give half of the possible gain, and a few hundred give nearly all of it.
+So K periods give half of the possible gain, and a few hundred give nearly all of it. Even free
+copies leave a cost: a commit comes a step after its snapshot at best, and replaces a part of that.
 
 Nodes report service times, never waits: those grow with the period, and would feed back. Times are
 in seconds.
@@ -20,7 +21,12 @@ from typing import NamedTuple
 HALF_GAIN = 24
 """K, as measured on a small transformer."""
 SHORTEST_RUN, LONGEST_RUN = 1500, 160_000
-"""T is taken to be twice the steps so far, within these bounds."""
+"""T is taken to be twice the steps so far, within these bounds, but at most the run's real length.
+So a long run begins with short periods too, while its model changes most."""
+LATE_STEP = 1 / 4
+"""The part of C that the step after a snapshot costs."""
+FEWEST_STEPS, AMPLE_STEPS = 2, 16
+"""A fragment trains for a step and travels for one. In a period of 16, that step hardly counts."""
 EGRESS_SHARE = 0.03
 """In a bucket, a run gives up this share of its gain for less egress: up to 200 steps a period."""
 HEADROOM = 1 / 8
@@ -49,6 +55,12 @@ class Traffic:
     """The largest fragment's share of the model."""
     keeps_delta: bool = False
     """Whether the closer merges its own delta without uploading it."""
+    in_flight: int = 1
+
+    @property
+    def fewest_bursts(self) -> int:
+        """The steps that it takes to publish all fragments, with ``in_flight`` in each."""
+        return math.ceil(self.fragments / self.in_flight)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,9 +115,14 @@ def limits(
         "downlink": room * received / own.downlink,
         "arithmetic": room * traffic.fragments * own.arithmetic,
         "polls": max(traffic.fragments, ROUNDS) * ROUND_POLLS * own.poll,
-        "steps": traffic.fragments * own.step,  # a step publishes one fragment
     }
     return [Limit(seconds, cause, node) for cause, seconds in found.items()]
+
+
+def fewest_steps(length: float) -> int:
+    """The best period for a run of ``length`` steps, if transfers and copies take no time."""
+    best = round(math.sqrt(2 * LATE_STEP * length / HALF_GAIN))
+    return min(max(best, FEWEST_STEPS), AMPLE_STEPS)
 
 
 def choose(
@@ -113,13 +130,16 @@ def choose(
     learners: Mapping[str, Capacity],
     closing: Sequence[Limit],
     *,
-    shortest: int,
+    shortest: int | None,
     stretch: float = math.inf,
     steps: int = 0,
+    samples_left: float = math.inf,
     is_billed: bool = False,
     out: Container[str] = (),
 ) -> Choice:
     """The period with the highest speedup, after ``steps``. ``closing`` are the closer's limits.
+
+    It has at least ``shortest`` steps. With None, the objective chooses that floor too.
 
     Learners are taken by the period that they need, as far as each adds more than that costs. One
     that is ``out`` comes back only for a clear gain. A fixed period has a ``stretch``, and takes
@@ -127,7 +147,10 @@ def choose(
     """
     known = [one.step for one in learners.values() if one.step]
     step = max(min(known or [one.poll for one in learners.values()]), 1e-9)
-    length = min(max(2 * steps, SHORTEST_RUN), LONGEST_RUN)
+    speeds = {who: one.samples / max(one.step, step) for who, one in learners.items()}
+    real_length = steps + max(samples_left / (sum(speeds.values()) * step), 1)
+    shortest = shortest or max(fewest_steps(min(2 * steps, real_length)), traffic.fewest_bursts)
+    length = min(max(2 * steps, SHORTEST_RUN), LONGEST_RUN, real_length)
     half = length / HALF_GAIN * step  # the period that halves the gain
     floor = Limit(shortest * step, "")
     egress = Limit(is_billed * EGRESS_SHARE * half, "egress")
@@ -135,17 +158,19 @@ def choose(
         # The objective is highest near H = √(2·C·T / K).
         who: [
             *limits(traffic, one, who),
+            Limit(min(traffic.fragments, shortest) * one.step, "steps", who),
             Limit(math.sqrt(2 * traffic.fragments * one.copies * half), "copies", who),
         ]
         for who, one in learners.items()
     }
     needs = {who: max(floor, egress, *closing, *own[who]).seconds for who in learners}
-    speeds = {who: one.samples / max(one.step, step) for who, one in learners.items()}
     most = stretch * min(needs.values())
     order = sorted((who for who in needs if needs[who] <= most), key=lambda x: (needs[x], x))
     totals = accumulate(speeds[who] / (STEADY if who in out else 1) for who in order)
     alone = 0.9 * max(speeds.values())  # not 1, or a second learner would be worth any period
-    gains = [(x - alone) / (half + needs[who]) for x, who in zip(totals, order, strict=True)]
+    # The objective overrates the shortest periods, so no learner is left out for their sake.
+    costs = (half + max(needs[who], AMPLE_STEPS * step) for who in order)
+    gains = [(total - alone) / cost for total, cost in zip(totals, costs, strict=True)]
     counted = order if stretch < math.inf else order[: 1 + gains.index(max(gains))]
     learning = (egress, *(limit for who in counted for limit in own[who]))
     return Choice(frozenset(counted), floor, tuple(closing), learning)

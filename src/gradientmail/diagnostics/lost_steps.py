@@ -8,7 +8,7 @@ from gradientmail.learner.learner import Outlook
 from gradientmail.run import Run
 
 LOW_SHARE = 0.5
-"""A session warns if less than this share of its steps were merged."""
+"""A session warns if less than this share of its steps were merged, of those that could be."""
 FAR_SHORT = 0.9
 """The last node warns if it leaves a run below this progress."""
 
@@ -41,7 +41,7 @@ def lost_steps(
             of=fragments,
             flushes=run.algorithm.flush_on_close,
         )
-    if sum(merged) < LOW_SHARE * sum(made):
+    if sum(merged) < LOW_SHARE * (sum(made) - counts.in_transit):
         of = round(sum(made) / fragments)
         return StepsDropped(learner=learner, steps=of - sum(merged) // fragments, of=of)
     return None

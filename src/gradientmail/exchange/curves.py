@@ -34,8 +34,12 @@ def period_steps(records: Sequence[RoundRecord], fragments: int) -> int | None:
         made = (
             one.local_step - was[one.learner] for one in after.participants if one.learner in was
         )
-        if (gap := max(made, default=0)) > 0 and after.round == before.round + 1:
+        shares_step = after.period and after.period.shares_step(after.round, fragments)
+        least = 0 if shares_step else 1
+        if (gap := max(made, default=-1)) >= least and after.round == before.round + 1:
             gaps.append(gap)
+    while gaps and not gaps[-1]:  # they may belong to a flush
+        gaps.pop()
     whole = gaps[len(gaps) % fragments :] or gaps  # fragments of unequal size have unequal gaps
     return round(fmean(whole) * fragments) if whole else None
 
@@ -77,6 +81,8 @@ def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> 
             own = marks.setdefault(part.learner, deque(maxlen=BURST_ROUNDS + 1))
             if own and part.local_step < own[-1][1]:  # a restarted learner counts from 0 again
                 own.clear()
+            if own and part.local_step == own[-1][1] and record.period and record.period.bursts:
+                continue  # the round shares its step with the one before
             if own and part.steps and (seconds := record.closed_at - own[-1][0]) > 0:
                 stalls = (
                     start

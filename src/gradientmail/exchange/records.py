@@ -425,6 +425,12 @@ class Period:
     too_slow: Annotated[tuple[str, ...], sequence(_learner)] = ()
     """The learners that are not worth waiting for."""
     merger_halves: Annotated[bool, boolean] = False
+    bursts: _Count = 0
+    """The steps among which a period's rounds are divided; 0 if each round has its own."""
+
+    def shares_step(self, round_: int, fragments: int) -> bool:
+        """Whether the round goes out in the same step as the one before."""
+        return 0 < self.bursts <= round_ * self.bursts % fragments
 
 
 @dataclass(frozen=True, slots=True)

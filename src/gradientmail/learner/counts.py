@@ -8,6 +8,9 @@ LEAST_HELD = 1 / 3
 """If rounds close without a learner, ``carry`` keeps a part of its steps for a later one. Once a
 fragment holds less than this share of them, the older ones count as dropped."""
 MOST_DROPPED = 256
+USUAL_DELAY = 2
+"""Even on the best link a commit comes up to so many steps after its snapshot, since the learners'
+steps end at different moments."""
 
 
 @dataclass(slots=True)
@@ -32,6 +35,8 @@ class Counts:
         """The learner's totals. ``step`` goes on after a restart; ``tokens`` only counts up."""
         self.fragments = [FragmentCounts() for _ in range(fragments)]
         self.resumed_at = 0
+        self.in_transit = 0
+        """The unmerged steps that fell into the ``USUAL_DELAY``, summed over the fragments."""
         self.restored = (0,) * fragments
         """By fragment, the unmerged steps that a checkpoint brought into this session."""
         self._dropped: tuple[tuple[int, int], ...] = ()
@@ -61,6 +66,7 @@ class Counts:
         own = self.fragments[fragment]
         own.merged += merged
         if merged:  # later steps that the fragment has not kept are not worth waiting for
+            self.in_transit += min(later - self.unmerged(fragment)[0], USUAL_DELAY)
             own.committed = self.step - later if self.unmerged(fragment)[0] else self.step
         elif self.unmerged(fragment)[0] < LEAST_HELD * (self.step - own.committed):
             self._drop(own.committed, own.base_steps)

@@ -64,6 +64,10 @@ class Spacing:
         self._period = record.period or self._period
         self._late += 0.0 if late is None else LATE_DECAY * (late - self._late)
 
+    def shares_step(self, number: int) -> bool:
+        """Whether the round goes out in the same step as the one before."""
+        return self._period.shares_step(number, len(self._run.fragments))
+
     def least_gap(self, number: int, made: int, step_seconds: float) -> float:
         """The fewest steps from the last snapshot to round ``number``, after ``made`` of them.
 
@@ -96,9 +100,9 @@ def due_at(
 ) -> float:
     """The local step at which the next round is due; infinity if a commit must arrive first.
 
-    ``closing`` means that the round is about to close without this learner. The round is then due
-    as soon as its fragment has been trained for one step. ``least`` is the shortest gap between
-    rounds that this learner can use (``Schedule.gap``).
+    ``closing`` means that the round is about to close without this learner, or shares a step with
+    the one before. It is then due as soon as its fragment has been trained for one step. ``least``
+    is the shortest gap between rounds that this learner can use (``Schedule.gap``).
     """
     most = min(in_flight, schedule.fragments)
     if (number := publishable(standing.last_published, standing.rounds_seen, most)) is None:

@@ -7,11 +7,8 @@ decides when to publish. If nothing is due, ``step`` only updates two counters.
 import contextlib
 import math
 import secrets
-from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
-from itertools import pairwise
-from statistics import median_low
 from time import perf_counter
 from typing import NamedTuple
 
@@ -40,7 +37,7 @@ from gradientmail.learner.handoff import (
 )
 from gradientmail.learner.length import Length
 from gradientmail.learner.metrics import add_metrics
-from gradientmail.learner.step_time import StepTime
+from gradientmail.learner.step_time import CopyTime, StepTime
 from gradientmail.run import Fragment, Run
 
 OVERRUN_STEPS = 100
@@ -103,8 +100,8 @@ class Learner:
         """Holds a snapshot between copying and posting, so that Ctrl-C cannot lose it."""
         self._began, self._busy, self._waited = now(), 0.0, 0.0
         self._metrics: dict[str, tuple[object, int]] = {}
-        self._busy_totals = deque[float](maxlen=8)
-        """``_busy`` at the last snapshots."""
+        self._sent_metrics: Mapping[str, tuple[object, int]] = {}
+        self._copy_time = CopyTime()
         self._checks_steps = type(parameters).check_step is not Parameters.check_step
         self._act_at: float = 0
         self._users = 0
@@ -155,7 +152,7 @@ class Learner:
             self._send()
             with self._handoff.copying():
                 self.take_news()
-                if not self.has_left and self.counts.step >= self._due_at():
+                while not self.has_left and self.counts.step >= self._due_at():
                     self.step_time.mark(self.counts.step, entered)
                     self._publish(final=False)
             while self._blocks and self.is_ahead() and not (self.has_left or self.signal):
@@ -267,6 +264,7 @@ class Learner:
         closing = number == next_round(standing) and others >= enough_others(
             self._algorithm.quorum_size, self._handoff.live
         )
+        closing |= self._spacing.shares_step(next_round(standing))
         in_flight, least = self._algorithm.in_flight, self._least_gap()
         due = due_at(standing, self._schedule, in_flight, closing=closing, least=least)
         if self._length.was_reached:  # the few steps before a loop notices must not reach the model
@@ -281,12 +279,13 @@ class Learner:
         handoff, number = self._handoff, next_round(self._standing())
         fragment, started = self._run.fragments[self._schedule.fragment(number)], perf_counter()
         self._spacing.published()
-        self._busy_totals.append(self._busy)
-        if len(self._busy_totals) > 3:  # the first rounds are slower
-            handoff.copy_seconds = median_low(b - a for a, b in pairwise(self._busy_totals))
+        handoff.copy_seconds = self._copy_time.mark(self.counts.step, self._busy)
         handoff.publishing = number  # set first, or the loop would replace the blank
         blank = handoff.blanks.pop(fragment.index, None) or self._make_blank(fragment)
         ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
+        if self._spacing.shares_step(number) and self.counts.step == self.published_at:
+            metrics = {**self._sent_metrics, **metrics}  # so that each round has a loss
+        self._sent_metrics = metrics
         steps, tokens = self.counts.unmerged(fragment.index)
         self._sending = Outgoing(
             round=number,

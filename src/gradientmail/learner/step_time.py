@@ -1,6 +1,7 @@
-"""Measures how long a learner's steps take."""
+"""Measures how long a learner's steps take, and the copies in them."""
 
 from collections import deque
+from itertools import pairwise
 from statistics import median_low
 
 STRETCHES = 3
@@ -37,3 +38,21 @@ class StepTime:
         """Do not count a wait."""
         if self._began is not None:
             self._began = self._began[0], self._began[1] + seconds
+
+
+class CopyTime:
+    """The usual seconds that ``step`` spends on a round."""
+
+    def __init__(self) -> None:
+        self._totals = deque[tuple[float, int]](maxlen=8)
+        """The seconds and snapshots before each of the last steps that took snapshots."""
+        self._step, self._snapshots = -1, 0
+
+    def mark(self, step: int, busy: float) -> float:
+        """Count a snapshot, after ``busy`` seconds in all earlier steps. Return the usual time."""
+        if step != self._step:
+            self._totals.append((busy, self._snapshots))
+        self._step, self._snapshots = step, self._snapshots + 1
+        if len(self._totals) <= 3:  # the first rounds are slower
+            return 0.0
+        return median_low((b - a) / (n - m) for (a, m), (b, n) in pairwise(self._totals))

@@ -12,6 +12,7 @@ from statistics import fmean, median_low
 from typing import NamedTuple
 
 from gradientmail.algorithm import period
+from gradientmail.algorithm.diloco import shortest_period
 from gradientmail.algorithm.period import Capacity, Choice
 from gradientmail.exchange.layout import is_merger
 from gradientmail.exchange.records import Period, RoundRecord, SnapshotRecord
@@ -85,6 +86,7 @@ class Adapter:
         """The timing for the record after ``last``. ``late`` snapshots have missed their rounds."""
         run, old = self._run, last.period if last else None
         number, steps = (last.round + 1, last.step) if last else (0, 0)
+        samples = last.samples_so_far if last else run.manifest.samples
         heard = {one.learner: one for one in late if one.learner in live} | dict(accepted)
         self._reports = reports = {k: x for k, x in self._reports.items() if k in live} | heard
         self._misses = Counter({who: self._misses[who] + 1 for who in live if who not in heard})
@@ -94,9 +96,10 @@ class Adapter:
             run.traffic,
             {who: capacity_of(one) for who, one in reports.items()},
             period.limits(run.traffic, own, self._closer, trains=trains, merges=len(active)),
-            shortest=run.schedule.sync_every,
+            shortest=shortest_period(run.algorithm),
             stretch=math.inf if adapts else timing.STRETCH,
             steps=steps,
+            samples_left=(run.algorithm.total_samples or math.inf) - samples,
             is_billed=self._is_billed and adapts,
             out=self._too_slow,
         )
@@ -111,7 +114,9 @@ class Adapter:
             return Timing(run.schedule.due_step(number), seconds, awaited)
         again = [one for one in (last.participants if last else ()) if one.learner in accepted]
         made = (accepted[one.learner].local_step - one.local_step for one in again)
-        gap = run.schedule.gap(number, median_low([*made] or [0]))
+        gap = max(median_low([*made] or [0]), 0)
+        if shortest_period(run.algorithm):
+            gap = run.schedule.gap(number, gap)
         awaited = tuple(who for who in counted if who not in accepted)
         new = self._period(choice, accepted, old if number > len(run.fragments) else None)
         return Timing(steps + gap, seconds, awaited, new)
@@ -122,7 +127,10 @@ class Adapter:
         behind = [one for one in learning if one.cause == "downlink" and one.node not in accepted]
         learning += [one._replace(seconds=CATCHING_UP * one.seconds) for one in behind]
         limits = [*choice.closing, *learning]
-        _, cause, node = max(floor, *limits, key=lambda one: one.seconds)
+        longest = max(limits, key=lambda one: one.seconds)
+        _, cause, node = longest if longest.seconds > period.STEADY * floor.seconds else floor
+        if not shortest_period(self._run.algorithm):  # else the learners know the floor
+            limits.append(floor)
         even = min(max(one.seconds for one in limits if one.cause not in period.BY_SIZE), LONGEST)
         sized = min(max(one.seconds for one in limits if one.cause in period.BY_SIZE), LONGEST)
         wait = 2 * max(even / traffic.fragments, sized * traffic.largest)
@@ -137,4 +145,16 @@ class Adapter:
         rest = (one for one in learning if (one.cause, one.node) != ("arithmetic", self._closer))
         halves = max(choice.closing).seconds >= 2 * max(floor, *rest).seconds
         halves &= not is_merger(self._closer)
-        return Period(even, sized, wait, cause, node, tuple(sorted(self._too_slow)), halves)
+        too_slow, bursts = tuple(sorted(self._too_slow)), self._bursts(choice, max(even, sized))
+        return Period(even, sized, wait, cause, node, too_slow, halves, bursts)
+
+    def _bursts(self, choice: Choice, seconds: float) -> int:
+        """The steps of the slowest learner in a period, if they are fewer than its rounds; else 0.
+
+        The closer decides this for all, since a round is as late as its last snapshot.
+        """
+        traffic = self._run.traffic
+        step = max(capacity_of(self._reports[who]).step for who in choice.counted)
+        if shortest_period(self._run.algorithm) or seconds >= (traffic.fragments - 0.5) * step:
+            return 0
+        return max(round(seconds / step), traffic.fewest_bursts)
