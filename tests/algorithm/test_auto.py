@@ -21,7 +21,7 @@ def chosen(parameters, width=4, **options):
     [
         (2**22 - 1, 4, (8, 8, None, None, None)),
         (2**22, 4, (8, 8, "F4", "F4", 32)),
-        (1e8, 2, (8, 8, "F4", "F4", 32)),  # 4.25 bits in 27 steps, against 16 in 100
+        (1e8, 2, (8, 8, "F4", "F4", 32)),
         (7e9, 4, (24, 24, "F4", "F4", 32)),
     ],
 )

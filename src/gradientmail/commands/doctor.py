@@ -312,7 +312,8 @@ def _plan(arguments: argparse.Namespace, stored: Plan | None = None) -> Plan:
     else:  # its other options make room for the given ones
         base = replace(plan.options, adaptive=plan.options.adaptive and "sync_every" not in options)
         period = options.setdefault("sync_every", max(plan.sync_every, options.get("fragments", 0)))
-        options.setdefault("fragments", min(plan.fragments, period))
+        if not base.adaptive:
+            options.setdefault("fragments", min(plan.fragments, period))
         if not options.get("commit_dtype", plan.commit_dtype):
             options.setdefault("full_every", None)
         plan = replace(plan, options=base, **options)

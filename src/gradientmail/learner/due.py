@@ -55,9 +55,10 @@ class Spacing:
         self._period = Period(ROUND_POLLS * poll_interval * len(run.fragments), 0.0, 0.0)
         self._late, self._since = 0.0, now()
 
-    def published(self) -> None:
-        """Note a snapshot."""
-        self._since = self._now()
+    def published(self, number: int) -> None:
+        """Note the snapshot for a round."""
+        if not self.shares_step(number):
+            self._since = self._now()
 
     def aligned(self, record: RoundRecord, late: int | None) -> None:
         """Note a commit that came ``late`` steps after its snapshot; None without a snapshot."""

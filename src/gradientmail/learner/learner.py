@@ -87,7 +87,7 @@ class Learner:
         self.counts = Counts(len(run.fragments))
         self.step_time = StepTime()
         self.published_at = 0
-        """The step of the last snapshot."""
+        """The step of the last snapshot. Of a burst the first counts, even if the rest was late."""
         self._last_published = self._furthest = -1
         """The last published round, and the highest one ever. A repair lowers only the former."""
         self._published: tuple[tuple[int, int], ...] = ()
@@ -278,12 +278,12 @@ class Learner:
     def _publish(self, *, final: bool) -> None:
         handoff, number = self._handoff, next_round(self._standing())
         fragment, started = self._run.fragments[self._schedule.fragment(number)], perf_counter()
-        self._spacing.published()
+        self._spacing.published(number)
         handoff.copy_seconds = self._copy_time.mark(self.counts.step, self._busy)
         handoff.publishing = number  # set first, or the loop would replace the blank
         blank = handoff.blanks.pop(fragment.index, None) or self._make_blank(fragment)
         ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
-        if self._spacing.shares_step(number) and self.counts.step == self.published_at:
+        if self._spacing.shares_step(number):
             metrics = {**self._sent_metrics, **metrics}  # so that each round has a loss
         self._sent_metrics = metrics
         steps, tokens = self.counts.unmerged(fragment.index)
@@ -335,7 +335,9 @@ class Learner:
         pair = (outgoing.round, outgoing.local_step)
         if pair not in self._published:
             self._published = (*self._published, pair)[-self._most_in_flight() :]
-        self._last_published, self.published_at = pair
+        self._last_published = outgoing.round
+        if not self._spacing.shares_step(outgoing.round):
+            self.published_at = outgoing.local_step
         self._furthest = max(self._furthest, self._last_published)
         self._handoff.post(outgoing)
         self._sending = None

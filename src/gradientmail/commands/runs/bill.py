@@ -13,7 +13,7 @@ from typing import Any
 
 from gradientmail.algorithm import period
 from gradientmail.algorithm.auto import for_schema, for_size
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.costs import GB, Costs, Sizes
 from gradientmail.exchange.curves import period_steps
 from gradientmail.exchange.records import RoundRecord
@@ -45,7 +45,7 @@ class Plan:
     schema: Schema = field(default=(), compare=False)
     """The real tensors. Without them, all fragments are taken to be equal."""
     options: DiLoCo = field(default_factory=DiLoCo, compare=False)
-    """The other options. If they are adaptive, their ``sync_every`` is the shortest period."""
+    """The other options. If they are adaptive, they have the run's own ``sync_every``."""
 
     @property
     def round_seconds(self) -> float:
@@ -77,6 +77,7 @@ class Plan:
             count, nbytes = self.parameters, self.parameters * BITS[self.dtype] / 8
             options = for_size(options, nbytes=nbytes, parameters=count, tensors=count)
         own: dict[str, Any] = {name: getattr(options, name) for name in OPTIONS}
+        own["sync_every"] = shortest_period(options) or period.FEWEST_STEPS
         own["fragments"] = min(options.fragments, len(self.schema) or self.parameters)
         return replace(self, options=options, **own)
 
@@ -92,7 +93,7 @@ def plan_of(run: Run, records: Sequence[RoundRecord]) -> Plan:
     return replace(
         usual.of_model(schema).with_options(run.algorithm),
         nodes=max((len(one.participants) for one in records), default=0) or usual.nodes,
-        sync_every=max(run.schedule.sync_every, real or 0),
+        sync_every=max(shortest_period(run.algorithm) or period.FEWEST_STEPS, real or 0),
         step_seconds=steps[-1] if steps else usual.step_seconds,
     )
 
@@ -106,11 +107,12 @@ def over_a_month(plan: Plan) -> Plan:
         return plan
     traffic, node = plan.costs.traffic, {"": period.Capacity(step=plan.step_seconds)}
     hours = (round(x / plan.step_seconds) for x in range(1800, int(MONTH_SECONDS), 3600))
+    shortest, first = shortest_period(plan.options), plan.sync_every * plan.step_seconds
     choices = (
-        period.choose(traffic, node, (), shortest=plan.sync_every, steps=steps, is_billed=True)
+        period.choose(traffic, node, (), shortest=shortest, steps=steps, is_billed=True)
         for steps in hours
     )
-    seconds = harmonic_mean([one.limit.seconds for one in choices])
+    seconds = harmonic_mean([max(one.limit.seconds, first) for one in choices])
     return replace(plan, sync_every=round(seconds / plan.step_seconds))
 
 

@@ -148,12 +148,12 @@ def merged_share(merged: Contributions, fragments: int) -> float | None:
 
 
 def _steps_per_second(merged: Contributions, joined: float) -> float | None:
-    """Steps ÷ seconds between the contributions of one process, its pauses included."""
+    """Steps ÷ seconds between the contributions of one process: with pauses, without a flush."""
     timed = [(record.closed_at, part.local_step) for record, part in merged if record.closed_at]
     spans = [
         (end - start, after - before)
         for (start, before), (end, after) in pairwise(timed)
-        if after > before and not start < joined < end
+        if before <= after and before != timed[-1][1] and not start < joined < end
     ]
     seconds = sum(seconds for seconds, _ in spans)
     return sum(steps for _, steps in spans) / seconds if seconds > 0 else None
