@@ -9,6 +9,7 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.algorithm.auto import for_size
+from gradientmail.algorithm.diloco import shortest_period
 
 
 def chosen(parameters, width=4, **options):
@@ -41,6 +42,8 @@ def test_one_option_changes_no_other(options):
 def test_the_choices_make_room_for_what_is_given():
     fixed = chosen(7e9, sync_every=12)
     assert (fixed.adaptive, fixed.sync_every, fixed.fragments) == (False, 12, 12)
+    assert shortest_period(chosen(7e9, sync_every=12, adaptive=True)) == 12
+    assert shortest_period(chosen(7e9)) is None
     assert chosen(1e8, commit_dtype=None).full_every is None
 
 

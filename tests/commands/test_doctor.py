@@ -374,7 +374,7 @@ def test_what_lowers_the_bill(change):
         ("--params 7B --nodes 8 --uplink 1e4", [141, 141, 122], "arithmetic"),
         ("--uplink 1e4 --sync-every 90", [90] * 3, "nothing"),
         ("--params 1B --uplink 1e4", [72, 72, 72], "polls"),
-        ("--params 4M --uplink 10 --step-seconds 2", [22, 16, 16], "uplink"),
+        ("--params 4M --uplink 10 --step-seconds 2", [22, 12, 12], "uplink"),
     ],
 )
 def test_a_link_gets_its_period(cli, flags, periods, limit):

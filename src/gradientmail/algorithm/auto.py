@@ -49,6 +49,8 @@ def for_size(options: DiLoCo, *, nbytes: float, parameters: float, tensors: int)
     if "fragments" in free:
         wanted = min(math.ceil(math.sqrt(nbytes / 2**20) / 2), MOST_FRAGMENTS)
         fragments = min(max(fragments, wanted if may_lengthen else min(wanted, period)), tensors)
+        if options.adaptive and not may_lengthen:  # see ``shortest_period``
+            fragments = min(fragments, max(period - 1, 1))
     is_open = may_lengthen and shortest_period(options) is None
     return replace(
         options,

@@ -34,8 +34,7 @@ def period_steps(records: Sequence[RoundRecord], fragments: int) -> int | None:
         made = (
             one.local_step - was[one.learner] for one in after.participants if one.learner in was
         )
-        shares_step = after.period and after.period.shares_step(after.round, fragments)
-        least = 0 if shares_step else 1
+        least = 0 if after.period and after.period.bursts else 1
         if (gap := max(made, default=-1)) >= least and after.round == before.round + 1:
             gaps.append(gap)
     while gaps and not gaps[-1]:  # they may belong to a flush

@@ -283,8 +283,8 @@ class Learner:
         handoff.publishing = number  # set first, or the loop would replace the blank
         blank = handoff.blanks.pop(fragment.index, None) or self._make_blank(fragment)
         ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
-        if self._spacing.shares_step(number):
-            metrics = {**self._sent_metrics, **metrics}  # so that each round has a loss
+        if self.counts.step in dict(self._published).values() and not self._is_flushing:
+            metrics = {**self._sent_metrics, **metrics}  # each round of a step reports its loss
         self._sent_metrics = metrics
         steps, tokens = self.counts.unmerged(fragment.index)
         self._sending = Outgoing(
