@@ -146,7 +146,9 @@ class Run:
             for one, x in parts
         ]
         merged = [one for one in deltas if one.scale] or deltas
-        return Merge(self.algorithm.merge, merged, backend, take, self.averaged)
+        return Merge(
+            self.algorithm.merge, merged, backend, take, self.averaged, self.manifest.bounded
+        )
 
     def length(self, fragment: Fragment, squares: Mapping[str, float]) -> float:
         """The norm of a delta's trained tensors."""

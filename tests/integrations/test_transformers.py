@@ -1,6 +1,7 @@
 """The callback for ``Trainer``. A test marked ``trap`` also shows that the obvious one fails."""
 
 import inspect
+import json
 from pathlib import Path
 
 import pytest
@@ -339,6 +340,33 @@ def test_trainers_of_trl(kind, steps):
     # Four rows a step. The batches of DPO have a completion_mask since TRL 1; before, pairs count.
     per_row = {"SFT": 5, "DPO": 1 if trl.__version__ < "1" else 5, "GRPO": 1}[kind]
     assert {samples for samples, _ in steps} == {4 * per_row}
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "exists", "kind"),
+    [
+        (None, False, "rda"),
+        (gm.DiLoCo.auto(merge=gm.Spectral()), False, "spectral"),
+        (None, True, "spectral"),
+    ],
+    ids=["new", "chosen", "joined"],
+)
+def test_trl_merges_by_rda_if_the_choice_is_open(algorithm, exists, kind):
+    import trl
+
+    class Own(trl.SFTTrainer):
+        pass
+
+    if exists:
+        trainer_with(GradientMailCallback(RUN)).train()
+    Own(
+        language_model(),
+        args=trl.SFTConfig(**ARGUMENTS),
+        train_dataset=Dataset.from_list([{"text": "a b c d"}] * 8),
+        processing_class=kit.tokenizer(),
+        callbacks=[GradientMailCallback(RUN, algorithm=algorithm)],
+    ).train()
+    assert json.loads(Path(RUN, "manifest.json").read_bytes())["algorithm"]["merge"]["kind"] == kind
 
 
 def test_an_old_accelerate_whose_eval_needs_a_schedule_free_optimizer(monkeypatch):

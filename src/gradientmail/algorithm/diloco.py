@@ -71,7 +71,8 @@ class Rda:
 class Spectral:
     """Radial-directional averaging of all tensors, then a flatter spectrum for each matrix.
 
-    The matrix keeps its norm. A round of one contribution is left as it is. Needs NumPy or PyTorch.
+    No singular value is multiplied by more than the number of contributions, and a round of one is
+    left as it is. Needs NumPy or PyTorch.
     """
 
 

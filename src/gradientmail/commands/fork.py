@@ -115,6 +115,7 @@ async def run(arguments: argparse.Namespace) -> int:
                 init=tuple(ref for _, ref in sorted(refs.items())),
                 created_at=time.time(),
                 parent=parent,
+                bounded=isinstance(options.merge, Spectral),
             )
             if (await target.create_manifest(manifest)).run_id != manifest.run_id:
                 raise taken

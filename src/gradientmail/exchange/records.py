@@ -195,6 +195,8 @@ class Manifest(_Record):
     parent: Annotated[Parent | None, annotated(Parent)] = None
     unit: Annotated[Unit | None, annotated(Unit)] = None
     """None if the creator's own code counts the samples."""
+    bounded: Annotated[bool, boolean] = False
+    """Whether closers bound the factors of ``Spectral``. Those before version 0.5.0 never do."""
 
     def __post_init__(self) -> None:
         """Refuse a schema, plan and payloads that do not belong together."""
@@ -476,6 +478,8 @@ class RoundRecord(_Record):
     """The closer, if it is a node of ``gradientmail merge``."""
     mean: Annotated[bool, boolean] = False
     """Whether the deltas got the weighted mean instead of the run's merge."""
+    bounded: Annotated[bool, boolean] = False
+    """Whether the closer has followed the manifest's ``bounded``."""
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""

@@ -5,6 +5,7 @@ import signal
 import threading
 import weakref
 from collections.abc import Mapping
+from dataclasses import replace
 from multiprocessing import parent_process
 from multiprocessing.util import Finalize
 from pathlib import Path
@@ -14,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from gradientmail.algorithm.diloco import DiLoCo, Rda
 from gradientmail.data.feed import Feed
 from gradientmail.events import Event, log_events
 from gradientmail.events.metrics import ROUND, metrics_of
@@ -125,6 +127,12 @@ class Membership:
     def shield_workers(self) -> None:
         """Let workers that start before ``join`` outlive the signals of ``stop_on`` too."""
         workers.shield(self, stop_signals.checked(self._options.get("stop_on", ())))
+
+    def prefer_merge(self, merge: Rda) -> None:
+        """Set the merge of a run that this node creates, unless the user has chosen one."""
+        algorithm = self._options.get("algorithm") or DiLoCo.auto()
+        if isinstance(algorithm, DiLoCo) and "merge" in (algorithm.automatic or ()):
+            self._options["algorithm"] = replace(algorithm, merge=merge)
 
     def join(self, model: nn.Module, plan: Plan, *, ranks: int, sharing: int = 1) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node.

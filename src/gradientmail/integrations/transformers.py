@@ -25,6 +25,7 @@ except ModuleNotFoundError as error:
     _package = _module if _module in ("torch", "accelerate") else "transformers"
     raise MissingExtra("transformers", _package) from error
 
+from gradientmail.algorithm.diloco import Rda
 from gradientmail.data.feed import Feed
 from gradientmail.data.indexed import SamplerFeed
 from gradientmail.data.loaders import checked_deal
@@ -122,6 +123,8 @@ class GradientMailCallback(TrainerCallback):
             )
         size = (state if args.auto_find_batch_size else args).train_batch_size
         plan = Plan(state.max_steps, size, args.gradient_accumulation_steps, state.global_step)
+        if any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__):
+            self._member.prefer_merge(Rda())  # a flat spectrum slows the few directions of a reward
         self._member.join(trainer.model, plan, ranks=args.world_size, sharing=_sharing(trainer))
         self._attach(trainer)
         self._member.shows_progress = not (args.disable_tqdm or _bars(trainer))  # in a notebook

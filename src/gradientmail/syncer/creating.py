@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo, Spectral
 from gradientmail.backend.fingerprints import fitting
 from gradientmail.clock import Clock
 from gradientmail.events import Callback, Event, WaitingForCreator
@@ -218,4 +218,5 @@ def _manifest(
         created_at=now,
         parent=Parent(-1, draft.counting.done, ()) if draft.counting.done else None,
         unit=draft.counting.unit,
+        bounded=isinstance(draft.algorithm.merge, Spectral),
     )

@@ -83,7 +83,8 @@ class Arithmetic:
         """The merge of the participants' ``deltas``, as the record lists them."""
         run, tensors = self._run, dict[str, Combination]()
         merge = run.merge(self._backend, zip(record.participants, deltas, strict=True), memory)
-        merge = replace(merge, method=WeightedMean()) if record.mean else merge
+        method = WeightedMean() if record.mean else merge.method
+        merge = replace(merge, method=method, bounded=record.bounded)
         specs = run.fragments[run.schedule.fragment(record.round)].specs
         cosine = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
         return Merged(tensors, cosine, final)

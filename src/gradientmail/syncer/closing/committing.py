@@ -89,6 +89,7 @@ async def make_commit(
         whole=whole,
         without_momentum=step.without_momentum,
         mean=step.mean,
+        bounded=node.run.manifest.bounded,
     )
     if step.clamped:
         node.announce(ParametersOutOfRange(round=number, tensors=step.clamped))

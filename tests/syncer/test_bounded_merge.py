@@ -1,0 +1,49 @@
+"""New runs bound the factors of ``Spectral``. Runs and closers of version 0.4.0 do not."""
+
+import json
+
+import numpy as np
+import pytest
+from tests.syncer.worlds import World
+
+import gradientmail as gm
+from gradientmail.backend import NumpyBackend
+from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.testing.recording import RecordingMailbox
+from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.world import train_together
+
+MOVE = np.diag(np.float32([1, 0.001]))
+
+
+class Unaware(WrappedMailbox):
+    """Shows the manifest as version 0.4.0 reads and writes it."""
+
+    async def around(self, call, act):
+        found = await act()
+        if (call.operation, call.key) != ("get", "manifest.json"):
+            return found
+        manifest = json.loads(bytes(found))
+        del manifest["bounded"]
+        return json.dumps(manifest).encode()
+
+
+@pytest.mark.parametrize(("wrap", "factor"), [(None, 2), (Unaware, 11.3)], ids=["new", "0.4.0"])
+def test_a_closer_follows_the_manifest_and_its_commit_is_recomputed(wrap, factor):
+    world = World(gm.DiLoCo(1, 1, overlap_steps=0, quorum_size=2, merge=gm.Spectral()))
+    world.store.mailbox = store = RecordingMailbox(backend=NumpyBackend(), now=lambda: 0.0)
+    creator = world.node("creator", model={"w": 0 * MOVE})
+    nodes = [
+        world.node(
+            name, model={"w": 0 * MOVE}, wrap=wrap, change=lambda m, _: m["w"].__iadd__(MOVE)
+        )
+        for name in "ab"
+    ]
+
+    async def main():
+        await train_together([creator], 0)
+        await train_together(nodes, 1)
+
+    run_virtual(main)
+    assert np.diag(nodes[0].training.model["w"]) == pytest.approx([1, 0.001 * factor], rel=0.04)
+    assert ([one.bounded for one in store.records], store.violations) == ([wrap is None], [])
