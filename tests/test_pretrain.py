@@ -10,6 +10,8 @@ import pytest
 import torch
 from tests.forked import script
 
+from gradientmail.commands import main
+
 PATH = Path(__file__).parents[1] / "examples/pretrain.py"
 
 
@@ -50,7 +52,7 @@ def test_a_corpus_stays_on_the_disk(loaders):
     assert len(training.dataset) == 2**25 - 256
 
 
-def test_tokens_train_if_the_vocabulary_has_them(example):
+def test_tokens_train_if_the_vocabulary_has_them(example, capsys):
     np.tile(np.arange(290, 300, dtype=np.uint16), 1000).tofile("a.bin")
     line = PATH, "run", "--tiny", "--token-files=a.bin", "--tokens=5000"
     with script(*line, "--vocabulary=299") as refused:
@@ -59,6 +61,9 @@ def test_tokens_train_if_the_vocabulary_has_them(example):
     assert not Path("run").exists()
     with script(*line, "--vocabulary=300") as node:
         assert node.wait() == 0
+        loss = float(node.stdout.split()[-1])
+    main(["status", "run"])
+    assert f"held_out_loss {loss:g} (the commit" in capsys.readouterr().out
     assert torch.load("out/model.pt")["embed.weight"].shape == (300, 64)
 
 
