@@ -68,7 +68,19 @@ class OpensInWorkers(Augmented):
         return row
 
 
+class Bar:
+    def __init__(self, iterable):
+        self.iterable = iterable
+
+    def __len__(self):
+        return len(self.iterable)
+
+    def __iter__(self):
+        yield from self.iterable
+
+
 LOADERS = {
+    "wrapped": lambda size: Bar(DataLoader(ALL, size, shuffle=True)),
     "shuffled": lambda size: DataLoader(ALL, size, shuffle=True),
     "unshuffled": lambda size: DataLoader(ALL, size),
     "augmented": lambda size: DataLoader(Augmented(), size, shuffle=True),
@@ -126,6 +138,11 @@ def test_a_node_reads_all_of_its_own_shard_and_nothing_else_across_restarts(kind
     for part, own in enumerate(read):
         shard = sorted(torch.cat(list(SHARDS[kind](part))).tolist())
         assert sorted(own[:30]) == sorted(own[30:]) == shard
+
+
+def test_a_generator_that_the_nodes_have_used_up_ends_the_loop():
+    store, batches = gm.MemoryMailbox(), torch.arange(60).split(6)
+    assert life(store, iter(batches), 4) + life(store, iter(batches), None) == ALL
 
 
 def test_a_name_says_which_data_is_the_same():

@@ -32,7 +32,7 @@ def move(model, _):
 class Loop:
     """A node that reads what it is dealt. It waits by sleeping, where a real one blocks."""
 
-    def __init__(self, fleet, name, step_seconds=0.5, batch=4, connection=LINK):
+    def __init__(self, fleet, name, step_seconds=0.5, batch=4, connection=LINK, data=NAME):
         self.node = fleet.world.node(
             name,
             step_seconds=step_seconds,
@@ -45,7 +45,8 @@ class Loop:
             model={f"w{number}": np.zeros(2, np.float32) for number in range(4)},
             change=move,
         )
-        self.view, self.source = fleet.world.store.views[-1], Source(NAME, fleet.length, batch)
+        self.view = fleet.world.store.views[-1]
+        self.source = Source(data, fleet.length, batch, advice="Name it")
         self.read, self.ungranted, self.awake = [], 0, asyncio.Event()
         self.awake.set()
         self.task = asyncio.ensure_future(self.live())
@@ -175,6 +176,16 @@ def test_what_a_killed_node_had_not_committed_is_read_again_and_nothing_else():
     first, second = (one.read for one in fleet.loops)
     assert second[:28] == first[160:]
     assert not set(first[:160]) & set(second)
+
+
+@pytest.mark.parametrize(("data", "told"), [(NAME, 0), ("1" * 32, 2)])
+def test_nodes_whose_data_looks_different_are_told_once(data, told, caplog):
+    async def story():
+        fleet.start("a")
+        fleet.start("b", data=data)
+
+    (fleet := Fleet(1000)).run(story)
+    assert caplog.text.count("Name it") == told
 
 
 def test_nodes_train_through_an_outage_and_are_dealt_to_again():

@@ -103,6 +103,33 @@ def test_short_epochs_lose_nothing_that_workers_have_fetched():
     assert sorted(lightning(ROWS, 2, workers=1, limit_train_batches=8)) == ALL
 
 
+def test_a_stream_is_dealt_in_whole_steps():
+    transformers(files(), 1, gradient_accumulation_steps=3)
+    ends = [json.loads(one.read_bytes())["end"] for one in Path(RUN, "cursors").rglob("*.json")]
+    assert {end % 3 for end in ends} == {0}
+
+
+@pytest.mark.parametrize("kind", ["table", "stream"])
+def test_lightning_deals_the_loaders_that_it_reloads_on_resuming(kind):
+    class Sized(Stream):
+        def __len__(self):
+            return len(self.rows)
+
+    def fit(epochs, checkpoint):
+        callback, model = test_lightning.GradientMailCallback(RUN, **OPTIONS), Noting(None)
+        model.train_dataloader = {
+            "table": lambda: DataLoader(ROWS, 2, num_workers=1),
+            "stream": lambda: callback.stream(DataLoader(Sized(ROWS), 2)),
+        }[kind]
+        reloading = {"limit_train_batches": 0.2, "reload_dataloaders_every_n_epochs": 1}
+        trainer = L.Trainer(callbacks=[callback], max_epochs=epochs, **QUIET | reloading)
+        trainer.fit(model, ckpt_path=checkpoint)
+        trainer.save_checkpoint("last.ckpt")
+        return model.read
+
+    assert fit(1, None) + fit(3, "last.ckpt") == ALL[:36]
+
+
 def test_lightning_warns_of_a_stream_without_the_line(caplog):
     lightning(Stream(ROWS), 2, 4)
     assert "callback.stream" not in caplog.text

@@ -31,7 +31,7 @@ class Account:
     """Used on the loop's thread."""
 
     def __init__(self, hand: Hand, chain: Chain, loop: int, opened: Moment) -> None:
-        self.hand, self.chain, self.loop, self._opened = hand, chain, loop, opened
+        self.hand, self.chain, self.loop, self.opened = hand, chain, loop, opened
         self.held: Spans = ()
         """The positions whose fate is open."""
         self.unread: Spans = ()
@@ -68,7 +68,7 @@ class Account:
 
         All durations are taken as multiples of the time so far, in which ``drawn`` were read.
         """
-        hand, opened, per_batch = self.hand, self._opened, self.hand.source.per_batch
+        hand, opened, per_batch = self.hand, self.opened, self.hand.source.per_batch
         seconds = max(now.seconds - opened.seconds, 1e-9)
         least = TURNS * live * claim_seconds / seconds
         usual = max(GRANT_ROUNDS / max(now.round - opened.round, 1), GRANT_SECONDS / seconds)
@@ -91,7 +91,7 @@ class Account:
         if positions < self._settled:  # a commit holds the step that was made just now
             step, positions = step + 1, self._settled
         spans, trained = self.held + claimed, positions - self._settled
-        since = self._opened.round
+        since = self.opened.round
         return Grant(learner, token, self.loop, spans, since, number, step, trained, per_step)
 
     def receive(self, claimed: Spans) -> None:

@@ -16,6 +16,7 @@ from gradientmail.data.order import POSITIONS, random_epoch
 from gradientmail.data.spans import claim, with_returned
 from gradientmail.errors import ProtocolError
 from gradientmail.events import CursorDamaged
+from gradientmail.events.reporting import logger
 from gradientmail.exchange import layout
 from gradientmail.exchange.cursors import Chain, Cursor, Grant, Spans
 from gradientmail.learner.handoff import Handoff
@@ -24,6 +25,10 @@ from gradientmail.syncer.node import Node
 
 IDLE_SECONDS = 5.0
 """Unless a hand wakes it, the dealer looks at its accounts this often. That takes no request."""
+UNSHARED = (
+    "this node reads all of its data, since that of %s looks different. If each has its own, that "
+    'is right, and another deal="name" on each node says so. %s'
+)
 
 
 class Dealer:
@@ -45,6 +50,7 @@ class Dealer:
         self._accounts: list[Account] = []
         self._loops, self._woken, self._turn = itertools.count(), Signal(), asyncio.Lock()
         self._claim_seconds = deque[float](maxlen=5)
+        self._has_compared = False
 
     def open(self, source: Source) -> Hand:
         """Begin to deal ``source`` to a loop. Call it on the training thread."""
@@ -122,11 +128,24 @@ class Dealer:
         self._claim_seconds.append(min(node.clock.now() - now.seconds, IDLE_SECONDS))
         if is_written:
             account.hand.readers = max(len(cursor.grants), 1)
+            if claimed and not self._has_compared:
+                self._tell_if_unshared(cursor, account)
             account.receive(claimed)
             if not account.held:
                 self._accounts.remove(account)
             await account.chain.sweep(cursor)
         return is_written
+
+    def _tell_if_unshared(self, cursor: Cursor, account: Account) -> None:
+        """Data that only looks different on each node is read many times. Nothing else shows it."""
+        node, advice = self._node, account.hand.source.advice
+        self._has_compared = not advice or any(x.token != self._token for x in cursor.grants)
+        record = node.watch.progress.latest
+        if self._has_compared or record is None or record.round <= account.opened.round:
+            return
+        if others := [one for one in node.watch.roster.others if record.part_of(one)]:
+            self._has_compared = True
+            logger.warning(UNSHARED, others[0], advice)
 
     def _changed(self, cursor: Cursor, account: Account, wanted: int) -> tuple[Spans, Cursor]:
         """The claimed positions, and the next record. It claims before it returns anything."""

@@ -31,9 +31,11 @@ class Source:
     length: int | None
     """None for a stream, which cannot go back."""
     per_batch: int
-    """The positions in one batch of all ranks."""
+    """The positions in one batch of all ranks. A grant is a multiple of that."""
     start: int = 0
     """How far into its first epoch a new cursor begins."""
+    advice: str = ""
+    """What to do if no other node has this data; empty if the user has named it."""
 
 
 class Piece(NamedTuple):

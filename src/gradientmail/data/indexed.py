@@ -10,7 +10,7 @@ from gradientmail.data.feed import Feed
 from gradientmail.data.hand import Source
 from gradientmail.data.order import shuffled
 from gradientmail.data.positions import Positions, Reader
-from gradientmail.data.samplers import Sampling, StandIn
+from gradientmail.data.samplers import Sampling, StandIn, unwrapped
 
 ADVICE = (
     "Nodes share a data set only if it has the same examples at the same indices, and the same "
@@ -26,9 +26,10 @@ class ListFeed(Feed):
 
     def __init__(self, loader: Sequence[Any], reader: Reader, name: str) -> None:
         super().__init__(loader, reader)
+        advice = "" if name else ADVICE
         name = name or name_of_indexed([field_digests(loader[i]) for i in probed(len(loader))])
         self.name = digest([name, "batches", len(loader)])
-        self._positions = Positions(reader, Source(self.name, len(loader), 1))
+        self._positions = Positions(reader, Source(self.name, len(loader), 1, advice=advice))
         self._undo.callback(self._positions.close)
 
     def epoch(self) -> Iterator[Any]:
@@ -58,12 +59,13 @@ class SamplerFeed(Feed):
         self._stand_in: StandIn | None = None
 
         sampling, length = self._sampling, len(self._sampling.examples)
+        advice = "" if name else ADVICE
         # On all ranks: reading may draw random numbers, and equal generators must stay equal.
-        name = name or _name_of(loader, sampling.examples)
+        name = name or _name_of(unwrapped(loader), sampling.examples)
         self.name = digest([name, sampling.order, length])
         per_batch = max(self._positions_in(self._per_batch), sampling.chunk)
         start = self._positions_in(done % max(len(loader), 1) * self._per_batch)
-        self._positions = Positions(reader, Source(self.name, length, per_batch, start))
+        self._positions = Positions(reader, Source(self.name, length, per_batch, start, advice))
         self._undo.callback(self._positions.close)
         self._undo.callback(self._withdraw)
 
@@ -110,7 +112,7 @@ def _name_of(loader: Any, examples: Sequence[int]) -> str:
         collate_fn=_digests_of_one,
         num_workers=min(loader.num_workers, 1),
         worker_init_fn=loader.worker_init_fn,
-        multiprocessing_context=loader.multiprocessing_context,
+        multiprocessing_context=getattr(loader, "multiprocessing_context", None),
         generator=torch.Generator(),
     )
     return name_of_indexed(list(probes))

@@ -30,9 +30,9 @@ def feed_for(loader: Any, reader: Reader, deal: bool | str, done: int = 0) -> Fe
         return Feed(loader, reader)
     if isinstance(loader, Sequence):
         return ListFeed(loader, reader, name) if len(loader) else Feed(loader, reader)
-    if not samplers.has_sampler(loader):
+    if not samplers.has_sampler(inner := samplers.unwrapped(loader)):
         return StreamFeed(loader, reader, name, done)
-    if parts := samplers.dealable(loader, reader.ranks):
+    if parts := samplers.dealable(inner, reader.ranks):
         return SamplerFeed(loader, reader, name, parts, done)
     return Feed(loader, reader)
 
@@ -47,5 +47,7 @@ def until_stopping(feed: Feed, is_stopping: Callable[[], bool]) -> Iterator[Any]
             is_empty, why = False, _USED_UP
             if is_stopping():
                 return
+        if is_empty and isinstance(feed, StreamFeed) and feed.has_passed_over:
+            return  # other nodes may still train on the stream's last batches
         if is_empty and not is_stopping():
             raise ValueError(f"the loader, a {type(feed.loader).__name__}, {why}")

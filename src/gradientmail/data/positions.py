@@ -23,6 +23,8 @@ class Reader:
     is_stopping: Callable[[], bool]
     is_trainer: bool = False
     """A trainer restores its place in an epoch itself."""
+    accumulation: int = 1
+    """The batches of a step. They may belong together, as the repeats of a prompt do."""
 
     @property
     def ranks(self) -> int:

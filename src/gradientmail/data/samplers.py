@@ -5,6 +5,7 @@ Only the samplers named here are replaced. Any other may weigh or leave out exam
 
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any
@@ -41,11 +42,21 @@ def parts_of(loader: object) -> list[Any]:
 
 
 def has_sampler(loader: object) -> bool:
-    """Whether this is a ``DataLoader`` over indexed data, or a wrapper of one."""
+    """Whether this is a ``DataLoader`` over indexed data, or has the attributes of one."""
     data = sys.modules.get("torch.utils.data")
     if data is None or not hasattr(loader, "batch_sampler"):
         return False
     return not isinstance(getattr(loader, "dataset", None), data.IterableDataset | None)
+
+
+def unwrapped(loader: Any) -> Any:
+    """The ``DataLoader`` inside a wrapper of the same length, such as a progress bar."""
+    attributes = getattr(loader, "__dict__", {}).items()
+    inside = [one for name, one in attributes if not name.startswith("_") and has_sampler(one)]
+    with suppress(TypeError):  # it has no length
+        if len(inside) == 1 and not has_sampler(loader) and len(loader) == len(inside[0]):
+            return inside[0]
+    return loader
 
 
 def has_state(loader: object) -> bool:

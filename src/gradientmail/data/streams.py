@@ -45,7 +45,7 @@ class StreamFeed(Feed):
         self._counts_examples = is_plain and type(size) is int
         self._per_batch: int = size if size and self._counts_examples else 1
         self._positions: Positions | None = None
-        self._slow_seconds = SLOW_SECONDS
+        self.has_passed_over, self._slow_seconds = False, SLOW_SECONDS
         self._batches = self._own_batches()
         self._undo.callback(self._batches.close)
 
@@ -59,6 +59,10 @@ class StreamFeed(Feed):
         """Like ``epoch``, for a trainer that reads ahead. It must call ``count_batch`` too."""
         batches = itertools.dropwhile(lambda batch: batch is _END, self._batches)
         return itertools.takewhile(lambda batch: batch is not _END, batches)
+
+    def uncounted_batches(self) -> Iterator[Any]:
+        """The same, but across the ends of passes."""
+        return filter(lambda batch: batch is not _END, self._batches)
 
     def count_batch(self) -> None:
         """The node's next step trains on the next batch."""
@@ -81,7 +85,8 @@ class StreamFeed(Feed):
         batches = self._recognized(self._all_batches())
         if not self.name:
             return
-        source = Source(self.name, None, self._per_batch, self._done * self._per_batch)
+        per_step, start = self._reader.accumulation * self._per_batch, self._done * self._per_batch
+        source = Source(self.name, None, per_step, start, "" if self._given_name else self.advice)
         self._positions = Positions(self._reader, source)
         self._undo.callback(self._positions.close)
         chunks, read = itertools.batched(self._positions.upcoming(), self._per_batch), 0
@@ -97,6 +102,7 @@ class StreamFeed(Feed):
                 elif self._reader.is_stopping():
                     return
                 else:
+                    self.has_passed_over = True
                     self._tell_if_slow(time.monotonic() - began, wanted - read)
             else:
                 return

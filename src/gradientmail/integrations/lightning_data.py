@@ -1,11 +1,13 @@
 """Deals a Lightning trainer's data. The trainer iterates its loaders itself."""
 
-from collections.abc import Iterable, Iterator
+import itertools
+import operator
+from collections.abc import Iterator
 from typing import Any
 
 from gradientmail.data.feed import Feed
 from gradientmail.data.indexed import SamplerFeed
-from gradientmail.data.samplers import has_sampler, has_state
+from gradientmail.data.samplers import has_sampler, has_state, unwrapped
 from gradientmail.data.streams import StreamFeed
 from gradientmail.events.reporting import logger
 from gradientmail.integrations import lightning_internals as internals
@@ -21,35 +23,40 @@ UNWRAPPED = (
 class Stream:
     """A loader of which a node reads only its part, once it has joined."""
 
-    def __init__(self, loader: Iterable[Any]) -> None:
+    def __init__(self, loader: Any) -> None:
         self.loader, self.batch_size = loader, getattr(loader, "batch_size", None)
         self.feed: StreamFeed | None = None
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self.loader) if self.feed is None else self.feed.uncounted_epoch()
+        if self.feed is None:
+            return iter(self.loader)
+        if length := operator.length_hint(self):  # the trainer expects so many in each epoch
+            return itertools.islice(self.feed.uncounted_batches(), length)
+        return self.feed.uncounted_epoch()
+
+    def __len__(self) -> int:
+        return len(self.loader)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A spawned worker gets the loader too, if its data set refers to the trainer."""
         return Stream, (self.loader,)
 
 
+def _is_bare(loader: object) -> bool:
+    return not (isinstance(loader, Stream) or has_sampler(unwrapped(loader)))
+
+
 class Loaders:
     """The feeds of one training."""
 
     def __init__(self, trainer: Any, session: Session, deal: bool | str) -> None:
-        """Workers have fetched batches already, so the loaders begin again.
-
-        A bare stream could lose those batches, and a resumed loader with a state its place.
-        """
         self._trainer, self._member, self._deal = trainer, member_of(session), deal
         self._loaders: list[Any] = []
         self.feeds: list[Feed] = []
+        self._has_begun = False
         self.begin_epoch()
-        bare = [one for one in self._loaders if not (has_sampler(one) or isinstance(one, Stream))]
-        if bare and deal and trainer.is_global_zero:
+        if deal and trainer.is_global_zero and any(map(_is_bare, self._loaders)):
             logger.warning("this node reads its stream from the first example on. %s", UNWRAPPED)
-        if not bare and not (trainer.global_step and any(map(has_state, self._loaders))):
-            internals.restart_loaders(trainer)
 
     def begin_epoch(self) -> None:
         """Deal the next pass of each loader. The trainer may have made new ones."""
@@ -57,6 +64,21 @@ class Loaders:
         if list(map(id, loaders)) != list(map(id, self._loaders)):
             self.close()
             self._loaders, self.feeds = [*loaders], [*map(self._open, loaders, range(len(loaders)))]
+            if not self._has_begun:
+                self._restart()
+        self._deal_next_pass()
+
+    def _restart(self) -> None:
+        """The trainer has fetched its first batches already, so the loaders begin again.
+
+        A bare stream could lose those batches, and a resumed loader with a state its place.
+        """
+        is_restored = self._trainer.global_step and any(map(has_state, self._loaders))
+        if not (is_restored or any(map(_is_bare, self._loaders))):
+            self._deal_next_pass()
+            internals.restart_loaders(self._trainer)
+
+    def _deal_next_pass(self) -> None:
         for feed in self.feeds:
             if isinstance(feed, SamplerFeed):
                 feed.deal_next_pass()
@@ -66,7 +88,7 @@ class Loaders:
         if isinstance(loader, Stream):
             feed = open_feed(self._member, loader.loader, deal, 0)
             loader.feed = feed if isinstance(feed, StreamFeed) else None
-        elif has_sampler(loader):
+        elif not _is_bare(loader):
             feed = open_feed(self._member, loader, deal, 0)
         else:
             feed = open_feed(self._member, loader, deal=False, done=0)
@@ -75,6 +97,7 @@ class Loaders:
 
     def count_batch(self) -> None:
         """The node's next step trains on one more batch of each loader."""
+        self._has_begun = True
         for feed in self.feeds:
             if isinstance(feed, SamplerFeed | StreamFeed):
                 feed.count_batch()

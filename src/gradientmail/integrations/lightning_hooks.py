@@ -129,7 +129,7 @@ class LightningHooks:
 
     @staticmethod
     def stream(loader: Iterable[Any]) -> Iterable[Any]:
-        """Wrap the loader of a stream, so that it is dealt. The result has no length."""
+        """Wrap the loader of a stream, so that it is dealt."""
         return Stream(loader)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:

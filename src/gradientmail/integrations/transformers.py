@@ -135,14 +135,16 @@ class GradientMailCallback(TrainerCallback):
                 self._member.restore(saved or {})
         self._is_fresh = state.global_step == 0
         if (session := self.session) is not None and session.progress is not None:
-            done = 0 if args.ignore_data_skip else state.global_step * plan.accumulation
-            self._open_feed(session, kwargs["train_dataloader"], done)
+            self._open_feed(session, kwargs["train_dataloader"], plan)
             if can_follow(session, own := trainer.lr_scheduler, state.max_steps):
                 self._wrapped.callback(_restore_scheduler, trainer)
                 trainer.lr_scheduler = Following(session, own, state.max_steps, own.step)
 
-    def _open_feed(self, session: Session, loader: Any, done: int) -> None:
-        self._feed = feed = open_feed(member_of(session), loader, self._deal, done)
+    def _open_feed(self, session: Session, loader: Any, plan: Plan) -> None:
+        done = 0 if self._trainer.args.ignore_data_skip else plan.done * plan.accumulation
+        self._feed = feed = open_feed(
+            member_of(session), loader, self._deal, done, plan.accumulation
+        )
         self._wrapped.callback(feed.close)
         if isinstance(feed, StreamFeed) and hasattr(loader, "set_epoch"):
             feed.before_pass = loader.set_epoch  # as the trainer does, but by the run's epochs

@@ -11,7 +11,9 @@ from gradientmail.data.reseeding import shift_global_seeds
 from gradientmail.session.member import Member
 
 
-def open_feed(member: Member, loader: object, deal: bool | str, done: int | None = None) -> Feed:
+def open_feed(
+    member: Member, loader: object, deal: bool | str, done: int | None = None, accumulation: int = 1
+) -> Feed:
     """All ranks call it. A trainer passes the batches that its checkpoint has ``done``."""
     seed, samples = member.outlook.seed, member.outlook.samples_seen
     shift_global_seeds(seed + samples)  # a node that resumes has its old seed again
@@ -22,6 +24,7 @@ def open_feed(member: Member, loader: object, deal: bool | str, done: int | None
         samples_seen=samples,
         is_stopping=lambda: member.outlook.stopping,
         is_trainer=done is not None,
+        accumulation=accumulation,
     )
     return feed_for(loader, reader, deal, done or 0)
 
