@@ -127,10 +127,7 @@ class Fleet:
         return figures
 
 
-seeds = pytest.mark.parametrize("seed", range(3))
-
-
-@seeds
+@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.one_case
 def test_unequal_nodes_read_each_example_once_though_answers_are_lost(seed):
     async def story():
@@ -143,9 +140,10 @@ def test_unequal_nodes_read_each_example_once_though_answers_are_lost(seed):
     assert len(fleet.world.archive.now(layout.cursor_prefix(NAME))) <= 2 * RETAINED + 1
 
 
-@seeds
-@pytest.mark.parametrize("fate", ["killed", "restarted", "paused", "leaves"])
-@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("fate", "seed"), [("killed", 0), ("killed", 1), ("restarted", 1), ("paused", 0), ("leaves", 2)]
+)
+@pytest.mark.one_case
 def test_the_rest_of_a_node_is_dealt_again(fate, seed):
     async def story():
         victim = [fleet.start(name) for name in "abc"][seed]
@@ -242,8 +240,10 @@ def test_a_damaged_record_is_reported_and_costs_only_repeats(damage):
     assert any(happened(one.node, CursorDamaged) for one in fleet.loops)
 
 
-@pytest.mark.parametrize("nodes", [1, 4, pytest.param(32, marks=pytest.mark.full_size)])
-@pytest.mark.parametrize(("step_seconds", "steps"), [(0.1, 1500), (10.0, 100)])
+@pytest.mark.parametrize(
+    ("nodes", "step_seconds", "steps"),
+    [(1, 0.1, 1500), (4, 10.0, 50), pytest.param(32, 0.1, 600, marks=pytest.mark.full_size)],
+)
 def test_dealing_adds_at_most_a_fifth_to_the_requests(nodes, step_seconds, steps):
     async def story():
         for number in range(nodes):

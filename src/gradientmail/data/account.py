@@ -7,6 +7,7 @@ from gradientmail.data.hand import FEW_BATCHES, Hand
 from gradientmail.data.spans import size_of, split
 from gradientmail.exchange.cursors import Chain, Grant, Spans
 from gradientmail.learner.counts import Counts
+from gradientmail.learner.length import ALMOST
 
 GRANT_ROUNDS, GRANT_SECONDS = 8, 2.0
 """A grant lasts at least so long, so that claims are a small part of a node's requests."""
@@ -70,15 +71,14 @@ class Account:
         """
         hand, opened, per_batch = self.hand, self.opened, self.hand.source.per_batch
         seconds = max(now.seconds - opened.seconds, 1e-9)
-        least = TURNS * live * claim_seconds / seconds
+        turns = TURNS * live * claim_seconds / seconds
         usual = max(GRANT_ROUNDS / max(now.round - opened.round, 1), GRANT_SECONDS / seconds)
-        usual, last = min(usual, GROWTH), math.inf
-        if now.progress > opened.progress:
+        usual, last = max(min(usual, GROWTH), min(turns, GROWTH * live)), math.inf
+        if opened.progress < now.progress < ALMOST:  # from then on, all steps are beyond the end
             last = (1 - now.progress) / (now.progress - opened.progress) / LAST_GRANTS
             if now.round - opened.round < 2:  # the progress lacks the other nodes' samples
                 last /= live
-        share = max(min(usual, last), min(least, GROWTH, last * LAST_GRANTS))
-        batches = math.ceil(share * hand.stepped.positions / per_batch)
+        batches = math.ceil(min(usual, last) * hand.stepped.positions / per_batch)
         fewest = 1 if last < usual and hand.stepped.positions else FEW_BATCHES
         if not hand.stepped.positions:  # the loader fills its workers, or the first step
             batches = hand.drawn // per_batch

@@ -97,9 +97,11 @@ class Dealer:
                 return
             commits, rivals = Commits(node.record, self._fragments, node.watch.next_round), 1
             while not await self._try_to_write(account, commits):
-                hand.grants.put(None)
                 rivals = min(4 * rivals, len(node.watch.roster.live))
-                await node.clock.sleep(self._random.uniform(0, rivals * self._usual_seconds()))
+                share = self._random.random()
+                for _ in range(rivals):
+                    hand.grants.put(None)
+                    await node.clock.sleep(share * self._usual_seconds())
         except Exception as error:  # the node reads on in an order of its own
             node.failures.failed("deal", error)
             hand.has_failed = True
