@@ -163,6 +163,14 @@ def test_the_last_commits_of_three_trainers_do_not_hide_the_way_there(runs, cli)
     assert data_of(page())["table"][2][3] == "4.00"
 
 
+def test_a_run_gets_no_credit_for_a_loss_that_only_its_nodes_reached(runs, cli):
+    history()
+    evaluate({4: 4.5, 9: 2.0, 19: 1.5, 39: 1.2}, model="node")
+    evaluate({39: 3.0})
+    assert "eval_loss 3," in cli("report one run").err
+    assert data_of(page())["table"][2][3:6:2] == ["0.50", "3"]
+
+
 def test_without_a_shared_evaluation_the_training_loss_decides(runs, cli):
     history()
     assert "training loss of 2.61" in cli(f"report {runs} run").err

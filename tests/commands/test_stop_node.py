@@ -19,6 +19,7 @@ from gradientmail.commands.runs.state import read_status
 from gradientmail.commands.stop import stop_node
 from gradientmail.exchange import layout
 from gradientmail.exchange.curves import mean_loss
+from gradientmail.exchange.evaluations import EvaluationLog
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.verification.reading import reading_exchange
@@ -55,6 +56,7 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
             assert stopping == ([] if cancel or is_old else [own])
             assert cancel or own.node.closer.claim is None
         assert not happened(own, gm.events.LearnerMissing) or is_old
+        assert not any(happened(one, gm.events.TrainsWithout) for one in nodes)
         training.cancel()
         await asyncio.gather(training, *(node.kill() for node in nodes), return_exceptions=True)
 
@@ -79,14 +81,14 @@ def test_the_only_node_ends_with_the_commit_and_stays_out_after_a_restart(cli):
             model["w"] += 1
             again.step(samples=1)
     assert (again.rounds_seen, list(model["w"])) == (last, list(committed["w"]))
-    assert cli("verify run").status == cli("stop run --cancel").status == 0
+    assert cli("verify run").status == cli("stop run --node a --cancel").status == 0
     with gm.Session(model, "run", **options) as again:
         assert not again.stopping
 
 
 def test_requests_for_nodes_and_for_the_run_leave_each_other_alone(cli):
     history()
-    for flags in ("--node a", "--node b", "--at-round 99", "--node a --cancel"):
+    for flags in ("--node a", "--node b", "--cancel", "--at-round 99", "--node a --cancel"):
         assert cli(f"stop run {flags}").status == 0
     found = cli("status run --json").json
     assert [one["state"] for one in found["status"]["learners"]] == ["live", "out"]
@@ -115,6 +117,24 @@ def test_a_node_that_the_guard_leaves_out_uses_up_no_samples_and_stays_a_problem
 
     status = asyncio.run(look())
     assert (status.progress, ["hot" in one.text for one in problems_of(status, 0.0)]) == (1, [True])
+
+
+def test_the_evaluations_of_such_a_node_are_not_the_runs():
+    async def evaluating(node, steps):
+        await node.join()
+        await node.train(steps)
+        node.learner.note({"held_out_loss": steps})
+        await node.train(300 - steps)
+        await node.close()
+
+    async def main():
+        await asyncio.gather(*map(evaluating, world.nodes, (150, 200)))
+        return await EvaluationLog(world.archive, world.nodes[0].node.exchange.run_id).summary()
+
+    world = World(OPTIONS)
+    wanderer(world, "good", lambda _: 0.01)
+    wanderer(world, "hot", lambda _: 1.0)
+    assert [(one.learner, one.value) for one in run_virtual(main)] == [("good", 150)]
 
 
 def test_the_loss_of_such_a_node_is_not_the_runs():

@@ -13,7 +13,7 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.data.dealer import Dealer
 from gradientmail.data.hand import PATIENCE_SECONDS, Source
 from gradientmail.data.order import shuffled
-from gradientmail.events import CursorDamaged, TaskFailed
+from gradientmail.events import CursorDamaged, TaskFailed, TrainsWithout
 from gradientmail.exchange import layout
 from gradientmail.exchange.cursors import RETAINED
 from gradientmail.testing.faults import FaultyMailbox
@@ -159,6 +159,28 @@ def test_the_rest_of_a_node_is_dealt_again(fate, seed):
     covered, repeats = (fleet := Fleet(8000, seed)).run(story)
     least = 0.98 if fate == "paused" else 0.99  # a sleeper finishes the grant that it has lost
     assert (covered >= least, repeats < 0.04) == (True, True)
+
+
+def test_the_others_take_over_the_data_of_a_node_that_is_taken_out():
+    async def story():
+        for name in "abc":
+            fleet.start(name)
+        await asyncio.sleep(30)
+        fleet.world.archive.plant(layout.out_key("b"), b"{}")
+
+    assert (fleet := Fleet(2000)).run(story)[0] >= 0.99
+    a, b, c = (one.read for one in fleet.loops)
+    assert set(b[-4:]) <= {*a, *c}
+
+
+def test_a_node_that_leaves_takes_no_data_with_it():
+    async def story():
+        leaving, _ = fleet.start("a"), fleet.start("b")
+        await asyncio.sleep(30)
+        leaving.node.life.hurry(15)
+
+    assert (fleet := Fleet(1500)).run(story)[0] == 1
+    assert not happened(fleet.loops[1].node, TrainsWithout)
 
 
 def test_what_a_killed_node_had_not_committed_is_read_again_and_nothing_else():

@@ -57,7 +57,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     when.add_argument(
         "--cancel",
         action="store_true",
-        help="take back all requests, or with --node the one for that node",
+        help="take back the request for the run, or with --node the one for that node",
     )
     parser.add_argument(
         "--node",
@@ -128,18 +128,15 @@ async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = F
 
 
 async def cancel(exchange: Exchange, run: Run) -> str:
-    """Withdraw all requests, and say so."""
-    out = sorted(layout.out_among(await exchange.keys(layout.OUT)))
-    await exchange.delete(map(layout.out_key, out))
-    lines = [f"{name} may take part again" for name in out]
+    """Withdraw the requests to stop the run, and say so."""
     keys = await exchange.keys(layout.STOPS)
     if not keys:
-        return "\n".join(lines) or "nobody has asked the run to stop"
+        return "nobody has asked the run to stop"
     await exchange.delete(keys)
     withdrawn, is_late = set(filter(None, map(layout.parse_stop_key, keys))), False
     with suppress(ProtocolError):  # the request of a damaged run can be withdrawn too
         is_late = _any_near(run, *await _newest_and_notice(exchange, run), withdrawn)
-    return "\n".join([*lines, "the request is withdrawn" + TOO_NEAR * is_late])
+    return "the request is withdrawn" + TOO_NEAR * is_late
 
 
 async def _newest_and_notice(exchange: Exchange, run: Run) -> tuple[RoundRecord | None, int]:

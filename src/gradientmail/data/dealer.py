@@ -130,18 +130,19 @@ class Dealer:
         self._claim_seconds.append(min(node.clock.now() - now.seconds, IDLE_SECONDS))
         if is_written:
             account.hand.readers = max(len(cursor.grants), 1)
+            self._handoff.shares_data |= any(one.token != self._token for one in cursor.grants)
             if claimed and not self._has_compared:
-                self._tell_if_unshared(cursor, account)
+                self._tell_if_unshared(account)
             account.receive(claimed)
             if not account.held:
                 self._accounts.remove(account)
             await account.chain.sweep(cursor)
         return is_written
 
-    def _tell_if_unshared(self, cursor: Cursor, account: Account) -> None:
+    def _tell_if_unshared(self, account: Account) -> None:
         """Data that only looks different on each node is read many times. Nothing else shows it."""
         node, advice = self._node, account.hand.source.advice
-        self._has_compared = not advice or any(x.token != self._token for x in cursor.grants)
+        self._has_compared = not advice or self._handoff.shares_data
         record = node.watch.progress.latest
         if self._has_compared or record is None or record.round <= account.opened.round:
             return

@@ -145,7 +145,7 @@ class Solitude:
 class Departure:
     """Reports once that the run trains on without a learner, unless another has taken its place.
 
-    With a queue, no learner has data of its own, so there is nothing to report.
+    With a queue or dealt data, no learner has data of its own, so there is nothing to report.
     """
 
     def __init__(self, fragments: int, handoff: Handoff) -> None:
@@ -159,12 +159,13 @@ class Departure:
 
     def observe(self, fact: Fact) -> Iterator[Event]:
         """Yield the warning if ``fact`` makes it due."""
-        if self._has_told or self._handoff.has_queue or not isinstance(fact, RoundRead):
+        is_shared = self._handoff.has_queue or self._handoff.shares_data
+        if self._has_told or is_shared or not isinstance(fact, RoundRead):
             return
         if self._absent is not None and fact.record.part_of(self._absent.learner):
             self._absent = None
         self._count(fact.record)
-        if self._absent is not None and self._absent.learner not in fact.live:
+        if self._absent is not None and self._absent.learner not in fact.live | fact.out:
             self._has_told = True
             yield self._absent
 

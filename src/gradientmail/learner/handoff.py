@@ -176,6 +176,8 @@ class Handoff:
     """The prepared snapshot buffers, by fragment."""
     others: tuple[int, int] = (-1, 0)
     """A round's number, and how many other learners have published a snapshot for that round."""
+    shares_data: bool = False
+    """Whether another node has been dealt from the same data."""
     live: int = 1
     """The number of live learners, including this one."""
     patience: float = 0.0

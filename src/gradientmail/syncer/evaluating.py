@@ -32,8 +32,11 @@ class Evaluations:
         """The metrics that every snapshot has had so far. The newest rounds show these."""
 
     def add(self, evaluations: Iterable[Evaluation]) -> None:
-        """Store them soon."""
-        self._waiting.extend(evaluations)
+        """Store them soon. The model of a node whose steps are not merged is not the run's."""
+        learner, watch = self._node.learner, self._node.watch
+        parts = filter(None, (one.part_of(learner) for one in watch.progress.history.values()))
+        is_out = learner in watch.roster.out or any(not part.scale for part in parts)
+        self._waiting.extend(one for one in evaluations if one.model == "commit" or not is_out)
         if self._waiting:
             self._added.set()
 

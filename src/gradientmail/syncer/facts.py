@@ -12,6 +12,8 @@ class RoundRead:
 
     record: RoundRecord
     live: frozenset[str]
+    out: frozenset[str] = frozenset()
+    """The learners that ``gradientmail stop --node`` has taken out."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -99,18 +99,21 @@ def _training_loss(history: History) -> tuple[dict[int, float], str]:
 
 
 def _evaluated(history: History, name: str) -> tuple[dict[int, float], str]:
-    """The mean by round. The model of a node that the guard has left out is not the run's."""
+    """The mean by round. If the commit was measured last, no node's model may do better than it."""
     found = [one for one in history.evaluations if one.name == name and one.value is not None]
     commits = [one for one in found if one.model == "commit"]
-    sick = {p.learner for record in history.records for p in record.participants if not p.scale}
     if 2 * len(commits) > len(found):
         found = commits
-    found = [one for one in found if one.model == "commit" or one.learner not in sick] or found
+    elif commits and commits[-1].round == found[-1].round:
+        best = min(one.value or 0.0 for one in commits)
+        found = [one for one in found if (one.value or 0.0) >= best]
+    measured = {one.round for one in commits}
+    found = [one for one in found if one.model == "commit" or one.round not in measured]
     means: dict[int, float] = {}
     for number, group in groupby(found, lambda one: one.round):
         means[number] = fmean(one.value or 0.0 for one in group)
     words = {"commit": "the commit", "node": "the nodes' models"}
-    return means, ", ".join(sorted({words.get(one.model, "unnamed models") for one in found}))
+    return means, ", ".join(sorted({words.get(one.model, "the loop's metrics=") for one in found}))
 
 
 def _places(history: History) -> dict[int, tuple[float, float]]:

@@ -89,7 +89,7 @@ def reported(records: Sequence[RoundRecord], wanted: Callable[[str], bool]) -> I
     for record in records:
         for part in record.participants:
             for name, value in part.metrics:
-                if name != LOSS and wanted(name):
+                if name != LOSS and wanted(name) and part.scale:
                     yield Evaluation(
                         name, value, part.learner, record.round - 1, record.closed_at or 0.0
                     )

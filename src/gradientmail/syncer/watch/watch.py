@@ -252,7 +252,7 @@ class Watch:
         self.roster.observe_round(record)
         if not self._is_joining:
             self._commits = self._commits.after_commit(self._clock.now())
-            self._listeners.observe(RoundRead(record, self.roster.present))
+            self._listeners.observe(RoundRead(record, self.roster.present, self.roster.out))
         self.stops.decide(record)
         self.changed.set()
 
