@@ -168,7 +168,8 @@ def test_the_others_take_over_the_data_of_a_node_that_is_taken_out():
         await asyncio.sleep(30)
         fleet.world.archive.plant(layout.out_key("b"), b"{}")
 
-    assert (fleet := Fleet(2000)).run(story)[0] >= 0.99
+    covered, _ = (fleet := Fleet(2000)).run(story)
+    assert covered >= 0.99
     a, b, c = (one.read for one in fleet.loops)
     assert set(b[-4:]) <= {*a, *c}
 
@@ -179,7 +180,8 @@ def test_a_node_that_leaves_takes_no_data_with_it():
         await asyncio.sleep(30)
         leaving.node.life.hurry(15)
 
-    assert (fleet := Fleet(1500)).run(story)[0] == 1
+    covered, _ = (fleet := Fleet(1500)).run(story)
+    assert covered == 1
     assert not happened(fleet.loops[1].node, TrainsWithout)
 
 
