@@ -372,7 +372,7 @@ def test_what_lowers_the_bill(change):
         ("--params 1B --uplink 20 --downlink 100", [273, 273, 221], "uplink"),
         # A simulated closer of this run needs 141 s, and a learner 18 s.
         ("--params 7B --nodes 8 --uplink 1e4", [141, 141, 122], "arithmetic"),
-        ("--uplink 1e4 --sync-every 90", [90] * 3, "nothing"),
+        ("--uplink 1e4 --sync-every 90", [90] * 3, ""),
         ("--params 1B --uplink 1e4", [72, 72, 72], "polls"),
         ("--params 4M --uplink 10 --step-seconds 2", [22, 12, 12], "uplink"),
     ],
@@ -381,7 +381,9 @@ def test_a_link_gets_its_period(cli, flags, periods, limit):
     found = cli(f"doctor --nodes 3 {flags} --json").json
     assert [one["sync_every"] for one in found["choices"]] == periods
     assert (found["plan"]["sync_every"], found["choices"][0]["limit"]) == (periods[0], limit)
-    assert ("merge`" in cli(f"doctor --nodes 3 {flags}").out) == (periods[2] < periods[1])
+    shown = cli(f"doctor --nodes 3 {flags}").out
+    assert ("merge`" in shown) == (periods[2] < periods[1])
+    assert (f"limited by {limit}" in shown) == bool(limit)
 
 
 def test_thin_commits_spare_the_closers_link(cli):

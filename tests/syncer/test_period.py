@@ -84,7 +84,7 @@ def period(records):
     return period_steps(records[-17:], 4)
 
 
-@pytest.mark.parametrize(("poll", "steps", "limit"), [(0.25, 16, "nothing"), (3.0, 36, "polls")])
+@pytest.mark.parametrize(("poll", "steps", "limit"), [(0.25, 16, ""), (3.0, 36, "polls")])
 def test_a_quick_link(poll, steps, limit):
     fleet = Fleet(link(), link(), poll=poll)
     found = fleet.run(300)

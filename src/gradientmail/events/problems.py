@@ -236,7 +236,7 @@ class TrainsWithout(Event):
         return (
             f"the run has trained for {self.periods} periods without {self.learner}, which had "
             f"{self.share:.0%} of its samples. If that node had data of its own kind, the model is "
-            "forgetting it: let all nodes train equally long, or share the data out evenly"
+            "forgetting it: let all nodes train equally long, or give them all the same data"
         )
 
 

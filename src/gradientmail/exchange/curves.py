@@ -44,10 +44,10 @@ def period_steps(records: Sequence[RoundRecord], fragments: int) -> int | None:
 
 
 def period_limit(record: RoundRecord) -> str:
-    """What limits the period, in words; empty unless the run is adaptive."""
-    if (period := record.period) is None:
+    """What limits the period, in words; empty if it is fixed, or as short as the run wants it."""
+    if (period := record.period) is None or not period.cause:
         return ""
-    of_the_run = {"": "nothing", "polls": "polls", "egress": "the price of egress"}
+    of_the_run = {"polls": "polls", "egress": "the price of egress"}
     cause = of_the_run.get(period.cause, f"{period.node}'s {period.cause}")
     return cause + " (gradientmail merge beside the store would halve it)" * period.merger_halves
 

@@ -12,7 +12,7 @@ from gradientmail.events.base import shown_seconds
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A way to run, its period in seconds and in steps, and what limits that."""
+    """A way to run, its period in seconds and in steps, and what limits that, if anything."""
 
     name: str
     seconds: float
@@ -41,7 +41,7 @@ def choices(plan: Plan, up: float, down: float) -> list[Choice]:
         "thin with merge": limit_of(thin, up, down, merger=True),
     }
     return [
-        Choice(name, one.seconds, round(one.seconds / plan.step_seconds), one.cause or "nothing")
+        Choice(name, one.seconds, round(one.seconds / plan.step_seconds), one.cause)
         for name, one in found.items()
     ]
 
@@ -49,9 +49,10 @@ def choices(plan: Plan, up: float, down: float) -> list[Choice]:
 def lines_of_advice(found: list[Choice]) -> Iterator[str]:
     """The period, and what would shorten it."""
     usual, thin, merged = found
+    limit = f", limited by {usual.limit}" if usual.limit else ""
     yield (
         f"\nWith these options, the period on this link is {usual.sync_every:,} steps "
-        f"({shown_seconds(usual.seconds)}), limited by {usual.limit}."
+        f"({shown_seconds(usual.seconds)}){limit}."
     )
     if thin.sync_every < usual.sync_every:
         options = ", ".join(f"{name}={value!r}" for name, value in THIN.items())

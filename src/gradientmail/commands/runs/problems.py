@@ -132,8 +132,9 @@ def _training(status: Status) -> Iterator[Problem]:
     if recent > NEARLY_PARALLEL or first > PARALLEL:
         yield Problem(
             f"All learners move in the same direction (cosine {max(recent, first):.3f} in the "
-            f"{'first' if first > recent else 'newest'} rounds). Check that each has its own part "
-            "of the data, or its own seed. If so, this is harmless",
+            f"{'first' if first > recent else 'newest'} rounds). That is harmless unless they "
+            "read the same examples. session.batches(loader) deals the data out among them, and "
+            "so do the callbacks of transformers and Lightning with total_samples",
             is_notice=max(recent, first) <= PARALLEL,
         )
 
