@@ -6,7 +6,13 @@ from dataclasses import replace
 
 from gradientmail.algorithm import history, rules
 from gradientmail.algorithm.commit_storage import ThinCommits, WholeCommits
-from gradientmail.algorithm.diloco import DiLoCo, has_exact_buffers, with_fragments, with_warmups
+from gradientmail.algorithm.diloco import (
+    DiLoCo,
+    has_exact_buffers,
+    shortest_period,
+    with_fragments,
+    with_warmups,
+)
 from gradientmail.algorithm.merge import Delta, Merge, contribution_weight
 from gradientmail.algorithm.outer import FragmentState, OuterStep
 from gradientmail.algorithm.partition import partition
@@ -100,6 +106,7 @@ class Run:
             len(self.fragments),
             algorithm.sync_warmup or 0,
             algorithm.adaptive,
+            is_open=shortest_period(algorithm) is None,
         )
         self.costs = costs_of(self.fragments, algorithm)
         self.traffic = self.costs.traffic

@@ -20,9 +20,9 @@ def chosen(parameters, width=4, **options):
 @pytest.mark.parametrize(
     ("parameters", "width", "expected"),
     [
-        (2**22 - 1, 4, (8, 8, None, None, None)),
-        (2**22, 4, (8, 8, "F4", "F4", 32)),
-        (1e8, 2, (8, 8, "F4", "F4", 32)),
+        (2**22 - 1, 4, (16, 8, None, None, None)),
+        (2**22, 4, (16, 8, "F4", "F4", 32)),
+        (1e8, 2, (16, 8, "F4", "F4", 32)),
         (7e9, 4, (24, 24, "F4", "F4", 32)),
     ],
 )
@@ -44,6 +44,8 @@ def test_the_choices_make_room_for_what_is_given():
     assert (fixed.adaptive, fixed.sync_every, fixed.fragments) == (False, 12, 12)
     assert shortest_period(chosen(7e9, sync_every=12, adaptive=True)) == 12
     assert shortest_period(chosen(7e9)) is None
+    assert shortest_period(replace(chosen(7e9), sync_every=200)) == 200
+    assert shortest_period(replace(chosen(7e9), automatic=())) == 24  # as 0.4.0 has stored it
     assert chosen(1e8, commit_dtype=None).full_every is None
 
 

@@ -28,7 +28,7 @@ from gradientmail.testing.world import SimulatedNode, Training
 from gradientmail.verification import verify
 
 OPEN = DiLoCo.auto(delta_dtype="F4", full_every=16, fragments=4)
-THIN = replace(OPEN, sync_every=16)
+THIN = DiLoCo.auto(delta_dtype="F4", full_every=16, fragments=4, sync_every=16, adaptive=True)
 SIZE = 4096
 DELTA = SIZE * 4.25 / 8
 
@@ -115,11 +115,32 @@ def test_slow_steps_take_as_many_rounds_as_polls_and_options_allow(options, poll
     found = fleet.run(400, train=train)
     made = found[-1].participants[0].local_step
     assert made - found[-13].participants[0].local_step == 3 * steps
-    assert (period(found), found[-1].step) == (steps, pytest.approx(made, abs=2))
+    assert period(found) == steps
+    assert found[-1].step - found[-1].period.ahead == pytest.approx(made, abs=2)
     assert {(len(one.participants), mean_loss([one])) for one in found} == {(2, 3.0)}
     speed = sum(node.training.samples for node in fleet.nodes) / 10
     assert mean_speed(found[-17:]) == pytest.approx(speed, rel=0.05)
     assert asyncio.run(verify(fleet.store.mailbox, backend=NumpyBackend())).violations == ()
+
+
+@pytest.mark.parametrize("after", [0, 60])
+def test_a_node_whose_step_outlasts_a_short_period_gets_in(after):
+    fleet = Fleet(link(), link(), poll=1.0, steps=[5.0, 40.0], options=OPEN)
+    slow = fleet.nodes.pop()
+
+    async def join():
+        await asyncio.sleep(after)
+        await slow.join()
+        fleet.nodes.append(slow)
+        await slow.train(10**9)
+
+    assert all(one.part_of("n1") for one in fleet.run(600, join())[-8:])
+
+
+def test_a_closer_whose_link_prevents_a_short_period_hands_over():
+    fleet = Fleet(link(0.5, 6), link(), link(), poll=2.0, steps=[15.0] * 3, options=OPEN)
+    fleet.run(300)
+    assert len(fleet.heard(events.HandedOver)) == 1
 
 
 def test_the_late_steps_of_a_short_period_draw_no_warning():

@@ -32,7 +32,7 @@ def for_schema(options: DiLoCo, schema: Schema, frozen: int = 0) -> DiLoCo:
 
 
 def for_size(options: DiLoCo, *, nbytes: float, parameters: float, tensors: int) -> DiLoCo:
-    """``options`` with nothing left open. A plain ``DiLoCo`` leaves nothing open."""
+    """``options`` with at most the period left open. A plain ``DiLoCo`` leaves nothing open."""
     if not (free := options.automatic):
         return options
     chosen: dict[str, Any] = {}
@@ -49,14 +49,11 @@ def for_size(options: DiLoCo, *, nbytes: float, parameters: float, tensors: int)
     if "fragments" in free:
         wanted = min(math.ceil(math.sqrt(nbytes / 2**20) / 2), MOST_FRAGMENTS)
         fragments = min(max(fragments, wanted if may_lengthen else min(wanted, period)), tensors)
-        if options.adaptive and not may_lengthen:  # see ``shortest_period``
-            fragments = min(fragments, max(period - 1, 1))
-    is_open = may_lengthen and shortest_period(options) is None
     return replace(
         options,
-        sync_every=fragments if is_open else max(period, fragments),
+        sync_every=max(period, fragments),
         fragments=fragments,
         in_flight=min(in_flight, fragments),
-        automatic=(),
+        automatic=() if shortest_period(options) else ("sync_every",),
         **chosen,
     )

@@ -26,7 +26,8 @@ MOMENTUM_WARMUP = 60
 
 OUTER_LR = 0.7
 
-SYNC_EVERY = 100
+SYNC_EVERY, USUAL_PERIOD = 100, 16
+"""The default ``sync_every``, and that of an adaptive run: see ``shortest_period``."""
 
 RULES, AUTO_RULES = 2, 3
 """In a manifest, the generation of ``rules`` of a plain ``DiLoCo``, and of ``DiLoCo.auto``."""
@@ -151,7 +152,7 @@ class DiLoCo:
     guard: whether the closer may scale down or leave out a harmful delta.
     total_samples: the run ends once its nodes have trained on this many samples together.
     adaptive: whether the run chooses its period as its links and machines need. A ``sync_every``
-        above ``fragments`` is then the shortest period.
+        that you pass is then the shortest period.
     automatic: the options that are left to the run. Only ``DiLoCo.auto`` sets it.
     """
 
@@ -197,9 +198,7 @@ class DiLoCo:
         given = cls(**(usual | options | {"automatic": free}))
         if not options.get("adaptive", all(value is None for value in fixing)):
             return replace(given, sync_warmup=options.get("sync_warmup", 10))
-        return replace(
-            given, sync_every=options.get("sync_every") or given.fragments, adaptive=True
-        )
+        return replace(given, sync_every=options.get("sync_every") or USUAL_PERIOD, adaptive=True)
 
     def __post_init__(self) -> None:
         """Validate every option, and convert numbers such as NumPy's to Python's types."""
@@ -370,9 +369,10 @@ class DiLoCo:
 
 
 def shortest_period(options: DiLoCo) -> int | None:
-    """The fewest steps of a period; None if that is left to the run."""
-    is_open = options.adaptive and options.sync_every == options.fragments
-    return None if is_open else options.sync_every
+    """The fewest steps of a period; None if the run may go below its ``sync_every``."""
+    is_open = options.adaptive and "sync_every" in (options.automatic or ())
+    is_usual = options.sync_every == max(USUAL_PERIOD, options.fragments)  # a fork may change it
+    return None if is_open and is_usual else options.sync_every
 
 
 def with_fragments(options: DiLoCo, fragments: int) -> DiLoCo:

@@ -25,6 +25,8 @@ class Schedule:
     fragments: int
     warmup: int = 0
     adaptive: bool = False
+    is_open: bool = False
+    """Whether periods may also be shorter than ``sync_every``."""
 
     def __post_init__(self) -> None:
         """Raise ``ValueError`` unless ``1 <= fragments <= sync_every``."""
@@ -87,6 +89,7 @@ class Schedule:
         the warmup. An adaptive run has no such bound.
         """
         gap = self.due_step(round_) - (self.due_step(round_ - 1) if round_ else 0)
+        gap = 1 if self.is_open else gap
         if gap >= least or self.adaptive:
             return max(gap, math.ceil(min(least, 2**40)))
         place, every = round_ % self.fragments, self.sync_every

@@ -11,7 +11,7 @@ from datetime import datetime
 from importlib.util import find_spec
 from typing import NamedTuple
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.commands.base import (
     FAULTY,
     FINE,
@@ -164,12 +164,12 @@ def _ending(status: Status) -> Iterator[str]:
 
 
 def _options(status: Status) -> Iterator[str]:
-    """``sync_every``, and the options that differ from the defaults."""
+    """``sync_every`` if it binds, and the options that differ from the defaults."""
     options = DiLoCo.from_json(status.options)
     usual = DiLoCo.from_json(DiLoCo(options.sync_every, options.fragments).to_json())
     for one in fields(options):
         value = getattr(options, one.name)
-        if one.name == "sync_every" or (
+        if (one.name == "sync_every" and shortest_period(options)) or (
             one.name != "automatic" and value != getattr(usual, one.name)
         ):
             yield f"{one.name}={value!r}"

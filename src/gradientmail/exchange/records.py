@@ -429,6 +429,8 @@ class Period:
     merger_halves: Annotated[bool, boolean] = False
     bursts: _Count = 0
     """The steps among which a period's rounds are divided; 0 if each round has its own."""
+    ahead: _Count = 0
+    """How far the record's ``step``, which keeps up with the schedule, exceeds the real one."""
 
     def shares_step(self, round_: int, fragments: int) -> bool:
         """Whether the round goes out in the same step as the one before."""

@@ -4,7 +4,6 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from gradientmail.algorithm.diloco import shortest_period
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
@@ -28,12 +27,11 @@ def record_violations(run: Run, number: int, record: RoundRecord) -> Iterator[Vi
     """The violations that a round's record shows by itself."""
     key, schedule = layout.round_key(number), run.schedule
     place = (record.round, record.fragment, record.version, record.step)
-    earliest = schedule.due_step(number) if shortest_period(run.algorithm) else 0
     expected = (
         number,
         schedule.fragment(number),
         schedule.version(number),
-        max(earliest, record.step) if schedule.adaptive else earliest,
+        max(schedule.due_step(number), record.step if schedule.adaptive else 0),
     )
     if place != expected:
         yield Violation(

@@ -8,11 +8,11 @@ the closer learns what it needs.
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from statistics import fmean, median_low
 from typing import NamedTuple
 
 from gradientmail.algorithm import period
-from gradientmail.algorithm.diloco import shortest_period
 from gradientmail.algorithm.period import Capacity, Choice
 from gradientmail.exchange.layout import is_merger
 from gradientmail.exchange.records import Period, RoundRecord, SnapshotRecord
@@ -86,6 +86,7 @@ class Adapter:
         """The timing for the record after ``last``. ``late`` snapshots have missed their rounds."""
         run, old = self._run, last.period if last else None
         number, steps = (last.round + 1, last.step) if last else (0, 0)
+        steps = max(steps - old.ahead, 0) if old else steps
         samples = last.samples_so_far if last else run.manifest.samples
         heard = {one.learner: one for one in late if one.learner in live} | dict(accepted)
         self._reports = reports = {k: x for k, x in self._reports.items() if k in live} | heard
@@ -96,7 +97,7 @@ class Adapter:
             run.traffic,
             {who: capacity_of(one) for who, one in reports.items()},
             period.limits(run.traffic, own, self._closer, trains=trains, merges=len(active)),
-            shortest=shortest_period(run.algorithm),
+            shortest=self._shortest(),
             stretch=math.inf if adapts else timing.STRETCH,
             steps=steps,
             samples_left=(run.algorithm.total_samples or math.inf) - samples,
@@ -114,12 +115,22 @@ class Adapter:
             return Timing(run.schedule.due_step(number), seconds, awaited)
         again = [one for one in (last.participants if last else ()) if one.learner in accepted]
         made = (accepted[one.learner].local_step - one.local_step for one in again)
-        gap = max(median_low([*made] or [0]), 0)
-        if shortest_period(run.algorithm):
-            gap = run.schedule.gap(number, gap)
+        steps += max(median_low([*made] or [0]), 0)
+        ahead = max(run.schedule.due_step(number) - steps, 0)
         awaited = tuple(who for who in counted if who not in accepted)
         new = self._period(choice, accepted, old if number > len(run.fragments) else None)
-        return Timing(steps + gap, seconds, awaited, new)
+        return Timing(steps + ahead, seconds, awaited, replace(new, ahead=ahead))
+
+    def _shortest(self) -> int | None:
+        """The floor for ``period.choose``. An open period has one while a learner cannot keep up.
+
+        If a learner's step outlasts a period, commits overwrite every fragment before it is
+        published. The learner would add nothing, and could not even report its speed.
+        """
+        schedule = self._run.schedule
+        is_silent = max(self._misses.values(), default=0) > schedule.fragments
+        all_keep_up = not (is_silent or self._too_slow)
+        return None if schedule.is_open and all_keep_up else schedule.sync_every
 
     def _period(self, choice: Choice, accepted: Collection[str], old: Period | None) -> Period:
         traffic, floor, learning = self._run.traffic, choice.floor, list(choice.learning)
@@ -129,7 +140,7 @@ class Adapter:
         limits = [*choice.closing, *learning]
         longest = max(limits, key=lambda one: one.seconds)
         _, cause, node = longest if longest.seconds > period.STEADY * floor.seconds else floor
-        if not shortest_period(self._run.algorithm):  # else the learners know the floor
+        if self._run.schedule.is_open:  # else the learners know the floor
             limits.append(floor)
         even = min(max(one.seconds for one in limits if one.cause not in period.BY_SIZE), LONGEST)
         sized = min(max(one.seconds for one in limits if one.cause in period.BY_SIZE), LONGEST)
@@ -155,6 +166,6 @@ class Adapter:
         """
         traffic = self._run.traffic
         step = max(capacity_of(self._reports[who]).step for who in choice.counted)
-        if shortest_period(self._run.algorithm) or seconds >= (traffic.fragments - 0.5) * step:
+        if not self._run.schedule.is_open or seconds >= (traffic.fragments - 0.5) * step:
             return 0
         return max(round(seconds / step), traffic.fewest_bursts)

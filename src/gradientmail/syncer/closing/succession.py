@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from gradientmail.algorithm import period
+from gradientmail.algorithm.diloco import shortest_period
 from gradientmail.exchange.layout import is_merger
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.run import Run
@@ -46,7 +47,8 @@ class Succession:
             return max(found).seconds
 
         mine = closing(self._own, own)
-        wanted = self._run.schedule.sync_every * (record.estimates.step or float("inf"))
+        shortest = shortest_period(self._run.algorithm) or period.FEWEST_STEPS
+        wanted = shortest * (record.estimates.step or float("inf"))
         wanted = max(wanted, NOISE_SECONDS * len(self._run.fragments))
         holds_up = mine > period.STEADY * max(wanted, record.period.even if record.period else 0)
         offers = {
