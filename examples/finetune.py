@@ -72,7 +72,7 @@ def read_file(path: str) -> Dataset:
             return Dataset.from_json(path, encoding=ENCODING)
         case ".parquet":
             return Dataset.from_parquet(path)
-        case ".txt" | ".md":
+        case ".txt":
             return Dataset.from_text(path, encoding=ENCODING)
         case ".csv" | ".tsv":
             return read_table(path)
@@ -84,6 +84,12 @@ def as_text(cell: object) -> str:
     if cell in (None, []):
         return ""
     return cell if isinstance(cell, str) else json.dumps(cell, ensure_ascii=False)
+
+
+def is_chat(cell: object) -> bool:
+    """Whether a cell is a list of messages."""
+    first = cell[0] if isinstance(cell, list) else None
+    return isinstance(first, dict) and ("role" in first or "from" in first)
 
 
 def as_example(*cells: object, as_chat: bool) -> dict:
@@ -115,15 +121,11 @@ def read_examples(source: str, columns: list[str] | None, has_template: bool) ->
     data = data.filter(lambda cell: bool(as_text(cell).strip()), input_columns=columns[-1])
     if len(data) < 2:
         raise ValueError(f"it needs at least two rows with something in {columns[-1]!r}")
-    if not isinstance(data[0][columns[-1]], list):
+    if not is_chat(data[0][columns[-1]]):
         convert = partial(as_example, as_chat=as_chat)
         features = Dataset.from_list([convert(*columns)]).features  # or numbers stay numbers
-        return data.map(
-            convert,
-            input_columns=columns,
-            remove_columns=data.column_names,
-            features=features,
-        )
+        old = data.column_names
+        return data.map(convert, input_columns=columns, remove_columns=old, features=features)
     if not has_template:
         raise ValueError("it holds chats, so --model needs a chat template: take an Instruct model")
     extras = [name for name in ("tools", "chat_template_kwargs") if name in data.column_names]
@@ -173,6 +175,7 @@ def new_trainer(options: argparse.Namespace, callback: GradientMailCallback) -> 
         use_cpu=device == "cpu",
         eval_strategy="steps",
         eval_steps=options.eval_every or 0.1,
+        eval_on_start=True,  # after a call of evaluate(), train() may not use DDP
         logging_steps=10,
         save_strategy="no",  # the mailbox holds the model, and the schedule follows the run
         report_to="none",
@@ -242,12 +245,13 @@ def main() -> int:
         save_template(trainer, template := Path(options.out, "template"), options.lora)
         words = "gradientmail", "export", options.mailbox, "FOLDER", "--like", str(template)
         print(f"to get the model at any time: {shlex.join(words)}", flush=True)
-    before = trainer.evaluate()["eval_loss"]
     trainer.train()
     if node.stop_signal:
         return 143
     trainer.save_model()  # the newest commit, which the trainer has evaluated last
-    after = [log["eval_loss"] for log in trainer.state.log_history if "eval_loss" in log][-1]
+    before, *_, after = [
+        log["eval_loss"] for log in trainer.state.log_history if "eval_loss" in log
+    ]
     if trainer.is_world_process_zero():
         if node.came_too_late:
             print("nothing was trained: this run had ended. For a new one, name another MAILBOX")

@@ -82,6 +82,7 @@ def test_parquet_and_text(example):
         ({"prompt": "a", "completion": 0}, None, False, {"prompt": "a", "completion": "0"}),
         ({"text": {"é": True}}, None, False, {"text": '{"é": true}'}),
         ({"q": "a", "i": "b", "r": "c"}, [*"qir"], False, {"prompt": "a\n\nb", "completion": "c"}),
+        ({"text": ["x", "y"]}, None, False, {"text": '["x", "y"]'}),
         ({"body": "a", "text": "b"}, ["body"], True, {"text": "a"}),
     ],
 )

@@ -113,6 +113,31 @@ def test_ranks_with_unequal_scores_judge_the_last_checkpoint_together(monkeypatc
     assert [path.name for path in Path("best").iterdir()] == ["epoch=0.ckpt"]
 
 
+WRAPPED = """
+import runpy, torch
+example = runpy.run_path({example!r})["main"].__globals__
+new, made = example["new_trainer"], []
+example["new_trainer"] = lambda *arguments: made.append(new(*arguments)) or made[0]
+example["main"]()
+assert isinstance(made[0].model_wrapped, torch.nn.parallel.DistributedDataParallel)
+"""
+
+
+def test_the_ranks_of_the_example_average_their_gradients(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
+    monkeypatch.setenv("HF_DATASETS_CACHE", str(Path("cache").absolute()))
+    language_model().save_pretrained("tiny")
+    kit.tokenizer().save_pretrained("tiny")
+    Path("lines.txt").write_text("a b c d\n" * 40)
+    Path("node.py").write_text(WRAPPED.format(example=str(kit.ROOT / "examples/finetune.py")))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = "--master-addr=127.0.0.1", f"--master-port={free.getsockname()[1]}"
+    line = "node.py", kit.RUN, "--model=tiny", "--dataset=lines.txt", "--lora", "--steps=2"
+    assert "saved in" in python(
+        "-m", "torch.distributed.run", *address, "--nproc-per-node=2", *line
+    )
+
+
 TOGETHER = """
 import functools, runpy, gradientmail as gm
 from gradientmail.patterns.barrier import Barrier
