@@ -50,9 +50,10 @@ class CopyTime:
 
     def mark(self, step: int, busy: float) -> float:
         """Count a snapshot, after ``busy`` seconds in all earlier steps. Return the usual time."""
+        self._snapshots += 1  # first, so that no two totals are equal after Ctrl-C
         if step != self._step:
-            self._totals.append((busy, self._snapshots))
-        self._step, self._snapshots = step, self._snapshots + 1
+            self._totals.append((busy, self._snapshots - 1))
+        self._step = step
         if len(self._totals) <= 3:  # the first rounds are slower
             return 0.0
         return median_low((b - a) / (n - m) for (a, m), (b, n) in pairwise(self._totals))
