@@ -1,6 +1,6 @@
 """Fine-tuning: how much sooner four nodes that share an epoch's steps are than one machine.
 
-    uv run --group trainers benchmarks/pretrained.py    about 40 minutes of one core
+    uv run --group trainers benchmarks/pretrained.py    about 45 minutes of one core
     uv run --group trainers benchmarks/pretrained.py --jobs lora --merge spectral --seeds 0
 
 One machine makes a quarter, half or all of the job's steps, each time with a whole schedule. Data
