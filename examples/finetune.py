@@ -38,112 +38,40 @@ from trl import SFTConfig, SFTTrainer
 
 from gradientmail.integrations.transformers import GradientMailCallback
 
-KNOWN_COLUMNS = ["messages"], ["conversations"], ["prompt", "completion"], ["text"]
-ENCODING = "utf-8-sig"  # UTF-8, with or without a byte order mark
+
+def main() -> int:
+    """Train, compare the held-out losses, and save the run's model."""
+    options = parse_options()
+    signals = signal.SIGTERM, signal.SIGHUP
+    node = Node(options.mailbox, total_samples="trainer", stop_on=signals)
+    trainer = new_trainer(options, node)
+    if trainer.is_world_process_zero():
+        save_template(trainer, template := Path(options.out, "template"), options.lora)
+        words = "gradientmail", "export", options.mailbox, "FOLDER", "--like", str(template)
+        print(f"to get the model at any time: {shlex.join(words)}", flush=True)
+    trainer.train()
+    if node.stop_signal:
+        return 143
+    trainer.save_model()  # the newest commit, which the trainer has evaluated last
+    before, *_, after = [
+        log["eval_loss"] for log in trainer.state.log_history if "eval_loss" in log
+    ]
+    if trainer.is_world_process_zero():
+        if node.came_too_late:
+            print("nothing was trained: this run had ended. For a new one, name another MAILBOX")
+            print(f"held-out loss of the run's model: {after:.3f}; saved in {options.out}")
+        else:
+            print(f"held-out loss: before {before:.3f}, after {after:.3f}; saved in {options.out}")
+    return 0
 
 
-def python_source() -> Dataset:
-    """Short passages of Python's own source, for a first try."""
-    files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
-    text = " ".join(word for file in files for word in file.read_text("utf-8").split())
-    starts = Random(0).sample(range(0, len(text), 200), 480)
-    return Dataset.from_dict({"text": [text[start : start + 200] for start in starts]})
+class Node(GradientMailCallback):
+    """The callback, which also notes whether the run had ended before this node came."""
 
-
-def read_table(path: str) -> Dataset:
-    """A CSV file, with any usual separator. Its cells stay text, also 007 and NA."""
-    with Path(path).open(encoding=ENCODING) as lines:
-        header = next(filter(str.strip, lines), "")
-    separator = max(",;\t|", key=header.count)
-    cells = next(csv.reader([header], delimiter=separator))
-    names = [cell.strip() or f"column{number}" for number, cell in enumerate(cells, 1)]
-    texts = Features(dict.fromkeys(names, Value("string")))
-    # With the header as a row, a longer row is an error. Otherwise it may shift all columns.
-    table = Dataset.from_csv(path, features=texts, names=names, sep=separator, na_filter=False)
-    return table.select(range(1, len(table)))
-
-
-def read_file(path: str) -> Dataset:
-    """The rows of a file, whose suffix tells its format."""
-    if not Path(path).stat().st_size:
-        raise ValueError("it is empty")
-    match Path(path).suffix.lower():
-        case ".jsonl" | ".ndjson" | ".json":
-            return Dataset.from_json(path, encoding=ENCODING)
-        case ".parquet":
-            return Dataset.from_parquet(path)
-        case ".txt":
-            return Dataset.from_text(path, encoding=ENCODING)
-        case ".csv" | ".tsv":
-            return read_table(path)
-    raise ValueError("its name must end in .jsonl, .json, .csv, .tsv, .parquet or .txt")
-
-
-def as_text(cell: object) -> str:
-    """Numbers and objects are written as in JSON."""
-    if cell in (None, []):
-        return ""
-    return cell if isinstance(cell, str) else json.dumps(cell, ensure_ascii=False)
-
-
-def is_chat(cell: object) -> bool:
-    """Whether a cell is a list of messages."""
-    first = cell[0] if isinstance(cell, list) else None
-    return isinstance(first, dict) and ("role" in first or "from" in first)
-
-
-def as_example(*cells: object, as_chat: bool) -> dict:
-    """One cell is a text. Of several, the last is the completion, and the others are its prompt."""
-    *parts, last = map(as_text, cells)
-    if not parts:
-        return {"text": last}
-    prompt = "\n\n".join(part for part in parts if part)
-    if not as_chat:
-        return {"prompt": prompt, "completion": last}
-    return {
-        "prompt": [{"role": "user", "content": prompt}],
-        "completion": [{"role": "assistant", "content": last}],
-    }
-
-
-def read_examples(source: str, columns: list[str] | None, has_template: bool) -> Dataset:
-    """A file, a folder or a data set of the hub, in a form that TRL trains on."""
-    is_file = Path(source).is_file()
-    data = read_file(source) if is_file else load_dataset(source, split="train")
-    if "input_ids" in data.column_names and not columns:
-        return data
-    # A data set that was made for TRL may have the template in its prompts already.
-    as_chat = has_template and (is_file or bool(columns))
-    choices = [columns] if columns else KNOWN_COLUMNS
-    columns = next((names for names in choices if set(names) <= set(data.column_names)), None)
-    if columns is None:
-        raise ValueError(f"it has the columns {data.column_names}: choose some with --columns")
-    data = data.filter(lambda cell: bool(as_text(cell).strip()), input_columns=columns[-1])
-    if len(data) < 2:
-        raise ValueError(f"it needs at least two rows with something in {columns[-1]!r}")
-    if not is_chat(data[0][columns[-1]]):
-        convert = partial(as_example, as_chat=as_chat)
-        features = Dataset.from_list([convert(*columns)]).features  # or numbers stay numbers
-        old = data.column_names
-        return data.map(convert, input_columns=columns, remove_columns=old, features=features)
-    if not has_template:
-        raise ValueError("it holds chats, so --model needs a chat template: take an Instruct model")
-    extras = [name for name in ("tools", "chat_template_kwargs") if name in data.column_names]
-    data = data.select_columns(columns + extras)
-    if columns in KNOWN_COLUMNS:
-        return data
-    names = ["messages"] if len(columns) == 1 else ["prompt", "completion"]
-    return data.rename_columns(dict(zip(columns, names, strict=True)))
-
-
-def device_and_precision(lora: bool) -> tuple[str, torch.dtype]:
-    """Where to compute, and in what. Trained parameters are float32 on every machine."""
-    if torch.cuda.is_available():
-        is_native = torch.cuda.is_bf16_supported(including_emulation=False)  # not on a T4
-        return "cuda", torch.bfloat16 if is_native else torch.float16
-    if torch.backends.mps.is_available():
-        return "mps", torch.bfloat16 if lora else torch.float32
-    return "cpu", torch.float32
+    def on_train_begin(self, *args: object, **kwargs: object) -> None:
+        """Join the run."""
+        super().on_train_begin(*args, **kwargs)
+        self.came_too_late = self.session.progress == 1
 
 
 def new_trainer(options: argparse.Namespace, callback: GradientMailCallback) -> SFTTrainer:
@@ -192,21 +120,22 @@ def new_trainer(options: argparse.Namespace, callback: GradientMailCallback) -> 
     )
 
 
+def device_and_precision(lora: bool) -> tuple[str, torch.dtype]:
+    """Where to compute, and in what. Trained parameters are float32 on every machine."""
+    if torch.cuda.is_available():
+        is_native = torch.cuda.is_bf16_supported(including_emulation=False)  # not on a T4
+        return "cuda", torch.bfloat16 if is_native else torch.float16
+    if torch.backends.mps.is_available():
+        return "mps", torch.bfloat16 if lora else torch.float32
+    return "cpu", torch.float32
+
+
 def save_template(trainer: SFTTrainer, folder: Path, lora: bool) -> None:
     """Save what `gradientmail export --like` needs beside the run's parameters."""
     model = trainer.model
     parts = [model] if lora else [model.config, model.generation_config]
     for part in (*parts, trainer.processing_class):
         part.save_pretrained(folder)
-
-
-class Node(GradientMailCallback):
-    """The callback, which also notes whether the run had ended before this node came."""
-
-    def on_train_begin(self, *args: object, **kwargs: object) -> None:
-        """Join the run."""
-        super().on_train_begin(*args, **kwargs)
-        self.came_too_late = self.session.progress == 1
 
 
 def parse_options() -> argparse.Namespace:
@@ -235,30 +164,104 @@ def parse_options() -> argparse.Namespace:
     return options
 
 
-def main() -> int:
-    """Train, compare the held-out losses, and save the run's model."""
-    options = parse_options()
-    signals = signal.SIGTERM, signal.SIGHUP
-    node = Node(options.mailbox, total_samples="trainer", stop_on=signals)
-    trainer = new_trainer(options, node)
-    if trainer.is_world_process_zero():
-        save_template(trainer, template := Path(options.out, "template"), options.lora)
-        words = "gradientmail", "export", options.mailbox, "FOLDER", "--like", str(template)
-        print(f"to get the model at any time: {shlex.join(words)}", flush=True)
-    trainer.train()
-    if node.stop_signal:
-        return 143
-    trainer.save_model()  # the newest commit, which the trainer has evaluated last
-    before, *_, after = [
-        log["eval_loss"] for log in trainer.state.log_history if "eval_loss" in log
-    ]
-    if trainer.is_world_process_zero():
-        if node.came_too_late:
-            print("nothing was trained: this run had ended. For a new one, name another MAILBOX")
-            print(f"held-out loss of the run's model: {after:.3f}; saved in {options.out}")
-        else:
-            print(f"held-out loss: before {before:.3f}, after {after:.3f}; saved in {options.out}")
-    return 0
+# The rest only reads the data. Skip it if you have a Dataset that TRL trains on.
+
+KNOWN_COLUMNS = ["messages"], ["conversations"], ["prompt", "completion"], ["text"]
+ENCODING = "utf-8-sig"  # UTF-8, with or without a byte order mark
+
+
+def python_source() -> Dataset:
+    """Short passages of Python's own source, for a first try."""
+    files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    text = " ".join(word for file in files for word in file.read_text("utf-8").split())
+    starts = Random(0).sample(range(0, len(text), 200), 480)
+    return Dataset.from_dict({"text": [text[start : start + 200] for start in starts]})
+
+
+def read_examples(source: str, columns: list[str] | None, has_template: bool) -> Dataset:
+    """A file, a folder or a data set of the hub, in a form that TRL trains on."""
+    is_file = Path(source).is_file()
+    data = read_file(source) if is_file else load_dataset(source, split="train")
+    if "input_ids" in data.column_names and not columns:
+        return data
+    # A data set that was made for TRL may have the template in its prompts already.
+    as_chat = has_template and (is_file or bool(columns))
+    choices = [columns] if columns else KNOWN_COLUMNS
+    columns = next((names for names in choices if set(names) <= set(data.column_names)), None)
+    if columns is None:
+        raise ValueError(f"it has the columns {data.column_names}: choose some with --columns")
+    data = data.filter(lambda cell: bool(as_text(cell).strip()), input_columns=columns[-1])
+    if len(data) < 2:
+        raise ValueError(f"it needs at least two rows with something in {columns[-1]!r}")
+    if not is_chat(data[0][columns[-1]]):
+        convert = partial(as_example, as_chat=as_chat)
+        features = Dataset.from_list([convert(*columns)]).features  # or numbers stay numbers
+        old = data.column_names
+        return data.map(convert, input_columns=columns, remove_columns=old, features=features)
+    if not has_template:
+        raise ValueError("it holds chats, so --model needs a chat template: take an Instruct model")
+    extras = [name for name in ("tools", "chat_template_kwargs") if name in data.column_names]
+    data = data.select_columns(columns + extras)
+    if columns in KNOWN_COLUMNS:
+        return data
+    names = ["messages"] if len(columns) == 1 else ["prompt", "completion"]
+    return data.rename_columns(dict(zip(columns, names, strict=True)))
+
+
+def read_file(path: str) -> Dataset:
+    """The rows of a file, whose suffix tells its format."""
+    if not Path(path).stat().st_size:
+        raise ValueError("it is empty")
+    match Path(path).suffix.lower():
+        case ".jsonl" | ".ndjson" | ".json":
+            return Dataset.from_json(path, encoding=ENCODING)
+        case ".parquet":
+            return Dataset.from_parquet(path)
+        case ".txt":
+            return Dataset.from_text(path, encoding=ENCODING)
+        case ".csv" | ".tsv":
+            return read_table(path)
+    raise ValueError("its name must end in .jsonl, .json, .csv, .tsv, .parquet or .txt")
+
+
+def read_table(path: str) -> Dataset:
+    """A CSV file, with any usual separator. Its cells stay text, also 007 and NA."""
+    with Path(path).open(encoding=ENCODING) as lines:
+        header = next(filter(str.strip, lines), "")
+    separator = max(",;\t|", key=header.count)
+    cells = next(csv.reader([header], delimiter=separator))
+    names = [cell.strip() or f"column{number}" for number, cell in enumerate(cells, 1)]
+    texts = Features(dict.fromkeys(names, Value("string")))
+    # With the header as a row, a longer row is an error. Otherwise it may shift all columns.
+    table = Dataset.from_csv(path, features=texts, names=names, sep=separator, na_filter=False)
+    return table.select(range(1, len(table)))
+
+
+def as_example(*cells: object, as_chat: bool) -> dict:
+    """One cell is a text. Of several, the last is the completion, and the others are its prompt."""
+    *parts, last = map(as_text, cells)
+    if not parts:
+        return {"text": last}
+    prompt = "\n\n".join(part for part in parts if part)
+    if not as_chat:
+        return {"prompt": prompt, "completion": last}
+    return {
+        "prompt": [{"role": "user", "content": prompt}],
+        "completion": [{"role": "assistant", "content": last}],
+    }
+
+
+def as_text(cell: object) -> str:
+    """Numbers and objects are written as in JSON."""
+    if cell in (None, []):
+        return ""
+    return cell if isinstance(cell, str) else json.dumps(cell, ensure_ascii=False)
+
+
+def is_chat(cell: object) -> bool:
+    """Whether a cell is a list of messages."""
+    first = cell[0] if isinstance(cell, list) else None
+    return isinstance(first, dict) and ("role" in first or "from" in first)
 
 
 if __name__ == "__main__":
