@@ -54,7 +54,7 @@ FLEETS = {
 def options_of(text: str, fleet: Fleet) -> gm.DiLoCo:
     """The options that a run of the fleet's size gets, if its creator passes these."""
     given = eval(text if text.startswith("DiLoCo") else f"DiLoCo.auto({text})", dict(vars(gm)))
-    return for_size(given, nbytes=4 * fleet.parameters, parameters=fleet.parameters, tensors=200)
+    return for_size(given, nbytes=4 * fleet.parameters, tensors=200)
 
 
 def show_event(pattern: str | None, event: gm.events.Event) -> None:

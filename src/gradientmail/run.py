@@ -130,8 +130,12 @@ class Run:
         """
         return 0.0 if self.algorithm.mixing or self.algorithm.overlap_steps == 0 else wanted
 
-    def carry_at(self, wanted: float, record: RoundRecord, *, late: float) -> float:
-        """The share that it keeps at a commit that lacks the share ``late`` of its steps."""
+    def carry_at(self, wanted: float, record: RoundRecord, *, made: int, merged: int) -> float:
+        """The share that it keeps at a commit that has ``merged`` of the steps that it ``made``.
+
+        One step is late on any link. A run that chooses its shortest period does not count that.
+        """
+        late = 1 - (merged + self.schedule.is_open) / max(made, 1)
         steps = max((one.steps for one in record.participants), default=0)
         is_short, learners = self.schedule.is_short(record.round, steps), len(record.participants)
         commits = record.version - 1
@@ -142,20 +146,29 @@ class Run:
         return Encoded(delta.data, self.algorithm.delta_dtype)
 
     def merge(
-        self, backend: Backend, parts: Iterable[tuple[Participant, Payload]], take: Take
+        self,
+        backend: Backend,
+        parts: Iterable[tuple[Participant, Payload]],
+        take: Take,
+        theta: Mapping[str, Array] | None = None,
     ) -> Merge:
         """The merge of the participants' deltas, whose ``squares`` must be known.
 
-        The guard's scale of 0 leaves a delta out. If that leaves none, the merge is zero.
+        The guard's scale of 0 leaves a delta out. If that leaves none, the merge is zero. A
+        ``bounded`` round needs ``theta``, the parameters before it.
         """
         deltas = [
-            Delta(self.encoded(x), x.squares or {}, self.weight(one.tokens, one.steps), one.scale)
+            Delta(
+                self.encoded(x),
+                x.squares or {},
+                self.weight(one.tokens, one.steps),
+                one.scale,
+                one.steps,
+            )
             for one, x in parts
         ]
         merged = [one for one in deltas if one.scale] or deltas
-        return Merge(
-            self.algorithm.merge, merged, backend, take, self.averaged, self.manifest.bounded
-        )
+        return Merge(self.algorithm.merge, merged, backend, take, self.averaged, theta)
 
     def length(self, fragment: Fragment, squares: Mapping[str, float]) -> float:
         """The norm of a delta's trained tensors."""

@@ -43,7 +43,13 @@ def merge_of(
 ):
     """The merged tensors by name, and the cosine."""
     measured = [Delta(one, one.squares(backend, specs), weight) for one, weight in deltas]
-    merge, tensors = Merge(method, measured, backend, take, averaged, bounded), {}
+    zeros = {
+        x.name: backend.array(memoryview(bytearray(4 * x.count)), "F32", x.shape) for x in specs
+    }
+    merge, tensors = (
+        Merge(method, measured, backend, take, averaged, zeros if bounded else None),
+        {},
+    )
     return tensors, merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
 
 

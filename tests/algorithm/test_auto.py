@@ -13,7 +13,7 @@ from gradientmail.algorithm.diloco import shortest_period
 
 
 def chosen(parameters, width=4, **options):
-    size = {"nbytes": width * parameters, "parameters": parameters, "tensors": 200}
+    size = {"nbytes": width * parameters, "tensors": 200}
     return for_size(gm.DiLoCo.auto(**options), **size)
 
 
@@ -70,8 +70,8 @@ def test_joining_compares_only_what_is_given(first):
         join(gm.DiLoCo.auto(quorum_size=2))
 
 
-@pytest.mark.parametrize(("rank", "merge"), [(8, gm.Rda()), (256, gm.Spectral())])
-def test_adapters_are_not_flattened(rank, merge):
-    model = {"a": np.zeros((rank, 256), np.float32), "b": np.zeros((256, rank), np.float32)}
+@pytest.mark.parametrize(("rank", "dtype"), [(8, np.float32), (256, np.float16)])
+def test_adapters_and_16_bit_models_get_the_usual_merge(rank, dtype):
+    model = {"a": np.zeros((rank, 256), dtype), "b": np.zeros((256, rank), dtype)}
     with gm.Session(model, gm.MemoryMailbox()) as session:
-        assert session.algorithm.merge == merge
+        assert session.algorithm.merge == gm.Spectral()

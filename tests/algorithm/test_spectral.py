@@ -7,7 +7,6 @@ import pytest
 from tests.algorithm.tensors import merge_of
 
 from gradientmail import DiLoCo, Rda, Spectral
-from gradientmail.algorithm.auto import for_schema
 from gradientmail.algorithm.precision import Encoded
 from gradientmail.algorithm.spectral import DAMPING, GROWTH, matrix_shape
 from gradientmail.backend import NumpyBackend, TorchBackend
@@ -121,13 +120,6 @@ def test_a_kernel_is_cut_at_its_output_channels_in_either_layout():
     assert matrix_shape((64, 32, 3, 3)) == (64, 288)
     assert matrix_shape((3, 3, 32, 64)) == (288, 64)
     assert matrix_shape(()) == (1, 1)
-
-
-@pytest.mark.parametrize(("dtype", "merge"), [("F32", Spectral()), ("BF16", Rda())])
-def test_a_run_chooses_it_only_for_32_bits(dtype, merge):
-    schema = (TensorSpec("w", dtype, (8, 8)),)
-    assert for_schema(DiLoCo.auto(), schema).merge == merge
-    assert for_schema(DiLoCo.auto(merge=Spectral()), schema).merge == Spectral()
 
 
 def test_it_is_stored_as_a_kind_that_older_versions_refuse():

@@ -343,26 +343,32 @@ def test_trainers_of_trl(kind, steps):
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "exists", "kind"),
+    ("trainer", "algorithm", "exists", "kind"),
     [
-        (None, False, "rda"),
-        (gm.DiLoCo.auto(merge=gm.Spectral()), False, "spectral"),
-        (None, True, "spectral"),
+        ("DPO", None, False, "rda"),
+        ("DPO", gm.DiLoCo.auto(merge=gm.Spectral()), False, "spectral"),
+        ("DPO", None, True, "spectral"),
+        ("SFT", None, False, "spectral"),
     ],
-    ids=["new", "chosen", "joined"],
+    ids=["new", "chosen", "joined", "supervised"],
 )
-def test_trl_merges_by_rda_if_the_choice_is_open(algorithm, exists, kind):
+def test_trl_merges_rewards_by_rda_if_the_choice_is_open(trainer, algorithm, exists, kind):
     import trl
 
-    class Own(trl.SFTTrainer):
+    class Own(getattr(trl, f"{trainer}Trainer")):
         pass
 
+    row, more = {
+        "SFT": ({"text": "a b c d"}, {}),
+        "DPO": ({"prompt": "a", "chosen": " b", "rejected": " c"}, {"ref_model": language_model()}),
+    }[trainer]
     if exists:
-        trainer_with(GradientMailCallback(RUN)).train()
+        trainer_with(GradientMailCallback(RUN, count="samples")).train()
     Own(
         language_model(),
-        args=trl.SFTConfig(**ARGUMENTS),
-        train_dataset=Dataset.from_list([{"text": "a b c d"}] * 8),
+        **more,
+        args=getattr(trl, f"{trainer}Config")(**ARGUMENTS),
+        train_dataset=Dataset.from_list([row] * 8),
         processing_class=kit.tokenizer(),
         callbacks=[GradientMailCallback(RUN, algorithm=algorithm)],
     ).train()

@@ -1,4 +1,4 @@
-"""New runs bound the factors of ``Spectral``. Runs and closers of version 0.4.0 do not."""
+"""New runs bound ``Spectral``, and spare short deltas. Runs and closers of version 0.4.0 do not."""
 
 import json
 
@@ -28,11 +28,22 @@ class Unaware(WrappedMailbox):
         return json.dumps(manifest).encode()
 
 
-@pytest.mark.parametrize(("wrap", "factor"), [(None, 2), (Unaware, 11.3)], ids=["new", "0.4.0"])
-def test_a_closer_follows_the_manifest_and_its_commit_is_recomputed(wrap, factor):
-    world = World(gm.DiLoCo(1, 1, overlap_steps=0, quorum_size=2, merge=gm.Spectral()))
+@pytest.mark.parametrize(
+    ("wrap", "start", "steps", "factor"),
+    [
+        (None, 0, 1, 2),
+        (None, 450, 1, 2),
+        (None, 550, 1, 1),
+        (None, 900, 4, 2),
+        (None, 1100, 4, 1),
+        (Unaware, 0, 1, 11.3),
+        (Unaware, 550, 1, 11.3),
+    ],
+)
+def test_a_closer_follows_the_manifest_and_its_commit_is_recomputed(wrap, start, steps, factor):
+    world = World(gm.DiLoCo(steps, 1, overlap_steps=0, quorum_size=2, merge=gm.Spectral()))
     world.store.mailbox = store = RecordingMailbox(backend=NumpyBackend(), now=lambda: 0.0)
-    creator = world.node("creator", model={"w": 0 * MOVE})
+    creator = world.node("creator", model={"w": np.float32([[0, start], [0, 0]])})
     nodes = [
         world.node(
             name, model={"w": 0 * MOVE}, wrap=wrap, change=lambda m, _: m["w"].__iadd__(MOVE)
@@ -42,8 +53,9 @@ def test_a_closer_follows_the_manifest_and_its_commit_is_recomputed(wrap, factor
 
     async def main():
         await train_together([creator], 0)
-        await train_together(nodes, 1)
+        await train_together(nodes, steps)
 
     run_virtual(main)
-    assert np.diag(nodes[0].training.model["w"]) == pytest.approx([1, 0.001 * factor], rel=0.04)
+    moved = np.diag(nodes[0].training.model["w"]) / steps
+    assert moved == pytest.approx([1, 0.001 * factor], rel=0.04)
     assert ([one.bounded for one in store.records], store.violations) == ([wrap is None], [])

@@ -1,11 +1,9 @@
 """A merge goes beyond the nodes' mean only where enough training follows it."""
 
 import asyncio
-import json
 
 import numpy as np
 import pytest
-import torch
 from tests.syncer.history import records
 from tests.syncer.worlds import World
 
@@ -60,12 +58,3 @@ def test_both_kinds_of_commit_are_recomputed():
     store = RecordingMailbox(backend=NumpyBackend(), now=lambda: 0.0)
     train(35, 10, 2 * 8 * 35, store)
     assert ([one.mean for one in store.records], store.violations) == ([False] * 2 + [True] * 2, [])
-
-
-@pytest.mark.parametrize(("frozen", "kind"), [(4, "spectral"), (9, "rda")])
-def test_a_mostly_frozen_model_keeps_to_rda(frozen, kind):
-    base = torch.nn.Parameter(torch.ones(frozen, 8), requires_grad=False)
-    model, mailbox = torch.nn.ParameterList([torch.ones(8, 8), base]), gm.MemoryMailbox()
-    gm.Session(model, mailbox, callbacks=()).close()
-    manifest = json.loads(asyncio.run(mailbox.get("manifest.json")))
-    assert manifest["algorithm"]["merge"]["kind"] == kind

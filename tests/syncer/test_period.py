@@ -390,3 +390,12 @@ def test_the_closer_keeps_up_with_many_distant_nodes():
     found = Fleet(*[link(latency=0.15)] * 24, poll=1.0, options=options).run(70)
     assert period_steps(found[-9:], 4) <= 20  # downloads in turn would take 28 s
     assert len(found[-1].participants) == 24
+
+
+@pytest.mark.parametrize(("options", "kept"), [(OPEN, 1), (replace(THIN, sync_every=4), 0.5)])
+def test_a_young_run_that_chose_a_short_period_keeps_the_step_after_a_snapshot(options, kept):
+    fleet = Fleet(*[link()] * 4, steps=[8] * 4, options=options)
+    for node in fleet.nodes:
+        node.training = replace(node.training, change=lambda model, _: model["a"].__iadd__(3))
+    fleet.run(1000, train=lambda node: node.train(2))
+    assert fleet.nodes[0].training.model["a"][0] == pytest.approx(3 + 3 * kept)

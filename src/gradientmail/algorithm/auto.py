@@ -4,7 +4,7 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from gradientmail.algorithm.diloco import DiLoCo, Rda, shortest_period
+from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.schema import Schema
 
 ROUNDED_FROM = 16 * 2**20
@@ -15,23 +15,14 @@ IN_FLIGHT = 3
 MOST_FRAGMENTS = 24
 """A model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and make
 commits less late, but each round takes its polls."""
-NARROW = 8
-"""Adapters may be passed without their frozen base, as is usual in JAX. They are then known by
-matrices this many times as long as wide."""
 
 
-def for_schema(options: DiLoCo, schema: Schema, frozen: int = 0) -> DiLoCo:
-    """The options of a new run of a model with so many ``frozen`` elements beside its schema."""
-    nbytes, count = sum(spec.nbytes for spec in schema), sum(spec.count for spec in schema)
-    matrices = (sorted(spec.shape) for spec in schema if len(spec.shape) == 2)
-    narrow = sum(short * long for short, long in matrices if long >= NARROW * short)
-    # With a flat spectrum, two nodes trained adapters worse than one.
-    if "merge" in (options.automatic or ()) and (frozen > count or narrow > 0.9 * count):
-        options = replace(options, merge=Rda())
-    return for_size(options, nbytes=nbytes, parameters=count, tensors=len(schema))
+def for_schema(options: DiLoCo, schema: Schema) -> DiLoCo:
+    """The options of a new run of a model."""
+    return for_size(options, nbytes=sum(spec.nbytes for spec in schema), tensors=len(schema))
 
 
-def for_size(options: DiLoCo, *, nbytes: float, parameters: float, tensors: int) -> DiLoCo:
+def for_size(options: DiLoCo, *, nbytes: float, tensors: int) -> DiLoCo:
     """``options`` with at most the period left open. A plain ``DiLoCo`` leaves nothing open."""
     if not (free := options.automatic):
         return options
@@ -44,8 +35,6 @@ def for_size(options: DiLoCo, *, nbytes: float, parameters: float, tensors: int)
             chosen["full_every"] = None
         if "in_flight" in free and options.adaptive:
             in_flight = IN_FLIGHT
-    if "merge" in free and nbytes < 3 * parameters:  # in 16 bits, a flat spectrum trained worse
-        chosen["merge"] = Rda()
     if "fragments" in free:
         wanted = min(math.ceil(math.sqrt(nbytes / 2**20) / 2), MOST_FRAGMENTS)
         fragments = min(max(fragments, wanted if may_lengthen else min(wanted, period)), tensors)

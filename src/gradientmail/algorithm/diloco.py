@@ -72,8 +72,8 @@ class Rda:
 class Spectral:
     """Radial-directional averaging of all tensors, then a flatter spectrum for each matrix.
 
-    No singular value is multiplied by more than the number of contributions, and a round of one is
-    left as it is. Needs NumPy or PyTorch.
+    No singular value is multiplied by more than the number of contributions. A round of one is left
+    as it is, and so is a matrix that hardly moves, as in fine-tuning. Needs NumPy or PyTorch.
     """
 
 
@@ -186,7 +186,7 @@ class DiLoCo:
     def auto(cls, **options: Any) -> Self:
         """What a run without options has, with ``options`` changed.
 
-        A new run chooses its formats, fragments and merge by the model, and flushes at ``close``.
+        A new run chooses its formats and fragments by the model, and flushes at ``close``.
         It keeps choosing its period, unless you pass ``sync_every``, ``sync_warmup`` or
         ``overlap_steps``. A node that joins compares only ``options`` with those of the run.
         """

@@ -6,7 +6,7 @@ Norms are Euclidean and computed in float64.
 * weighted mean: ``Δ = Σ wᵢ·vᵢ / Σ wᵢ``
 * RDA: ``Δ = (Σ wᵢ‖vᵢ‖ / Σ wᵢ) · φ(Σ wᵢ·φ(vᵢ) / Σ wᵢ)`` with ``φ(x) = x / max(‖x‖, 1e-12)``
 
-``Spectral`` applies ``spectral.py`` to the result of RDA.
+``Spectral`` applies ``spectral.py`` to the result of RDA, unless that is ``SHORT``.
 
 Once the norms are known, both formulas are linear in the tensors. With ``pᵢ = wᵢ / Σ wᵢ``,
 ``αᵢ = pᵢ / max(‖vᵢ‖, 1e-12)`` and ``S = Σ αᵢ·vᵢ``, RDA is ``Δ = (Σ pᵢ‖vᵢ‖ / max(‖S‖, 1e-12)) · S``.
@@ -38,6 +38,13 @@ EPSILON = 1e-12
 NOISE = 2.0**-23
 """An fp32 sum of ``n`` unit vectors has a rounding error of at most ``(n + 1)·NOISE``."""
 
+SHORT = 0.002
+"""A tensor's delta is short below this share of the tensor's norm, times the root of its steps.
+
+That tells fine-tuning from training anew, at any period. A flat spectrum shortens the strongest
+directions, and so slows nodes whose steps are small already.
+"""
+
 
 def contribution_weight(tokens: int, steps: int) -> float:
     """``tokens² / steps``, or 0 for a contribution without tokens or without steps."""
@@ -53,6 +60,7 @@ class Delta:
     weight: float
     scale: float = 1.0
     """The guard's factor, from 0 to 1. An averaged buffer is scaled only by 0."""
+    steps: int = 1
 
     @cached_property
     def norm(self) -> float:
@@ -71,8 +79,9 @@ class Merge:
     """Supplies the accumulator of each tensor."""
     averaged: Container[str] = ()
     """These tensors get the weighted mean, whatever the ``method``."""
-    bounded: bool = False
-    """Whether ``Spectral`` bounds its factors, which it did not before version 0.5.0."""
+    theta: Mapping[str, Array] | None = None
+    """The parameters that the deltas start from. Without them, ``Spectral`` is that of runs before
+    version 0.5.0: it flattens short deltas too, and does not bound its factors."""
 
     def run(
         self, specs: Sequence[TensorSpec], use: Callable[[TensorSpec, Combination], object]
@@ -115,12 +124,21 @@ class Merge:
             out = self.backend.array(buffer, "F32", spec.shape)
             norm, pairs = self._sum(spec, moved, factors, buffer)
             if isinstance(self.method, Spectral) and not is_direct:
-                flatten(buffer, spec.shape, count if self.bounded else math.inf)
+                self._flatten(spec, buffer, radius)
         if is_direct:
             return ((back, out),), pairs
         if norm <= (count + 1) * NOISE * math.sumprod(factors, norms):
             return (), pairs
         return ((back * radius * headroom / max(norm, EPSILON), out),), pairs
+
+    def _flatten(self, spec: TensorSpec, buffer: memoryview, radius: float) -> None:
+        """Apply ``Spectral`` to the direction in ``buffer`` of a delta whose norm is ``radius``."""
+        if self.theta is None:
+            flatten(buffer, spec.shape, math.inf)
+            return
+        steps = max(one.steps for one in self.deltas)
+        if radius >= SHORT * math.sqrt(steps * self.backend.sum_of_squares(self.theta[spec.name])):
+            flatten(buffer, spec.shape, len(self.deltas))
 
     def _sum(
         self, spec: TensorSpec, deltas: Sequence[Delta], factors: Sequence[float], out: memoryview

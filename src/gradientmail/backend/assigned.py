@@ -1,6 +1,5 @@
 """What JAX and Keras models share: a commit enters them by the assignment of whole arrays."""
 
-import math
 from abc import abstractmethod
 from collections.abc import Collection, Mapping
 
@@ -52,10 +51,6 @@ class AssignedParameters(Parameters):
                 bits = x.flat[sampled(x.size)].astype(bfloat16()).view(np.int16)
                 entries |= fingerprints(name, x.shape, bits.tolist(), x.dtype)
         return entries
-
-    def frozen_elements(self) -> int:
-        """The size of the frozen arrays."""
-        return sum(math.prod(x.shape) for x in self._read(self._frozen).values())
 
     def stage(self, arrays: Arrays) -> Arrays:
         """Copy ``arrays``, since JAX may keep using the host memory that it is given."""

@@ -65,10 +65,6 @@ class Parameters(ABC):
         """The entries of ``fingerprints.py`` for the model's constants. Training thread."""
         return {}
 
-    def frozen_elements(self) -> int:
-        """The size of the model's parameters that are not trained. Training thread."""
-        return 0
-
     def bind_as_before(self) -> bool:
         """Switch to the tensors and names of version 0.1.0; return whether they differ."""
         return False

@@ -110,11 +110,6 @@ class MlxParameters(Parameters):
                         entries |= fingerprints(name, x.shape, _sample(x), x.dtype)
         return entries
 
-    def frozen_elements(self) -> int:
-        """The size of the arrays that are not exchanged."""
-        arrays = self._once(self._model.parameters())
-        return sum(x.size for path, x in arrays if _name(path) not in self._specs)
-
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Keep references to the current parameters; the returned function copies them.
 

@@ -196,7 +196,7 @@ class Manifest(_Record):
     unit: Annotated[Unit | None, annotated(Unit)] = None
     """None if the creator's own code counts the samples."""
     bounded: Annotated[bool, boolean] = False
-    """Whether closers bound the factors of ``Spectral``. Those before version 0.5.0 never do."""
+    """Whether ``Spectral`` bounds its factors and spares short deltas, as since version 0.5.0."""
 
     def __post_init__(self) -> None:
         """Refuse a schema, plan and payloads that do not belong together."""

@@ -123,7 +123,8 @@ class GradientMailCallback(TrainerCallback):
             )
         size = (state if args.auto_find_batch_size else args).train_batch_size
         plan = Plan(state.max_steps, size, args.gradient_accumulation_steps, state.global_step)
-        if any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__):
+        of_trl = {x.__name__ for x in type(trainer).__mro__ if x.__module__.startswith("trl.")}
+        if of_trl and "SFTTrainer" not in of_trl:
             self._member.prefer_merge(Rda())  # a flat spectrum slows the few directions of a reward
         self._member.join(trainer.model, plan, ranks=args.world_size, sharing=_sharing(trainer))
         self._attach(trainer)

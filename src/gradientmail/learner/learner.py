@@ -382,8 +382,10 @@ class Learner:
 
     def _share_to_carry(self, record: RoundRecord, merged: int) -> float:
         """How much of the steps after the ``merged`` ones stays. A flush keeps all of them."""
-        late = 1 - merged / max(self.counts.unmerged(record.fragment)[0], 1)
-        return 1.0 if self._is_flushing else self._run.carry_at(self._carry, record, late=late)
+        if self._is_flushing:
+            return 1.0
+        made = self.counts.unmerged(record.fragment)[0]
+        return self._run.carry_at(self._carry, record, made=made, merged=merged)
 
     def _repair(self, repair: Repair) -> None:
         """Restore every fragment that is not finite from its anchor, and publish the round again.

@@ -154,7 +154,7 @@ def for_store(settings: Settings, store: Mailbox) -> Settings:
 
 def options_for(parameters: Parameters, wanted: DiLoCo | None = None) -> DiLoCo:
     """The options of a new run whose creator passed ``wanted``."""
-    return for_schema(wanted or DiLoCo.auto(), parameters.schema, parameters.frozen_elements())
+    return for_schema(wanted or DiLoCo.auto(), parameters.schema)
 
 
 def store_at(

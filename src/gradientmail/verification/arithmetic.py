@@ -79,12 +79,15 @@ class Arithmetic:
             return f"is {length:.6g} long, but the record says {part.length:.6g}"
         return None
 
-    def merged(self, record: RoundRecord, deltas: Sequence[Payload], *, final: bool) -> Merged:
-        """The merge of the participants' ``deltas``, as the record lists them."""
+    def merged(
+        self, record: RoundRecord, deltas: Sequence[Payload], old: Held | None, *, final: bool
+    ) -> Merged:
+        """The merge of the ``deltas`` that a record lists. Without ``old``, use only its cosine."""
         run, tensors = self._run, dict[str, Combination]()
-        merge = run.merge(self._backend, zip(record.participants, deltas, strict=True), memory)
-        method = WeightedMean() if record.mean else merge.method
-        merge = replace(merge, method=method, bounded=record.bounded)
+        theta = old.arrays(self._backend).theta if old and record.bounded else None
+        parts = zip(record.participants, deltas, strict=True)
+        merge = run.merge(self._backend, parts, memory, theta)
+        merge = replace(merge, method=WeightedMean()) if record.mean else merge
         specs = run.fragments[run.schedule.fragment(record.round)].specs
         cosine = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
         return Merged(tensors, cosine, final)

@@ -90,7 +90,7 @@ class Commits:
             outer = await self._operand(record.outer, fragment.outer, "payloads")
         if record.update is not None and fragment.update is not None:
             update = await self._operand(record.update.payload, fragment.update, "payloads")
-        merged = await self._merge(record, fragment, complete=complete)
+        merged = await self._merge(record, fragment, old, complete=complete)
         if theta is None or outer is None or self._arithmetic is None:
             return None
         new, arithmetic = Held(record.version, theta, outer), self._arithmetic
@@ -159,7 +159,7 @@ class Commits:
                 return
 
     async def _merge(
-        self, record: RoundRecord, fragment: Fragment, *, complete: bool
+        self, record: RoundRecord, fragment: Fragment, old: Held | None, *, complete: bool
     ) -> Merged | None:
         """Merge the deltas that ``record`` lists; None if one is unusable, or without a backend."""
         arithmetic, final, deltas = self._arithmetic, True, list[Payload]()
@@ -176,7 +176,9 @@ class Commits:
                 self._tell(Violation("commits", record.key, f"the delta of {one.learner} {fault}"))
                 return None
             deltas += [delta] if arithmetic else []
-        return arithmetic.merged(record, deltas, final=final) if arithmetic and deltas else None
+        return (
+            arithmetic.merged(record, deltas, old, final=final) if arithmetic and deltas else None
+        )
 
     async def _contribution(
         self, record: RoundRecord, fragment: Fragment, one: Participant, *, complete: bool

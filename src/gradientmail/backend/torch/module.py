@@ -48,13 +48,6 @@ class ModuleParameters(TorchParameters):
         entries = fingerprints_of(self._model, [self._whole(spec.name) for spec in self.schema])
         return entries | {name + ALIAS: first for name, first in aliases(self._model)}
 
-    def frozen_elements(self) -> int:
-        """The size of the parameters that need no gradient."""
-        tensors = (one.tensor for one in places(self._model, "parameter"))
-        return sum(
-            x.numel() for x in tensors if not (x.requires_grad or torch.nn.parameter.is_lazy(x))
-        )
-
     def average_only(self, names: frozenset[str]) -> None:
         """Average only the buffers and masks in ``names``; do nothing if the model lacks any."""
         if names <= self._averageable.keys():

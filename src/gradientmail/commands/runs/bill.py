@@ -75,7 +75,7 @@ class Plan:
             options = for_schema(options, self.schema)
         else:
             count, nbytes = self.parameters, self.parameters * BITS[self.dtype] / 8
-            options = for_size(options, nbytes=nbytes, parameters=count, tensors=count)
+            options = for_size(options, nbytes=nbytes, tensors=count)
         own: dict[str, Any] = {name: getattr(options, name) for name in OPTIONS}
         own["sync_every"] = shortest_period(options) or period.FEWEST_STEPS
         own["fragments"] = min(options.fragments, len(self.schema) or self.parameters)

@@ -75,10 +75,6 @@ class WholeParameters(Parameters):
         """The fingerprints of the leader's model. This needs no meeting."""
         return self._part.own.fingerprints()
 
-    def frozen_elements(self) -> int:
-        """That of the leader's model, whose sharded tensors know their whole size."""
-        return self._part.own.frozen_elements()
-
     def not_finite(self) -> list[str]:
         """Names of the parameters with a NaN or an infinity on any rank."""
         answers = self._order(Part.call, ModuleParameters.not_finite)
