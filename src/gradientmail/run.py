@@ -151,11 +151,12 @@ class Run:
         parts: Iterable[tuple[Participant, Payload]],
         take: Take,
         theta: Mapping[str, Array] | None = None,
+        commits: int = 0,
     ) -> Merge:
         """The merge of the participants' deltas, whose ``squares`` must be known.
 
         The guard's scale of 0 leaves a delta out. If that leaves none, the merge is zero. A
-        ``bounded`` round needs ``theta``, the parameters before it.
+        ``bounded`` round needs the fragment's ``theta`` and number of ``commits`` before it.
         """
         deltas = [
             Delta(
@@ -168,7 +169,7 @@ class Run:
             for one, x in parts
         ]
         merged = [one for one in deltas if one.scale] or deltas
-        return Merge(self.algorithm.merge, merged, backend, take, self.averaged, theta)
+        return Merge(self.algorithm.merge, merged, backend, take, self.averaged, theta, commits)
 
     def length(self, fragment: Fragment, squares: Mapping[str, float]) -> float:
         """The norm of a delta's trained tensors."""

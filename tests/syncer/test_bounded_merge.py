@@ -59,3 +59,17 @@ def test_a_closer_follows_the_manifest_and_its_commit_is_recomputed(wrap, start,
     moved = np.diag(nodes[0].training.model["w"]) / steps
     assert moved == pytest.approx([1, 0.001 * factor], rel=0.04)
     assert ([one.bounded for one in store.records], store.violations) == ([wrap is None], [])
+
+
+def test_short_deltas_are_flattened_after_60_commits():
+    plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "overlap_steps": 0}
+    world = World(gm.DiLoCo(1, 1, quorum_size=2, merge=gm.Spectral(), **plain))
+    world.store.mailbox = store = RecordingMailbox(backend=NumpyBackend(), now=lambda: 0.0)
+    start = np.float32([[0, 1000], [0, 0]])
+    nodes = [
+        world.node(name, model={"w": start.copy()}, change=lambda m, _: m["w"].__iadd__(MOVE))
+        for name in "ab"
+    ]
+    run_virtual(lambda: train_together(nodes, 63))
+    assert nodes[0].training.model["w"][1, 1] == pytest.approx(0.001 * (60 + 3 * 2), abs=3e-4)
+    assert store.violations == []

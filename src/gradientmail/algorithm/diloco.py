@@ -73,7 +73,8 @@ class Spectral:
     """Radial-directional averaging of all tensors, then a flatter spectrum for each matrix.
 
     No singular value is multiplied by more than the number of contributions. A round of one is left
-    as it is, and so is a matrix that hardly moves, as in fine-tuning. Needs NumPy or PyTorch.
+    as it is. In the first 60 periods, so is a matrix that hardly moves, as in fine-tuning. Needs
+    NumPy or PyTorch.
     """
 
 

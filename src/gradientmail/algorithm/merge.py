@@ -44,6 +44,9 @@ SHORT = 0.002
 That tells fine-tuning from training anew, at any period. A flat spectrum shortens the strongest
 directions, and so slows nodes whose steps are small already.
 """
+YOUNG = 60
+"""After so many commits of a fragment, short deltas are flattened too. By then the momentum is
+full, and pretraining gains from a flat spectrum also when its learning rate has fallen."""
 
 
 def contribution_weight(tokens: int, steps: int) -> float:
@@ -82,6 +85,8 @@ class Merge:
     theta: Mapping[str, Array] | None = None
     """The parameters that the deltas start from. Without them, ``Spectral`` is that of runs before
     version 0.5.0: it flattens short deltas too, and does not bound its factors."""
+    commits: int = 0
+    """Those of the fragment so far."""
 
     def run(
         self, specs: Sequence[TensorSpec], use: Callable[[TensorSpec, Combination], object]
@@ -135,10 +140,13 @@ class Merge:
         """Apply ``Spectral`` to the direction in ``buffer`` of a delta whose norm is ``radius``."""
         if self.theta is None:
             flatten(buffer, spec.shape, math.inf)
-            return
-        steps = max(one.steps for one in self.deltas)
-        if radius >= SHORT * math.sqrt(steps * self.backend.sum_of_squares(self.theta[spec.name])):
+        elif self.commits >= YOUNG or radius >= self._short(self.theta[spec.name]):
             flatten(buffer, spec.shape, len(self.deltas))
+
+    def _short(self, tensor: Array) -> float:
+        """The norm below which a delta of ``tensor`` is short."""
+        steps = max(one.steps for one in self.deltas)
+        return SHORT * math.sqrt(steps * self.backend.sum_of_squares(tensor))
 
     def _sum(
         self, spec: TensorSpec, deltas: Sequence[Delta], factors: Sequence[float], out: memoryview

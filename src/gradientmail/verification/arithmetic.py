@@ -86,7 +86,7 @@ class Arithmetic:
         run, tensors = self._run, dict[str, Combination]()
         theta = old.arrays(self._backend).theta if old and record.bounded else None
         parts = zip(record.participants, deltas, strict=True)
-        merge = run.merge(self._backend, parts, memory, theta)
+        merge = run.merge(self._backend, parts, memory, theta, record.version - 1)
         merge = replace(merge, method=WeightedMean()) if record.mean else merge
         specs = run.fragments[run.schedule.fragment(record.round)].specs
         cosine = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))

@@ -121,7 +121,8 @@ def compute(node: Context, collector: Collector, state: Held, mean: bool) -> Ste
         clamped.extend(step_of(trained, spec, run.averaged)(backend, [spec], change, take))
 
     deltas = ((one, collector.payloads[one.learner]) for one in parts)
-    merge = run.merge(backend, deltas, take, old.theta if run.manifest.bounded else None)
+    theta = old.theta if run.manifest.bounded else None
+    merge = run.merge(backend, deltas, take, theta, state.version)
     merge = replace(merge, method=WeightedMean()) if mean else merge
     cosine = merge.run(collector.fragment.specs, move)
     without_momentum = state.version > 0 and state.outer is None
