@@ -41,7 +41,7 @@ NOISE = 2.0**-23
 SHORT = 0.002
 """A tensor's delta is short below this share of the tensor's norm, times the root of its steps.
 
-That tells fine-tuning from training anew, at any period. A flat spectrum shortens the strongest
+That tells fine-tuning from training anew. A flat spectrum shortens the strongest
 directions, and so slows nodes whose steps are small already.
 """
 YOUNG = 60
