@@ -85,7 +85,7 @@ class Outgoing:
     metrics: Mapping[str, tuple[Any, int]] = field(default_factory=dict)
     """Each metric's sum and count since the last snapshot.
 
-    Any thread may convert such a sum with ``float``.
+    Any thread may convert such a sum with ``float``. Those of several ranks appear with ``ready``.
     """
 
 

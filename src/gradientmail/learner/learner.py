@@ -284,7 +284,7 @@ class Learner:
         blank = handoff.blanks.pop(fragment.index, None) or self._make_blank(fragment)
         ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
         if self.counts.step in dict(self._published).values() and not self._is_flushing:
-            metrics = {**self._sent_metrics, **metrics}  # each round of a step reports its loss
+            metrics = self._sent_metrics  # each round of a step reports its loss
         self._sent_metrics = metrics
         steps, tokens = self.counts.unmerged(fragment.index)
         self._sending = Outgoing(

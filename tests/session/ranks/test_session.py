@@ -33,6 +33,7 @@ from torch.distributed.tensor.placement_types import _StridedShard
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.exchange import layout
+from gradientmail.exchange.records import Period
 from gradientmail.patterns.barrier import Barrier
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.session.ranks.leader import steps_to_meeting
@@ -177,6 +178,23 @@ def test_samples_are_summed_and_metrics_averaged(tmp_path):
     assert [(part["tokens"], dict(part["metrics"])) for part in parts] == [
         (12, {"loss": 5 + mean, "only 0": mean, "only 1": mean, "total": 3}) for mean in (1.5, 5.5)
     ]
+
+
+def measured_in_bursts(folder):
+    algorithm = lockstep(fragments=3, in_flight=3)
+    with (
+        patch.object(Period, "shares_step", lambda _, number, fragments: number % fragments > 0),
+        gm.Session(zeros(), folder, algorithm=algorithm, **QUICK) as session,
+    ):
+        while session.rounds_seen < 5:
+            session.step(samples=1, loss=10.0 * dist.get_rank())
+
+
+def test_each_round_of_one_step_has_the_loss_of_all_ranks(tmp_path):
+    on_ranks(2, measured_in_bursts, tmp_path)
+    parts = [record["participants"][0] for record in records(tmp_path)[:6]]
+    assert len({part["local_step"] for part in parts}) == 2
+    assert [dict(part.get("metrics", ())) for part in parts] == [{"loss": 5}] * 6
 
 
 def spoiled(folder):
