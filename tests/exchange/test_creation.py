@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Buffer
+from dataclasses import replace
 from typing import override
 
 import pytest
@@ -106,6 +107,13 @@ def test_a_record_that_is_not_there_was_not_created() -> None:
 def test_a_record_that_can_neither_be_created_nor_read_is_told() -> None:
     with pytest.raises(ProtocolError, match=f"{RECORD.key} can neither be created nor read"):
         asyncio.run(exchange(Denying(10**6)).commit(RECORD))
+
+
+def test_a_record_that_nobody_could_read_is_not_written() -> None:
+    mailbox = MemoryMailbox()
+    with pytest.raises(ProtocolError, match=r"round\.step is -1"):
+        asyncio.run(exchange(mailbox).commit(replace(RECORD, step=-1)))
+    assert asyncio.run(mailbox.list("")) == ()
 
 
 def test_a_manifest_that_nobody_could_read_is_not_written() -> None:

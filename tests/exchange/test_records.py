@@ -198,7 +198,7 @@ def test_every_member_is_required_and_typed(kind: str) -> None:
         if path[0] == "algorithm":
             continue
         for new in WRONG:
-            if new == -2 and path[-1] == "cosine":
+            if new == -2 and path[-1] in ("cosine", "quorum_seconds", "quorum"):
                 continue
             if kind == "snapshot" and (path[-1], new) in JUDGED:
                 continue
@@ -301,6 +301,12 @@ def test_what_does_not_fit_is_refused(kind: str, path: tuple[str | int, ...], ne
         DECODERS[kind](changed(kind, path, new))
     assert len(str(caught.value)) < 1000
     str(caught.value).encode()
+
+
+@pytest.mark.parametrize("path", [("quorum_seconds",), ("estimates", "quorum")])
+def test_a_negative_wait_of_version_0_4_0_is_read_as_zero(path: tuple[str, ...]) -> None:
+    stored, meant = (changed("round", path, seconds) for seconds in (-0.027, 0.0))
+    assert RoundRecord.from_bytes(stored) == RoundRecord.from_bytes(meant)
 
 
 def test_an_overflowing_float_is_refused() -> None:

@@ -338,6 +338,7 @@ class Exchange:
         attempt succeeded and its answer was lost, or another node committed the same bytes.
         """
         key, data = layout.round_key(record.round), record.to_bytes()
+        _round_record(data)  # raise now: a stored record that nobody can read would block the run
         return await self._create(key, data, lambda: self.round(record.round)) or record
 
     async def _create[R](

@@ -65,6 +65,11 @@ def _is_hex(digits: str) -> bool:
     return bool(re.fullmatch("[0-9a-f]*", digits)) and len(digits) % 2 == 0
 
 
+def _quorum_seconds(value: object, where: str) -> float:
+    """Version 0.4.0 could write a negative time if a node joined during a commit."""
+    return max(signed_number(value, where), 0.0)
+
+
 _learner = text(is_learner_id, "a learner id (a-z, 0-9 and '-', 64 at most)")
 _metric = pair(text(is_metric, "the name of a metric"), optional(signed_number))
 _reason = text(str.isprintable, "a reason")
@@ -407,7 +412,7 @@ class Estimates:
 
     step: _Seconds
     """The duration of one optimizer step."""
-    quorum: _Seconds
+    quorum: Annotated[float | None, optional(_quorum_seconds)]
     """The time from the start of a round until it has its quorum."""
     sync: _Seconds
     """The time from closing a round until its commit is stored."""
@@ -456,7 +461,7 @@ class RoundRecord(_Record):
     theta: _Ref
     outer: _Ref
     update: Annotated[Update | None, optional(annotated(Update))]
-    quorum_seconds: Annotated[float, number]
+    quorum_seconds: Annotated[float, _quorum_seconds]
     grace_seconds: Annotated[float, number]
     estimates: Annotated[Estimates, annotated(Estimates)]
     closed_at: _WallTime = None

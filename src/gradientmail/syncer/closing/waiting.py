@@ -41,7 +41,7 @@ class Waiting:
             if watch.next_round < number and (self._is_new(number) or self._missing(collector)):
                 # A learner may need the commit that is under way, so no time counts against it.
                 await wait_any(changed, self._stopping)
-                began = self._node.clock.now()
+                began, quorum_at = self._node.clock.now(), None
                 continue
             if not may_close(len(collector.accepted), self._quorum_size, everyone=everyone):
                 if everyone:

@@ -1,0 +1,46 @@
+"""A node joins while the closer uploads one commit, and has all snapshots of the next round."""
+
+import asyncio
+import json
+
+from tests.syncer.worlds import World, happened, train_until
+
+from gradientmail import DiLoCo, events
+from gradientmail.exchange import layout
+from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.syncer.closing.waiting import Waiting
+from gradientmail.testing.virtual_time import run_virtual
+
+SLOW = 10
+
+
+class SlowCommit(WrappedMailbox):
+    async def around(self, call, act):
+        if (call.operation, call.key) == ("put_if_absent", layout.round_key(SLOW)):
+            await asyncio.sleep(10)
+        return await act()
+
+
+def test_the_wait_for_the_next_round_begins_again(monkeypatch):
+    world = World(DiLoCo(8, 4, in_flight=2, sync_warmup=0))
+    closer, newcomer = world.node("closer", wrap=SlowCommit), world.node("newcomer")
+    look_around = Waiting._look_around
+
+    async def find_the_newcomer(self, collector):
+        if (collector.number, world.archive.rounds()) == (SLOW + 1, SLOW):
+            await newcomer.join()
+            await self._watch.refresh_leases()
+        await look_around(self, collector)
+
+    async def main():
+        await closer.join()
+        await train_until(closer, lambda: world.archive.rounds() > SLOW + 1)
+        await closer.kill()
+        await newcomer.kill()
+
+    monkeypatch.setattr(Waiting, "_look_around", find_the_newcomer)
+    run_virtual(main)
+    record = json.loads(world.archive.ever[layout.round_key(SLOW + 1)][0])
+    assert [one.learner for one in happened(closer, events.LearnerAppeared)] == ["newcomer"]
+    assert record["quorum_seconds"] == 0
+    assert happened(closer, events.TaskFailed) == []
