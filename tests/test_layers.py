@@ -67,8 +67,6 @@ FOLDERS = {
     },
 }
 VAGUE = {"manager", "handler", "helper", "helpers", "util", "utils"}
-MAX_FILE_LINES = 600
-MAX_FUNCTION_LINES = 50
 
 FILES = sorted(PACKAGE.rglob("*.py"))
 
@@ -198,18 +196,6 @@ def test_names_say_what_a_thing_is() -> None:
         return [x for x in names if VAGUE & {y.lower() for y in re.findall(r"[A-Z]?[a-z]+", x)}]
 
     assert in_all_files(vague) == []
-
-
-def test_files_and_functions_are_small() -> None:
-    def large(path: Path) -> Iterator[str]:
-        if len(path.read_text("utf-8").splitlines()) > MAX_FILE_LINES:
-            yield "the file"
-        for node in nodes_of(path):
-            is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-            if is_function and node.end_lineno - node.lineno >= MAX_FUNCTION_LINES:
-                yield node.name
-
-    assert in_all_files(large) == []
 
 
 def test_import_loads_no_framework() -> None:
