@@ -1,13 +1,17 @@
 """The constants of a run: its schema, its fragments, its options, and every payload's layout."""
 
+import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from gradientmail.algorithm import history, rules
+from gradientmail.algorithm.auto import former_merges
 from gradientmail.algorithm.commit_storage import ThinCommits, WholeCommits
 from gradientmail.algorithm.diloco import (
     DiLoCo,
+    Rda,
+    Spectral,
     has_exact_buffers,
     shortest_period,
     with_fragments,
@@ -280,6 +284,19 @@ def matching_run(
         algorithm = with_fragments(algorithm, tensors)  # both ask for one fragment per tensor
     if algorithm is not None and run.rules.warmup and run.algorithm.flush_on_close:
         algorithm = replace(algorithm, flush_on_close=True)
+    if (
+        algorithm is not None
+        and "merge" not in (algorithm.automatic or ())
+        and run.algorithm.automatic is not None
+        and {algorithm.merge, run.algorithm.merge} == {Rda(), Spectral()}
+        and algorithm.merge in former_merges(schema, has_frozen=bool(manifest.untrained))
+    ):
+        logging.getLogger("gradientmail").warning(
+            "this node passes merge=%r, but adopts the run's %r",
+            algorithm.merge,
+            run.algorithm.merge,
+        )
+        algorithm = replace(algorithm, merge=run.algorithm.merge)
     if algorithm is not None and (lines := algorithm.differences(run.algorithm)):
         shown = "\n  ".join(lines)
         advice = "Use the run's options, or another folder or prefix for a new run."

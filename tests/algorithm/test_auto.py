@@ -75,3 +75,31 @@ def test_adapters_and_16_bit_models_get_the_usual_merge(rank, dtype):
     model = {"a": np.zeros((rank, 256), dtype), "b": np.zeros((256, rank), dtype)}
     with gm.Session(model, gm.MemoryMailbox()) as session:
         assert session.algorithm.merge == gm.Spectral()
+
+
+@pytest.mark.parametrize(
+    ("shape", "dtype", "of_run", "named", "joins"),
+    [
+        ((2, 32), np.float32, None, gm.Rda(), True),  # an adapter
+        ((8, 8), np.float16, None, gm.Rda(), True),
+        ((8, 8), np.float32, gm.Rda(), gm.Spectral(), True),  # as TRL's trainers create it
+        ((8, 8), np.float32, None, gm.Rda(), False),
+        ((2, 32), np.float32, None, gm.Rda("head"), False),
+        ((2, 32), np.float32, gm.WeightedMean(), gm.Rda(), False),
+    ],
+)
+def test_a_node_may_name_the_merge_that_0_4_0_chose(shape, dtype, of_run, named, joins, caplog):
+    box = gm.MemoryMailbox()
+
+    def join(merge):
+        options = gm.DiLoCo.auto(merge=merge) if merge else None
+        with gm.Session({"w": np.zeros(shape, dtype)}, box, algorithm=options) as session:
+            return session.algorithm.merge
+
+    created = join(of_run)
+    if joins:
+        assert join(named) == created != named
+        assert repr(named) in caplog.text
+    else:
+        with pytest.raises(gm.RunConfigMismatch, match="merge"):
+            join(named)
