@@ -61,7 +61,7 @@ def at_scale(scale: float) -> ExitStack:
     stack = ExitStack()
     for name in IN_BYTES:
         stack.enter_context(patch(name, resolve_name(name) / scale))
-    stack.enter_context(patch("gradientmail.algorithm.merge.flatten", _flatten))
+    stack.enter_context(patch("gradientmail.algorithm.merge_rules.flatten", _flatten))
     return stack
 
 

@@ -6,7 +6,8 @@ training loop and call ``session.step(samples=...)`` after every optimizer step.
 """
 
 from gradientmail import events
-from gradientmail.algorithm.diloco import ByBytes, DiLoCo, Rda, Spectral, Strided, WeightedMean
+from gradientmail.algorithm.diloco import ByBytes, DiLoCo, Strided
+from gradientmail.algorithm.merge_rules import Rda, Spectral, WeightedMean
 from gradientmail.backend.tree import Tree
 from gradientmail.errors import (
     GradientMailError,

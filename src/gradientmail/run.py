@@ -17,7 +17,8 @@ from gradientmail.algorithm.diloco import (
     with_fragments,
     with_warmups,
 )
-from gradientmail.algorithm.merge import Delta, Merge, contribution_weight
+from gradientmail.algorithm.merge import Merge, contribution_weight
+from gradientmail.algorithm.merge_rules import rule_of_round
 from gradientmail.algorithm.outer import FragmentState, OuterStep
 from gradientmail.algorithm.partition import partition
 from gradientmail.algorithm.precision import (
@@ -29,6 +30,7 @@ from gradientmail.algorithm.precision import (
     update_specs,
 )
 from gradientmail.algorithm.schedule import Schedule
+from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend.base import Array, Backend
 from gradientmail.costs import Costs, Sizes
 from gradientmail.errors import ProtocolError, RunConfigMismatch, SchemaMismatch
@@ -154,26 +156,31 @@ class Run:
         backend: Backend,
         parts: Iterable[tuple[Participant, Payload]],
         take: Take,
-        theta: Mapping[str, Array] | None = None,
-        commits: int = 0,
+        *,
+        theta: Mapping[str, Array],
+        commits: int,
+        mean: bool,
+        bounded: bool,
     ) -> Merge:
-        """The merge of the participants' deltas, whose ``squares`` must be known.
+        """Return the merge of a round, for its closer and for ``verify`` alike.
 
-        The guard's scale of 0 leaves a delta out. If that leaves none, the merge is zero. A
-        ``bounded`` round needs the fragment's ``theta`` and number of ``commits`` before it.
+        The ``squares`` of the participants' deltas must be known. ``theta`` and ``commits`` are the
+        fragment's before the round; ``mean`` and ``bounded`` are as in the round's record. The
+        guard's scale of 0 leaves a delta out. If that leaves none, the merge is zero.
         """
         deltas = [
             Delta(
-                self.encoded(x),
-                x.squares or {},
-                self.weight(one.tokens, one.steps),
-                one.scale,
-                one.steps,
+                tensors=self.encoded(payload),
+                squares=payload.squares or {},
+                weight=self.weight(participant.tokens, participant.steps),
+                scale=participant.scale,
+                steps=participant.steps,
             )
-            for one, x in parts
+            for participant, payload in parts
         ]
-        merged = [one for one in deltas if one.scale] or deltas
-        return Merge(self.algorithm.merge, merged, backend, take, self.averaged, theta, commits)
+        merged = [delta for delta in deltas if delta.scale] or deltas
+        rule = rule_of_round(self.algorithm.merge, mean=mean, bounded=bounded)
+        return Merge(rule, merged, backend, take, self.averaged, theta, commits)
 
     def length(self, fragment: Fragment, squares: Mapping[str, float]) -> float:
         """The norm of a delta's trained tensors."""

@@ -10,8 +10,10 @@ import zstandard
 from tests.backend.arrays import Placed, put_bytes
 from tests.backend.arrays import blank as blank_array
 
-from gradientmail.algorithm.merge import Delta, Merge
+from gradientmail.algorithm.merge import Merge
+from gradientmail.algorithm.merge_rules import rule_of_round
 from gradientmail.algorithm.precision import Encoded
+from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend.base import Array, Backend
 from gradientmail.schema import BITS, TensorSpec
 
@@ -46,10 +48,9 @@ def merge_of(
     zeros = {
         x.name: backend.array(memoryview(bytearray(4 * x.count)), "F32", x.shape) for x in specs
     }
-    merge, tensors = (
-        Merge(method, measured, backend, take, averaged, zeros if bounded else None),
-        {},
-    )
+    rule = rule_of_round(method, mean=False, bounded=bounded)
+    merge = Merge(rule, measured, backend, take, averaged, zeros)
+    tensors = {}
     return tensors, merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
 
 

@@ -14,8 +14,9 @@ from tests.algorithm.tensors import encoded, merge_of, take
 from tests.backend.arrays import assert_near, blank, put
 
 from gradientmail.algorithm.diloco import Rda, WeightedMean
-from gradientmail.algorithm.merge import NOISE, contribution_weight
+from gradientmail.algorithm.merge import contribution_weight
 from gradientmail.algorithm.precision import delta_specs, encode_tensors
+from gradientmail.algorithm.tensor_deltas import NOISE
 from gradientmail.backend.base import Backend, Combination
 from gradientmail.runtime.pool import PIECE
 from gradientmail.schema import TensorSpec

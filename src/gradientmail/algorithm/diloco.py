@@ -14,8 +14,9 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from numbers import Real
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast, get_args
 
+from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, WeightedMean
 from gradientmail.runtime.pickles import set_fields
 
 LARGEST_COUNT = 2**53
@@ -53,39 +54,16 @@ else:  # configuration libraries validate the argument's default, which is None
     _Adapting = int | None
 
 
-@dataclass(frozen=True, slots=True)
-class Rda:
-    """Radial-directional averaging: lengths and directions are averaged separately.
-
-    A tensor whose lowercased name contains ``direct_pattern``, or that has one element, uses the
-    weighted mean instead.
-    """
-
-    direct_pattern: str = "embed"
-
-    def __post_init__(self) -> None:
-        """Raise ``ValueError`` for a pattern that is not a string."""
-        _check_text("direct_pattern", self.direct_pattern)
-
-
-@dataclass(frozen=True, slots=True)
-class Spectral:
-    """Radial-directional averaging of all tensors, then a flatter spectrum for each matrix.
-
-    No singular value is multiplied by more than the number of contributions. A round of one is left
-    as it is. In the first 60 periods, so is a matrix that hardly moves, as in fine-tuning. Needs
-    NumPy or PyTorch.
-    """
-
-
-@dataclass(frozen=True, slots=True)
-class WeightedMean:
-    """Every tensor's delta is the weighted mean of the contributions."""
+# Pickles, and PyTorch's list of classes that are safe to load, know these by this module's name.
+for _rule in (Rda, Spectral, WeightedMean):
+    _rule.__module__ = __name__
 
 
 @dataclass(frozen=True, slots=True)
 class ByBytes:
     """Tensors go, largest first, to the fragment that holds the fewest bytes."""
+
+    kind = "by_bytes"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +73,7 @@ class Strided:
     Each tensor's name is searched for ``block_pattern``, whose first group is the block's number.
     """
 
+    kind = "strided"
     block_pattern: str = r"\.(\d+)\."
 
     def __post_init__(self) -> None:
@@ -165,7 +144,7 @@ class DiLoCo:
     quorum_size: int = 1
     outer_lr: float = OUTER_LR
     outer_momentum: float = 0.9
-    merge: Rda | Spectral | WeightedMean = field(default_factory=Rda)
+    merge: MergeRule = field(default_factory=Rda)
     partition: ByBytes | Strided = field(default_factory=ByBytes)
     global_batch_size: int | None = None
     delta_dtype: str | None = None
@@ -210,8 +189,8 @@ class DiLoCo:
         self._check_together()
         for name, bounds in _FRACTIONS.items():
             object.__setattr__(self, name, _fraction(name, getattr(self, name), *bounds))
-        _check_kind("merge", self.merge, (Rda, Spectral, WeightedMean))
-        _check_kind("partition", self.partition, (ByBytes, Strided))
+        for name, classes in CHOICES.items():
+            _check_kind(name, getattr(self, name), classes)
         for name, values in _WORDS.items():
             value = getattr(self, name)
             if not (value is None or isinstance(value, str)) or value not in values:
@@ -435,29 +414,28 @@ _WARMUPS = {"outer_momentum": "momentum_warmup", "sync_every": "sync_warmup"}
 
 _DEFAULT_WARMUPS = {"momentum_warmup": MOMENTUM_WARMUP, "sync_warmup": 0}
 
-_CHOICES: dict[str, dict[str, type]] = {
-    "merge": {"rda": Rda, "spectral": Spectral, "weighted_mean": WeightedMean},
-    "partition": {"by_bytes": ByBytes, "strided": Strided},
+CHOICES: dict[str, tuple[Any, ...]] = {
+    "merge": get_args(MergeRule),
+    "partition": (ByBytes, Strided),
 }
-"""For each option that takes one of several classes: those classes, by their ``kind`` in JSON."""
-
-_KINDS = {choice: kind for kinds in _CHOICES.values() for kind, choice in kinds.items()}
+"""For each option that takes an instance of one of several classes: those classes."""
 
 
 def _default(name: str) -> object:
     return getattr(DiLoCo(), name)
 
 
-def _choice_json(choice: Rda | Spectral | WeightedMean | ByBytes | Strided) -> dict[str, str]:
+def _choice_json(choice: MergeRule | ByBytes | Strided) -> dict[str, str]:
     values = {option.name: getattr(choice, option.name) for option in fields(choice)}
-    return {"kind": _KINDS[type(choice)], **values}
+    return {"kind": choice.kind, **values}
 
 
 def _choice_from_json(name: str, row: object, *, strict: bool) -> object:
     kind = row.get("kind") if isinstance(row, Mapping) else None
-    choice = _CHOICES[name].get(kind) if isinstance(kind, str) else None
+    classes = {choice.kind: choice for choice in CHOICES[name]}
+    choice = classes.get(kind) if isinstance(kind, str) else None
     if choice is None or not isinstance(row, Mapping):
-        raise ValueError(f"{name}={row!r} is not a known kind; known: {', '.join(_CHOICES[name])}")
+        raise ValueError(f"{name}={row!r} is not a known kind; known: {', '.join(classes)}")
     names = {option.name for option in fields(choice)}
     if strict:
         _check_known(row, {"kind", *names}, f"{name}.")

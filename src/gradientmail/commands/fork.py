@@ -13,7 +13,8 @@ from itertools import batched
 from random import Random
 from typing import Any
 
-from gradientmail.algorithm.diloco import ByBytes, DiLoCo, Rda, Spectral, Strided, WeightedMean
+from gradientmail.algorithm.diloco import CHOICES, DiLoCo
+from gradientmail.algorithm.merge_rules import Spectral
 from gradientmail.clock import MonotonicClock
 from gradientmail.commands.base import (
     FINE,
@@ -44,7 +45,6 @@ from gradientmail.verification.reading import memory, reading_exchange
 
 AT_ONCE = 32
 """So many of a queue's marks are copied at a time."""
-CHOICES = {kind.__name__: kind for kind in (Rda, Spectral, WeightedMean, ByBytes, Strided)}
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -78,8 +78,9 @@ def _option(text: str) -> tuple[str, object]:
     names = [one.name for one in fields(DiLoCo)]
     if not equals or name not in names:
         raise argparse.ArgumentTypeError(f"{text!r} is not NAME=VALUE of: {', '.join(names)}")
-    if value.removesuffix("()") in CHOICES:
-        return name, CHOICES[value.removesuffix("()")]()
+    for choice in CHOICES.get(name, ()):
+        if choice.__name__ == value.removesuffix("()"):
+            return name, choice()
     with suppress(ValueError, SyntaxError):
         return name, ast.literal_eval(value.capitalize() if value.isalpha() else value)
     return name, value

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from gradientmail.algorithm.diloco import Rda, WeightedMean
+from gradientmail.algorithm.merge_rules import Rda
 from gradientmail.algorithm.outer import (
     FragmentState,
     OuterStep,
@@ -84,10 +84,15 @@ class Arithmetic:
     ) -> Merged:
         """The merge of the ``deltas`` that a record lists. Without ``old``, use only its cosine."""
         run, tensors = self._run, dict[str, Combination]()
-        theta = old.arrays(self._backend).theta if old and record.bounded else None
-        parts = zip(record.participants, deltas, strict=True)
-        merge = run.merge(self._backend, parts, memory, theta, record.version - 1)
-        merge = replace(merge, method=WeightedMean()) if record.mean else merge
+        merge = run.merge(
+            self._backend,
+            zip(record.participants, deltas, strict=True),
+            memory,
+            theta=old.arrays(self._backend).theta if old else {},
+            commits=record.version - 1,
+            mean=record.mean or old is None,  # the cosine is the same under every rule
+            bounded=record.bounded,
+        )
         specs = run.fragments[run.schedule.fragment(record.round)].specs
         cosine = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
         return Merged(tensors, cosine, final)

@@ -1,11 +1,10 @@
 """Makes one commit: takes the outer step, uploads its payloads, and builds its record."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 from gradientmail.algorithm import rules
-from gradientmail.algorithm.diloco import WeightedMean
 from gradientmail.algorithm.outer import FragmentState, Transition, step_of
 from gradientmail.backend.base import Combination
 from gradientmail.events import ParametersOutOfRange
@@ -121,9 +120,15 @@ def compute(node: Context, collector: Collector, state: Held, mean: bool) -> Ste
         clamped.extend(step_of(trained, spec, run.averaged)(backend, [spec], change, take))
 
     deltas = ((one, collector.payloads[one.learner]) for one in parts)
-    theta = old.theta if run.manifest.bounded else None
-    merge = run.merge(backend, deltas, take, theta, state.version)
-    merge = replace(merge, method=WeightedMean()) if mean else merge
+    merge = run.merge(
+        backend,
+        deltas,
+        take,
+        theta=old.theta,
+        commits=state.version,
+        mean=mean,
+        bounded=run.manifest.bounded,
+    )
     cosine = merge.run(collector.fragment.specs, move)
     without_momentum = state.version > 0 and state.outer is None
     return Step(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum, mean)

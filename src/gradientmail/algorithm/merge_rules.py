@@ -1,0 +1,151 @@
+"""The rules by which the deltas of one tensor become one (decoupled DiLoCo, arXiv 2604.21428).
+
+Each learner's delta ``v`` has a weight ``w``. Norms are Euclidean and computed in float64.
+
+* weighted mean: ``Δ = Σ wᵢ·vᵢ / Σ wᵢ``
+* RDA: ``Δ = (Σ wᵢ‖vᵢ‖ / Σ wᵢ) · φ(Σ wᵢ·φ(vᵢ) / Σ wᵢ)`` with ``φ(x) = x / max(‖x‖, 1e-12)``
+
+Once the norms are known, both formulas are linear in the tensors. With ``pᵢ = wᵢ / Σ wᵢ``,
+``αᵢ = pᵢ / max(‖vᵢ‖, 1e-12)`` and ``S = Σ αᵢ·vᵢ``, RDA is ``Δ = (Σ pᵢ‖vᵢ‖ / max(‖S‖, 1e-12)) · S``.
+
+A rule is a frozen dataclass that ``MergeRule`` lists. The manifest stores its ``kind`` and its
+fields. Its one method returns Δ as pairs of a factor and an array, which the outer step sums.
+"""
+
+import math
+from dataclasses import dataclass
+
+from gradientmail.algorithm.spectral import flatten
+from gradientmail.algorithm.tensor_deltas import NOISE, DeltaSum, TensorDeltas
+from gradientmail.backend.base import Combination
+
+EPSILON = 1e-12
+"""The smallest norm that ``φ`` divides by."""
+
+SHORT_DELTA = 0.002
+"""A tensor's delta is short below this share of the tensor's norm, times the root of its steps.
+
+That tells fine-tuning from training anew. A flat spectrum shortens the strongest
+directions, and so slows nodes whose steps are small already.
+"""
+EARLY_COMMITS = 60
+"""After so many commits of a fragment, short deltas are flattened too. By then the momentum is
+full, and pretraining gains from a flat spectrum also when its learning rate has fallen."""
+
+
+@dataclass(frozen=True, slots=True)
+class WeightedMean:
+    """Every tensor's delta is the weighted mean of the contributions."""
+
+    kind = "weighted_mean"
+
+    def merge(self, deltas: TensorDeltas) -> Combination:
+        """Merge the deltas of one tensor."""
+        is_variance = deltas.learners > 1 and deltas.spec.name.endswith("running_var")
+        headroom = _headroom(deltas, is_variance=is_variance)
+        mean = deltas.sum([share * headroom for share in deltas.guarded_shares])
+        return ((mean.factor, mean.array),)
+
+
+@dataclass(frozen=True, slots=True)
+class Rda:
+    """Radial-directional averaging: lengths and directions are averaged separately.
+
+    A tensor whose lowercased name contains ``direct_pattern``, or that has one element, uses the
+    weighted mean instead.
+    """
+
+    kind = "rda"
+    direct_pattern: str = "embed"
+
+    def __post_init__(self) -> None:
+        """Raise ``ValueError`` for a pattern that is not a string."""
+        if not isinstance(self.direct_pattern, str):
+            raise ValueError(f"direct_pattern={self.direct_pattern!r} is not a string")  # noqa: TRY004
+
+    def merge(self, deltas: TensorDeltas) -> Combination:
+        """Merge the deltas of one tensor."""
+        if self.direct_pattern in deltas.spec.name.lower():
+            return WeightedMean().merge(deltas)
+        return _at_mean_norm(_mean_direction(deltas), deltas)
+
+
+@dataclass(frozen=True, slots=True)
+class Spectral:
+    """Radial-directional averaging of all tensors, then a flatter spectrum for each matrix.
+
+    No singular value is multiplied by more than the number of contributions. A round of one is left
+    as it is. In the first 60 periods, so is a matrix that hardly moves, as in fine-tuning. Needs
+    NumPy or PyTorch.
+    """
+
+    kind = "spectral"
+
+    def merge(self, deltas: TensorDeltas) -> Combination:
+        """Merge the deltas of one tensor."""
+        direction = _mean_direction(deltas)
+        if direction.buffer is not None and not _is_early_and_short(deltas):
+            flatten(direction.buffer, deltas.spec.shape, bound=deltas.learners)
+        return _at_mean_norm(direction, deltas)
+
+
+MergeRule = Rda | Spectral | WeightedMean
+"""The rules that a run can have. ``DiLoCo``, the manifest and ``fork --set`` all go by this."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnboundedSpectral:
+    """What ``Spectral`` meant before version 0.5.0: it flattens every matrix, without a bound."""
+
+    def merge(self, deltas: TensorDeltas) -> Combination:
+        """Merge the deltas of one tensor."""
+        direction = _mean_direction(deltas)
+        if direction.buffer is not None:
+            flatten(direction.buffer, deltas.spec.shape, bound=math.inf)
+        return _at_mean_norm(direction, deltas)
+
+
+RoundRule = MergeRule | UnboundedSpectral
+"""The rules that a round can have."""
+
+
+def rule_of_round(run_rule: MergeRule, *, mean: bool, bounded: bool) -> RoundRule:
+    """Return the rule of a round whose record has these values of ``mean`` and ``bounded``."""
+    if mean:
+        return WeightedMean()
+    if isinstance(run_rule, Spectral) and not bounded:
+        return UnboundedSpectral()
+    return run_rule
+
+
+def _mean_direction(deltas: TensorDeltas) -> DeltaSum:
+    """Return ``S``, the weighted mean of the deltas' unit vectors."""
+    pairs = zip(deltas.shares, deltas.norms, strict=True)
+    return deltas.sum([share / max(norm, EPSILON) for share, norm in pairs])
+
+
+def _at_mean_norm(direction: DeltaSum, deltas: TensorDeltas) -> Combination:
+    """Scale ``direction`` to the mean norm of the deltas."""
+    if direction.norm <= direction.rounding_error:  # noise must not be scaled up to full length
+        return ()
+    factor = direction.factor * deltas.mean_norm * _headroom(deltas) / max(direction.norm, EPSILON)
+    return ((factor, direction.array),)
+
+
+def _headroom(deltas: TensorDeltas, *, is_variance: bool = False) -> float:
+    """Return a factor just below 1 where rounding up would do harm, and otherwise 1.
+
+    Rounding must neither lift a value near fp32's limit to infinity, nor a variance's delta above
+    the old variance, which would leave a negative one.
+    """
+    if is_variance or deltas.mean_norm >= 2.0**127:
+        return 1.0 - (deltas.learners + 4) * NOISE
+    return 1.0
+
+
+def _is_early_and_short(deltas: TensorDeltas) -> bool:
+    if deltas.commits >= EARLY_COMMITS:
+        return False
+    theta_squares = deltas.backend.sum_of_squares(deltas.theta)
+    is_long = deltas.mean_norm >= SHORT_DELTA * math.sqrt(deltas.steps * theta_squares)
+    return not is_long

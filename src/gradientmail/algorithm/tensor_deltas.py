@@ -1,0 +1,144 @@
+"""What a merge rule works on: the deltas of one tensor, and sums of them in bounded memory."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, cached_property
+
+from gradientmail.algorithm.precision import Encoded
+from gradientmail.backend.base import Array, Backend
+from gradientmail.runtime.buffers import HOST, Take
+from gradientmail.runtime.pool import each_piece
+from gradientmail.schema import TensorSpec
+
+NOISE = 2.0**-23
+"""An fp32 sum of ``n`` unit vectors has a rounding error of at most ``(n + 1)·NOISE``."""
+
+
+@dataclass(frozen=True)
+class Delta:
+    """One learner's finite delta of a whole fragment, still encoded as it was sent."""
+
+    tensors: Encoded
+    squares: Mapping[str, float]
+    """The sum of squares of each tensor."""
+    weight: float
+    scale: float = 1.0
+    """The guard's factor, from 0 to 1. An averaged buffer is scaled only by 0."""
+    steps: int = 1
+
+    @cached_property
+    def norm(self) -> float:
+        """The norm over all tensors, without ``scale``."""
+        return math.sqrt(math.fsum(self.squares.values()))
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaSum:
+    """A weighted sum of deltas. Its value is ``factor · array``."""
+
+    factor: float
+    array: Array
+    buffer: memoryview | None
+    """The F32 bytes of ``array``, which a rule may change. In a round of one delta it is None,
+    since ``array`` is then that delta itself."""
+    norm: float
+    rounding_error: float
+    """If ``norm`` is no greater than this, the deltas have canceled."""
+
+
+class TensorDeltas:
+    """One tensor's deltas in a round. Each list has an entry for each delta that is not zero."""
+
+    def __init__(
+        self,
+        spec: TensorSpec,
+        deltas: Sequence[Delta],
+        backend: Backend,
+        take: Take,
+        *,
+        theta: Array,
+        commits: int,
+        is_buffer: bool,
+    ) -> None:
+        self.spec = spec
+        self.backend = backend
+        self.take = take
+        """Returns a buffer of so many bytes, for a result."""
+        self.theta = theta
+        """The committed tensor that the deltas start from."""
+        self.commits = commits
+        """The number of commits that the fragment has had."""
+        self.learners = len(deltas)
+        """The number of deltas in the round, including those that are zero for this tensor."""
+        self.steps = max(delta.steps for delta in deltas)
+        """The most steps that any delta spans."""
+        self._nonzero = [delta for delta in deltas if delta.squares[spec.name]]
+        self._pair_products: float | None = None
+
+        total_weight = math.fsum(delta.weight for delta in deltas)
+        self.norms = [math.sqrt(delta.squares[spec.name]) for delta in self._nonzero]
+        self.shares = [delta.weight / total_weight for delta in self._nonzero]
+        """Each delta's share of the round's weight."""
+        self.guarded_shares = [
+            share if is_buffer and delta.scale else share * delta.scale
+            for share, delta in zip(self.shares, self._nonzero, strict=True)
+        ]
+        """Each delta's share of the weight, times the factor by which the guard shortens it."""
+        self.mean_norm = math.sumprod(self.guarded_shares, self.norms)
+        """The weighted mean of the deltas' norms, after the guard."""
+
+    def sum(self, factors: Sequence[float]) -> DeltaSum:
+        """Sum the deltas, each times its factor. They are decoded one piece at a time."""
+        rounding_error = (self.learners + 1) * NOISE * math.sumprod(factors, self.norms)
+        if self.learners == 1:
+            (factor,) = factors
+            array = self._nonzero[0].tensors.whole(self.backend, self.spec, self.take)
+            return DeltaSum(factor, array, None, factor * self.norms[0], rounding_error)
+
+        buffer = self.take(4 * self.spec.count)
+        array = self.backend.array(buffer, "F32", self.spec.shape)
+        write_sum = self._sum_two if len(self._nonzero) == 2 else self._sum_many
+
+        def sum_piece(start: int, stop: int) -> tuple[float, float]:
+            out = self.backend.array(buffer[4 * start : 4 * stop], "F32", (stop - start,))
+            pair_products = write_sum(factors, start, stop, out)
+            return self.backend.sum_of_squares(out), pair_products
+
+        squares, pair_products = zip(*each_piece(sum_piece, self.spec.count), strict=True)
+        self._pair_products = math.fsum(pair_products)
+        return DeltaSum(1.0, array, buffer, math.sqrt(math.fsum(squares)), rounding_error)
+
+    def pair_products(self) -> float:
+        """Return this tensor's part of ``Σ uᵢ·uⱼ`` over all ``i ≠ j``, for the round's cosine.
+
+        ``sum`` computes it on the way, so that the deltas are decoded only once.
+        """
+        if self._pair_products is None and len(self._nonzero) > 1:
+            self.sum(self.shares)
+        return self._pair_products or 0.0
+
+    def _sum_two(self, factors: Sequence[float], start: int, stop: int, out: Array) -> float:
+        """Write a piece of the sum of two deltas. Return its part of ``pair_products``."""
+        first, second = self._nonzero
+        x = first.tensors.piece(self.backend, self.spec, start, stop, HOST.take)
+        y = second.tensors.piece(self.backend, self.spec, start, stop, HOST.take)
+        self.backend.combine(((factors[0], x), (factors[1], y)), out)
+        return 2 * self.backend.dot(x, y) / first.norm / second.norm
+
+    def _sum_many(self, factors: Sequence[float], start: int, stop: int, out: Array) -> float:
+        """Write a piece of the sum of all deltas. Return its part of ``pair_products``."""
+        backend = self.backend
+        unit_sum = backend.array(HOST.take(4 * (stop - start)), "F32", (stop - start,))
+        take_same_buffer = cache(HOST.take)
+        keep = 0.0  # the first delta overwrites what the buffers held
+        for delta, factor in zip(self._nonzero, factors, strict=True):
+            piece = delta.tensors.piece(backend, self.spec, start, stop, take_same_buffer)
+            backend.accumulate(out, piece, keep=keep, scale=factor)
+            backend.accumulate(unit_sum, piece, keep=keep, scale=1 / delta.norm)
+            keep = 1.0
+        products = backend.sum_of_squares(unit_sum)
+        if start == 0:  # the terms with i = j are known only for the whole tensor
+            name = self.spec.name
+            products -= math.fsum(delta.squares[name] / delta.norm**2 for delta in self._nonzero)
+        return products
