@@ -27,8 +27,10 @@ LAYERS = {
     "session": 10,
     **dict.fromkeys(("patterns", "verification"), 11),
     **dict.fromkeys(("testing", "__init__"), 12),
-    **dict.fromkeys(("commands", "integrations"), 13),
-    "__main__": 14,
+    "integrations": 13,
+    "launch": 14,
+    "commands": 15,
+    "__main__": 16,
 }
 # Beyond the numbers: tensors and stores never meet, and the training thread knows no store.
 APART = {("exchange", "backend"), ("algorithm", "mailbox"), ("learner", "mailbox")}
@@ -54,6 +56,7 @@ THIRD_PARTY = {
 FOLDERS = {
     "testing": {"hypothesis", "pytest"},
     "commands": {"rich"},
+    "launch": {"lightning", "pytorch_lightning", "sitecustomize"},
     "session/ranks": {"torch"},
     "integrations": {
         "accelerate",
@@ -172,8 +175,9 @@ def attributes(*names: str) -> Callable[[Path], list[str]]:
 
 
 def test_the_environment_is_read_only_for_credentials() -> None:
-    """They come from there, since an argument would show in ``ps``."""
-    assert set(in_all_files(attributes("environ", "environb", "getenv"))) == {
+    """They come from there, since an argument would show in ``ps``. ``launch`` passes it on."""
+    readers = in_all_files(attributes("environ", "environb", "getenv"))
+    assert {reader for reader in readers if not reader.startswith("launch/")} == {
         "commands/base.py: environ",
         "mailbox/cloud/azure.py: environ",
         "mailbox/redacting.py: environ",
@@ -185,7 +189,7 @@ def test_the_interpreter_is_left_alone() -> None:
     frames = ("_getframe", "_current_frames", "currentframe", "tb_frame", "f_locals")
     found = in_all_files(attributes(*hooks, *frames))
     found += in_all_files(lambda path: {"dis"}.intersection(imported_names(nodes_of(path))))
-    allowed = ("testing/", "integrations/callers.py")
+    allowed = ("testing/", "integrations/callers.py", "launch/startup/")
     assert [one for one in found if not one.startswith(allowed)] == []
 
 

@@ -16,13 +16,13 @@ import sys
 from collections.abc import Sequence
 
 import gradientmail
-from gradientmail.commands import doctor, export, fork, merge, report, status, stop, verify
+from gradientmail.commands import doctor, export, fork, merge, report, run, status, stop, verify
 from gradientmail.commands.base import FAULTY, INTERRUPTED, MISUSED, UNREACHED, UNREAD
 from gradientmail.errors import GradientMailError, MailboxUnavailable
 from gradientmail.runtime.lanes import Lanes
 from gradientmail.runtime.systems import require_posix
 
-COMMANDS = (doctor, status, report, export, fork, merge, stop, verify)
+COMMANDS = (run, doctor, status, report, export, fork, merge, stop, verify)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

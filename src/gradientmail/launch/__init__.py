@@ -1,0 +1,8 @@
+"""Makes the trainer of an unchanged command join a run, for ``gradientmail run``.
+
+``supervisor`` starts the command, and shares a temporary ``folder`` with its processes. Lightning
+finds the callback by its ``entry_points``, and transformers by the import hook in ``startup``.
+"""
+
+VARIABLE = "GRADIENTMAIL_LAUNCH"
+"""The environment variable that holds the path of the temporary folder."""

@@ -1,0 +1,43 @@
+"""Gives a ``Trainer`` of ``lightning`` or ``pytorch_lightning`` its callback."""
+
+from typing import Any
+
+from gradientmail.launch import trainings
+
+
+class LaunchHooks:
+    """A Lightning callback that adds ``GradientMailCallback``, unless the trainer has one.
+
+    An entry point cannot decide that, since it sees neither the trainer nor the module.
+    """
+
+    def __init__(self, callback_class: type) -> None:
+        self._callback_class = callback_class
+        self._added: Any = None
+        self._has_joined = False
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Add the callback after this one, before the trainer loads its checkpoint."""
+        self._has_joined = False
+        if any(isinstance(callback, self._callback_class) for callback in trainer.callbacks):
+            return
+        self._added = trainings.make_callback(self._callback_class)
+        callbacks = list(trainer.callbacks)  # the trainer is iterating over its own list
+        callbacks.insert(callbacks.index(self) + 1, self._added)
+        trainer.callbacks = callbacks
+        self._added.setup(trainer, pl_module, stage)
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        """Record that the trainer joins. A ``fast_dev_run`` does not."""
+        if trainer.fast_dev_run:
+            return
+        if self._added is None:
+            trainings.begin_with_own_callback()
+        else:
+            trainings.begin()
+            self._has_joined = True
+
+    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        """Record the end of the training, now that every checkpoint is saved."""
+        if self._has_joined:
+            trainings.end(self._added.stop_signal)

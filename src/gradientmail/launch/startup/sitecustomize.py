@@ -1,0 +1,72 @@
+"""Runs at the start of every Python below ``gradientmail run``, which puts it on PYTHONPATH.
+
+transformers has no plugins, so one import hook wraps ``CallbackHandler.on_train_begin``. The file
+must work in any Python 3, and imports GradientMail only when the process imports a trainer.
+"""
+
+import fcntl
+import os
+import sys
+from contextlib import suppress
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from typing import Any
+
+CALLBACK_MODULE = "transformers.trainer_callback"
+TRAINER_MODULES = (CALLBACK_MODULE, "lightning.pytorch.trainer", "pytorch_lightning.trainer")
+
+
+class _TrainerFinder:
+    def find_spec(self, name: str, path: Any = None, _target: Any = None) -> "ModuleSpec | None":
+        if name in TRAINER_MODULES:
+            _require_gradientmail()
+        if name != CALLBACK_MODULE:
+            return None
+        spec = PathFinder.find_spec(name, path)
+        if spec is not None and spec.origin is not None:
+            spec.loader = _WrappingLoader(name, spec.origin)
+        return spec
+
+
+class _WrappingLoader(SourceFileLoader):
+    def exec_module(self, module: Any) -> None:
+        super().exec_module(module)
+        original = module.CallbackHandler.on_train_begin
+
+        def on_train_begin(self: Any, *args: Any, **kwargs: Any) -> Any:
+            import_module("gradientmail.launch.transformers").add_callback(self)
+            return original(self, *args, **kwargs)
+
+        module.CallbackHandler.on_train_begin = on_train_begin
+
+
+def _require_gradientmail() -> None:
+    """Exit rather than raise: tools catch the errors of imports, and would train alone."""
+    try:
+        import_module("gradientmail.launch")
+    except (ImportError, SyntaxError) as error:
+        sys.exit(
+            f"gradientmail: {sys.executable} cannot import this version of GradientMail ({error}). "
+            "Install it in the command's environment, which needs Python 3.12 or newer"
+        )
+
+
+def _mark_process() -> None:
+    """Do what ``LaunchFolder.mark("started")`` does, unless the process has lost the folder."""
+    with suppress(KeyError, OSError):
+        mark = Path(os.environ["GRADIENTMAIL_LAUNCH"], f"{os.getpid()}.started")
+        fcntl.lockf(os.open(mark, os.O_WRONLY | os.O_CREAT), fcntl.LOCK_EX)
+
+
+def _import_hidden_sitecustomize() -> None:
+    """Import the module that this one hides. If there is none, ``site`` ignores the error."""
+    sys.path.remove(str(Path(__file__).parent))
+    del sys.modules["sitecustomize"]
+    import_module("sitecustomize")
+
+
+if __name__ == "sitecustomize":
+    _mark_process()
+    sys.meta_path.insert(0, _TrainerFinder())
+    _import_hidden_sitecustomize()

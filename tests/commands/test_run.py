@@ -1,0 +1,161 @@
+"""``gradientmail run`` around plain programs. tests/integrations/test_run.py has real trainers."""
+
+import json
+import os
+import pty
+import signal
+import subprocess
+import sys
+import venv
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gradientmail as gm
+from gradientmail.commands import main
+
+RUN = [sys.executable, "-m", "gradientmail", "run", "mailbox", "--"]
+LAUNCHER = "import subprocess, sys; subprocess.run([sys.executable, '-uc', sys.argv[1]])"
+"""Like ``accelerate launch``, it dies of SIGTERM without passing the signal on."""
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def run_python(code, *arguments, flags=(), python=sys.executable):
+    return main(["run", "mailbox", *flags, "--", python, "-c", code, *arguments])
+
+
+@contextmanager
+def started(*command, **options):
+    options |= {"stdout": subprocess.PIPE, "text": True, "start_new_session": True}
+    with subprocess.Popen(command, **options) as process:
+        try:
+            assert process.stdout.readline() == "ready\n"
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("flags", [(), ("--set", "sync_every=20", "fragments=2")])
+def test_the_arguments_and_the_status_pass_through(flags, capfd):
+    arguments = ["--", "--node", "$HOME; *", "", "--", "-h"]
+    code = "import json, sys; print(json.dumps(sys.argv[1:])); sys.exit(7)"
+    assert run_python(code, *arguments, flags=flags) == 7
+    output = capfd.readouterr()
+    assert json.loads(output.out) == arguments
+    assert output.err == ""
+
+
+def test_a_killed_command_has_the_status_that_a_shell_gives():
+    assert run_python("import os; os.kill(os.getpid(), 9)") == 137
+
+
+def test_a_command_without_a_trainer_fails_and_imports_nothing(capfd):
+    assert run_python("import sys; print({'gradientmail', 'torch'} & set(sys.modules))") == 1
+    output = capfd.readouterr()
+    assert output.out == "set()\n"
+    assert "no trainer" in output.err
+
+
+@pytest.mark.parametrize(
+    ("line", "status"),
+    [
+        ("mailbox --node Bad_Name", 2),
+        ("mailbox --set sync_every=-1", 2),
+        ("mailbox --set total_samples=5", 2),
+        ("mailbox --stop-timeout 0", 2),
+        ("memory://here", 2),
+        ("mailbox/manifest.json/run", 1),
+        ("mailbox --set outer_lr=0.1", 1),
+        ("mailbox --total-samples 2k", 1),
+    ],
+)
+def test_a_mistake_shows_before_the_command_starts(line, status):
+    model = {"weight": np.zeros(4, np.float32)}
+    gm.Session(model, "mailbox", algorithm=gm.DiLoCo.auto(total_samples=1000)).close()
+    assert main(["run", *line.split(), "--", "touch", "started"]) == status
+    assert not Path("started").exists()
+    main(["run", "mailbox", "--total-samples", "1k", "--", "touch", "started"])
+    assert Path("started").exists()
+
+
+def test_a_forgotten_mailbox_makes_no_folder():
+    assert main(["run", "--", "python", "train.py"]) == 2
+    assert list(Path().iterdir()) == []
+
+
+def test_an_existing_sitecustomize_still_runs(monkeypatch, tmp_path):
+    Path("sitecustomize.py").write_text("STATUS = 5")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    assert run_python("import sys; sys.exit(sys.modules['sitecustomize'].STATUS)") == 5
+
+
+@pytest.mark.parametrize("module", ["transformers.trainer_callback", "lightning.pytorch.trainer"])
+def test_a_python_without_the_package_stops_when_it_imports_a_trainer(module, monkeypatch, capfd):
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    venv.create("bare", symlinks=True)
+    Path(*module.split(".")).mkdir(parents=True)
+    assert run_python(f"import {module}; print('trained')", python="bare/bin/python") == 1
+    output = capfd.readouterr()
+    assert output.out == ""
+    assert "bare/bin/python cannot import" in output.err
+
+
+def test_sigterm_reaches_a_trainer_before_its_launcher():
+    trainer = """if True:
+        import os, signal, time
+        from gradientmail.launch import trainings
+        launcher = os.getppid()
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        trainings.begin()
+        print("ready")
+        number = signal.sigwait([signal.SIGTERM])
+        time.sleep(0.5)
+        print("the launcher lives:", os.getppid() == launcher)
+        trainings.end(number)
+        print("the script goes on")
+    """
+    with started(*RUN, sys.executable, "-c", LAUNCHER, trainer) as node:
+        node.terminate()
+        assert node.communicate(timeout=60)[0] == "the launcher lives: True\n"
+        assert node.returncode == 143
+
+
+def test_sigterm_ends_a_process_that_is_still_loading():
+    loading = "import time; print('ready'); time.sleep(200)"
+    with started(*RUN, sys.executable, "-c", LAUNCHER, loading) as node:
+        node.terminate()
+        node.communicate(timeout=60)  # the pipe ends only with the last process
+        assert node.returncode == 143
+
+
+def test_the_command_has_the_terminal_and_gets_one_ctrl_c():
+    login = """if True:
+        import fcntl, os, signal, sys, termios
+        fcntl.ioctl(0, termios.TIOCSCTTY)
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        os.execv(sys.argv[1], sys.argv[1:])
+    """
+    command = """if True:
+        import signal, sys, time
+        caught = []
+        signal.signal(signal.SIGINT, lambda number, frame: caught.append(number))
+        print(input())
+        while not caught:
+            time.sleep(0.01)
+        time.sleep(0.5)
+        sys.exit(10 + len(caught))
+    """
+    keyboard, terminal = pty.openpty()
+    words = [sys.executable, "-c", login, *RUN, sys.executable, "-uc", command]
+    with os.fdopen(keyboard, "wb", buffering=0) as keys, os.fdopen(terminal) as stdin:
+        keys.write(b"ready\n")
+        with started(*words, stdin=stdin) as node:
+            keys.write(b"\x03")
+            assert node.wait(60) == 11
