@@ -7,12 +7,13 @@ import pytest
 from tests.simulation import breakages
 from tests.simulation.breakages import Breakage
 from tests.simulation.breakages_of_formats import FORMAT_BREAKAGES
+from tests.simulation.breakages_that_nodes_survive import SILENT_BREAKAGES
 
 from gradientmail.testing.plans import Plan
-from gradientmail.testing.recording import WITNESSED
+from gradientmail.testing.recording import SIMULATED_INVARIANTS
 from gradientmail.testing.schedules import Simulation, simulate
 
-BREAKAGES = [*breakages.BREAKAGES, *FORMAT_BREAKAGES]
+BREAKAGES = [*breakages.BREAKAGES, *FORMAT_BREAKAGES, *SILENT_BREAKAGES]
 SEEDS = 12
 """Some breakages matter only where calls interleave in one way."""
 
@@ -33,7 +34,7 @@ def end_once_told(monkeypatch, invariant):
 def test_a_breakage_is_told(
     breakage: Breakage, monkeypatch: pytest.MonkeyPatch, count: Callable[[str, int], None]
 ) -> None:
-    assert breakage.told_by in WITNESSED
+    assert breakage.told_by in SIMULATED_INVARIANTS
     breakage.patch(monkeypatch)
     end_once_told(monkeypatch, breakage.told_by)
     told: set[str] = set()
@@ -56,4 +57,4 @@ def test_unbroken_it_holds_under_the_same_plans(plan: Plan) -> None:
 
 
 def test_every_invariant_tells_of_a_breakage() -> None:
-    assert WITNESSED.keys() == {one.told_by for one in BREAKAGES}
+    assert SIMULATED_INVARIANTS.keys() == {one.told_by for one in BREAKAGES}

@@ -12,25 +12,28 @@ from hypothesis import strategies as st
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import MissingExtra
+from gradientmail.exchange import layout
 from gradientmail.testing.plans import (
     ALGORITHMS,
-    FAULT_KINDS,
-    LATER_KINDS,
+    BASIC_FAULTS,
+    CALL_STRIKES,
+    FURTHER_FAULTS,
     PLAIN,
-    STRIKES,
     WORK_STRIKES,
     Fault,
     Formats,
-    How,
     NodePlan,
     Plan,
     Strike,
+    StrikeKind,
     faulty_plan,
     random_plan,
     with_random_formats,
+    with_several_rounds_a_step,
 )
-from gradientmail.testing.schedules import main, simulate
+from gradientmail.testing.schedules import Simulation, main, simulate
 from gradientmail.testing.simulated import Connection
+from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.verification import Violation
 
 SHORT = Plan(
@@ -86,7 +89,7 @@ short_plans = pytest.mark.parametrize("plan", [SHORT, PACKED], ids=["plain", "pa
 
 
 def violations_of_strikes(
-    plan: Plan, node: int, how: How, numbers: Iterable[int]
+    plan: Plan, node: int, how: StrikeKind, numbers: Iterable[int]
 ) -> dict[int, tuple[Violation, ...]]:
     """What a short run violates when one call of a node goes wrong, by that call's number."""
     found = {
@@ -96,17 +99,17 @@ def violations_of_strikes(
     return {number: violations for number, violations in found.items() if violations}
 
 
-@pytest.mark.parametrize("how", STRIKES)
+@pytest.mark.parametrize("how", CALL_STRIKES)
 @pytest.mark.parametrize("node", [0, 1])
 @short_plans
 def test_every_single_fault_of_a_short_run(
-    struck, plan: Plan, node: int, how: How, count: Callable[[str, int], None]
+    struck, plan: Plan, node: int, how: StrikeKind, count: Callable[[str, int], None]
 ) -> None:
     """Each call of each node: lost before or after it acts, a crash, a node that wakes up late.
 
     Without ``--schedules`` a sixtieth of them, or a twentieth at full size.
     """
-    first = 2 * STRIKES.index(how) + node + 10 * (plan is PACKED)
+    first = 2 * CALL_STRIKES.index(how) + node + 10 * (plan is PACKED)
     numbers = struck(first, CALLS, 20)
     assert violations_of_strikes(plan, node, how, numbers) == {}
     count("single faults", len(numbers))
@@ -116,7 +119,7 @@ def test_every_single_fault_of_a_short_run(
 @pytest.mark.parametrize("node", [0, 1])
 @short_plans
 def test_work_that_fails_once_makes_no_wrong_delta_and_no_wrong_commit(
-    struck, plan: Plan, node: int, how: How, count: Callable[[str, int], None]
+    struck, plan: Plan, node: int, how: StrikeKind, count: Callable[[str, int], None]
 ) -> None:
     """What a node gives to other threads, before or after it is done: memory runs out, say."""
     first = 2 * WORK_STRIKES.index(how) + node + 4 * (plan is PACKED)
@@ -136,13 +139,13 @@ def test_the_short_run_has_the_calls_that_single_faults_strike(plan: Plan) -> No
 faults = st.builds(
     Fault,
     at_seconds=st.floats(0.0, 40.0),
-    kind=st.sampled_from(FAULT_KINDS + LATER_KINDS),
+    kind=st.sampled_from(BASIC_FAULTS + FURTHER_FAULTS),
     node=st.integers(0, 1),
     seconds=st.sampled_from([0.1, 3.0, 12.0, 30.0]),
     again=st.booleans(),
 )
 strikes = st.builds(
-    Strike, node=st.integers(0, 1), number=st.integers(1, 150), how=st.sampled_from(STRIKES)
+    Strike, node=st.integers(0, 1), number=st.integers(1, 150), how=st.sampled_from(CALL_STRIKES)
 )
 
 
@@ -210,14 +213,39 @@ def test_half_of_the_plans_have_other_formats_and_the_same_faults() -> None:
 def test_a_run_without_options_has_a_merger_and_a_node_that_leaves_after_a_signal(monkeypatch):
     heard = []
     monkeypatch.setattr(
-        "gradientmail.testing.lives.Life._heard", lambda *args: heard.append(args[2])
+        "gradientmail.testing.lives.Life._check_event", lambda *args: heard.append(args[-1])
     )
     faults = (Fault(2, "merger", 0, 15), Fault(10, "signal", 1))
     assert simulate(replace(SHORT, algorithm=DiLoCo.auto(), faults=faults)).violations == ()
     assert "HandedOver" in {type(event).__name__ for event in heard}
+
+
+def test_the_first_random_plans_have_every_feature():
     plans = list(map(random_plan, range(12)))
     assert DiLoCo.auto() in [plan.algorithm for plan in plans]
-    assert {fault.kind for plan in plans for fault in plan.faults} >= {"merger", "signal"}
+    assert {fault.kind for plan in plans for fault in plan.faults} >= set(FURTHER_FAULTS)
+    assert any(plan.deals_data for plan in plans)
+    assert any(plan.evaluate_every for plan in plans)
+
+
+def test_the_features_of_a_plan_reach_the_store_and_repeat():
+    plan = replace(
+        with_several_rounds_a_step(SHORT),
+        faults=(Fault(30.0, "taken_out", node=1, seconds=25.0, again=False),),
+        deals_data=True,
+        evaluate_every=1,
+    )
+    simulation = Simulation(plan)
+    outcome = run_virtual(simulation.run)
+    assert outcome.violations == ()
+    assert outcome.history == simulate(plan).history
+    assert any(map(layout.parse_cursor_key, simulation.recording.objects))
+    assert any(map(layout.is_evaluations_key, simulation.recording.objects))
+    parts = filter(None, (record.part_of("n1") for record in simulation.recording.records))
+    rounds_by_step = Counter(part.local_step for part in parts)
+    last_step = max(rounds_by_step)
+    assert last_step <= 6  # it takes ten, and is out from the sixth on
+    assert max(rounds_by_step[step] for step in range(last_step)) > 1
 
 
 @pytest.mark.full_size

@@ -13,6 +13,9 @@ from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, Operation, WrappedMailbox
 
+INJECTED = "injected"
+"""The message of every injected error begins with this word."""
+
 type Strike = Literal["before", "after"]
 """Whether a call fails before or after the store has acted."""
 
@@ -43,7 +46,9 @@ class FaultyMailbox(WrappedMailbox):
             result = await act()
             if strike is None:
                 return result
-        raise MailboxUnavailable(f"injected: {call.operation} {call.key!r} failed {strike} acting")
+        raise MailboxUnavailable(
+            f"{INJECTED}: {call.operation} {call.key!r} failed {strike} acting"
+        )
 
 
 def fail_nth(number: int, strike: Strike, *operations: Operation) -> Decide:
@@ -81,7 +86,7 @@ class HangingMailbox(WrappedMailbox):
     """After ``hang()``, new calls block until ``release()``. Only then do they reach the store."""
 
     def __init__(self, inner: Mailbox) -> None:
-        """Start released."""
+        """Wrap ``inner``. Calls pass until the first ``hang()``."""
         super().__init__(inner)
         self._released = asyncio.Event()
         self._released.set()
@@ -96,26 +101,25 @@ class HangingMailbox(WrappedMailbox):
 
     @override
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
-        """Wait, then act."""
+        """Make the call once the mailbox is released."""
         await self._released.wait()
         return await act()
 
 
 class CountingMailbox(WrappedMailbox):
-    """Counts the calls of each operation, and the bytes of the objects sent and received."""
+    """Counts the calls of each operation, and the bytes of the objects received."""
 
     def __init__(self, inner: Mailbox) -> None:
-        """Start at zero."""
+        """Wrap ``inner``, with all counts at zero."""
         super().__init__(inner)
         self.calls: Counter[Operation] = Counter()
         """Calls begun, by operation."""
-        """Bytes passed to ``put_if_absent``, whether or not it created the object."""
         self.received_bytes = 0
         """Bytes that ``get`` returned."""
 
     @override
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
-        """Count and act."""
+        """Make the call, and count it."""
         self.calls[call.operation] += 1
         result = await act()
         self.received_bytes += received_bytes(call, result)

@@ -3,17 +3,21 @@
 import asyncio
 import hashlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import cycle
+from itertools import batched, cycle, repeat
 from signal import SIGTERM
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.data.hand import Hand, Source
 from gradientmail.errors import LearnerReplaced
 from gradientmail.events import Event, LearnerLost, RoundCommitted, TaskFailed, TookOver
+from gradientmail.exchange import layout
+from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.lease_book import kept_seconds
+from gradientmail.testing.faults import INJECTED
 from gradientmail.testing.plans import PLAIN, Formats, NodePlan, Plan
-from gradientmail.testing.recording import RecordingMailbox, Witness
+from gradientmail.testing.recording import RecordingMailbox, SweepChecker
 from gradientmail.testing.simulated import SimulatedMailbox, SimulatedStore
 from gradientmail.testing.striking import StrikingMailbox, StrikingWork
 from gradientmail.testing.vector import Vector, put
@@ -23,6 +27,7 @@ from gradientmail.testing.world import SimulatedNode, Training
 
 SHAPES = {"a.weight": 3, "b.weight": 2, "c.embed": 4}
 BUFFERS = {"d.mean": 2, "d.variance": 2}
+DATA = Source(name="0" * 32, length=1000, per_batch=8)
 PAUSE_SECONDS = 30.0
 """A node stays paused for this many seconds after an injected "pause after" failure."""
 
@@ -32,7 +37,7 @@ def model_of(number: int, formats: Formats = PLAIN) -> Vector:
     buffers = BUFFERS if formats.buffers else {}
     shapes = SHAPES | buffers
     return Vector(
-        {name: [number + 0.25 * i for i in range(n)] for name, n in shapes.items()},
+        {name: [number + index / 4 for index in range(size)] for name, size in shapes.items()},
         dtypes=dict(zip(shapes, cycle(formats.parameters), strict=False)),
         buffers=buffers,
     )
@@ -55,6 +60,7 @@ def drift(number: int) -> Callable[[object, int], None]:
             moved: list[float] = []
             old = row.tolist()
             for index, value in enumerate(old):
+                # Large primes scatter the moves, at less cost than a random generator.
                 mixed = (
                     (local_step + 1) * 7919 + number * 104729 + place * 1299709 + index * 15485863
                 )
@@ -67,6 +73,18 @@ def drift(number: int) -> Callable[[object, int], None]:
     return change
 
 
+def _batches(hand: Hand) -> Iterator[None]:
+    """Take one batch from ``hand`` at each ``next``. A wait for a grant would stop all nodes."""
+    positions = (
+        piece.is_granted
+        for piece in hand.pieces(patience=0)
+        for _ in range(piece.start, piece.stop)
+    )
+    for are_granted in batched(positions, hand.source.per_batch):
+        hand.train_on(are_granted.count(True), ahead=0)
+        yield
+
+
 class Life:
     """All simulated processes that use one learner id of a plan.
 
@@ -76,14 +94,14 @@ class Life:
     def __init__(
         self, plan: Plan, number: int, store: SimulatedStore, recording: RecordingMailbox
     ) -> None:
-        """Nothing runs yet."""
+        """Prepare the plan's node ``number``. No process runs before ``start``."""
         self.plan = plan
         self.number = number
         self.recording = recording
         self.node: SimulatedNode | None = None
         """The newest process, once it has joined."""
         self._joined = 0
-        """The number of that process, counted from 1."""
+        """The number of the process in ``node``, counted from 1."""
         self._views: list[SimulatedMailbox] = []
         self.calls: StrikingMailbox | None = None
         """Counts the first process's store calls, and injects the planned failures into them."""
@@ -102,9 +120,15 @@ class Life:
         self._tasks: list[asyncio.Task[None]] = []
         self._joining: list[asyncio.Task[None]] = []
         self._processes = 0
-        self._training = True
-        self._replaced = False
-        self._left = 0
+        self.is_training = True
+        self._had_twin = False
+        self._is_taken_out = False
+        self._told_to_leave = 0
+        """The processes up to this number are to leave the run."""
+        self._hindered_until = -math.inf
+        """When the last pause or disconnection ended; infinite while one lasts."""
+        self._leaving_since: dict[int, float] = {}
+        """When each process began to leave, by its number."""
 
     @property
     def own(self) -> NodePlan:
@@ -120,10 +144,11 @@ class Life:
     def start(self) -> None:
         """Start a process. If the previous one still runs, the new one is its twin."""
         if self._processes:
-            self._replaced = self._replaced or self.alive()
-            self.recording.share(self.own.name)
+            if self.alive():
+                self._had_twin = True
+            self.recording.note_restart(self.own.name)
         self._processes += 1
-        self._tasks.append(asyncio.ensure_future(self._live(self._processes)))
+        self._tasks.append(asyncio.ensure_future(self._run_process(self._processes)))
 
     async def crash(self) -> None:
         """End the newest process as by SIGKILL."""
@@ -135,16 +160,18 @@ class Life:
     def pause(self) -> None:
         """Suspend the node's timers and store calls."""
         self.healthy_since = None
+        self._hindered_until = math.inf
         self._clock.pause()
         for view in self._views:
             view.pause()
 
     def resume(self) -> None:
         """Resume the node's timers and store calls."""
+        self._hindered_until = asyncio.get_running_loop().time()
         self._clock.resume()
         for view in self._views:
             view.resume()
-        self._heal()
+        self._mark_healthy()
 
     def connect(self, connected: bool) -> None:
         """Disconnect the node from the store, or reconnect it."""
@@ -152,23 +179,38 @@ class Life:
         for view in self._views:
             view.connected = connected
         if connected:
-            self._heal()
+            self._hindered_until = asyncio.get_running_loop().time()
+            self._mark_healthy()
+        else:
+            self._hindered_until = math.inf
 
-    def _heal(self) -> None:
-        if self.alive():
+    def take_out(self) -> None:
+        """Take the node out of the run, as ``gradientmail stop --node`` does."""
+        self._is_taken_out = True
+        self.healthy_since = None
+        self.recording.plant(layout.out_key(self.own.name), b"{}")
+
+    async def let_in(self) -> None:
+        """Undo ``take_out``."""
+        await self.recording.delete([layout.out_key(self.own.name)])
+        self._is_taken_out = False
+        self._mark_healthy()
+
+    def _mark_healthy(self) -> None:
+        if self.alive() and not self._is_taken_out:
             self.healthy_since = asyncio.get_running_loop().time()
 
-    def spoil(self) -> None:
+    def insert_nan(self) -> None:
         """Put NaN into the node's parameters, unless the node is already leaving."""
-        if self.node is not None and self._left < self._joined:
+        if self.node is not None and self._told_to_leave < self._joined:
             model = self.node.training.model
             assert isinstance(model, Vector)
             for row in model.values.values():
                 put(row, [math.nan, *row.tolist()[1:]])
 
-    def rest(self) -> None:
+    def stop_training(self) -> None:
         """Stop training, but stay in the run."""
-        self._training = False
+        self.is_training = False
 
     async def leave(self, *, signalled: bool = False) -> None:
         """Leave the run cleanly. A process that is still joining is cancelled, as by Ctrl-C.
@@ -176,7 +218,7 @@ class Life:
         If that process were not cancelled, it would finish joining only to leave again. Its late
         join would also replace any process with the same id that was started after it.
         """
-        self._left = self._processes
+        self._told_to_leave = self._processes
         if signalled and self.node is not None:
             self.node.learner.hurry(SIGTERM)
         for task in self._joining:
@@ -186,18 +228,23 @@ class Life:
 
     # The process itself
 
-    async def _live(self, process: int) -> None:
-        own, plan = self.own, self.plan
+    async def _run_process(self, process: int) -> None:
+        own = self.own
+        plan = self.plan
         view = self._store.view(own.connection)
         # The node measures this time on its own clock, which may run at another rate.
         kept = kept_seconds(plan.lease_timeout) / own.clock_rate
-        view.inner = Witness(self.recording, own.name, kept - 1e-6)
+        view.inner = SweepChecker(self.recording, own.name, kept - 1e-6)
         self._views.append(view)
-        strikes = [one for one in plan.strikes if one.node == self.number and process == 1]
+        planned = plan.strikes if process == 1 else ()
+        strikes = [strike for strike in planned if strike.node == self.number]
         work = StrikingWork(strikes)
-        mailbox = StrikingMailbox(view, strikes, crash=self._struck_down, pause=self._struck_asleep)
+        mailbox = StrikingMailbox(
+            view, strikes, crash=self._crash_and_restart, pause=self._pause_and_resume
+        )
         if process == 1:
-            self.calls, self.work = mailbox, work
+            self.calls = mailbox
+            self.work = work
         node = SimulatedNode(
             mailbox=mailbox,
             settings=plan.settings(own.name, self.number),
@@ -213,16 +260,14 @@ class Life:
             offload=work,
             posted=partial(self.recording.expect, own.name),
         )
-        node.announce = partial(self._heard, node)
+        node.announce = partial(self._check_event, node, process)
         try:
-            await self._work(node, work, process)
-        except asyncio.CancelledError:
-            raise
+            await self._take_part(node, work, process)
         except LearnerReplaced as error:
-            if not self._replaced:
-                self.recording.tell("nodes", own.name, repr(error))
+            if not self._had_twin:
+                self._report("nodes", repr(error))
         except Exception as error:  # any other error that ends a node is a violation
-            self.recording.tell("nodes", own.name, repr(error))
+            self._report("nodes", repr(error))
         finally:
             if process == self._processes:
                 self.healthy_since = None
@@ -230,29 +275,51 @@ class Life:
             if hasattr(node, "node"):
                 await node.kill()
 
-    async def _work(self, node: SimulatedNode, work: StrikingWork, process: int) -> None:
+    async def _take_part(self, node: SimulatedNode, work: StrikingWork, process: int) -> None:
         if process == self._processes:
-            self._heal()
+            self._mark_healthy()
         task = self._tasks[process - 1]
         self._joining.append(task)
         try:
             await node.join()
         finally:
             self._joining.remove(task)
-        work.counts = True
+        work.is_counting = True
         if process == self._processes:
-            self.node, self._joined = node, process
-        while process > self._left:
-            if self._training:
+            self.node = node
+            self._joined = process
+        batches = _batches(node.deal(DATA)) if self.plan.deals_data else repeat(None)
+        while process > self._told_to_leave:
+            if self.is_training:
+                next(batches)
                 await node.train(1)
+                self._evaluate_if_due(node)
             else:
                 await node.clock.sleep(1.0)
                 node.learner.take_news()
             self._check_anchors(node)
+        self._leaving_since[process] = asyncio.get_running_loop().time()
         missed = await node.close()
         if missed and self.fault_free:
-            self.recording.tell("progress", self.own.name, f"left with rounds {missed} in flight")
+            self._report("progress", f"left with rounds {missed} in flight")
         self._check_settled(node, missed)
+
+    def _evaluate_if_due(self, node: SimulatedNode) -> None:
+        step = node.learner.counts.step
+        if self.plan.evaluate_every and step % self.plan.evaluate_every == 0:
+            evaluation = Evaluation(
+                name="eval_loss",
+                value=1 / step,
+                learner=self.own.name,
+                round=node.learner.rounds_seen,
+                at=node.clock.wall(),
+            )
+            node.node.evaluations.add([evaluation])
+
+    # Checks
+
+    def _report(self, invariant: str, detail: str) -> None:
+        self.recording.report(invariant, self.own.name, detail)
 
     def _check_settled(self, node: SimulatedNode, missed: tuple[int, ...]) -> None:
         """After a node has left, check that its model holds the newest commits that it saw."""
@@ -263,13 +330,12 @@ class Life:
         for version in node.handoff.anchors:
             for name, committed in version.arrays.items():
                 if model.values[name].tolist() != committed.tolist():
-                    self.recording.tell(
-                        "convergence", self.own.name, f"{name} differs from the newest commit"
-                    )
+                    self._report("convergence", f"{name} differs from the newest commit")
 
     def _check_anchors(self, node: SimulatedNode) -> None:
         """Check that the node's anchors equal committed payloads, byte for byte."""
-        run, records = self.recording.run, self.recording.records
+        run = self.recording.run
+        records = self.recording.records
         assert run is not None
         for fragment, version in enumerate(node.handoff.anchors):
             if version.number == 0:
@@ -277,68 +343,67 @@ class Life:
             else:
                 number = (version.number - 1) * len(run.fragments) + fragment
                 if number >= len(records):
-                    self.recording.tell(
-                        "anchors", self.own.name, f"holds a version from uncommitted round {number}"
-                    )
+                    self._report("anchors", f"holds a version from uncommitted round {number}")
                     return
                 ref = records[number].theta
             found = hashlib.sha256(version.payload.buffer).hexdigest()
             if found != self.recording.plain_sha256(ref):
-                self.recording.tell("anchors", self.own.name, f"its anchor differs from {ref.key}")
+                self._report("anchors", f"its anchor differs from {ref.key}")
 
-    def _heard(self, node: SimulatedNode, event: Event) -> None:
+    def _check_event(self, node: SimulatedNode, process: int, event: Event) -> None:
         """Check that an event of the node agrees with what really happened."""
+        leases_hold = self.fault_free and self._beats_in_time()
         match event:
-            case RoundCommitted(round=number):
-                records = self.recording.records
-                record = records[number] if number < len(records) else None
-                said = [(one.learner, one.steps, one.tokens) for one in event.contributions]
-                if record is None or said != [
-                    (one.learner, one.steps, one.tokens) for one in record.participants
-                ]:
-                    self.recording.tell(
-                        "told",
-                        self.own.name,
-                        f"reported a commit of round {number} that is not recorded",
-                    )
-                elif node.node.context.versions.held(event.fragment).ref not in {
-                    one.theta
-                    for one in records[number:]  # after a pause, it may hold a newer one
-                }:
-                    self.recording.tell(
-                        "told",
-                        self.own.name,
-                        f"reported a commit of round {number}, but holds other parameters",
-                    )
-            case LearnerLost(learner=learner) if self.fault_free and self._beats_in_time():
-                self.recording.tell(
-                    "lives", learner, f"was wrongly reported lost by {self.own.name}"
-                )
-            case TookOver(previous=str(name), reason="lease") if (
-                self.fault_free and self._beats_in_time()
-            ):
-                if any(
-                    one.own.name == name and one.healthy_since is not None for one in self.peers
-                ):
-                    self.recording.tell("lives", name, f"lost its role to {self.own.name}")
-            case TaskFailed(task=task, error=error) if self.fault_free:
-                self.recording.tell("nodes", self.own.name, f"{task}: {error}")
+            case RoundCommitted():
+                self._check_commit(node, event)
+            case LearnerLost(learner=name) if leases_hold:
+                self._report("lives", f"wrongly reported {name} lost")
+            case TookOver(previous=str(name), reason="lease") if leases_hold:
+                healthy = [peer.own.name for peer in self.peers if peer.healthy_since is not None]
+                if name in healthy:
+                    self._report("lives", f"took the role of {name}, which is alive")
+            case TaskFailed() if not self._is_explained(event, node, process):
+                self._report("tasks", f"{event.task}: {event.error}")
             case _:
                 pass
+
+    def _check_commit(self, node: SimulatedNode, event: RoundCommitted) -> None:
+        """Check that the store has the commit that the node reports as its own."""
+        records = self.recording.records[event.round :]
+        if not records:
+            self._report("told", f"reported round {event.round}, which is not recorded")
+            return
+        reported = [(part.learner, part.steps, part.tokens) for part in event.contributions]
+        recorded = [(part.learner, part.steps, part.tokens) for part in records[0].participants]
+        held = node.node.context.versions.held(event.fragment).ref
+        if reported != recorded:
+            self._report("told", f"reported round {event.round} with other participants")
+        elif all(held != record.theta for record in records):  # after a pause, it may be newer
+            self._report("told", f"reported round {event.round}, but holds other parameters")
+
+    def _is_explained(self, failure: TaskFailed, node: SimulatedNode, process: int) -> bool:
+        """Whether the error was injected, or a fault made a leaving node run out of time."""
+        if INJECTED in failure.error:
+            return True
+        is_timeout = not failure.repeated and failure.task in ("fetch", "lease")
+        if not is_timeout or process not in self._leaving_since:
+            return False
+        was_hindered = self._hindered_until >= self._leaving_since[process]
+        return was_hindered or node.learner.signal is not None
 
     def _beats_in_time(self) -> bool:
         """Whether the link never fails, and is fast enough for a lease renewal's three calls."""
         link = self.own.connection
-        way = link.latency_seconds + link.jitter_seconds
-        return not link.failures and 12 * way < self.plan.lease_timeout
+        round_trip = 2 * (link.latency_seconds + link.jitter_seconds)
+        return not link.failures and 3 * round_trip < self.plan.lease_timeout / 2
 
-    def _struck_down(self) -> None:
+    def _crash_and_restart(self) -> None:
         loop = asyncio.get_running_loop()
         loop.call_soon(self._tasks[0].cancel)
         self.healthy_since = None
-        if self._training:  # no restart once all nodes are leaving
+        if self.is_training:  # no restart once all nodes are leaving
             loop.call_later(1.0, self.start)
 
-    def _struck_asleep(self) -> None:
+    def _pause_and_resume(self) -> None:
         self.pause()
         asyncio.get_running_loop().call_later(PAUSE_SECONDS, self.resume)

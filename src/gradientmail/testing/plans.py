@@ -4,6 +4,7 @@ Plans are immutable. The same plan gives the same sequence of writes and deletes
 """
 
 from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 from typing import Literal, get_args
 
@@ -11,21 +12,16 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.syncer.settings import Settings
 from gradientmail.testing.simulated import Connection
 
-type FaultKind = Literal[
-    "crash",
-    "pause",
-    "partition",
-    "outage",
-    "leave",
-    "twin",
-    "vandal",
-    "not_finite",
-    "signal",
-    "merger",
+type BasicFault = Literal[
+    "crash", "pause", "partition", "outage", "leave", "twin", "vandal", "not_finite"
 ]
-_KINDS = get_args(FaultKind.__value__)
-FAULT_KINDS, LATER_KINDS = _KINDS[:-2], _KINDS[-2:]
-"""``faulty_plan`` draws only the first, so that its seeds keep their plans."""
+type FurtherFault = Literal["signal", "merger", "taken_out"]
+type FaultKind = BasicFault | FurtherFault
+
+BASIC_FAULTS = get_args(BasicFault.__value__)
+"""The kinds that ``faulty_plan`` draws. Another one would change the plans of all its seeds."""
+FURTHER_FAULTS = get_args(FurtherFault.__value__)
+"""The kinds that ``random_plan`` adds."""
 PERFECT = Connection()
 
 
@@ -43,6 +39,8 @@ class Fault:
     * ``not_finite``: one value in each of the node's tensors becomes NaN.
     * ``signal``: as ``leave``, after a signal of ``stop_on``.
     * ``merger``: a merger with the node's kind of link runs for ``seconds``, and is killed.
+    * ``taken_out``: ``gradientmail stop --node`` names the node. It trains on for ``seconds``,
+      leaves, and is let in again.
     """
 
     at_seconds: float
@@ -50,20 +48,17 @@ class Fault:
     node: int
     seconds: float = 10.0
     again: bool = True
-    """Whether the node comes back, after a crash or a leave."""
+    """Whether the node comes back, after it has crashed or left."""
 
 
-type How = Literal[
-    "lost before",
-    "lost after",
-    "crash before",
-    "crash after",
-    "pause after",
-    "work before",
-    "work after",
-]
-STRIKES, WORK_STRIKES = get_args(How.__value__)[:-2], get_args(How.__value__)[-2:]
-"""How a store call can go wrong, and when a background job can raise ``MemoryError``."""
+type CallStrike = Literal["lost before", "lost after", "crash before", "crash after", "pause after"]
+"""How a store call can go wrong, before or after the store acts."""
+type WorkStrike = Literal["work before", "work after"]
+"""Whether a background job raises ``MemoryError`` before or after it has done its work."""
+type StrikeKind = CallStrike | WorkStrike
+
+CALL_STRIKES = get_args(CallStrike.__value__)
+WORK_STRIKES = get_args(WorkStrike.__value__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +67,7 @@ class Strike:
 
     node: int
     number: int
-    how: How
+    how: StrikeKind
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +118,10 @@ class Plan:
     lease_every: float = 3.0
     lease_timeout: float = 9.0
     formats: Formats = PLAIN
+    deals_data: bool = False
+    """Whether the nodes share one data set through a cursor."""
+    evaluate_every: int | None = None
+    """The steps from one evaluation of a node to its next; None if the nodes store none."""
 
     def settings(self, name: str, number: int) -> Settings:
         """The settings of the node with this number."""
@@ -142,18 +141,40 @@ ALGORITHMS = (
 
 
 def random_plan(seed: int) -> Plan:
-    """Draw a plan with 1 to 4 nodes, up to 8 faults within 40 or 80 seconds, and random formats.
+    """Draw a plan with 1 to 4 nodes, up to 9 faults within 40 or 80 seconds, and random formats.
 
-    A third of the runs are those of ``DiLoCo.auto``.
+    Half of the plans deal data, half have evaluations, and half use ``DiLoCo.auto``.
     """
-    plan, random = faulty_plan(seed), Random(f"more {seed}")
-    more = tuple(
-        Fault(random.uniform(0, plan.seconds), kind, random.randrange(len(plan.nodes)), seconds)
-        for kind in LATER_KINDS
-        if (seconds := random.choice((0, 0, 0, 10, 40)))
+    plan = faulty_plan(seed)
+    random = Random(f"more {seed}")
+    faults = list(plan.faults)
+    for kind in FURTHER_FAULTS:
+        seconds = random.choice((0, 0, 0, 10, 40))
+        if seconds:
+            at_seconds = random.uniform(0, plan.seconds)
+            node = random.randrange(len(plan.nodes))
+            faults.append(Fault(at_seconds, kind, node, seconds))
+    plan = replace(
+        plan,
+        faults=tuple(faults),
+        deals_data=random.choice((False, True)),
+        evaluate_every=random.choice((None, None, 1, 7)),
     )
-    algorithm = plan.algorithm if seed % 3 else DiLoCo.auto()
-    return with_random_formats(replace(plan, algorithm=algorithm, faults=plan.faults + more), seed)
+    if seed % 4 == 0:
+        plan = replace(plan, algorithm=DiLoCo.auto())
+    elif seed % 4 == 2:
+        plan = with_several_rounds_a_step(plan)
+    return with_random_formats(plan, seed)
+
+
+def with_several_rounds_a_step(plan: Plan) -> Plan:
+    """Make the steps so slow, and the links so quick, that a step has time for a whole period."""
+    nodes: list[NodePlan] = []
+    for node in plan.nodes:
+        link = Connection(latency_seconds=0.02, failures=node.connection.failures)
+        nodes.append(replace(node, step_seconds=node.step_seconds + 5.0, connection=link))
+    algorithm = DiLoCo.auto(fragments=3, in_flight=3)
+    return replace(plan, algorithm=algorithm, nodes=tuple(nodes))
 
 
 def with_random_formats(plan: Plan, seed: int) -> Plan:
@@ -161,9 +182,9 @@ def with_random_formats(plan: Plan, seed: int) -> Plan:
     random = Random(f"formats {seed}")
     if random.random() < 0.5:
         return plan
-    algorithm, kept = plan.algorithm, plan.algorithm.commit_dtype
+    kept = plan.algorithm.commit_dtype
     algorithm = replace(
-        algorithm,
+        plan.algorithm,
         delta_dtype=random.choice((None, None, "F32", "F16", "BF16", "F8_E4M3", "F4", "F4")),
         commit_dtype=random.choice((kept, kept, kept, "F16", "BF16", "F8_E4M3", "F4", "F4")),
     )
@@ -204,7 +225,7 @@ def faulty_plan(seed: int) -> Plan:
     faults = tuple(
         Fault(
             at_seconds=round(random.uniform(0.0, seconds), 3),
-            kind=random.choice(FAULT_KINDS),
+            kind=random.choice(BASIC_FAULTS),
             node=random.randrange(count),
             seconds=random.choice((0.2, 5.0, 15.0, 40.0)),
             again=random.random() < 0.8,
@@ -213,7 +234,11 @@ def faulty_plan(seed: int) -> Plan:
     )
     algorithm = replace(random.choice(ALGORITHMS), commit_dtype=random.choice((None, None, "F32")))
     strikes = tuple(
-        Strike(random.randrange(count), random.randrange(1, 200), random.choice(WORK_STRIKES))
+        Strike(
+            node=random.randrange(count),
+            number=random.randrange(1, 200),
+            how=random.choice(WORK_STRIKES),
+        )
         for _ in range(random.choice((0, 0, 1, 3)))
     )
     return Plan(algorithm, nodes, faults, strikes, seconds=seconds, seed=seed)
@@ -227,27 +252,34 @@ def long_plan(seed: int) -> Plan:
     Each round takes minutes, which keeps the number of rounds small.
     """
     random = Random(f"long plan {seed}")
-    settled, passing = random.choice((1, 2)), random.choice((8, 20))
-    hours = 3600.0 * random.choice((2.0, 3.0))
+    steady_count = random.choice((1, 2))
+    short_lived_count = random.choice((8, 20))
+    seconds = 3600.0 * random.choice((2.0, 3.0))
     link = Connection(latency_seconds=random.choice((0.0, 0.4)), failures=random.choice((0.0, 0.1)))
-    stays = [
-        NodePlan(f"n{n}", step_seconds=30.0, clock_rate=random.choice((0.9, 1.0)), connection=link)
-        for n in range(settled + 1)
+    slow_node = partial(NodePlan, step_seconds=30.0, connection=link)
+    long_lived = [
+        slow_node(f"n{number}", clock_rate=random.choice((0.9, 1.0)))
+        for number in range(steady_count + 1)
     ]
-    comes = [
-        NodePlan(f"p{n}", random.uniform(0.0, hours), step_seconds=30.0, connection=link)
-        for n in range(passing)
+    short_lived = [
+        slow_node(f"p{number}", joins_at=random.uniform(0.0, seconds))
+        for number in range(short_lived_count)
     ]
     kills = [
-        Fault(one.joins_at + random.choice((1.0, 80.0, 200.0)), "crash", place, again=False)
-        for place, one in enumerate(comes, len(stays))
+        Fault(node.joins_at + random.choice((1.0, 80.0, 200.0)), "crash", number, again=False)
+        for number, node in enumerate(short_lived, len(long_lived))
     ]
-    sleeps = Fault(random.uniform(60.0, 900.0), "pause", settled, random.choice((4200.0, 5400.0)))
+    pause = Fault(
+        at_seconds=random.uniform(60.0, 900.0),
+        kind="pause",
+        node=len(long_lived) - 1,
+        seconds=random.choice((4200.0, 5400.0)),
+    )
     return Plan(
-        random.choice(ALGORITHMS),
-        (*stays, *comes),
-        (*kills, sleeps),
-        seconds=hours,
+        algorithm=random.choice(ALGORITHMS),
+        nodes=(*long_lived, *short_lived),
+        faults=(*kills, pause),
+        seconds=seconds,
         seed=seed,
         poll_interval=5.0,
         lease_every=30.0,

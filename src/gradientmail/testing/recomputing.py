@@ -1,4 +1,4 @@
-"""Computes the expected deltas and averaged buffers independently of the exchange.
+"""Computes the expected deltas, averaged buffers and grants independently of the nodes.
 
 It uses the formats' definitions and plain sums, and no code of ``deltas``, ``merge`` or ``outer``.
 """
@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 
 from gradientmail.algorithm.precision import encode_tensors, fp32_array
 from gradientmail.backend.base import Array, Backend
+from gradientmail.exchange.cursors import Cursor
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.learner.handoff import Outgoing
@@ -28,15 +29,16 @@ ROUNDING = 1e-5
 
 def expected_delta(backend: Backend, run: Run, outgoing: Outgoing) -> memoryview:
     """The bytes that a snapshot's payload must have: ``anchor − θ`` in fp32, rounded once."""
-    fragment, dtype = run.fragments[outgoing.fragment], run.algorithm.delta_dtype
+    fragment = run.fragments[outgoing.fragment]
     buffer = fragment.delta.blank(memory)
     differences: dict[str, Array] = {}
     for spec in fragment.specs:
         differences[spec.name] = fp32_array(backend, spec, memory)
-        anchor, theta = outgoing.anchor.arrays[spec.name], outgoing.blank.arrays[spec.name]
+        anchor = outgoing.anchor.arrays[spec.name]
+        theta = outgoing.blank.arrays[spec.name]
         backend.subtract(anchor, theta, differences[spec.name])
     out = arrays_over(backend, buffer, fragment.delta)
-    encode_tensors(backend, differences, fragment.specs, dtype, out)
+    encode_tensors(backend, differences, fragment.specs, run.algorithm.delta_dtype, out)
     return buffer
 
 
@@ -44,7 +46,7 @@ def delta_arrays(
     backend: Backend, run: Run, fragment: Fragment, delta: Payload
 ) -> dict[str, Array]:
     """Decode a delta's payload in the same way as a closer does."""
-    return {one.name: run.encoded(delta).whole(backend, one, memory) for one in fragment.specs}
+    return {spec.name: run.encoded(delta).whole(backend, spec, memory) for spec in fragment.specs}
 
 
 def delta_fault(
@@ -79,19 +81,36 @@ def buffer_faults(
     """Describe each buffer whose master did not move by the weighted mean of ``deltas``."""
     fragment = run.fragments[record.fragment]
     names = [spec.name for spec in fragment.specs if spec.name in run.averaged]
-    if not names or any(one.steps <= 0 for one in record.participants):
+    if not names or any(part.steps <= 0 for part in record.participants):
         return  # no buffers, or a violation that is reported elsewhere
-    weights = {one.learner: one.weight if one.scale else 0.0 for one in record.participants}
-    whole = sum(weights.values()) or 1.0
-    found = {who: delta_arrays(backend, run, fragment, one) for who, one in deltas.items()}
-    states = before.arrays(backend), after.arrays(backend)
+    weights = {part.learner: part.weight if part.scale else 0.0 for part in record.participants}
+    total_weight = sum(weights.values()) or 1.0
+    decoded = {
+        learner: delta_arrays(backend, run, fragment, delta) for learner, delta in deltas.items()
+    }
+    old_state = before.arrays(backend)
+    new_state = after.arrays(backend)
     for name in names:
-        old, new = (list(state.master(name)) for state in states)
         if name in run.exact or run.algorithm.commit_dtype in (None, "F32"):
-            old = list(states[0].theta[name])  # the deltas were measured from it
-        for place, value in enumerate(old):
-            moves = (weights[who] * list(one[name])[place] for who, one in found.items())
-            goal = value - math.fsum(moves) / whole
-            if not abs(new[place] - goal) <= ROUNDING * (abs(value) + abs(goal)):
-                yield f"{name}[{place}] is {new[place]:g}, the mean of its learners is {goal:g}"
+            old = list(old_state.theta[name])  # the deltas were measured from it
+        else:
+            old = list(old_state.master(name))
+        new = list(new_state.master(name))
+        moves = {learner: list(arrays[name]) for learner, arrays in decoded.items()}
+        for index, value in enumerate(old):
+            weighted = math.fsum(weights[learner] * moves[learner][index] for learner in moves)
+            mean = value - weighted / total_weight
+            if not abs(new[index] - mean) <= ROUNDING * (abs(value) + abs(mean)):
+                yield f"{name}[{index}] is {new[index]:g}, the mean of its learners is {mean:g}"
                 break
+
+
+def skipped_positions(before: Cursor, after: Cursor) -> set[int]:
+    """The positions that are free in one cursor, and neither free nor granted in the next."""
+    skipped = set(range(before.end, after.end))
+    for span in before.returned:
+        skipped.update(range(*span))
+    granted = [span for grant in after.grants for span in grant.spans]
+    for span in (*after.returned, *granted):
+        skipped.difference_update(range(*span))
+    return skipped

@@ -15,6 +15,7 @@ from gradientmail.backend.base import Backend
 from gradientmail.clock import at_once
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import compression, layout
+from gradientmail.exchange.cursors import Cursor, read_cursor
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import BlobKey
 from gradientmail.exchange.payload import sha256_hex
@@ -27,7 +28,13 @@ from gradientmail.run import Run, read_run
 from gradientmail.syncer.closing.collecting import judge
 from gradientmail.syncer.closing.outer_state import Held
 from gradientmail.syncer.retention import Retention
-from gradientmail.testing.recomputing import buffer_faults, delta_fault, expected_delta
+from gradientmail.testing.reading_back import read_back
+from gradientmail.testing.recomputing import (
+    buffer_faults,
+    delta_fault,
+    expected_delta,
+    skipped_positions,
+)
 from gradientmail.verification import INVARIANTS, Violation
 from gradientmail.verification.commits import Commits
 from gradientmail.verification.reading import memory, reading_exchange
@@ -37,9 +44,10 @@ from gradientmail.verification.structure import (
     record_violations,
 )
 
-WITNESSED: Mapping[str, str] = MappingProxyType(
+SIMULATED_INVARIANTS: Mapping[str, str] = MappingProxyType(
     dict(INVARIANTS)
     | {
+        "readable": "a reader gets every member of every object that a node stores",
         "order": "a record is written after its payloads, and a claim after the previous commit",
         "deletes": "nothing is deleted that a node may still need",
         "deltas": "a delta is the anchor minus the parameters at the snapshot, rounded once; "
@@ -50,6 +58,8 @@ WITNESSED: Mapping[str, str] = MappingProxyType(
         "told": "a node reports a commit only if it made that commit",
         "lives": "a live node that can reach the store is never reported lost",
         "nodes": "a node ends with an error only when another process has its id",
+        "tasks": "a background task fails only because of an injected fault",
+        "dealing": "a position stays free until a cursor grants it to a node",
         "progress": "while a node and the store are up, a round commits within the stated time",
         "convergence": "once faults and training stop, every live node holds the newest commits",
         "tidy": "once faults and training stop, the store holds no unneeded objects",
@@ -84,6 +94,7 @@ class RecordingMailbox(MemoryMailbox):
         self.operations = 0
         """Writes and deletes that took effect."""
         self.committed_at = 0.0
+        self._run_id = ""
         self._backend = backend
         self._now = now
         self._most_a_step = most_a_step
@@ -99,8 +110,12 @@ class RecordingMailbox(MemoryMailbox):
         self._exchange: Exchange | None = None
         self._commits: Commits | None = None
         self._states: dict[int, Held | None] = {}
-        self._shared: set[str] = set()
+        self._restarted: set[str] = set()
         self._counted: dict[tuple[str, int], int] = {}
+        """By learner and fragment: the local step up to which commits hold its training."""
+        self._cursors: dict[str, list[Cursor]] = {}
+        """By data set: every record of its chain, in order."""
+        self._evaluation_numbers: dict[str, int] = {}
         self._beat_at: dict[str, float] = {}
         """The creation time of each existing beat."""
 
@@ -119,9 +134,9 @@ class RecordingMailbox(MemoryMailbox):
         self._foreign.add(key)
         return at_once(self.put_if_absent(key, data))
 
-    def share(self, learner: str) -> None:
+    def note_restart(self, learner: str) -> None:
         """Note that several processes use this id, so its step count may restart."""
-        self._shared.add(learner)
+        self._restarted.add(learner)
 
     def expect(self, learner: str, outgoing: Outgoing) -> None:
         """Record the delta that a learner may publish for this snapshot."""
@@ -134,21 +149,23 @@ class RecordingMailbox(MemoryMailbox):
         """The sha256 of the uncompressed payload that ``theta`` refers to."""
         return self._plain.get(theta.key, theta.sha256)
 
-    def tell(self, invariant: str, key: str, detail: str) -> None:
+    def report(self, invariant: str, key: str, detail: str) -> None:
         """Record a violation of ``invariant``, with the current time."""
-        assert invariant in WITNESSED, invariant
+        assert invariant in SIMULATED_INVARIANTS, invariant
         self.violations.append(Violation(invariant, key, f"{detail} (at {self._now():.3f} s)"))
 
     # Every operation that changes something
 
     @override
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
+        if layout.is_evaluations_key(key):
+            key = self._numbered(key)
         created = await super().put_if_absent(key, data)
         if created:
-            self._note("put", key)
+            self._add_to_history("put", key)
             self.most_objects = max(self.most_objects, len(self._objects))
             if key not in self._foreign:
-                self._created(key, self._objects[key])
+                self._check_write(key, self._objects[key])
         return created
 
     @override
@@ -156,108 +173,138 @@ class RecordingMailbox(MemoryMailbox):
         wanted = tuple(keys)
         for key in wanted:
             if key in self._objects:
-                self._note("delete", key)
+                self._add_to_history("delete", key)
                 self._beat_at.pop(key, None)
                 if key not in self._foreign:
-                    self._deleting(key)
+                    self._check_delete(key)
         await super().delete(wanted)
 
-    def _note(self, what: str, key: str) -> None:
+    def _numbered(self, key: str) -> str:
+        """Replace the random digits of an evaluations' key by a count, so that histories repeat."""
+        numbers = self._evaluation_numbers
+        numbers.setdefault(key, len(numbers))
+        folder, _, _ = key.rpartition("/")
+        return f"{folder}/{numbers[key]:032x}.json"
+
+    def _add_to_history(self, what: str, key: str) -> None:
         self.operations += 1
         self._history.update(f"{self._now():.9f} {what} {key}\n".encode())
 
-    def _created(self, key: str, data: bytes) -> None:
-        if (number := layout.parse_round_key(key)) is not None:
-            self._commit(number, key, data)
-        elif (snapshot := layout.parse_snapshot_key(key)) is not None:
-            self._snapshot(*snapshot, key, data)
-        elif (blob := layout.parse_blob_key(key)) is not None:
-            if hashlib.sha256(data).hexdigest() != blob.sha256:
-                self.tell("payloads", key, "its bytes do not hash to its key")
-        elif (claim := layout.parse_claim_key(key)) is not None:
-            self._claim(*claim, key)
-        elif (beat := layout.parse_beat_key(key)) is not None:
-            self._beat_at[key] = self._now()
-            self.most_beats = max(self.most_beats, len(self._beat_at))
-            beats = sum(other.startswith(layout.beats_prefix(beat[0])) for other in self._objects)
-            if beats > MOST_BEATS:
-                self.tell("leases", key, f"{beats} beats")
-        elif key == layout.MANIFEST:
-            self._manifest(data)
-        elif layout.parse_swept_key(key) is None:
-            self.tell("order", key, "no node writes such an object")
-
     # Checks of writes
 
-    def _manifest(self, data: bytes) -> None:
-        self.run = read_run(Manifest.from_bytes(data))
-        self._exchange = reading_exchange(self)
-        self._commits = Commits(self.run, self._exchange, self._backend, self._tell_again)
-        if self.run.averaged != self._averaged:
-            self.tell("manifest", layout.MANIFEST, f"buffers are {sorted(self.run.averaged)}")
-        for fragment in self.run.fragments:
-            self._put(fragment.index, at_once(self._commits.initial(fragment)))
+    def _check_write(self, key: str, data: bytes) -> None:
+        if (blob := layout.parse_blob_key(key)) is not None:
+            # Its tensors are read when a record refers to it.
+            if hashlib.sha256(data).hexdigest() != blob.sha256:
+                self.report("payloads", key, "its bytes do not hash to its key")
+            return
+        try:
+            read_back(self, key, data, self._run_id)
+        except ProtocolError as error:
+            self.report("readable", key, str(error))
+            return
+        if (number := layout.parse_round_key(key)) is not None:
+            self._check_commit(number, key, data)
+        elif (snapshot := layout.parse_snapshot_key(key)) is not None:
+            self._check_snapshot(*snapshot, key, data)
+        elif (claim := layout.parse_claim_key(key)) is not None:
+            self._check_claim(*claim, key)
+        elif (beat := layout.parse_beat_key(key)) is not None:
+            learner, _ = beat
+            self._check_beat(learner, key)
+        elif (cursor := layout.parse_cursor_key(key)) is not None:
+            self._check_cursor(*cursor, key)
+        elif key == layout.MANIFEST:
+            self._check_manifest(data)
 
-    def _put(self, fragment: int, state: Held | None) -> None:
+    def _check_beat(self, learner: str, key: str) -> None:
+        self._beat_at[key] = self._now()
+        self.most_beats = max(self.most_beats, len(self._beat_at))
+        prefix = layout.beats_prefix(learner)
+        beats = [other for other in self._objects if other.startswith(prefix)]
+        if len(beats) > MOST_BEATS:
+            self.report("leases", key, f"{len(beats)} beats")
+
+    def _check_cursor(self, name: str, kind: str, number: int, key: str) -> None:
+        chain = self._cursors.setdefault(name, [])
+        if kind != "chain" or number < len(chain):
+            return  # a copy for forks, or a swept key that a paused node has created again
+        cursor = at_once(read_cursor(self, key))
+        assert cursor is not None
+        if chain:
+            skipped = skipped_positions(chain[-1], cursor)
+            if skipped:
+                self.report("dealing", key, f"no node gets {len(skipped)} positions")
+        chain.append(cursor)
+
+    def _check_manifest(self, data: bytes) -> None:
+        self.run = read_run(Manifest.from_bytes(data))
+        self._run_id = self.run.manifest.run_id
+        self._exchange = reading_exchange(self)
+        self._commits = Commits(self.run, self._exchange, self._backend, self._report_violation)
+        if self.run.averaged != self._averaged:
+            self.report("manifest", layout.MANIFEST, f"buffers are {sorted(self.run.averaged)}")
+        for fragment in self.run.fragments:
+            self._keep_state(fragment.index, at_once(self._commits.initial(fragment)))
+
+    def _keep_state(self, fragment: int, state: Held | None) -> None:
         """Keep ``state`` as the newest committed version of ``fragment``."""
         self._states[fragment] = state
         if state is not None and state.theta.ref.key.endswith(layout.ZSTD_EXT):
             self._plain[state.theta.ref.key] = sha256_hex(state.theta.buffer)
 
-    def _claim(self, number: int | None, attempt: int, key: str) -> None:
+    def _check_claim(self, number: int | None, attempt: int, key: str) -> None:
         if number is not None and number > len(self.records):
-            self.tell("order", key, f"claimed before round {number - 1} is committed")
+            self.report("order", key, f"claimed before round {number - 1} is committed")
         if attempt > 1 and layout.claim_key(number, attempt - 1) not in self._objects:
             late = number is not None and number < len(self.records)
             if not late:  # a committed round's earlier claims may have been swept
-                self.tell("order", key, "the claim before it is not there")
+                self.report("order", key, "the claim before it is not there")
 
-    def _snapshot(self, number: int, learner: str, key: str, data: bytes) -> None:
+    def _check_snapshot(self, number: int, learner: str, key: str, data: bytes) -> None:
         record = SnapshotRecord.from_bytes(data)
-        if number < len(self.records):
-            return  # its round is already committed, so no closer will read it
+        if number < len(self.records):  # no closer will merge it, and its payload may be swept
+            if record.payload.key in self._objects:
+                self._delta(record)
+            return
         if record.kept:
-            self._rebuild(record)
+            self._check_kept_delta(record)
         elif record.payload.key not in self._objects:
-            self.tell("order", key, "its payload is not there yet")
+            self.report("order", key, "its payload is not there yet")
         else:
             self._check_delta(record)
         if record.rounds_seen >= len(self.records):
-            self.tell("anchors", key, f"has seen round {record.rounds_seen}, not committed yet")
+            self.report("anchors", key, f"has seen round {record.rounds_seen}, not committed yet")
         # With mixing, some committed steps stay in the next delta, so they may count again.
         if self._counts_once(learner) and self.run is not None and record.steps:
             fragment = self.run.schedule.fragment(number)
             counted = self._counted.get((learner, fragment), 0)
             if not 0 < record.steps <= record.local_step - counted:
-                self.tell(
+                self.report(
                     "counts",
                     key,
                     f"{record.steps} steps at local step {record.local_step}, though those up to "
                     f"{counted} are in a commit",
                 )
 
-    def _rebuild(self, record: SnapshotRecord) -> None:
+    def _check_kept_delta(self, record: SnapshotRecord) -> None:
         """Find a kept delta among the expected ones, so that its commit can be checked."""
         assert self.run is not None
         assert self._exchange is not None
-        ref, form = (
-            record.payload,
-            self.run.fragments[self.run.schedule.fragment(record.round)].delta,
-        )
+        ref = record.payload
+        fragment = self.run.fragments[self.run.schedule.fragment(record.round)]
+        is_plain = ref.key.endswith(layout.RAW_EXT)
         for delta in self._expected.get((record.round, record.learner), {}).values():
-            is_plain = ref.key.endswith(layout.RAW_EXT)
-            if (
-                sha256_hex(delta if is_plain else compression.compress(form, delta, memory))
-                in ref.key
-            ):
-                self._kept.append(self._exchange.hold(ref, delta, form))
+            stored = delta if is_plain else compression.compress(fragment.delta, delta, memory)
+            if sha256_hex(stored) == ref.sha256:
+                self._kept.append(self._exchange.hold(ref, delta, fragment.delta))
                 self._check_delta(record)
                 return
-        self.tell("deltas", record.key, "its kept delta is not that of a snapshot, rounded once")
+        self.report("deltas", record.key, "its kept delta is not that of a snapshot, rounded once")
 
     def _counts_once(self, learner: str) -> bool:
         mixing = self.run is None or self.run.algorithm.mixing
-        return not mixing and learner not in self._shared
+        return not mixing and learner not in self._restarted
 
     def _check_delta(self, record: SnapshotRecord) -> None:
         """Check that a delta can be merged, and matches its learner's snapshot."""
@@ -266,55 +313,58 @@ class RecordingMailbox(MemoryMailbox):
             return
         fault = delta_fault(self._backend, self.run, record, delta, self._most_a_step)
         if fault is not None:
-            self.tell(fault[0], record.key, fault[1])
+            invariant, detail = fault
+            self.report(invariant, record.key, detail)
         expected = self._expected.get((record.round, record.learner))
         if expected is not None and record.steps and sha256_hex(delta.buffer) not in expected:
-            self.tell("deltas", record.key, "its delta is not that of a snapshot, rounded once")
+            self.report("deltas", record.key, "its delta is not that of a snapshot, rounded once")
 
     def _delta(self, record: SnapshotRecord) -> Payload | None:
         """Fetch a snapshot's payload. If it is corrupt, record a violation and return None."""
-        run, exchange = self.run, self._exchange
+        run = self.run
+        exchange = self._exchange
         if run is None or exchange is None:
             return None
         fragment = run.fragments[run.schedule.fragment(record.round)]
         try:
             return at_once(exchange.fetch(record.payload, fragment.delta))
         except PayloadCorrupt as error:
-            self.tell("snapshots", record.key, str(error))
+            self.report("snapshots", record.key, str(error))
             return None
 
-    def _commit(self, number: int, key: str, data: bytes) -> None:
+    def _check_commit(self, number: int, key: str, data: bytes) -> None:
         if number != len(self.records) or self.run is None or self._commits is None:
-            self.tell("records", key, f"round {len(self.records)} comes next")
+            self.report("records", key, f"round {len(self.records)} comes next")
             return
         record = RoundRecord.from_bytes(data)
         for violation in record_violations(self.run, number, record):
-            self._tell_again(violation)
+            self._report_violation(violation)
         fragment = self.run.schedule.fragment(number)
         deltas: dict[str, Payload] = {}
-        for one in record.participants:
-            self._counted[one.learner, fragment] = one.local_step
-            delta = self._hash_delta(number, one.learner)
+        for participant in record.participants:
+            self._counted[participant.learner, fragment] = participant.local_step
+            delta = self._hash_delta(number, participant.learner)
             if delta is not None:
-                deltas[one.learner] = delta
+                deltas[participant.learner] = delta
         self.records.append(record)
         for needed in self._payloads_of(record, is_newest=True):
             if needed not in self._objects:
-                self.tell("order", key, f"{needed} is not there yet")
+                self.report("order", key, f"{needed} is not there yet")
         if self.run.algorithm.full_every:
             at_once(self._commits.check_kept(self.run.fragments[fragment], number))
         old = self._states.get(fragment)
         new = at_once(self._commits.check(record, old, complete=True))
-        self._put(fragment, new)
+        self._keep_state(fragment, new)
         if deltas and old and new and len(deltas) == len(record.participants):
             for text in buffer_faults(self._backend, self.run, record, deltas, old, new):
-                self.tell("buffers", key, text)
-        self._expected = {at: one for at, one in self._expected.items() if at[0] > number}
-        self._kept = [one for one in self._kept if one.ref.blob.index > number]
+                self.report("buffers", key, text)
+        for round_number, learner in list(self._expected):
+            if round_number <= number:
+                del self._expected[round_number, learner]
+        self._kept = [delta for delta in self._kept if delta.ref.blob.index > number]
         self.committed_at = self._now()
-        last, fragments = number, len(self.run.fragments)
-        for violation in leftover_violations(self.leftovers(), last, fragments):
-            self._tell_again(violation)
+        for violation in leftover_violations(self.leftovers(), number, len(self.run.fragments)):
+            self._report_violation(violation)
 
     def _hash_delta(self, number: int, learner: str) -> Payload | None:
         """Check a delta's hash without using the exchange's code.
@@ -326,14 +376,12 @@ class RecordingMailbox(MemoryMailbox):
         try:
             record = SnapshotRecord.from_bytes(self._objects.get(key, b""))
         except ProtocolError as error:
-            self.tell("snapshots", key, str(error))
+            self.report("snapshots", key, str(error))
             return None
         ref = record.payload
-        if (
-            not record.kept
-            and hashlib.sha256(self._objects.get(ref.key, b"")).hexdigest() != ref.sha256
-        ):
-            self.tell("snapshots", ref.key, "is not what its record says")
+        stored = self._objects.get(ref.key, b"")
+        if not record.kept and hashlib.sha256(stored).hexdigest() != ref.sha256:
+            self.report("snapshots", ref.key, "is not what its record says")
             return None
         return self._delta(record) if self._averaged else None
 
@@ -351,27 +399,33 @@ class RecordingMailbox(MemoryMailbox):
         """The keys that it takes to read a version, and to go on from one of the two newest."""
         assert self.run is not None
         if not self.run.algorithm.full_every:
-            return {ref.key for ref in (record.payloads if is_newest else (record.theta,))}
+            refs = record.payloads if is_newest else (record.theta,)
+            return {ref.key for ref in refs}
         chain = self.records[record.fragment : record.round + 1 : len(self.run.fragments)]
-        keys = {one.update.payload.key for one in chain[record.whole :] if one.update}
-        return keys | ({chain[record.whole - 1].theta.key} if record.whole else set())
+        keys = {commit.update.payload.key for commit in chain[record.whole :] if commit.update}
+        if record.whole:
+            keys.add(chain[record.whole - 1].theta.key)
+        return keys
 
     # Checks of deletes
 
-    def _deleting(self, key: str) -> None:
+    def _check_delete(self, key: str) -> None:
         reason = self._why_needed(key)
         if reason is not None:
-            self.tell("deletes", key, reason)
+            self.report("deletes", key, reason)
 
     def _why_needed(self, key: str) -> str | None:
         if key == layout.MANIFEST or layout.parse_round_key(key) is not None:
             return "it is kept for good"
         last = len(self.records) - 1
         if (snapshot := layout.parse_snapshot_key(key)) is not None:
-            open_ = snapshot[0] > last and self._counts(key, snapshot[0])
-            return "its round is open and it counts" if open_ else None
+            number, _ = snapshot
+            if number > last and self._is_mergeable(key, number):
+                return "its round is open and it counts"
         if (claim := layout.parse_claim_key(key)) is not None:
-            return "its round is open" if claim[0] is None or claim[0] > last else None
+            number, _ = claim
+            if number is None or number > last:
+                return "its round is open"
         if (blob := layout.parse_blob_key(key)) is not None:
             return self._why_payload_needed(key, blob, last)
         return None
@@ -389,9 +443,12 @@ class RecordingMailbox(MemoryMailbox):
             return None
         versions = self.records[run.schedule.fragment(blob.index) :: len(run.fragments)]
         older = [versions[version - 1] for version in run.older_versions(len(versions))]
-        used = any(key in self._payloads_of(one, is_newest=True) for one in versions[-2:])
-        used = used or any(key in self._payloads_of(one, is_newest=False) for one in older)
-        return "its version may still be read" if used else None
+        needed: set[str] = set()
+        for record in versions[-2:]:
+            needed |= self._payloads_of(record, is_newest=True)
+        for record in older:
+            needed |= self._payloads_of(record, is_newest=False)
+        return "its version may still be read" if key in needed else None
 
     def beats_before(self, when: float) -> list[str]:
         """The beats that were created before ``when`` and are still there."""
@@ -403,16 +460,18 @@ class RecordingMailbox(MemoryMailbox):
         It must be at least ``kept`` seconds old. A note in ``leases/_swept/`` must already hold its
         number or a higher one.
         """
-        beat, since = layout.parse_beat_key(key), self._beat_at.get(key)
+        beat = layout.parse_beat_key(key)
+        since = self._beat_at.get(key)
         if beat is None or since is None:
             return
         if self._now() - since < kept:
-            self.tell("deletes", key, f"its learner renewed it {self._now() - since:.0f} s ago")
+            self.report("deletes", key, f"its learner renewed it {self._now() - since:.0f} s ago")
+        _, beat_number = beat
         noted = map(layout.parse_swept_key, self._objects)
-        if not any(number is not None and number >= beat[1] for number in noted):
-            self.tell("deletes", key, "no note in leases/_swept/ covers this beat's number")
+        if not any(number is not None and number >= beat_number for number in noted):
+            self.report("deletes", key, "no note in leases/_swept/ covers this beat's number")
 
-    def _counts(self, key: str, number: int) -> bool:
+    def _is_mergeable(self, key: str, number: int) -> bool:
         """Whether a snapshot can be merged. If it cannot, its learner may delete and replace it."""
         run = self.run
         try:
@@ -424,11 +483,11 @@ class RecordingMailbox(MemoryMailbox):
         version = run.schedule.version(number) - 1
         return judge(record, digest=run.digest, base_version=version) is None
 
-    def _tell_again(self, violation: Violation) -> None:
-        self.tell(violation.invariant, violation.key, violation.detail)
+    def _report_violation(self, violation: Violation) -> None:
+        self.report(violation.invariant, violation.key, violation.detail)
 
 
-class Witness(WrappedMailbox):
+class SweepChecker(WrappedMailbox):
     """Wraps the store for one learner, and checks each deletion of another learner's beat."""
 
     def __init__(self, recording: RecordingMailbox, learner: str, kept_seconds: float) -> None:

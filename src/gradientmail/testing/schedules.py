@@ -15,10 +15,12 @@ from random import Random
 
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.clock import inline
+from gradientmail.events import Event, TaskFailed
 from gradientmail.exchange.compression import require_zstandard
 from gradientmail.exchange.lease_book import kept_seconds
 from gradientmail.session.lifecycle import Machine
 from gradientmail.session.merger import Merger
+from gradientmail.testing.faults import INJECTED
 from gradientmail.testing.lives import BUFFERS, MOST_A_STEP, Life
 from gradientmail.testing.plans import Fault, NodePlan, Plan, long_plan, random_plan
 from gradientmail.testing.recording import RecordingMailbox
@@ -63,7 +65,7 @@ class Simulation:
     """One run of one plan."""
 
     def __init__(self, plan: Plan) -> None:
-        """Nothing runs yet; call ``run`` under virtual time."""
+        """Prepare the store and the nodes. Call ``run`` under virtual time."""
         self.plan = plan
         self.store = SimulatedStore(seed=plan.seed)
         self.recording = RecordingMailbox(
@@ -88,17 +90,18 @@ class Simulation:
         """Apply the faults, wait for commits, let all nodes settle and leave, then tidy up."""
         watching = asyncio.ensure_future(self._watch_progress())
         happening = [asyncio.ensure_future(self._join(life)) for life in self.lives]
-        happening += [asyncio.ensure_future(self._strike(fault)) for fault in self.plan.faults]
+        happening += [asyncio.ensure_future(self._inject(fault)) for fault in self.plan.faults]
         await asyncio.sleep(self.plan.seconds)
-        for result in await asyncio.gather(*happening, return_exceptions=True):
+        results = await asyncio.gather(*happening, return_exceptions=True)
+        for result in results:
             if isinstance(result, BaseException):
                 raise result
         if not any(life.alive() for life in self.lives):
             self.lives[0].start()
         if await self._next_commits(len(self.recording.records) + 2):
             self._check_old_beats()
-            await self._quieten()
-            await self._tidy()
+            await self._converge_and_leave()
+            await self._check_sweeping()
         watching.cancel()
         for life in self.lives:
             await life.crash()
@@ -123,14 +126,23 @@ class Simulation:
         await asyncio.sleep(life.own.joins_at)
         life.start()
 
-    async def _strike(self, fault: Fault) -> None:
+    async def _inject(self, fault: Fault) -> None:
         await asyncio.sleep(fault.at_seconds)
         life = self.lives[fault.node]
         match fault.kind:
             case "crash" | "leave" | "signal":
-                signalled = fault.kind == "signal"
-                await (life.crash() if fault.kind == "crash" else life.leave(signalled=signalled))
+                if fault.kind == "crash":
+                    await life.crash()
+                else:
+                    await life.leave(signalled=fault.kind == "signal")
                 await asyncio.sleep(fault.seconds)
+                if fault.again and not life.alive():
+                    life.start()
+            case "taken_out":
+                life.take_out()
+                await asyncio.sleep(fault.seconds)
+                await life.leave()
+                await life.let_in()
                 if fault.again and not life.alive():
                     life.start()
             case "pause":
@@ -138,12 +150,12 @@ class Simulation:
                 await asyncio.sleep(fault.seconds)
                 life.resume()
             case "partition" | "outage":
-                cut = [life] if fault.kind == "partition" else self.lives
-                for one in cut:
-                    one.connect(connected=False)
+                victims = [life] if fault.kind == "partition" else self.lives
+                for victim in victims:
+                    victim.connect(connected=False)
                 await asyncio.sleep(fault.seconds)
-                for one in cut:
-                    one.connect(connected=True)
+                for victim in victims:
+                    victim.connect(connected=True)
             case "twin":
                 if life.alive():
                     life.start()
@@ -154,17 +166,21 @@ class Simulation:
                         self.recording.plant(key, data)
                         self._planted_bytes += len(data)
             case "not_finite":
-                life.spoil()
+                life.insert_nan()
             case "merger":
                 settings = self.plan.settings(f"merge--{len(self.store.views)}", fault.node)
                 view = self.store.view(life.own.connection)
                 machine = Machine(VirtualClock(), Random(0), inline, inline, has_disk=False)
-                merger = Merger(view, settings, VectorBackend(), machine, bool)
+                merger = Merger(view, settings, VectorBackend(), machine, self._check_merger)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(merger.run(), fault.seconds)
                 await merger.life.node.abandon()
 
     # Checks
+
+    def _check_merger(self, event: Event) -> None:
+        if isinstance(event, TaskFailed) and INJECTED not in event.error:
+            self.recording.report("tasks", "merger", f"{event.task}: {event.error}")
 
     def bound_seconds(self) -> float:
         """The longest time that a round may take while the store and at least one node work.
@@ -179,58 +195,61 @@ class Simulation:
         * the time to read the planted objects twice;
         * ``in_flight`` more gaps of training for each ``not_finite`` fault.
         """
-        plan, recording = self.plan, self.recording
+        plan = self.plan
+        recording = self.recording
         fragments = len(recording.run.fragments) if recording.run is not None else 1
         schedule = Schedule(plan.algorithm.sync_every, fragments)
         gap = max(schedule.gap(number) for number in range(fragments))
-        step = max(one.step_seconds / one.clock_rate for one in plan.nodes)
-        slow = min(one.clock_rate for one in plan.nodes)
+        longest_step = max(node.step_seconds / node.clock_rate for node in plan.nodes)
+        slowest_clock = min(node.clock_rate for node in plan.nodes)
         takeover = 30 * plan.poll_interval
         if recording.records:
             known = recording.records[-1].estimates
             timings = (known.step, known.quorum, known.sync)
             takeover = max(takeover, 3 * sum(value or 0.0 for value in timings))
-        links = [one.connection for one in plan.nodes]
-        calls = MOST_CALLS * max(
-            one.latency_seconds + one.jitter_seconds + CALL_BYTES / one.bytes_per_second
-            for one in links
+        links = [node.connection for node in plan.nodes]
+        longest_call = max(
+            link.latency_seconds + link.jitter_seconds + CALL_BYTES / link.bytes_per_second
+            for link in links
         )
-        waits = 10 * plan.poll_interval + calls
-        others = any(fault.kind in ("twin", "merger") for fault in plan.faults)
-        if others or len(plan.nodes) > 1:  # a lone node finds its own claim again
+        waits = 10 * plan.poll_interval + MOST_CALLS * longest_call
+        kinds = [fault.kind for fault in plan.faults]
+        has_rivals = len(plan.nodes) > 1 or "twin" in kinds or "merger" in kinds
+        if has_rivals:  # a lone node finds its own claim again
             waits += 2 * plan.lease_timeout + takeover
-        repairs = sum(fault.kind == "not_finite" for fault in plan.faults)
-        waits += 2 * self._planted_bytes / min(one.bytes_per_second for one in links)
-        training = (gap + 1 + gap * plan.algorithm.in_flight * repairs) * step
-        return training + waits / slow + (RETRY_SECONDS if self._may_fail() else 0.0)
+        waits += 2 * self._planted_bytes / min(link.bytes_per_second for link in links)
+        steps = gap + 1 + gap * plan.algorithm.in_flight * kinds.count("not_finite")
+        retries = RETRY_SECONDS if self._may_fail() else 0.0
+        return steps * longest_step + waits / slowest_clock + retries
 
     def _may_fail(self) -> bool:
         """Whether the plan can make a store call fail, so that a node has to wait for a retry."""
         plan = self.plan
         cut = any(fault.kind in ("partition", "outage", "pause") for fault in plan.faults)
-        return cut or bool(plan.strikes) or any(one.connection.failures for one in plan.nodes)
+        return cut or bool(plan.strikes) or any(node.connection.failures for node in plan.nodes)
 
     async def _watch_progress(self) -> None:
-        told = -1
+        reported_round = -1
         while True:
             await asyncio.sleep(1.0)
-            healthy = [one.healthy_since for one in self.lives if one.healthy_since is not None]
-            resting = not all(life._training for life in self.lives)
-            since = max(min(healthy, default=self._now()), self.recording.committed_at)
-            late = self._now() - since > self.bound_seconds()
-            if late and not resting and told != len(self.recording.records):
-                told = len(self.recording.records)
-                self.recording.tell(
-                    "progress", f"round {told}", f"not committed for {self._now() - since:.0f} s"
-                )
+            healthy = [life.healthy_since for life in self.lives if life.healthy_since is not None]
+            if not healthy or not all(life.is_training for life in self.lives):
+                continue
+            open_round = len(self.recording.records)
+            waited = self._now() - max(min(healthy), self.recording.committed_at)
+            if waited > self.bound_seconds() and open_round != reported_round:
+                reported_round = open_round
+                detail = f"not committed for {waited:.0f} s"
+                self.recording.report("progress", f"round {open_round}", detail)
 
     async def _next_commits(self, goal: int) -> bool:
         """Wait for ``goal`` commits in total; return False if a round exceeds its time bound."""
-        while (number := len(self.recording.records)) < goal:
-            ends = self._now() + self.bound_seconds() + 5.0
+        while len(self.recording.records) < goal:
+            number = len(self.recording.records)
+            deadline = self._now() + self.bound_seconds() + 5.0
             while len(self.recording.records) == number:
-                if self._now() > ends:
-                    self.recording.tell("progress", f"round {number}", "never committed")
+                if self._now() > deadline:
+                    self.recording.report("progress", f"round {number}", "never committed")
                     return False
                 await asyncio.sleep(0.5)
         return True
@@ -243,35 +262,38 @@ class Simulation:
             if closer is None or closer.claim != (newest + 1, 1) or life.healthy_since is None:
                 continue
             # Allow for the closer's clock rate, and for the time between its listings.
-            long = self._now() - 1.5 * kept_seconds(self.plan.lease_timeout)
-            for key in self.recording.beats_before(long) if life.healthy_since < long else ():
-                self.recording.tell("leases", key, "its learner died long ago")
+            long_ago = self._now() - 1.5 * kept_seconds(self.plan.lease_timeout)
+            if life.healthy_since < long_ago:
+                for key in self.recording.beats_before(long_ago):
+                    self.recording.report("leases", key, "its learner died long ago")
 
-    async def _quieten(self) -> None:
+    async def _converge_and_leave(self) -> None:
         """Stop all training, check that every node gets the newest versions, and let all leave."""
         for life in self.lives:
-            life.rest()
-        began = calm = self._now()
+            life.stop_training()
+        began = self._now()
+        calm_since = began
         while True:
-            behind, now = self._behind(), self._now()
-            if behind or self.recording.committed_at > calm:
-                calm = now
+            behind = self._behind()
+            now = self._now()
+            if behind or self.recording.committed_at > calm_since:
+                calm_since = now
             late = now - max(began, self.recording.committed_at) > self.bound_seconds()
-            if late or now - calm >= CALM_SECONDS:
+            if late or now - calm_since >= CALM_SECONDS:
                 break
             await asyncio.sleep(1.0)
         for name, seen in behind.items():
             newest = len(self.recording.records) - 1
-            self.recording.tell("convergence", name, f"holds round {seen}, not {newest}")
+            self.recording.report("convergence", name, f"holds round {seen}, not {newest}")
         await asyncio.gather(*(life.leave() for life in self.lives))
 
     def _behind(self) -> dict[str, int]:
         """The live nodes that lack a commit, each with the newest round that it holds."""
         newest = len(self.recording.records) - 1
-        seen = {one.own.name: one.node.learner.rounds_seen for one in self.lives if one.node}
+        seen = {life.own.name: life.node.learner.rounds_seen for life in self.lives if life.node}
         return {name: number for name, number in seen.items() if number != newest}
 
-    async def _tidy(self) -> None:
+    async def _check_sweeping(self) -> None:
         """Start a new node, and check that it sweeps all leftovers within 4 rounds per fragment."""
         run = self.recording.run
         assert run is not None
@@ -284,7 +306,7 @@ class Simulation:
         if await self._next_commits(len(self.recording.records) + 4 * len(run.fragments) + 1):
             await life.leave()
             for key in self.recording.leftovers():
-                self.recording.tell("tidy", key, "is left")
+                self.recording.report("tidy", key, "is left")
 
 
 def simulate(plan: Plan) -> Outcome:
@@ -318,23 +340,28 @@ def main(
         help="simulate runs of hours, in which learners die or pause for a long time",
     )
     chosen = parser.parse_args(arguments)
-    if not chosen.long:
+    if chosen.long:
+        plan_of = long_plan
+        command = f"{parser.prog} --long"
+    else:
         require_zstandard()
-    plan_of, option = (long_plan, "--long ") if chosen.long else (random_plan, "")
-    failed = rounds = operations = 0
+        plan_of = random_plan
+        command = parser.prog
+    failed = 0
+    rounds = 0
+    operations = 0
     for seed in range(chosen.first, chosen.first + chosen.count):
         try:
             outcome = simulate(plan_of(seed))
-        except Exception as error:
-            found, rounds_here = [repr(error)], 0
+        except Exception as error:  # the remaining seeds still run
+            problems = [repr(error)]
         else:
-            found, rounds_here = [str(one) for one in outcome.violations], outcome.rounds
+            problems = [str(violation) for violation in outcome.violations]
+            rounds += outcome.rounds
             operations += outcome.operations
-        rounds += rounds_here
-        if found:
+        if problems:
             failed += 1
-            again = f"python -m gradientmail.testing.schedules {option}--first {seed} --count 1"
-            say(f"{again}  # {found[0]}\n")
+            say(f"{command} --first {seed} --count 1  # {problems[0]}\n")
     say(
         f"{chosen.count} schedules, {rounds} rounds, {operations} writes and deletes, "
         f"{failed} schedules failed\n"

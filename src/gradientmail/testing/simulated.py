@@ -19,7 +19,7 @@ from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.testing.faults import received_bytes
+from gradientmail.testing.faults import INJECTED, received_bytes
 from gradientmail.testing.virtual_time import VirtualClock, passing
 
 
@@ -40,8 +40,9 @@ class Connection:
     up: float = math.inf
     """The bytes a second that all uploads of payloads share equally."""
     down: float = math.inf
+    """The bytes a second that all downloads of payloads share equally."""
     scale: float = 1.0
-    """For ``up`` and ``down``, each byte of a tensor counts as so many."""
+    """For ``up`` and ``down``, each byte of a tensor counts as this many bytes."""
 
 
 class Wire:
@@ -49,27 +50,33 @@ class Wire:
 
     def __init__(self) -> None:
         self.carried = 0.0
-        """The bytes so far, with those of cancelled transfers."""
-        self._users, self._changed, self._clock = 0, Signal(), VirtualClock()
+        """The bytes carried so far, including those of cancelled transfers."""
+        self._transfers = 0
+        self._changed = Signal()
+        self._clock = VirtualClock()
 
     async def carry(self, payload: Buffer, rate: float, scale: float) -> None:
         """Wait while the tensors of ``payload`` pass."""
         with memoryview(payload) as view:
             header = 8 + int.from_bytes(view[:8], "little")
-            left = scale * (view.nbytes - header if header < view.nbytes else view.nbytes)
-        self._users += 1
+            # A compressed payload does not begin with the length of a header.
+            tensor_bytes = view.nbytes - header if header < view.nbytes else view.nbytes
+        left = scale * tensor_bytes
+        self._transfers += 1
         self._changed.set()
         try:
             while left > 1e-6 * rate:
-                share, began = rate / self._users, self._clock.now()
+                share = rate / self._transfers
+                began = self._clock.now()
                 try:
                     await wait_or_sleep(self._clock, left / share, self._changed.next)
                 finally:
                     done = share * (self._clock.now() - began)
-                    left, self.carried = left - done, self.carried + done
+                    left -= done
+                    self.carried += done
             self.carried += left
         finally:
-            self._users -= 1
+            self._transfers -= 1
             self._changed.set()
 
 
@@ -77,12 +84,14 @@ class SimulatedMailbox(WrappedMailbox):
     """One node's view of the store. All its attributes may be changed at any time."""
 
     def __init__(self, inner: Mailbox, connection: Connection, random: Random) -> None:
-        """``SimulatedStore.view`` makes these."""
+        """Connect to ``inner``. Use ``SimulatedStore.view``, which seeds ``random``."""
         super().__init__(inner)
         self.connection = connection
         self.connected = True
         """False simulates a partition: both requests and responses are lost."""
-        self.up, self.down, self.calls = Wire(), Wire(), Counter[str]()
+        self.up = Wire()
+        self.down = Wire()
+        self.calls = Counter[str]()
         self._random = random
         self._running = asyncio.Event()
         self.resume()
@@ -106,20 +115,22 @@ class SimulatedMailbox(WrappedMailbox):
     @override
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         """Make the call with delays. Either the request or the response may be lost."""
-        draw = self._random.random() / max(self.connection.failures, 1e-300)
+        draw = self._random.random()
+        loses_request = draw < self.connection.failures / 2
+        loses_response = draw < self.connection.failures
         self.calls[call.operation] += 1
-        await self._way(call.sent)
-        if draw < 0.5 or self._paused or not self.connected:
-            await self._hinder(call, lost=draw < 0.5)
+        await self._travel(call.sent)
+        if loses_request or self._paused or not self.connected:
+            await self._hinder(call, lost=loses_request)
         result = await act()
         if result and call.key.startswith(layout.BLOBS) and isinstance(result, Buffer):
             await self.down.carry(result, self.connection.down, self.connection.scale)
-        await self._way(received_bytes(call, result))
-        if draw < 1 or self._paused or not self.connected:
-            await self._hinder(call, lost=draw < 1)
+        await self._travel(received_bytes(call, result))
+        if loses_response or self._paused or not self.connected:
+            await self._hinder(call, lost=loses_response)
         return result
 
-    def _way(self, nbytes: int) -> Awaitable[None]:
+    def _travel(self, nbytes: int) -> Awaitable[None]:
         """Wait while a message of ``nbytes`` travels one way.
 
         This is the most frequent wait of a simulation, so it avoids the overhead of a coroutine.
@@ -135,7 +146,7 @@ class SimulatedMailbox(WrappedMailbox):
             await asyncio.sleep(self.connection.timeout_seconds)
         elif not lost:
             return
-        raise MailboxUnavailable(f"simulated: {call.operation} {call.key!r} got no answer")
+        raise MailboxUnavailable(f"{INJECTED}: {call.operation} {call.key!r} got no answer")
 
 
 class SimulatedStore:

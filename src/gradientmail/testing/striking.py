@@ -17,7 +17,8 @@ from gradientmail.exchange.records import Ref, SnapshotRecord
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.run import Run
-from gradientmail.testing.plans import STRIKES, WORK_STRIKES, Strike
+from gradientmail.testing.faults import INJECTED
+from gradientmail.testing.plans import CALL_STRIKES, WORK_STRIKES, Strike
 
 
 class StrikingMailbox(WrappedMailbox):
@@ -37,17 +38,20 @@ class StrikingMailbox(WrappedMailbox):
         """A "crash" strike calls ``crash``, and a "pause" strike calls ``pause``."""
         super().__init__(inner)
         self.count = 0
-        self._strikes = {one.number: one.how for one in strikes if one.how in STRIKES}
+        self._strikes = {
+            strike.number: strike.how for strike in strikes if strike.how in CALL_STRIKES
+        }
         self._crash = crash
         self._pause = pause
-        self._looked: set[str] = set()
+        self._used_keys: set[str] = set()
 
     @override
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
-        again = call.operation == "get" and call.key in self._looked
-        self._looked.add(call.key)
-        self.count += not again
-        how = None if again else self._strikes.pop(self.count, None)
+        if call.operation == "get" and call.key in self._used_keys:
+            return await act()
+        self._used_keys.add(call.key)
+        self.count += 1
+        how = self._strikes.pop(self.count, None)
         if how is None:
             return await act()
         what, _, when = how.partition(" ")
@@ -60,7 +64,7 @@ class StrikingMailbox(WrappedMailbox):
             await asyncio.sleep(0)
             assert result is not None or call.operation != "list"
             return result  # type: ignore[return-value]
-        raise MailboxUnavailable(f"struck: {call.operation} {call.key!r} {when} acting")
+        raise MailboxUnavailable(f"{INJECTED}: {call.operation} {call.key!r} {when} acting")
 
 
 class StrikingWork(Inline):
@@ -69,22 +73,26 @@ class StrikingWork(Inline):
     def __init__(self, strikes: Iterable[Strike]) -> None:
         """Keep only the strikes on background jobs. ``StrikingMailbox`` injects the others."""
         self.count = 0
-        self.counts = False
+        self.is_counting = False
         """Whether jobs are counted yet. It is False while the node joins, because a failure there
         would only make ``join`` raise."""
-        self._strikes = {one.number: one.how for one in strikes if one.how in WORK_STRIKES}
+        self._strikes = {
+            strike.number: strike.how for strike in strikes if strike.how in WORK_STRIKES
+        }
 
     @override
     async def __call__[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        self.count += self.counts
-        how = self._strikes.pop(self.count, None) if self.counts else None
+        if not self.is_counting:
+            return work(*args, **kwargs)
+        self.count += 1
+        how = self._strikes.pop(self.count, None)
         if how != "work before":
             result = work(*args, **kwargs)
             if how is None:
                 return result
-        raise MemoryError(f"struck: {how}")
+        raise MemoryError(f"{INJECTED}: {how}")
 
 
 def vandalism(run: Run, number: int, random: Random) -> dict[str, bytes]:
@@ -92,26 +100,27 @@ def vandalism(run: Run, number: int, random: Random) -> dict[str, bytes]:
 
     They are foreign files, and invalid snapshots for round ``number`` and the round after it.
     """
-    found = {
+    objects = {
         f"{prefix}{name}": b"\x00garbage"
         for prefix in ("rounds/", "snapshots/", "claims/", "leases/", "blobs/", "blobs/rounds/")
         for name in ("notes.txt", ".DS_Store", "UPPER/0000000001.json")
     }
     for ahead in range(2):
         for kind in random.sample(sorted(_SNAPSHOTS), 3):
-            found |= _SNAPSHOTS[kind](run, number + ahead, f"vandal-{kind}")
-    return found
+            objects |= _SNAPSHOTS[kind](run, number + ahead, f"vandal-{kind}")
+    return objects
 
 
-def _payload(layout_: PayloadLayout, value: float) -> bytes:
+def _payload(payload_layout: PayloadLayout, value: float) -> bytes:
     """A payload filled with ``value``.
 
     If any tensor is not F32, a finite ``value`` is replaced by an arbitrary finite constant.
     """
-    nbytes = layout_.nbytes - len(layout_.header)
-    if any(slot.dtype != "F32" for slot in layout_.slots.values()):
-        return layout_.header + (b"\xff" if math.isnan(value) else b"\x3c") * nbytes
-    return layout_.header + array("f", [value] * (nbytes // 4)).tobytes()
+    nbytes = payload_layout.nbytes - len(payload_layout.header)
+    if any(slot.dtype != "F32" for slot in payload_layout.slots.values()):
+        filler = b"\xff" if math.isnan(value) else b"\x3c"
+        return payload_layout.header + filler * nbytes
+    return payload_layout.header + array("f", [value] * (nbytes // 4)).tobytes()
 
 
 def _snapshot(
@@ -137,7 +146,7 @@ def _snapshot(
     return SnapshotRecord(**(fields | changes)), data  # type: ignore[arg-type]
 
 
-def _changed(**changes: object) -> Callable[[Run, int, str], dict[str, bytes]]:
+def _with_fields(**changes: object) -> Callable[[Run, int, str], dict[str, bytes]]:
     def build(run: Run, number: int, learner: str) -> dict[str, bytes]:
         record, data = _snapshot(run, number, learner, **changes)
         return {record.payload.key: data, record.key: record.to_bytes()}
@@ -147,7 +156,7 @@ def _changed(**changes: object) -> Callable[[Run, int, str], dict[str, bytes]]:
 
 def _old_base(run: Run, number: int, learner: str) -> dict[str, bytes]:
     version = run.schedule.version(number) - 1
-    return _changed(base_version=version - 1 if version else 1)(run, number, learner)
+    return _with_fields(base_version=version - 1 if version else 1)(run, number, learner)
 
 
 def _without_payload(run: Run, number: int, learner: str) -> dict[str, bytes]:
@@ -166,12 +175,12 @@ def _not_finite(run: Run, number: int, learner: str) -> dict[str, bytes]:
     return {record.payload.key: data, record.key: record.to_bytes()}
 
 
-def _deep(run: Run, number: int, learner: str) -> dict[str, bytes]:
+def _nested_too_deeply(run: Run, number: int, learner: str) -> dict[str, bytes]:
     del run
     return {layout.snapshot_key(number, learner): b"[" * 10_000}
 
 
-def _of_another(run: Run, number: int, learner: str) -> dict[str, bytes]:
+def _of_another_learner(run: Run, number: int, learner: str) -> dict[str, bytes]:
     record, data = _snapshot(run, number, f"{learner}-2")
     body = json.dumps(json.loads(record.to_bytes()) | {"learner": f"{learner}-2"}).encode()
     return {record.payload.key: data, layout.snapshot_key(number, learner): body}
@@ -179,12 +188,12 @@ def _of_another(run: Run, number: int, learner: str) -> dict[str, bytes]:
 
 _SNAPSHOTS: dict[str, Callable[[Run, int, str], dict[str, bytes]]] = {
     "base": _old_base,
-    "steps": _changed(steps=0),
-    "tokens": _changed(tokens=0),
-    "schema": _changed(schema_digest="0" * 64),
+    "steps": _with_fields(steps=0),
+    "tokens": _with_fields(tokens=0),
+    "schema": _with_fields(schema_digest="0" * 64),
     "missing": _without_payload,
     "bytes": _with_other_bytes,
     "nan": _not_finite,
-    "deep": _deep,
-    "other": _of_another,
+    "deep": _nested_too_deeply,
+    "other": _of_another_learner,
 }

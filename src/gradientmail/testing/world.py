@@ -7,7 +7,9 @@ gives the same sequence of writes and deletes.
 
 import asyncio
 import math
+import operator
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -17,6 +19,8 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend
 from gradientmail.clock import Offload, Signal, inline, wait_or_sleep
+from gradientmail.data.dealer import Dealer
+from gradientmail.data.hand import Hand, Source
 from gradientmail.events import Event
 from gradientmail.learner.handoff import Handoff, Outgoing
 from gradientmail.learner.learner import Learner
@@ -56,7 +60,7 @@ class _NoticingHandoff(Handoff):
     """
 
     noticed: Signal
-    posted: Callable[[Outgoing], object]
+    posted: Callable[[Outgoing], None] | None
 
     @override
     def tell(self) -> None:
@@ -65,7 +69,8 @@ class _NoticingHandoff(Handoff):
 
     @override
     def post(self, outgoing: Outgoing) -> None:
-        self.posted(outgoing)
+        if self.posted is not None:
+            self.posted(outgoing)
         Handoff.post(self, outgoing)
 
 
@@ -83,7 +88,7 @@ class SimulatedNode:
     events: list[Event] = field(default_factory=list)
     announce: Callable[[Event], None] | None = None
     """Called with every event. If it is None, the events are collected in ``events``."""
-    posted: Callable[[Outgoing], object] = bool
+    posted: Callable[[Outgoing], None] | None = None
     """Called with every snapshot, before its delta overwrites the copied parameters."""
     hashing: Offload | None = None
     backend: Backend | None = None
@@ -95,16 +100,22 @@ class SimulatedNode:
     learner: Learner = field(init=False)
     _news: Signal = field(default_factory=Signal)
     _stepped_at: float = 0.0
+    _dealer: Dealer | None = None
+    _dealing: asyncio.Task[None] | None = None
 
     async def join(self) -> None:
         """Join the run as ``Session()`` does, with the same errors."""
-        model, hashing = self.training.model, self.hashing or self.offload
+        model = self.training.model
+        hashing = self.hashing or self.offload
         buffers = "average" if self.training.average_buffers else "local"
-        backend = (
-            VectorBackend() if isinstance(model, Vector) else self.backend or backend_for(model)
-        )
-        self.handoff = handoff = _NoticingHandoff(wake=self._wake)
-        handoff.noticed, handoff.posted = self._news, self.posted
+        if isinstance(model, Vector):
+            backend = VectorBackend()
+        else:
+            backend = self.backend or backend_for(model)
+        handoff = _NoticingHandoff(wake=self._wake)
+        handoff.noticed = self._news
+        handoff.posted = self.posted
+        self.handoff = handoff
         machine = Machine(self.clock, Random(self.seed), self.offload, hashing, has_disk=False)
         self.life = Lifecycle(self.mailbox, self.settings, backend, handoff, machine, self._tell)
         self.node = self.life.node
@@ -113,8 +124,19 @@ class SimulatedNode:
         await self.life.join(bound(backend, model, buffers), self.algorithm, make_learner=learner)
         self.learner = self.life.learner
 
+    def deal(self, source: Source) -> Hand:
+        """Begin to claim positions in ``source``, as ``Session.batches`` does."""
+        if self._dealer is None:
+            random = Random(self.seed)
+            self._dealer = Dealer(self.node, self.learner, self.handoff, random, operator.call)
+            self._dealing = asyncio.ensure_future(self._dealer.run())
+        return self._dealer.open(source)
+
     def _tell(self, event: Event) -> None:
-        (self.announce or self.events.append)(event)
+        if self.announce is None:
+            self.events.append(event)
+        else:
+            self.announce(event)
 
     async def _wait(self, seconds: float) -> None:
         if not self.handoff.news:
@@ -122,18 +144,17 @@ class SimulatedNode:
 
     async def train(self, steps: int) -> None:
         """Take ``steps`` steps, each lasting ``step_seconds`` on this node's clock."""
-        seconds, learner = self.training.step_seconds, self.learner
+        seconds = self.training.step_seconds
+        learner = self.learner
         while steps > 0:
             began = self.clock.now()
             count = int(min(steps, learner.steps_to_count(), self.training.steps_at_once))
             if count > 1:
-                count = await self._pass(count)
+                count = await self._sleep_for_steps(count)
             else:
                 await self.clock.sleep(seconds)
-            for left in reversed(range(count)):
-                self._stepped_at = (
-                    self.clock.now() if not left else began + (count - left) * seconds
-                )
+            for taken in range(1, count + 1):
+                self._stepped_at = self.clock.now() if taken == count else began + taken * seconds
                 self.training.change(self.training.model, learner.counts.step)
                 learner.step(self.training.samples)
             steps -= count
@@ -142,12 +163,13 @@ class SimulatedNode:
                 self.busy = 0.0
             await self._wait_for_overlap()
 
-    async def _pass(self, steps: int) -> int:
+    async def _sleep_for_steps(self, steps: int) -> int:
         """Sleep for the duration of up to ``steps`` steps, and return how many have passed.
 
         If news arrives, the sleep ends with the current step.
         """
-        seconds, began = self.training.step_seconds, self.clock.now()
+        seconds = self.training.step_seconds
+        began = self.clock.now()
         await self._wait(steps * seconds)
         passed = self.clock.now() - began
         count = min(max(math.ceil(passed / seconds - 1e-9), 1), steps)
@@ -168,12 +190,22 @@ class SimulatedNode:
     async def close(self) -> tuple[int, ...]:
         """Leave cleanly; return the rounds in flight that were not committed in time."""
         missed = await self.life.finish(self._wait, self._tell)
-        await self.node.leave(patience=self.life.limited(LEAVE_SECONDS), finish=True)
+        patience = self.life.limited(LEAVE_SECONDS)
+        if self._dealer is not None:
+            with suppress(TimeoutError):  # the other nodes then return its positions
+                await asyncio.wait_for(self._dealer.close(), patience)
+        self._stop_dealing()
+        await self.node.leave(patience=patience, finish=True)
         return missed
 
     async def kill(self) -> None:
         """End as SIGKILL does: every task stops where it is and nothing is written."""
+        self._stop_dealing()
         await self.node.abandon()
+
+    def _stop_dealing(self) -> None:
+        if self._dealing is not None:
+            self._dealing.cancel()
 
     def _wake(self) -> None:
         self.node.woken.set()
@@ -182,11 +214,12 @@ class SimulatedNode:
 async def train_together(nodes: list[SimulatedNode], steps: int) -> None:
     """Join, train and close all nodes at once."""
 
-    async def life(node: SimulatedNode) -> None:
+    async def take_part(node: SimulatedNode) -> None:
         await node.join()
         await node.train(steps)
         await node.close()
 
-    for result in await asyncio.gather(*(life(node) for node in nodes), return_exceptions=True):
+    results = await asyncio.gather(*map(take_part, nodes), return_exceptions=True)
+    for result in results:
         if isinstance(result, BaseException):
             raise result

@@ -1,0 +1,62 @@
+"""Breakages that the nodes retry or pass over, in a plan whose faults do not explain them."""
+
+import json
+from dataclasses import replace
+
+from tests.simulation.breakages import FAST, Breakage, at, plan
+
+from gradientmail.data import dealer
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.testing.simulated import SimulatedMailbox
+
+FAULTY = plan(
+    FAST, 2, at(5.0, "partition", 1, 2.0), seconds=15.0, deals_data=True, evaluate_every=2
+)
+
+
+def stores(prefix, **members):
+    """Every JSON object under ``prefix`` is stored with these members."""
+    put_if_absent = SimulatedMailbox.put_if_absent
+
+    async def put_changed(self, key, data):
+        if key.startswith(prefix):
+            changed = json.loads(bytes(data)) | members
+            data = json.dumps(changed, sort_keys=True, separators=(",", ":")).encode()
+        return await put_if_absent(self, key, data)
+
+    return lambda monkeypatch: monkeypatch.setattr(SimulatedMailbox, "put_if_absent", put_changed)
+
+
+def fails_its_first_commit(monkeypatch):
+    commit = Exchange.commit
+
+    async def fail_once(self, record):
+        monkeypatch.setattr(Exchange, "commit", commit)
+        raise KeyError(record.round)
+
+    monkeypatch.setattr(Exchange, "commit", fail_once)
+
+
+def skips_a_position(monkeypatch):
+    claim = dealer.claim
+
+    def claim_later(cursor, *arguments):
+        return claim(replace(cursor, end=cursor.end + 1), *arguments)
+
+    monkeypatch.setattr(dealer, "claim", claim_later)
+
+
+UNREADABLE = {
+    "a round that readers refuse": stores(layout.ROUNDS, grace_seconds=-1.0),
+    "a round that readers correct": stores(layout.ROUNDS, quorum_seconds=-1.0),
+    "a snapshot with a bad measurement": stores(layout.SNAPSHOTS, uplink=-1.0),
+    "a beat with a bad time": stores(layout.LEASES, at="now"),
+    "a cursor with an empty span": stores(layout.CURSORS, returned=[[2, 2]]),
+    "evaluations of another run": stores(layout.EVALUATIONS_ALL, run="other"),
+}
+SILENT_BREAKAGES = [
+    *(Breakage(f"stores {what}", patch, "readable", FAULTY) for what, patch in UNREADABLE.items()),
+    Breakage("fails its first commit", fails_its_first_commit, "tasks", FAULTY),
+    Breakage("skips a position", skips_a_position, "dealing", FAULTY),
+]
