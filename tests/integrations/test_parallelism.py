@@ -7,7 +7,6 @@ from unittest.mock import patch
 import pytest
 import torch.distributed as dist
 from lightning.pytorch.strategies import (
-    DeepSpeedStrategy,
     FSDPStrategy,
     ModelParallelStrategy,
     SingleDeviceStrategy,
@@ -80,11 +79,8 @@ def test_ranks_that_share_a_batch_count_it_once(tmp_path):
     assert on_ranks(2, trained, tmp_path, cases)[0] == [16, 8, 8, 8, 16, 8]
 
 
-@pytest.mark.parametrize(
-    ("kind", "words"), [(FSDPStrategy, "ModelParallelStrategy"), (DeepSpeedStrategy, "DeepSpeed")]
-)
-def test_strategies_that_keep_their_own_weights_are_refused(kind, words):
-    strategy = SingleDeviceStrategy()  # the real ones need a GPU
-    strategy.strategy_name = kind.strategy_name
-    with pytest.raises(ValueError, match=words):
+def test_fsdp1_is_refused():
+    strategy = SingleDeviceStrategy()  # the real one needs a GPU
+    strategy.strategy_name = FSDPStrategy.strategy_name
+    with pytest.raises(ValueError, match="ModelParallelStrategy"):
         test_lightning.fitted(lightning.GradientMailCallback(RUN), strategy=strategy)

@@ -286,13 +286,6 @@ def test_the_saved_adapter_is_the_commit(callback):
     assert same(weights(loaded), commit(adapted()))
 
 
-def test_deepspeed_is_refused():
-    enable = at("on_train_begin", 0, lambda _: setattr(trainer, "is_deepspeed_enabled", True))
-    trainer = trainer_with(enable, GradientMailCallback(RUN))
-    with pytest.raises(ValueError, match="DeepSpeed"):
-        trainer.train()
-
-
 def test_a_hyperparameter_search_is_refused():
     with pytest.raises(ValueError, match="trials"):
         trainer_with(GradientMailCallback(RUN)).train(trial={})

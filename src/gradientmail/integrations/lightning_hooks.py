@@ -16,13 +16,12 @@ from gradientmail.integrations import lightning_run
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.length import TotalSamples
 from gradientmail.integrations.lightning_data import Loaders, Stream
-from gradientmail.integrations.membership import NO_DEEPSPEED, Membership
+from gradientmail.integrations.membership import Membership
 from gradientmail.integrations.schedules import Following, rate_of
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 
 REFUSED_STRATEGIES = {
-    "deepspeed": NO_DEEPSPEED,
     "fsdp": "GradientMailCallback does not work with FSDPStrategy (FSDP1), whose shards look like "
     "whole tensors. Use DDP, or fully_shard (FSDP2) with "
     "ModelParallelStrategy(data_parallel_size=<all GPUs>, tensor_parallel_size=1)",
@@ -150,6 +149,10 @@ class LightningHooks:
         self._outdated, self._has_trained, self._is_validated = frozenset[int](), False, False
         self._global_step, self._preempted_at = trainer.global_step, None
         model, mesh = pl_module.get_submodule(self._submodule), pl_module.device_mesh
+        if getattr(trainer.strategy, "strategy_name", "") == "deepspeed":
+            if self._submodule:
+                raise ValueError("DeepSpeed's engine is exchanged whole: leave submodule out")
+            model = trainer.strategy.deepspeed_engine
         is_parallel = "tensor_parallel" in (getattr(mesh, "mesh_dim_names", None) or ())
         sharing = mesh["tensor_parallel"].size() if is_parallel else 1
         self._member.join(

@@ -35,10 +35,6 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import stop_signals, workers
 from gradientmail.session.session import Session
 
-NO_DEEPSPEED = (
-    "GradientMailCallback does not work with DeepSpeed, whose optimizer would write its own copy "
-    "of the parameters over every commit. Train with DDP instead"
-)
 STRIPPED = (
     "this callback was sent to a process during a training, so it lacks its options: make a new "
     "GradientMailCallback"

@@ -13,8 +13,16 @@ from gradientmail.session.session import Session
 
 def can_follow(session: Session, scheduler: object, length: float) -> bool:
     """Whether the run has a length, and the rate depends on a position from 0 to ``length``."""
-    counts = isinstance(scheduler, LRScheduler) and hasattr(scheduler, "last_epoch")
-    return counts and has_end(session, length) and not isinstance(scheduler, ReduceLROnPlateau)
+    return _position_of(scheduler) is not None and has_end(session, length)
+
+
+def _position_of(scheduler: Any) -> Any:
+    """How often ``scheduler`` has stepped; None if its rate is no function of that number."""
+    if type(scheduler).__module__ == "deepspeed.runtime.lr_schedules":
+        return scheduler.last_batch_iteration + 1
+    if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
+        return getattr(scheduler, "last_epoch", None)
+    return None
 
 
 def rate_of(optimizer: Any) -> float:
@@ -45,7 +53,7 @@ class Following:
         target = min(round((self.session.progress or 0.0) * self.length, 6), self.length - 1)
         if isinstance(self.scheduler, LambdaLR):  # it needs no history, so it can also go back
             self.scheduler.last_epoch = int(target) - 1
-        for _ in range(int(target) - self.scheduler.last_epoch):
+        for _ in range(int(target) - _position_of(self.scheduler)):
             self.advance()
 
     def step(self) -> None:

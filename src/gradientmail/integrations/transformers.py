@@ -35,7 +35,7 @@ from gradientmail.events.reporting import logger
 from gradientmail.integrations.callers import calling_trainer
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.length import TotalSamples
-from gradientmail.integrations.membership import NO_DEEPSPEED, Membership, Plan
+from gradientmail.integrations.membership import Membership, Plan
 from gradientmail.integrations.schedules import Following, can_follow, rate_of
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.reading import open_feed
@@ -114,8 +114,6 @@ class GradientMailCallback(TrainerCallback):
         """Join the run. The trainer has loaded its checkpoint by now."""
         self._detach()  # an earlier training may have ended by an exception
         trainer, checkpoint = calling_trainer(Trainer)
-        if trainer.is_deepspeed_enabled:
-            raise ValueError(NO_DEEPSPEED)
         if state.is_hyper_param_search:
             raise ValueError(
                 "the trials of a hyperparameter search would all train one run; search without "
@@ -126,7 +124,8 @@ class GradientMailCallback(TrainerCallback):
         of_trl = {x.__name__ for x in type(trainer).__mro__ if x.__module__.startswith("trl.")}
         if of_trl and "SFTTrainer" not in of_trl:
             self._member.prefer_merge(Rda())  # a flat spectrum slows the few directions of a reward
-        self._member.join(trainer.model, plan, ranks=args.world_size, sharing=_sharing(trainer))
+        model = trainer.model_wrapped if trainer.is_deepspeed_enabled else trainer.model
+        self._member.join(model, plan, ranks=args.world_size, sharing=_sharing(trainer))
         self._attach(trainer)
         self._member.shows_progress = not (args.disable_tqdm or _bars(trainer))  # in a notebook
         if checkpoint is not None:
@@ -137,9 +136,11 @@ class GradientMailCallback(TrainerCallback):
         self._is_fresh = state.global_step == 0
         if (session := self.session) is not None and session.progress is not None:
             self._open_feed(session, kwargs["train_dataloader"], plan)
-            if can_follow(session, own := trainer.lr_scheduler, state.max_steps):
-                self._wrapped.callback(_restore_scheduler, trainer)
-                trainer.lr_scheduler = Following(session, own, state.max_steps, own.step)
+            owner = _scheduler_owner(trainer)
+            own = owner.lr_scheduler
+            if can_follow(session, own, state.max_steps):
+                self._wrapped.callback(_restore_scheduler, owner)
+                owner.lr_scheduler = Following(session, own, state.max_steps, own.step)
 
     def _open_feed(self, session: Session, loader: Any, plan: Plan) -> None:
         done = 0 if self._trainer.args.ignore_data_skip else plan.done * plan.accumulation
@@ -156,7 +157,8 @@ class GradientMailCallback(TrainerCallback):
             return
         loss, self._loss = self._loss, None
         self._member.step(loss, skipped=self._trainer.accelerator.optimizer_step_was_skipped)
-        if isinstance(scheduler := self._trainer.lr_scheduler, Following):
+        scheduler = _scheduler_owner(self._trainer).lr_scheduler
+        if isinstance(scheduler, Following):
             scheduler.follow()
         elif self._is_fresh:
             self._member.see_rate(rate_of(self._trainer.optimizer))
@@ -357,10 +359,17 @@ def _bars(trainer: Any) -> list[Any]:
     return [one for one in trainer.callback_handler.callbacks if type(one) is ProgressCallback]
 
 
-def _restore_scheduler(trainer: Any) -> None:
-    """After an exception, the trainer may have made a new one already."""
-    if isinstance(trainer.lr_scheduler, Following):
-        trainer.lr_scheduler = trainer.lr_scheduler.scheduler
+def _scheduler_owner(trainer: Any) -> Any:
+    """The object that steps its ``lr_scheduler``: the trainer, or DeepSpeed's engine."""
+    if trainer.is_deepspeed_enabled and trainer.model_wrapped.lr_scheduler is not None:
+        return trainer.model_wrapped
+    return trainer
+
+
+def _restore_scheduler(owner: Any) -> None:
+    """Put the original scheduler back, unless a new one was made after an exception."""
+    if isinstance(owner.lr_scheduler, Following):
+        owner.lr_scheduler = owner.lr_scheduler.scheduler
 
 
 def _sharing(trainer: Any) -> int:

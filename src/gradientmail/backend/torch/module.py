@@ -6,6 +6,7 @@ from typing import Any
 
 from gradientmail.backend.base import Array, Sums
 from gradientmail.backend.fingerprints import ALIAS
+from gradientmail.backend.torch import zero
 from gradientmail.backend.torch.chunks import torch
 from gradientmail.backend.torch.model import TorchParameters
 from gradientmail.backend.torch.names import Place, aliases, modules, places
@@ -22,6 +23,10 @@ class ModuleParameters(TorchParameters):
 
     def __init__(self, model: Any, *, averaged: bool) -> None:
         """Raise ``ValueError`` if the model cannot be exchanged."""
+        engines = zero.engines_in(model)
+        for engine in engines:
+            zero.check_engine(engine)
+        self._has_masters = bool(engines)
         trained = [one for one in places(model, "parameter") if one.tensor.requires_grad]
         if not trained:
             raise ValueError(
@@ -36,6 +41,7 @@ class ModuleParameters(TorchParameters):
         self._remember()
         buffers = {n: one for n, one in self._averageable.items() if not _is_mask(one.tensor)}
         super().__init__(torch, {one.name: one.tensor for one in trained}, buffers)
+        self._check_masters()
         check_memory(self.tensors())
         # A buffer of infinities alone is no true mask: a running minimum or maximum begins so.
         unsent = (one for one in floats if one.name not in buffers)
@@ -72,11 +78,34 @@ class ModuleParameters(TorchParameters):
         self.check()
         return super().snapshot(arrays, sums)
 
+    def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
+        """Write ``mixing·θ + (1−mixing)·Θ`` in place, and let DeepSpeed's masters follow."""
+        super().apply(staged, mixing=mixing)
+        self._move_masters(staged)
+
+    def carry_over(
+        self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
+    ) -> bool:
+        """Write ``Θ + share·(θ − origin)`` in place, and let DeepSpeed's masters follow."""
+        carried = super().carry_over(staged, origin, share)
+        self._move_masters(staged)
+        return carried
+
+    def _move_masters(self, written: Mapping[str, Array]) -> None:
+        if self._has_masters:
+            names = sorted(written.keys() & self._parameters.keys())
+            zero.move_masters(self._parameters[name] for name in names)
+
+    def _check_masters(self) -> None:
+        if not self._has_masters:
+            zero.refuse_hidden_engine(self._parameters)
+
     def check(self) -> None:
         """Raise ``ValueError`` unless the model holds and trains just the exchanged tensors.
 
         Modules may be wrapped or moved, and frozen parameters may come and go.
         """
+        self._check_masters()
         if self._outline() != self._checked:
             self._check_parameters()
             self._check_buffers()

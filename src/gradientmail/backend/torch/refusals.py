@@ -18,23 +18,11 @@ _USE_FSDP2 = (
     "in Lightning ModelParallelStrategy(data_parallel_size=<all GPUs>, tensor_parallel_size=1)), "
     "or replicate it with DistributedDataParallel alone"
 )
-_DEEPSPEED = (
-    "belongs to DeepSpeed, whose optimizer would write its own copy of the parameters over every "
-    f"commit. {_USE_FSDP2}"
-)
 _FSDP1 = f"is sharded by FullyShardedDataParallel (FSDP1). {_USE_FSDP2}"
 _PIECE = f"is a piece of a sharded tensor, but not a DTensor. {_USE_FSDP2}"
 
-_WRAPPERS = (
-    ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel", _FSDP1),
-    ("deepspeed.runtime.engine", "DeepSpeedEngine", _DEEPSPEED),
-)
-"""For each refused wrapper: the Python module that defines it, its class name, and the reason."""
-
 _MARKS = {
     "_fsdp_flattened": _FSDP1,
-    "_hp_mapping": _DEEPSPEED,  # ZeRO 1 and 2
-    "ds_tensor": _DEEPSPEED,  # ZeRO 3
     "_st_info": _PIECE,  # DDP over tensor parallelism
 }
 """The attributes that wrappers set on parameters. They show a wrapper around the given model."""
@@ -43,9 +31,9 @@ _MARKS = {
 def check_module(prefix: str, module: Any) -> None:
     """Refuse a trainable scripted module, and a wrapper that keeps the true weights elsewhere."""
     where = f"the module {prefix.removesuffix('.')}" if prefix else "the model"
-    for home, name, reason in _WRAPPERS:
-        if home in sys.modules and isinstance(module, getattr(sys.modules[home], name, ())):
-            raise ValueError(f"{where} {reason}")
+    fsdp1 = sys.modules.get("torch.distributed.fsdp.fully_sharded_data_parallel")
+    if isinstance(module, getattr(fsdp1, "FullyShardedDataParallel", ())):
+        raise ValueError(f"{where} {_FSDP1}")  # noqa: TRY004 - like every refusal here
     is_scripted = isinstance(module, torch.jit.ScriptModule)
     if is_scripted and any(one.requires_grad for one in module.parameters()):
         raise ValueError(

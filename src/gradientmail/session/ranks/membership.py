@@ -59,6 +59,13 @@ def _members(model: Any, group: object) -> tuple[list[int], Any] | None:
         if group is None:
             return None
         raise TypeError(f"group is for a torch.nn.Module, not for a {type(model).__name__}")
+    from gradientmail.backend.torch.zero import engines_in
+
+    if engines_in(model) and dist.get_world_size() > 1:
+        if group is None:
+            group = dist.group.WORLD
+        elif dist.get_world_size(group) < dist.get_world_size():
+            raise ValueError("all ranks of a DeepSpeed engine are one node: leave group out")
     mesh = max(_meshes(model), key=lambda mesh: mesh.size(), default=None)
     if group is not None:
         return dist.get_process_group_ranks(group), group
