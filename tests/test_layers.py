@@ -1,4 +1,4 @@
-"""The cut of the code, checked: who may import what, how large things are, what they are called."""
+"""Which other packages the source may use, and where. ``.importlinter`` has its own layers."""
 
 import ast
 import re
@@ -12,28 +12,6 @@ import pytest
 
 PACKAGE = Path(__file__).parents[1] / "src" / "gradientmail"
 
-# Imports point to a smaller number; folders of one number never import each other.
-LAYERS = {
-    **dict.fromkeys(("errors", "schema", "clock"), 0),
-    "runtime": 1,
-    "events": 2,
-    **dict.fromkeys(("mailbox", "backend", "health"), 3),
-    **dict.fromkeys(("exchange", "algorithm"), 4),
-    "costs": 5,
-    "run": 6,
-    "learner": 7,
-    "syncer": 8,
-    **dict.fromkeys(("data", "diagnostics"), 9),
-    "session": 10,
-    **dict.fromkeys(("patterns", "verification"), 11),
-    **dict.fromkeys(("testing", "__init__"), 12),
-    "integrations": 13,
-    "launch": 14,
-    "commands": 15,
-    "__main__": 16,
-}
-# Beyond the numbers: tensors and stores never meet, and the training thread knows no store.
-APART = {("exchange", "backend"), ("algorithm", "mailbox"), ("learner", "mailbox")}
 BACKEND_CONTRACT = {
     f"testing/backend_{part}.py"
     for part in ("arithmetic", "formats", "parameters", "range", "sums", "values")
@@ -104,26 +82,18 @@ def imported_names(nodes: Iterable[ast.AST]) -> Iterator[str]:
 
 def faults_of_import(path: Path, name: str) -> Iterator[str]:
     """What is wrong with the file at ``path`` importing ``name``."""
-    here, (top, *rest) = part_of(path), name.split(".")
-    if top == "gradientmail":
-        # `from gradientmail import errors` names a part, `… import Session` the root.
-        there = rest[0] if rest and rest[0] in LAYERS else "__init__"
-        if there != here and LAYERS[there] >= LAYERS[here]:
-            yield f"{here} imports {there}, which is not below it"
-        if there == "diagnostics" and here not in ("session", "diagnostics"):
-            yield f"{here} imports diagnostics, which only session may"
-        if (here, there) in APART:
-            yield f"{here} imports {there}: they are to know nothing of each other"
-    elif any(top in FOLDERS[one] for one in FOLDERS if path.is_relative_to(PACKAGE / one)):
+    top, _, _ = name.partition(".")
+    folders = [folder for folder in FOLDERS if path.is_relative_to(PACKAGE / folder)]
+    if top == "gradientmail" or any(top in FOLDERS[folder] for folder in folders):
         return
-    elif top in THIRD_PARTY:
+    if top in THIRD_PARTY:
         if path.relative_to(PACKAGE).as_posix() not in THIRD_PARTY[top]:
             yield f"imports {top}, which only {', '.join(THIRD_PARTY[top])} may"
     elif top not in sys.stdlib_module_names:
         yield f"imports {top}, which is not a dependency"
     if name in ("os.environ", "os.environb", "os.getenv"):
         yield f"imports {name}: no module reads the environment"
-    if here == "learner" and top in ("asyncio", "threading", "socket"):
+    if part_of(path) == "learner" and top in ("asyncio", "threading", "socket"):
         yield f"imports {top}: the training half does no I/O and knows no event loop"
 
 
@@ -132,9 +102,7 @@ def in_all_files(find: Callable[[Path], Iterable[object]]) -> list[str]:
     return [f"{path.relative_to(PACKAGE)}: {found}" for path in FILES for found in find(path)]
 
 
-def test_imports_point_down() -> None:
-    assert {part_of(path) for path in FILES} == LAYERS.keys()
-
+def test_other_packages_are_imported_only_in_their_places() -> None:
     def faults(path: Path) -> Iterator[str]:
         for name in imported_names(nodes_of(path)):
             yield from faults_of_import(path, name)
@@ -145,12 +113,6 @@ def test_imports_point_down() -> None:
 @pytest.mark.parametrize(
     ("here", "code", "fault"),
     [
-        ("exchange/records.py", "from gradientmail.algorithm import merge", "not below it"),
-        ("exchange/records.py", "from gradientmail import algorithm", "not below it"),
-        ("exchange/records.py", "import gradientmail.backend.base", "nothing of each other"),
-        ("learner/learner.py", "from gradientmail.syncer.node import Node", "not below it"),
-        ("commands/status.py", "from gradientmail import diagnostics", "only session"),
-        ("mailbox/memory.py", "import gradientmail", "not below it"),
         ("algorithm/merge.py", "def f():\n    import torch", "only backend/torch/chunks.py"),
         ("backend/__init__.py", "import_module('torch')", "only backend/torch/chunks.py"),
         ("run.py", "import requests", "not a dependency"),

@@ -2,11 +2,12 @@
 
 import ast
 import re
+from configparser import ConfigParser
 from pathlib import Path
 
-from tests.test_layers import LAYERS, PACKAGE
-
-PAGE = (Path(__file__).parents[2] / "docs" / "how-it-works.md").read_text("utf-8")
+ROOT = Path(__file__).parents[2]
+PACKAGE = ROOT / "src" / "gradientmail"
+PAGE = (ROOT / "docs" / "how-it-works.md").read_text("utf-8")
 STOPS = re.findall(r"`([\w.]+)`\s+in\s+`([\w/]+\.py)`", PAGE)
 """Every "`Class.method` in `module.py`" of the page."""
 
@@ -31,6 +32,9 @@ def test_the_picture_has_every_part_and_imports_point_down() -> None:
     tree = re.search(r"^src/gradientmail/\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
     assert tree is not None
     shown = re.findall(r"^  (\w+)(?:/|\.py) ", tree[1], re.MULTILINE)
-    assert sorted(shown) == sorted(LAYERS.keys() - {"__init__", "__main__"})
-    levels = [LAYERS[part] for part in shown]
-    assert levels == sorted(levels, reverse=True)
+    contracts = ConfigParser()
+    contracts.read(ROOT / ".importlinter", "utf-8")
+    layers = contracts["importlinter:contract:layers"]["layers"].strip().splitlines()
+    depths = {part: depth for depth, layer in enumerate(layers) for part in layer.split(" | ")}
+    assert sorted(shown) == sorted(depths.keys() - {"__main__"})
+    assert shown == sorted(shown, key=depths.get)
