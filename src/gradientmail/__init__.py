@@ -6,8 +6,9 @@ training loop and call ``session.step(samples=...)`` after every optimizer step.
 """
 
 from gradientmail import events
-from gradientmail.algorithm.diloco import ByBytes, DiLoCo, Strided
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge_rules import Rda, Spectral, WeightedMean
+from gradientmail.algorithm.partition import ByBytes, Strided
 from gradientmail.backend.tree import Tree
 from gradientmail.errors import (
     GradientMailError,

@@ -1,21 +1,13 @@
 """The constants of a run: its schema, its fragments, its options, and every payload's layout."""
 
-import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 
 from gradientmail.algorithm import history, rules
-from gradientmail.algorithm.auto import former_merges
 from gradientmail.algorithm.commit_storage import ThinCommits, WholeCommits
 from gradientmail.algorithm.diloco import (
     DiLoCo,
-    Rda,
-    Spectral,
-    has_exact_buffers,
     shortest_period,
-    with_fragments,
-    with_warmups,
 )
 from gradientmail.algorithm.merge import Merge, contribution_weight
 from gradientmail.algorithm.merge_rules import rule_of_round
@@ -29,6 +21,7 @@ from gradientmail.algorithm.precision import (
     outer_specs,
     update_specs,
 )
+from gradientmail.algorithm.resolved import resolve
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend.base import Array, Backend
@@ -80,11 +73,13 @@ def costs_of(fragments: Sequence[Fragment], algorithm: DiLoCo) -> Costs:
 class Run:
     """A run as its manifest describes it."""
 
-    def __init__(self, manifest: Manifest, algorithm: DiLoCo) -> None:
-        """``algorithm`` is the parsed form of the manifest's options."""
+    def __init__(self, manifest: Manifest) -> None:
+        """Raise ``ValueError`` if this version cannot follow the manifest."""
         self.manifest = manifest
+        self.resolved = resolve(manifest.algorithm)
+        algorithm = self.resolved.options
         self.algorithm = algorithm
-        self.rules = rules.rules_of(algorithm, manifest.algorithm.get("rules"))
+        self.rules = self.resolved.rules
         every = algorithm.full_every
         self.storage = ThinCommits(every, len(manifest.plan)) if every else WholeCommits()
         self.in_flight = min(algorithm.in_flight, len(manifest.plan))
@@ -93,7 +88,7 @@ class Run:
         self.averaged = frozenset(manifest.averaged)
         """The tensors that are buffers. A commit sets them to their weighted mean."""
         self.digest = schema_digest(manifest.schema)
-        self.exact = self.averaged if has_exact_buffers(manifest.algorithm) else frozenset[str]()
+        self.exact = self.averaged if self.resolved.exact_buffers else frozenset[str]()
         """The buffers that ``delta_dtype`` and ``commit_dtype`` do not apply to."""
         specs = tuple(
             ExactSpec(one.name, one.dtype, one.shape) if one.name in self.exact else one
@@ -238,7 +233,7 @@ def planned(schema: Schema, algorithm: DiLoCo) -> tuple[Fragment, ...]:
 def read_run(manifest: Manifest) -> Run:
     """The run of a manifest; ``ProtocolError`` when its options or its plan cannot be used."""
     try:
-        return Run(manifest, with_warmups(DiLoCo.from_json(manifest.algorithm, strict=True)))
+        return Run(manifest)
     except ValueError as error:
         raise ProtocolError(
             f"the run's manifest has options this version cannot use: {error}"
@@ -281,30 +276,10 @@ def matching_run(
     """
     run = read_run(manifest)
     check_schema(run, schema, averaged)
-    tensors, former = len(schema), DiLoCo(sync_warmup=10, flush_on_close=True)
-    if algorithm is not None and algorithm.automatic is None and run.algorithm.adaptive:
-        # A program may give one node no options, and another one what that meant in its time.
-        ours, former = (with_fragments(x, min(x.fragments, tensors)) for x in (algorithm, former))
-        if not replace(ours, flush_on_close=True).differences(former):
-            return run
-    if algorithm is not None and algorithm.fragments > tensors == run.algorithm.fragments:
-        algorithm = with_fragments(algorithm, tensors)  # both ask for one fragment per tensor
-    if algorithm is not None and run.rules.warmup and run.algorithm.flush_on_close:
-        algorithm = replace(algorithm, flush_on_close=True)
-    if (
-        algorithm is not None
-        and "merge" not in (algorithm.automatic or ())
-        and run.algorithm.automatic is not None
-        and {algorithm.merge, run.algorithm.merge} == {Rda(), Spectral()}
-        and algorithm.merge in former_merges(schema, has_frozen=bool(manifest.untrained))
-    ):
-        logging.getLogger("gradientmail").warning(
-            "this node passes merge=%r, but adopts the run's %r",
-            algorithm.merge,
-            run.algorithm.merge,
-        )
-        algorithm = replace(algorithm, merge=run.algorithm.merge)
-    if algorithm is not None and (lines := algorithm.differences(run.algorithm)):
+    if algorithm is None:
+        return run
+    lines = run.resolved.conflicts(algorithm, schema, has_frozen=bool(manifest.untrained))
+    if lines:
         shown = "\n  ".join(lines)
         advice = "Use the run's options, or another folder or prefix for a new run."
         if any(line.startswith("total_samples") for line in lines):

@@ -6,15 +6,21 @@ import pytest
 from gradientmail import DiLoCo
 from gradientmail.algorithm import guard, rules
 from gradientmail.algorithm.guard import Move
+from gradientmail.algorithm.option_codec import Generation, generation_of
 from gradientmail.backend import NumpyBackend
 
 NEW = DiLoCo(momentum_warmup=60)
 
 
 def test_the_default_rate_falls_from_one_and_any_other_holds():
-    found = [rules.rules_of(NEW, 2).outer_lr(commits) for commits in (0, 10, 20, 500)]
+    found = [
+        rules.rules_of(NEW, Generation.PLAIN).outer_lr(commits) for commits in (0, 10, 20, 500)
+    ]
     assert found == pytest.approx([1, 0.85, 0.7, 0.7])
-    assert rules.rules_of(DiLoCo(outer_lr=0.5, momentum_warmup=60), 2).outer_lr(0) == 0.5
+    assert (
+        rules.rules_of(DiLoCo(outer_lr=0.5, momentum_warmup=60), Generation.PLAIN).outer_lr(0)
+        == 0.5
+    )
 
 
 @pytest.mark.parametrize(
@@ -29,7 +35,7 @@ def test_the_default_rate_falls_from_one_and_any_other_holds():
     ],
 )
 def test_carry(wanted, commits, learners, is_short, share):
-    found = rules.rules_of(NEW, 2).carry(
+    found = rules.rules_of(NEW, Generation.PLAIN).carry(
         wanted, commits, late=0.15, learners=learners, is_short=is_short
     )
     assert found == share
@@ -39,7 +45,7 @@ def test_carry(wanted, commits, learners, is_short, share):
     ("options", "betas"), [(DiLoCo(), [0, 0.15, 0.9, 0.9]), (DiLoCo.auto(), [0, 0.6, 0.9, 0.9])]
 )
 def test_the_momentum_of_an_automatic_run_comes_sooner(options, betas):
-    found = rules.rules_of(options, options.to_json()["rules"])
+    found = rules.rules_of(options, generation_of(options.to_json()))
     assert [found.beta(options, commits) for commits in (0, 10, 60, 999)] == pytest.approx(betas)
 
 

@@ -4,7 +4,7 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from gradientmail.algorithm.diloco import DiLoCo, Rda, Spectral, shortest_period
+from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.schema import Schema
 
 ROUNDED_FROM = 16 * 2**20
@@ -46,18 +46,3 @@ def for_size(options: DiLoCo, *, nbytes: float, tensors: int) -> DiLoCo:
         automatic=() if shortest_period(options) else ("sync_every",),
         **chosen,
     )
-
-
-def former_merges(schema: Schema, *, has_frozen: bool) -> tuple[Rda | Spectral, ...]:
-    """Return the merges that version 0.4.0 may have chosen by itself for this model.
-
-    It chose ``Rda`` for 16-bit models and for adapters, which it knew by their narrow matrices or
-    by a larger frozen base. A manifest tells whether there are frozen tensors, but not their size.
-    """
-    elements = sum(spec.count for spec in schema)
-    is_16_bit = sum(spec.nbytes for spec in schema) < 3 * elements
-    matrices = (spec for spec in schema if len(spec.shape) == 2)
-    narrow = sum(spec.count for spec in matrices if max(spec.shape) >= 8 * min(spec.shape))
-    if is_16_bit or narrow > 0.9 * elements:
-        return (Rda(),)
-    return (Rda(), Spectral()) if has_frozen else (Spectral(),)

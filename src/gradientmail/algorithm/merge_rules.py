@@ -15,6 +15,7 @@ fields. Its one method returns Δ as pairs of a factor and an array, which the o
 import math
 from dataclasses import dataclass
 
+from gradientmail.algorithm import option_checks
 from gradientmail.algorithm.spectral import flatten
 from gradientmail.algorithm.tensor_deltas import NOISE, DeltaSum, TensorDeltas
 from gradientmail.backend.base import Combination
@@ -60,8 +61,7 @@ class Rda:
 
     def __post_init__(self) -> None:
         """Raise ``ValueError`` for a pattern that is not a string."""
-        if not isinstance(self.direct_pattern, str):
-            raise ValueError(f"direct_pattern={self.direct_pattern!r} is not a string")  # noqa: TRY004
+        option_checks.text("direct_pattern", self.direct_pattern)
 
     def merge(self, deltas: TensorDeltas) -> Combination:
         """Merge the deltas of one tensor."""

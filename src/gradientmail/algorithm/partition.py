@@ -4,12 +4,46 @@ import heapq
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
-from gradientmail.algorithm.diloco import ByBytes, Strided
+from gradientmail.algorithm import option_checks
 from gradientmail.schema import TensorSpec
 
 type Plan = tuple[tuple[str, ...], ...]
 """The names of each fragment's tensors, sorted."""
+
+
+@dataclass(frozen=True, slots=True)
+class ByBytes:
+    """Tensors go, largest first, to the fragment that holds the fewest bytes."""
+
+    kind = "by_bytes"
+
+
+@dataclass(frozen=True, slots=True)
+class Strided:
+    """Blocks (layers) go to the fragments in turn, so that each gets layers from all depths.
+
+    Each tensor's name is searched for ``block_pattern``, whose first group is the block's number.
+    """
+
+    kind = "strided"
+    block_pattern: str = r"\.(\d+)\."
+
+    def __post_init__(self) -> None:
+        """Raise ``ValueError`` unless the pattern is a regular expression with a group."""
+        option_checks.text("block_pattern", self.block_pattern)
+        try:
+            groups = re.compile(self.block_pattern).groups
+        except (re.error, OverflowError, RecursionError) as error:
+            raise ValueError(
+                f"block_pattern={self.block_pattern!r} is not a regular expression: {error}"
+            ) from None
+        if groups < 1:
+            raise ValueError(
+                f"block_pattern={self.block_pattern!r} has no group; put parentheses around the "
+                r"block's number, as in '\.(\d+)\.'"
+            )
 
 
 def partition(schema: Sequence[TensorSpec], how: ByBytes | Strided, fragments: int) -> Plan:

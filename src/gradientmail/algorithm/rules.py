@@ -7,7 +7,8 @@ far than one machine, and the momentum overshoots when the learning rate falls.
 import math
 from dataclasses import dataclass
 
-from gradientmail.algorithm.diloco import AUTO_RULES, OUTER_LR, DiLoCo
+from gradientmail.algorithm.diloco import OUTER_LR, DiLoCo
+from gradientmail.algorithm.option_codec import Generation
 
 CARRY = 0.5
 """The default ``carry``."""
@@ -70,19 +71,22 @@ class Rules:
         return usual + (1 - usual) * early
 
 
-def rules_of(options: DiLoCo, generation: int | None) -> Rules:
-    """The rules of a run. ``generation`` is the member ``rules`` of its stored options."""
-    if generation is None:
-        return Rules(options.outer_lr, options.outer_lr, options.keep_every or 0)
+def rules_of(options: DiLoCo, generation: Generation) -> Rules:
+    """Return the rules of a run with these options."""
+    if generation is Generation.PUBLISHED:
+        return Rules(
+            first_lr=options.outer_lr, lr=options.outer_lr, keep_every=options.keep_every or 0
+        )
+    is_auto = generation is Generation.AUTO
     return Rules(
         first_lr=1.0 if options.outer_lr == OUTER_LR else options.outer_lr,
         lr=options.outer_lr,
         keep_every=options.keep_every,
         warmup=options.momentum_warmup or 0,
         caps_momentum=True,
-        pair=1.4 if generation == AUTO_RULES else 2,
-        grows_horizon=generation == AUTO_RULES,
-        ends_with_mean=generation == AUTO_RULES,
+        pair=1.4 if is_auto else 2,
+        grows_horizon=is_auto,
+        ends_with_mean=is_auto,
         guard=options.guard,
         awaits_slow_links=options.overlap_steps is None,  # else all learners would wait too
     )

@@ -13,8 +13,9 @@ from itertools import batched
 from random import Random
 from typing import Any
 
-from gradientmail.algorithm.diloco import CHOICES, DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge_rules import Spectral
+from gradientmail.algorithm.option_codec import CHOICES
 from gradientmail.clock import MonotonicClock
 from gradientmail.commands.base import (
     FINE,

@@ -1,0 +1,91 @@
+"""What a run has made of its creator's options, and which options of other nodes agree with it."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from gradientmail.algorithm import option_codec
+from gradientmail.algorithm.diloco import DiLoCo, with_warmups
+from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral
+from gradientmail.algorithm.rules import Rules, rules_of
+from gradientmail.schema import Schema
+
+logger = logging.getLogger("gradientmail")
+
+
+@dataclass(frozen=True, slots=True)
+class ResolvedOptions:
+    """The options of an existing run, whichever release has stored them."""
+
+    options: DiLoCo
+    """Every option has the run's value, also the warmups and what ``DiLoCo.auto`` left open."""
+    rules: Rules
+    exact_buffers: bool
+    """Whether the changes of averaged buffers stay in F32, whatever the run's dtypes."""
+
+    def conflicts(self, passed: DiLoCo, schema: Schema, *, has_frozen: bool) -> list[str]:
+        """Return a line for each option that a joining node has ``passed`` against the run's.
+
+        A program may give one node no options, and another one what that meant when the program was
+        written. Such options do not conflict: the node adopts the run's.
+        """
+        run = self.options
+        tensors = len(schema)
+        if run.adaptive and _is_former_default(passed, tensors):
+            return []
+        if run.fragments == tensors:  # asking for more also gives one fragment per tensor
+            passed = _limit_fragments(passed, tensors)
+        if self.rules.warmup and run.flush_on_close:
+            passed = replace(passed, flush_on_close=True)
+        if (
+            run.automatic is not None
+            and "merge" not in (passed.automatic or ())
+            and {passed.merge, run.merge} == {Rda(), Spectral()}
+            and passed.merge in _former_merges(schema, has_frozen=has_frozen)
+            and not replace(passed, merge=run.merge).differences(run)
+        ):
+            logger.warning(
+                "this node passes merge=%r, but adopts the run's %r", passed.merge, run.merge
+            )
+            return []
+        return passed.differences(run)
+
+
+def resolve(stored: Mapping[str, Any]) -> ResolvedOptions:
+    """Read a manifest's ``algorithm``. Raises ``ValueError`` if this version cannot follow it."""
+    options = with_warmups(DiLoCo.from_json(stored, strict=True))
+    return ResolvedOptions(
+        options=options,
+        rules=rules_of(options, option_codec.generation_of(stored)),
+        exact_buffers=option_codec.has_exact_buffers(stored),
+    )
+
+
+def _limit_fragments(options: DiLoCo, most: int) -> DiLoCo:
+    if options.fragments <= most:
+        return options
+    return replace(options, fragments=most, in_flight=min(options.in_flight, most))
+
+
+def _is_former_default(passed: DiLoCo, tensors: int) -> bool:
+    """Whether ``passed`` agrees with what a run without options had before ``DiLoCo.auto``."""
+    if passed.automatic is not None:
+        return False
+    former = DiLoCo(sync_warmup=10, flush_on_close=passed.flush_on_close)
+    return not _limit_fragments(passed, tensors).differences(_limit_fragments(former, tensors))
+
+
+def _former_merges(schema: Schema, *, has_frozen: bool) -> tuple[MergeRule, ...]:
+    """Return the merges that version 0.4.0 may have chosen by itself for this model.
+
+    It chose ``Rda`` for 16-bit models and for adapters, which it knew by their narrow matrices or
+    by a larger frozen base. A manifest tells whether there are frozen tensors, but not their size.
+    """
+    elements = sum(spec.count for spec in schema)
+    is_16_bit = sum(spec.nbytes for spec in schema) < 3 * elements
+    matrices = (spec for spec in schema if len(spec.shape) == 2)
+    narrow = sum(spec.count for spec in matrices if max(spec.shape) >= 8 * min(spec.shape))
+    if is_16_bit or narrow > 0.9 * elements:
+        return (Rda(),)
+    return (Rda(), Spectral()) if has_frozen else (Spectral(),)
