@@ -1,4 +1,4 @@
-"""examples/finetune.py on files as people save them, and on stand-ins for their machines."""
+"""examples/finetune.py from its flags to its model, and on stand-ins for people's machines."""
 
 import json
 import os
@@ -8,13 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from datasets import Dataset
 from tests.integrations import kit
 from transformers import AutoModelForCausalLM
 
+import gradientmail as gm
 from gradientmail.commands import main
 
-PAIRS = [{"prompt": "Café, or tea?", "completion": "007"}, {"prompt": "NA", "completion": "1.50"}]
 CHAT = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
 
 
@@ -34,66 +33,32 @@ def example(tmp_path, monkeypatch):
         monkeypatch.setattr("sys.argv", ["", kit.RUN, "--model=tiny", "--out=out", *flags])
         return names["main"]()
 
-    def read(name, content=None, columns=None, has_template=False):
-        if content is not None:
-            Path(name).write_bytes(content.encode())
-        return list(names["read_examples"](name, columns, has_template))
-
-    return SimpleNamespace(run=run, read=read, names=names)
+    return SimpleNamespace(run=run, names=names)
 
 
 def lines(*rows):
     return "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
 
 
-FILES = {
-    "a.jsonl": lines(*PAIRS),
-    "a.json": json.dumps(PAIRS, indent=1, ensure_ascii=False),
-    "commas.csv": 'prompt,completion\n"Café, or tea?",007\nNA,1.50\n',
-    "semicolons.CSV": ";prompt;completion\n0;Café, or tea?;007\n;;\n1;NA;1.50",
-    "a.tsv": "prompt\tcompletion \nCafé, or tea?\t007\nNA\t1.50\n",
-}
+def test_it_says_what_reaches_the_trainer(example, capsys):
+    rows = [{"prompt": "a " * (2 if n < 17 else 30), "completion": "b "} for n in range(40)]
+    Path("a.jsonl").write_text(lines(*rows))
+    assert example.run("--dataset=a.jsonl", "--max-length=8", "--batch-size=1", "--name=desk") == 0
+    said = capsys.readouterr().out
+    assert "23 left out" in said
+    assert "'a a b </s>'" in said
+    assert "15 are trained on, and 2 held out" in said
+    assert '"total_samples":15' in Path(kit.RUN, "manifest.json").read_text()
+    assert {part["learner"] for part in kit.participants()} == {"desk"}
 
 
-@pytest.mark.parametrize("name", FILES)
-def test_a_file_is_read_also_with_a_bom_crlf_and_empty_lines(name, example):
-    assert example.read(name, FILES[name]) == PAIRS
-    assert example.read(f"b-{name}", "\ufeff" + FILES[name].replace("\n", "\r\n\r\n")) == PAIRS
-
-
-def test_parquet_and_text(example):
-    Dataset.from_list(PAIRS).to_parquet("a.parquet")
-    assert example.read("a.parquet") == PAIRS
-    assert example.read("a.txt", "\ufeffa, b\r\n \r\n\r\nc") == [{"text": "a, b"}, {"text": "c"}]
-
-
-@pytest.mark.parametrize(
-    ("row", "columns", "has_template", "expected"),
-    [
-        ({"messages": CHAT, "prompt": "a"}, None, True, {"messages": CHAT}),
-        ({"talk": CHAT}, ["talk"], True, {"messages": CHAT}),
-        ({"q": "a", "r": "b"}, ["q", "r"], True, {"prompt": CHAT[:1], "completion": CHAT[1:]}),
-        (
-            {"prompt": "a", "completion": "b"},
-            None,
-            True,
-            {"prompt": CHAT[:1], "completion": CHAT[1:]},
-        ),
-        ({"prompt": "a", "completion": 0}, None, False, {"prompt": "a", "completion": "0"}),
-        ({"text": {"é": True}}, None, False, {"text": '{"é": true}'}),
-        ({"q": "a", "i": "b", "r": "c"}, [*"qir"], False, {"prompt": "a\n\nb", "completion": "c"}),
-        ({"text": ["x", "y"]}, None, False, {"text": '["x", "y"]'}),
-        ({"body": "a", "text": "b"}, ["body"], True, {"text": "a"}),
-    ],
-)
-def test_columns_become_what_trl_trains_on(row, columns, has_template, expected, example):
-    assert example.read("a.jsonl", lines(row, row), columns, has_template) == [expected] * 2
-
-
-def test_the_prompts_of_a_folder_get_no_second_template(example):
-    Path("data").mkdir()
-    Path("data/train.jsonl").write_text(lines(*PAIRS), "utf-8")
-    assert example.read("data", has_template=True) == PAIRS
+@pytest.mark.parametrize("nodes", [1, 4])
+def test_it_evaluates_at_first_and_after_each_tenth(nodes, example, steps, capsys, monkeypatch):
+    """This node makes 20 of the run's steps. The real progress depends on when commits arrive."""
+    monkeypatch.setattr(gm.Session, "progress", property(lambda _: len(steps) / 20))
+    monkeypatch.setattr(gm.Session, "stopping", property(lambda _: len(steps) == 20))
+    assert example.run("--dataset=lines.txt", f"--steps={20 * nodes}") == 0
+    assert capsys.readouterr().out.count("'eval_loss'") == 11
 
 
 @pytest.mark.parametrize(
@@ -103,6 +68,8 @@ def test_the_prompts_of_a_folder_get_no_second_template(example):
         ("a.csv", "text\na, b\nc, d\n", "line 2"),
         ("a.jsonl", lines({"messages": CHAT}) * 2, "chat template"),
         ("a.jsonl", "", "empty"),
+        ("a.csv", "text\na b\n", "two examples"),
+        ("a.csv", "prompt,completion\na,\nb,\n", "two examples"),
         ("a.xlsx", "PK", r"\.csv"),
         ("missing.csv", None, "missing.csv"),
     ],
@@ -162,7 +129,7 @@ def test_the_precision_fits_the_machine(machine, mixed, frozen, lora, example, m
         device_and_precision=lambda _: chosen,
         SFTConfig=on_the_cpu,
         save_template=lambda trainer, *_: dtypes.update(
-            (one.requires_grad, one.dtype) for one in trainer.model.parameters()
+            (parameter.requires_grad, parameter.dtype) for parameter in trainer.model.parameters()
         ),
     )
     assert example.run("--dataset=lines.txt", "--steps=1", *["--lora"] * lora) == 0

@@ -1,0 +1,164 @@
+"""Opens a file, the files of a folder, or a data set of ``datasets``, as sources of rows."""
+
+import csv
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from gradientmail.training_files.columns import Columns, Rows, choose_columns, find_layout
+from gradientmail.training_files.json_files import json_rows
+from gradientmail.training_files.tables import SEPARATORS, find_header, table_rows
+from gradientmail.training_files.text import TextFile, format_of, open_text
+
+JSON_FORMATS = (".jsonl", ".ndjson", ".json")
+FORMATS = (*JSON_FORMATS, ".csv", ".tsv", ".parquet", ".txt")
+METADATA_FILES = re.compile(
+    r"(config|state|dataset_dict|dataset_infos?)\.json|(readme|license)\.txt"
+)
+TRAINING_WORDS = {"train", "training"}
+HELD_OUT_WORDS = {"test", "testing", "eval", "evaluation", "validation", "valid", "val", "dev"}
+
+
+@dataclass(frozen=True)
+class RowSource:
+    """A file or a data set whose columns are chosen."""
+
+    name: str
+    rows: Callable[[], Rows]
+    columns: Columns
+    remarks: tuple[str, ...]
+    """What the user should know of how it is read."""
+    stamp: object = None
+    """Changes when the file does, and so makes cached tokens stale."""
+
+
+@contextmanager
+def errors_naming(name: object) -> Iterator[None]:
+    """Turn the errors of reading into a ``ValueError`` that begins with the file's name."""
+    try:
+        yield
+    except (ValueError, LookupError, EOFError, csv.Error) as error:
+        raise ValueError(f"{name}: {error}") from None
+
+
+def open_sources(source: Any, wanted: Sequence[str], encoding: str | None) -> list[RowSource]:
+    """Open a file, a folder, a name on the hub or a ``Dataset``, and choose the columns."""
+    if not isinstance(source, str | Path):
+        return [_open_dataset("the data set", source, wanted)]
+    path = Path(source)
+    files: list[Path] = []
+    if path.is_dir():
+        files = _training_files(path)
+    elif path.exists() or format_of(path) in FORMATS:
+        files = [path]
+    if files:
+        return [_open_file(file, wanted, encoding) for file in files]
+
+    from datasets import load_dataset
+
+    return [_open_dataset(str(source), load_dataset(str(source), split="train"), wanted)]
+
+
+def _training_files(folder: Path) -> list[Path]:
+    """The files of a folder's training split, in an order that is the same on every machine."""
+    card = folder / "README.md"
+    if card.is_file() and b"\nconfigs:" in card.read_bytes():  # it lists the splits' files
+        from datasets import load_dataset_builder
+
+        splits: Any = load_dataset_builder(str(folder)).config.data_files
+        return [path for path in map(Path, splits.get("train", ())) if format_of(path) in FORMATS]
+
+    found = (path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
+    names = sorted(filter(_is_data, found))
+    training = [name for name in names if _words(name) & TRAINING_WORDS]
+    names = training or [name for name in names if not _words(name) & HELD_OUT_WORDS]
+    structured = [name for name in names if format_of(name) != ".txt"]  # the others are notes
+    return [folder / name for name in structured or names]
+
+
+def _is_data(name: Path) -> bool:
+    if any(part.startswith((".", "__", "~$")) for part in name.parts):
+        return False
+    return format_of(name) in FORMATS and not METADATA_FILES.fullmatch(name.name.lower())
+
+
+def _words(name: Path) -> set[str]:
+    return set(re.findall(r"[a-z]+", str(name).lower()))
+
+
+def _open_file(path: Path, wanted: Sequence[str], encoding: str | None) -> RowSource:
+    status = path.stat()
+    remarks: list[str] = []
+    with errors_naming(path):
+        if format_of(path) not in FORMATS:
+            raise ValueError(f"its name must end in one of {', '.join(FORMATS)}")
+        if format_of(path) == ".parquet":
+            from pyarrow.parquet import read_schema
+
+            names = read_schema(path).names
+            rows = partial(_parquet_rows, path)
+        else:
+            file = open_text(path, encoding)
+            if file.remark:
+                remarks.append(file.remark)
+            names, rows = _names_and_rows(file, wanted)
+        if not names:
+            raise ValueError("it is empty")
+        columns = choose_columns(names, wanted)
+    stamp = (str(path.resolve()), status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    return RowSource(str(path), rows, columns, (_describe(columns, names), *remarks), stamp)
+
+
+def _names_and_rows(file: TextFile, wanted: Sequence[str]) -> tuple[list[str], Callable[[], Rows]]:
+    suffix = format_of(file.path)
+    if suffix in JSON_FORMATS:
+        # A key may first appear in the last row.
+        keys = dict.fromkeys(key for _, row in json_rows(file) for key in row)
+        return list(keys), partial(json_rows, file)
+
+    header = find_header(file, SEPARATORS[suffix], wanted)
+    names_columns = header and header.filled > 1 and find_layout(header.names, wanted)
+    if suffix == ".txt" and not names_columns:
+        return ["text"], partial(_text_rows, file)
+    if header is None:
+        raise ValueError("it is empty")
+    return header.names, partial(table_rows, file, header)
+
+
+def _open_dataset(name: str, dataset: Any, wanted: Sequence[str]) -> RowSource:
+    with errors_naming(name):
+        columns = choose_columns(dataset.column_names, wanted)
+    used = dict.fromkeys([*columns.main, *columns.extras.values()])
+    rows = partial(_numbered, dataset.select_columns(list(used)))
+    return RowSource(name, rows, columns, remarks=(_describe(columns, dataset.column_names),))
+
+
+def _describe(columns: Columns, names: Sequence[str]) -> str:
+    used = [*columns.main, *columns.extras.values()]
+    unused = [name for name in names if name not in used]
+    if unused:
+        return f"the columns {used}, and not {unused!r:.200}"
+    return f"the columns {used}"
+
+
+def _text_rows(file: TextFile) -> Rows:
+    for number, line in enumerate(file.lines(), 1):
+        if line.strip():
+            yield f"line {number}", {"text": line.removesuffix("\n")}
+
+
+def _parquet_rows(path: Path) -> Rows:
+    from pyarrow.parquet import ParquetFile
+
+    with ParquetFile(path) as file:
+        batches = file.iter_batches(batch_size=1000)
+        yield from _numbered(row for batch in batches for row in batch.to_pylist())
+
+
+def _numbered(rows: Any) -> Rows:
+    for number, row in enumerate(rows, 1):
+        yield f"row {number}", row
