@@ -47,7 +47,7 @@ HASH = 0.7
 """Nanoseconds a byte."""
 IN_BYTES = (
     "gradientmail.syncer.scratch.budget.HELD_BYTES",
-    "gradientmail.syncer.timing.SLOWEST_UPLOAD",
+    "gradientmail.timing.waits.SLOWEST_UPLOAD",
     "gradientmail.syncer.creating.SLOWEST_UPLOAD",
     "gradientmail.syncer.creating.CHECKED_BYTES",
 )

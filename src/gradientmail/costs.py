@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass, replace
 
-from gradientmail.algorithm import period
 from gradientmail.algorithm.diloco import DiLoCo, Spectral, shortest_period
-from gradientmail.algorithm.period import Capacity, Limit, Traffic
 from gradientmail.algorithm.precision import QUANTIZED
 from gradientmail.schema import Schema
+from gradientmail.timing import period
+from gradientmail.timing.period import Capacity, Limit, Traffic
 
 GB = 1e9
 EGRESS = {"AWS": 0.09, "Google": 0.12, "Azure": 0.087}

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 
 from gradientmail.algorithm import history, rules
 from gradientmail.algorithm.commit_storage import ThinCommits, WholeCommits
@@ -28,11 +29,14 @@ from gradientmail.backend.base import Array, Backend
 from gradientmail.costs import Costs, Sizes
 from gradientmail.errors import ProtocolError, RunConfigMismatch, SchemaMismatch
 from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.exchange.records import Manifest, Participant, Period, RoundRecord
+from gradientmail.exchange.records import Manifest, Participant, RoundRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.runtime.buffers import Take
 from gradientmail.runtime.pool import each_tensor
 from gradientmail.schema import Schema, TensorSpec, schema_differences, schema_digest
+from gradientmail.timing.adaptive import AdaptivePolicy
+from gradientmail.timing.fixed import FixedPolicy
+from gradientmail.timing.policy import TimingPolicy
 
 
 class Fragment:
@@ -112,17 +116,13 @@ class Run:
         self.costs = costs_of(self.fragments, algorithm)
         self.traffic = self.costs.traffic
 
-    def gap_seconds(self, period: Period, round_: int) -> float:
-        """The time from the round before to this one: what that round's fragment needs.
-
-        If rounds share steps, it is the time from one burst to the next.
-        """
-        if period.bursts:
-            return max(period.even, period.sized) / period.bursts
-        share = (
-            self.fragments[self.schedule.fragment(round_ - 1)].delta.nbytes / self.traffic.deltas
-        )
-        return max(period.even / len(self.fragments), period.sized * share)
+    @cached_property
+    def timing(self) -> TimingPolicy:
+        """The policy that decides when the run's rounds are due."""
+        if self.schedule.adaptive:
+            delta_bytes = tuple(fragment.delta.nbytes for fragment in self.fragments)
+            return AdaptivePolicy(self.schedule, self.traffic, delta_bytes)
+        return FixedPolicy(self.schedule, self.traffic, self.rules.awaits_slow_links)
 
     def carry(self, wanted: float) -> float:
         """The share of its unmerged steps that a learner keeps, if its ``carry`` is ``wanted``.

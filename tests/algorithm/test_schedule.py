@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gradientmail.algorithm.schedule import Schedule
-from gradientmail.learner.due import least_gap
+from gradientmail.timing.fixed import steps_for_polls
 
 schedules = st.integers(1, 40).flatmap(
     lambda fragments: st.builds(Schedule, st.integers(fragments, 500), st.just(fragments))
@@ -99,9 +99,9 @@ def test_a_round_is_no_shorter_than_it_can_be(
 
 
 def test_a_round_takes_three_polls() -> None:
-    assert least_gap(poll_interval=1.0, step_seconds=0.5) == 6.0
-    assert least_gap(poll_interval=1.0, step_seconds=None) == float("inf")
-    assert Schedule(100, 4, 10).gap(0, least_gap(1.0, None)) == 25
+    assert steps_for_polls(poll_interval=1.0, step_seconds=0.5) == 6.0
+    assert steps_for_polls(poll_interval=1.0, step_seconds=None) == float("inf")
+    assert Schedule(100, 4, 10).gap(0, steps_for_polls(1.0, None)) == 25
 
 
 @pytest.mark.parametrize("sync_every", [2**53, 10**9])

@@ -11,8 +11,8 @@ from tests.syncer.worlds import values
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.events import Aligned
-from gradientmail.learner.due import NEVER, Standing, due_at, enough_others, next_round
 from gradientmail.learner.handoff import Repair
+from gradientmail.timing.due import NEVER, PublishCounters, due_at, enough_others, next_round
 
 SCHEDULE = Schedule(10, 3)  # due at 3, 6, 10, 13, 16, 20, …: gaps 3, 3, 4
 
@@ -22,8 +22,8 @@ def standing(
     last_published: int = -1,
     published_at: int = 0,
     overwritten_at: tuple[int, ...] = (0, 0, 0),
-) -> Standing:
-    return Standing(rounds_seen, last_published, published_at, overwritten_at)
+) -> PublishCounters:
+    return PublishCounters(rounds_seen, last_published, published_at, overwritten_at)
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_next_round(seen: int, published: int, expected: int) -> None:
         (standing(rounds_seen=7, last_published=2, published_at=10), 2, False, 14),
     ],
 )
-def test_due(state: Standing, in_flight: int, closing: bool, expected: float) -> None:
+def test_due(state: PublishCounters, in_flight: int, closing: bool, expected: float) -> None:
     assert due_at(state, SCHEDULE, in_flight, closing=closing) == expected
 
 

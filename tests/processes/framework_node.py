@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 import gradientmail as gm
 from gradientmail.events import Event, RoundCommitted, TaskFailed
-from gradientmail.syncer import timing
+from gradientmail.timing import waits
 
 LEAVE_AFTER, BACK_AFTER, LAST = 7, 10, 17
 """Rounds: PyTorch's node leaves after the first, joins again after the second; then the end."""
@@ -167,5 +167,5 @@ def main(framework: str, folders: list[Path]) -> None:
 
 
 if __name__ == "__main__":
-    with patch.object(timing, "takeover", return_value=100.0):  # nobody takes over for silence
+    with patch.object(waits, "takeover", return_value=100.0):  # nobody takes over for silence
         main(sys.argv[1], [Path(name) for name in sys.argv[2:]])

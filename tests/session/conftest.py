@@ -15,7 +15,7 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def one_closer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who closes rounds keeps the role while it lives, however slow the machine is."""
-    monkeypatch.setattr("gradientmail.syncer.timing.takeover", lambda _: 100.0)
+    monkeypatch.setattr("gradientmail.timing.waits.takeover", lambda _: 100.0)
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ def test_a_waiting_step_ends_when_another_thread_closes(monkeypatch):
                 await asyncio.Event().wait()
             return await super().put_if_absent(key, data)
 
-    monkeypatch.setattr("gradientmail.syncer.timing.leave", lambda *_: 0.01)
+    monkeypatch.setattr("gradientmail.timing.waits.leave", lambda *_: 0.01)
     monkeypatch.setattr("gradientmail.session.host.LEAVE_SECONDS", 0.1)
     model, algorithm = {"w": np.zeros(3, np.float32)}, gm.DiLoCo(1, overlap_steps=0)
     session = gm.Session(model, NeverCommits(), algorithm=algorithm, poll_interval=0.01)

@@ -8,7 +8,7 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.syncer import timing
+from gradientmail.timing import polls
 
 
 def model():
@@ -56,8 +56,8 @@ def test_only_a_folder_or_memory_is_polled_quickly(tmp_path):
 
 @pytest.mark.parametrize(("length", "waited", "poll"), [(0.125, 0, 0.02), (4, 0, 0.5), (1, 99, 1)])
 def test_quick_polls_slow_down_with_the_rounds(length, waited, poll):
-    rhythm = timing.Rhythm(0.02, 0.0, (length, length))
-    assert timing.poll(rhythm, waited, quick=0.02, slow=1.0) == poll
+    rhythm = polls.CommitTimes(0.02, 0.0, (length, length))
+    assert polls.poll(rhythm, waited, quick=0.02, slow=1.0) == poll
 
 
 @pytest.mark.parametrize(

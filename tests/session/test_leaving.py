@@ -39,7 +39,7 @@ from gradientmail import events
 from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.runtime.daemon_calls import is_main_thread
-from gradientmail.syncer import timing
+from gradientmail.timing import waits
 
 
 class Boom(Exception):
@@ -190,7 +190,7 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     """The model then holds the newest commits that were known, and no local steps."""
     monkeypatch.setattr(gradientmail.session.host, "BLOCKED_SECONDS", 90.0)
     monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", SOON)
-    monkeypatch.setattr(timing, "leave", lambda *_: SOON)
+    monkeypatch.setattr(waits, "leave", lambda *_: SOON)
     box, model, seen = Hanging(gm.MemoryMailbox(), "awaits"), net(), Events()
     with gm.Session(
         model, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[seen], **QUICK

@@ -79,7 +79,7 @@ def test_rounds_during_the_first_download_are_neither_missed_nor_timed(trains, m
         await b.join()
         delay[0], opened = 0, world.archive.rounds()
         await (b.train(50) if trains else asyncio.sleep(35))
-        warnings, seconds = happened(b, LearnerMissing), b.node.watch._rhythm.length
+        warnings, seconds = happened(b, LearnerMissing), b.node.watch._commit_times.length
         await b.kill()
         await training
         await a.kill()

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from gradientmail import DiLoCo, events
-from gradientmail.algorithm.period import Capacity, Traffic, choose
 from gradientmail.backend import NumpyBackend
 from gradientmail.clock import at_once, inline
 from gradientmail.commands.runs import links
@@ -25,6 +24,7 @@ from gradientmail.syncer.settings import Settings
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
 from gradientmail.testing.world import SimulatedNode, Training
+from gradientmail.timing.period import Capacity, Traffic, choose
 from gradientmail.verification import verify
 
 OPEN = DiLoCo.auto(delta_dtype="F4", full_every=16, fragments=4)

@@ -5,10 +5,13 @@ from dataclasses import replace
 import pytest
 
 from gradientmail.learner.step_time import StepTime
-from gradientmail.syncer import timing
-from gradientmail.syncer.timing import Pace, Rhythm
+from gradientmail.timing import polls, waits
+from gradientmail.timing.polls import CommitTimes
+from gradientmail.timing.waits import RoundDurations
 
-PACE = Pace(poll=0.5, slow_poll=0.5, gap=10, ahead=20, step=1.0, quorum=2.0, sync=1.0, transfer=3.0)
+PACE = RoundDurations(
+    poll=0.5, slow_poll=0.5, gap=10, ahead=20, step=1.0, quorum=2.0, sync=1.0, transfer=3.0
+)
 
 
 @pytest.mark.parametrize(
@@ -22,36 +25,34 @@ PACE = Pace(poll=0.5, slow_poll=0.5, gap=10, ahead=20, step=1.0, quorum=2.0, syn
     ],
 )
 def test_grace(changes, expected):
-    assert timing.grace(replace(PACE, **changes), patient=False) == expected
+    assert waits.grace(replace(PACE, **changes), patient=False) == expected
 
 
 def test_each_wait_covers_the_one_before():
-    assert timing.grace(PACE, patient=True) == 10 + 1.5 + 1
-    assert timing.takeover(PACE) == 2 + 3 + 2 * 12.5
-    assert timing.takeover(replace(PACE, slow_poll=2.0, step=0.1)) == 60
-    assert timing.takeover(replace(PACE, stretch=40)) == timing.takeover(PACE) + 40
-    assert timing.leave(PACE, 120) == 150
+    assert waits.grace(PACE, patient=True) == 10 + 1.5 + 1
+    assert waits.takeover(PACE) == 2 + 3 + 2 * 12.5
+    assert waits.takeover(replace(PACE, slow_poll=2.0, step=0.1)) == 60
+    assert waits.takeover(replace(PACE, stretch=40)) == waits.takeover(PACE) + 40
+    assert waits.leave(PACE, 120) == 150
 
 
 @pytest.mark.parametrize(("upload", "expected"), [(None, 5.0), (2.0, 10.0)])
 def test_transfer(upload, expected):
-    assert (
-        timing.transfer(upload, delta_bytes=2**20, commit_bytes=3 * 2**20, learners=2) == expected
-    )
+    assert waits.transfer(upload, delta_bytes=2**20, commit_bytes=3 * 2**20, learners=2) == expected
 
 
 def rhythm_of(*times):
-    rhythm = Rhythm(1.0, 0.0)
+    rhythm = CommitTimes(1.0, 0.0)
     for now in times:
         rhythm = rhythm.after_commit(now)
     return rhythm
 
 
 def test_polls_are_rare_until_a_commit_is_due():
-    assert timing.poll_pause(rhythm_of(10, 70), 71) == 1.0  # one round is no basis
+    assert polls.poll_pause(rhythm_of(10, 70), 71) == 1.0  # one round is no basis
     rhythm = rhythm_of(10, 70, 130)
-    assert [timing.poll_pause(rhythm, now) for now in (130, 183, 188, 500)] == [7.5, 5, 1, 1]
-    assert timing.poll_pause(rhythm_of(0, 36_000, 72_000), 72_001) == timing.LONGEST_PAUSE
+    assert [polls.poll_pause(rhythm, now) for now in (130, 183, 188, 500)] == [7.5, 5, 1, 1]
+    assert polls.poll_pause(rhythm_of(0, 36_000, 72_000), 72_001) == polls.LONGEST_PAUSE
 
 
 def test_one_pause_or_a_burst_of_commits_changes_no_rhythm():
@@ -63,7 +64,7 @@ def test_one_pause_or_a_burst_of_commits_changes_no_rhythm():
     ("due_in", "waited", "expected"), [(5.0, 0.0, 0.0), (0.9, 0.75, 0.25), (0.9, 1 - 1e-9, 0.0)]
 )
 def test_a_learner_looks_for_snapshots_unless_its_round_is_about_due(due_in, waited, expected):
-    assert timing.seeking_pause(1.0, due_in=due_in, waited=waited) == expected
+    assert polls.seeking_pause(1.0, due_in=due_in, waited=waited) == expected
 
 
 @pytest.mark.parametrize("paused", range(1, 5))

@@ -420,7 +420,7 @@ class Estimates:
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """The seconds that a period of an adaptive run needs: see ``Run.gap_seconds``."""
+    """The seconds that a period of an adaptive run needs: see ``timing.adaptive``."""
 
     even: Annotated[float, number]
     sized: Annotated[float, number]

@@ -16,15 +16,6 @@ from gradientmail.backend.base import Parameters
 from gradientmail.events import Aligned, ParametersNotFinite, StopIgnored
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.counts import Counts
-from gradientmail.learner.due import (
-    NEVER,
-    Spacing,
-    Standing,
-    due_at,
-    enough_others,
-    held_back_until,
-    next_round,
-)
 from gradientmail.learner.handoff import (
     Arrival,
     Blank,
@@ -39,6 +30,15 @@ from gradientmail.learner.length import Length
 from gradientmail.learner.metrics import add_metrics
 from gradientmail.learner.step_time import CopyTime, StepTime
 from gradientmail.run import Fragment, Run
+from gradientmail.timing.due import (
+    NEVER,
+    PublishCounters,
+    SnapshotTimer,
+    due_at,
+    enough_others,
+    held_back_until,
+    next_round,
+)
 
 OVERRUN_STEPS = 100
 """A learner warns once it has made so many steps after the run's end."""
@@ -78,7 +78,11 @@ class Learner:
         self._parameters, self._run, self._handoff = parameters, run, handoff
         self._algorithm, self._schedule = run.algorithm, run.schedule
         self.name, self._make_blank, self._carry = name, make_blank, run.carry(carry)
-        self._spacing, self._now, self._blocks = Spacing(run, poll_interval, now), now, blocks
+        self._timer, self._now, self._blocks = (
+            SnapshotTimer(run.timing, poll_interval, now),
+            now,
+            blocks,
+        )
         self.rounds_seen = rounds_held(handoff.anchors)
         self._length = Length(run.algorithm.total_samples, handoff.samples)
         self.seed, self._is_flushing = secrets.randbits(SEED_BITS), False
@@ -196,7 +200,7 @@ class Learner:
 
     def gap(self) -> int:
         """Steps from the last published round to the next one, at the present pace."""
-        return self._schedule.gap(next_round(self._standing()), self._least_gap())
+        return self._schedule.gap(next_round(self._counters()), self._least_gap())
 
     @property
     def step_seconds(self) -> float:
@@ -218,7 +222,7 @@ class Learner:
     def _plan(self) -> None:
         """Decide at which step to act next, and tell the loop when the next round is due."""
         handoff, step, seconds = self._handoff, self.counts.step, self.step_time.seconds
-        due, number = self._due_at(), next_round(self._standing())
+        due, number = self._due_at(), next_round(self._counters())
         trained = self.counts.fragments[self._schedule.fragment(number)].overwritten_at + 1
         plan, before = Plan(step_seconds=seconds), handoff.plan
         if math.isfinite(due):
@@ -248,8 +252,8 @@ class Learner:
 
     # Publishing
 
-    def _standing(self) -> Standing:
-        return Standing(
+    def _counters(self) -> PublishCounters:
+        return PublishCounters(
             rounds_seen=self.rounds_seen,
             last_published=self._last_published,
             published_at=self.published_at,
@@ -259,26 +263,26 @@ class Learner:
     def _due_at(self) -> float:
         if self._handoff.is_out:
             return NEVER
-        standing = self._standing()
+        counters = self._counters()
         number, others = self._handoff.others
-        closing = number == next_round(standing) and others >= enough_others(
+        closing = number == next_round(counters) and others >= enough_others(
             self._algorithm.quorum_size, self._handoff.live
         )
-        closing |= self._spacing.shares_step(next_round(standing))
+        closing |= self._timer.shares_step(next_round(counters))
         in_flight, least = self._algorithm.in_flight, self._least_gap()
-        due = due_at(standing, self._schedule, in_flight, closing=closing, least=least)
+        due = due_at(counters, self._schedule, in_flight, closing=closing, least=least)
         if self._length.was_reached:  # the few steps before a loop notices must not reach the model
             due = max(due, self.counts.resumed_at + OVERRUN_STEPS)
-        return max(due, held_back_until(standing, self._schedule, self._handoff.stop_round))
+        return max(due, held_back_until(counters, self._run.timing, self._handoff.stop_round))
 
     def _least_gap(self) -> float:
-        number, made = next_round(self._standing()), self.counts.step - self.published_at
-        return self._spacing.least_gap(number, made, self.step_time.seconds)
+        number, made = next_round(self._counters()), self.counts.step - self.published_at
+        return self._timer.least_gap(number, made, self.step_time.seconds)
 
     def _publish(self, *, final: bool) -> None:
-        handoff, number = self._handoff, next_round(self._standing())
+        handoff, number = self._handoff, next_round(self._counters())
         fragment, started = self._run.fragments[self._schedule.fragment(number)], perf_counter()
-        self._spacing.published(number)
+        self._timer.published(number)
         handoff.copy_seconds = self._copy_time.mark(self.counts.step, self._busy)
         handoff.publishing = number  # set first, or the loop would replace the blank
         blank = handoff.blanks.pop(fragment.index, None) or self._make_blank(fragment)
@@ -321,11 +325,11 @@ class Learner:
         """Whether the next round may go out now, and its fragment has been trained."""
         if self._handoff.is_out:
             return False
-        standing = self._standing()
+        counters = self._counters()
         if self._is_flushing and self._carry:  # carried steps also count as training
             bases = tuple(one.base_steps for one in self.counts.fragments)
-            standing = replace(standing, overwritten_at=bases)
-        return self.counts.step >= due_at(standing, self._schedule, in_flight, closing=True)
+            counters = replace(counters, overwritten_at=bases)
+        return self.counts.step >= due_at(counters, self._schedule, in_flight, closing=True)
 
     def _send(self) -> None:
         """Post the pending snapshot. If Ctrl-C causes a second post, the publisher ignores it."""
@@ -336,7 +340,7 @@ class Learner:
         if pair not in self._published:
             self._published = (*self._published, pair)[-self._most_in_flight() :]
         self._last_published = outgoing.round
-        if not self._spacing.shares_step(outgoing.round):
+        if not self._timer.shares_step(outgoing.round):
             self.published_at = outgoing.local_step
         self._furthest = max(self._furthest, self._last_published)
         self._handoff.post(outgoing)
@@ -347,7 +351,7 @@ class Learner:
     def _align(self, arrival: Arrival) -> None:
         record, p, anchors = arrival.record, arrival.record.fragment, self._handoff.anchors
         sent_at = dict(self._published).get(record.round)
-        self._spacing.aligned(record, None if sent_at is None else self.counts.step - sent_at)
+        self._timer.aligned(record, None if sent_at is None else self.counts.step - sent_at)
         mine, own = record.part_of(self.name), self.counts.fragments[p]
         taken, kept = (mine.steps, mine.tokens) if mine else (0, 0), self._algorithm.mixing
         merged = arrival.merged + (mine.merged_steps if mine else 0)
@@ -496,7 +500,7 @@ class Learner:
         finals = len(self._run.fragments) * (2 if self._handoff.has_queue else 1)
         while True:
             is_owed = flush and len(self._finals) < finals
-            is_lost = next_round(self._standing()) <= self._furthest
+            is_lost = next_round(self._counters()) <= self._furthest
             # Copies that wait for the link would only take memory.
             most = self._algorithm.in_flight if self._handoff.outbox else self._most_in_flight()
             if not ((is_owed or is_lost) and self._can_publish(most)):

@@ -13,7 +13,7 @@ from gradientmail.run import Run
 from gradientmail.syncer.facts import Observe
 from gradientmail.syncer.failures import Failures
 from gradientmail.syncer.kept_deltas import KeptDeltas
-from gradientmail.syncer.pacing import Pacing
+from gradientmail.syncer.measurements import Measurements
 from gradientmail.syncer.scratch.folder import Scratch
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.versions import Versions
@@ -30,7 +30,7 @@ class Context:
     exchange: Exchange
     watch: Watch
     identity: RunIdentity
-    pacing: Pacing
+    measurements: Measurements
     versions: Versions
     backend: Backend
     """The model's. Arrays that go into the model or come from it are of this backend."""
@@ -68,7 +68,9 @@ class Context:
 
     async def store(self, sealed: Sealed) -> Payload:
         """Upload a payload, and time the link."""
-        return await self.pacing.uplink.timed(self.exchange.store(sealed), sealed.buffer.nbytes)
+        return await self.measurements.uplink.timed(
+            self.exchange.store(sealed), sealed.buffer.nbytes
+        )
 
     async def attempt(self, task: str, work: Callable[[], Awaitable[object]], number: int) -> bool:
         """Run ``work`` for round ``number`` once, and return whether it succeeded.

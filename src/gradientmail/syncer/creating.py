@@ -35,7 +35,7 @@ from gradientmail.schema import Schema
 from gradientmail.syncer.first_upload import FirstUpload
 from gradientmail.syncer.joining import find_manifest
 from gradientmail.syncer.settings import Settings
-from gradientmail.syncer.timing import SLOWEST_UPLOAD
+from gradientmail.timing.waits import SLOWEST_UPLOAD
 
 STALLED_POLLS = 30
 ABSENT_SECONDS = 5.0

@@ -54,8 +54,8 @@ from gradientmail.syncer.failures import Failures
 from gradientmail.syncer.fetching import Fetcher
 from gradientmail.syncer.joining import download_versions
 from gradientmail.syncer.keeping import LeaseKeeper
+from gradientmail.syncer.measurements import Measurements
 from gradientmail.syncer.origins import Origins
-from gradientmail.syncer.pacing import Pacing
 from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.relay import Relay
 from gradientmail.syncer.scratch.folder import Scratch
@@ -214,15 +214,18 @@ class Node:
         held = watch.progress.history.get(rounds_held(anchors)) or watch.progress.latest
         self._handoff.samples = run.manifest.samples if held is None else held.samples_so_far
         newest = [(one.number, one.payload) for one in anchors]
-        pacing = Pacing(run, watch, self.settings.poll_interval, clock.now)
-        exchange.timed, offload = pacing.downlink.timed, pacing.worker.timing(self._offload)
+        measurements = Measurements(run, watch, self.settings.poll_interval, clock.now)
+        exchange.timed, offload = (
+            measurements.downlink.timed,
+            measurements.worker.timing(self._offload),
+        )
         self.context = Context(
             settings=self.settings,
             run=run,
             exchange=exchange,
             watch=watch,
             identity=identity,
-            pacing=pacing,
+            measurements=measurements,
             versions=Versions(replace(chains, offload=offload), newest, announce),
             backend=backend,
             arithmetic=arithmetic,

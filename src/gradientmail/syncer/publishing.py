@@ -161,7 +161,7 @@ class Publisher:
             node.kept.by_round[number] = sealed, payload
         else:
             payload = await node.store(sealed)
-            node.pacing.uploaded(outgoing.fragment, node.clock.now() - began)
+            node.measurements.uploaded(outgoing.fragment, node.clock.now() - began)
         payload.squares, seconds = delta.squares, node.clock.now() - began
         record = replace(self._record(outgoing, delta, payload.ref, seconds), kept=keeps)
         length = None if delta.squares is None else math.sqrt(sum(delta.squares.values()))
@@ -190,7 +190,7 @@ class Publisher:
         node.announce(event)
 
     async def _give_notice(self, record: SnapshotRecord) -> None:
-        """Tell the closer that a round has closed before this link was done: see ``adapting``."""
+        """Tell the closer that a round has closed before this link was done, so it can adapt."""
         node, ref, last = self._node, record.payload, self._node.watch.next_round - 1
         if record.round < last - 2:  # the closer looks only at recent rounds
             key = layout.snapshot_blob_key(last, node.learner, ref.sha256, ref.blob.ext)
@@ -200,7 +200,7 @@ class Publisher:
     def _record(
         self, outgoing: Outgoing, delta: Delta, payload: Ref, seconds: float | None
     ) -> SnapshotRecord:
-        adapts = self._node.run.schedule.adaptive
+        weighs_costs = self._node.run.timing.weighs_costs
         return SnapshotRecord(
             learner=self._node.learner,
             round=outgoing.round,
@@ -216,11 +216,11 @@ class Publisher:
             metrics=delta.metrics,
             run=self._node.exchange.run_id,
             upload_seconds=seconds,
-            uplink=self._node.pacing.uplink.rate,
-            downlink=self._node.pacing.downlink.rate,
-            poll_seconds=self._node.settings.shortest_poll if adapts else None,
-            copy_seconds=self._handoff.copy_seconds if adapts else None,
-            work_seconds=self._node.pacing.worker.per_round if adapts else None,
+            uplink=self._node.measurements.uplink.rate,
+            downlink=self._node.measurements.downlink.rate,
+            poll_seconds=self._node.settings.shortest_poll if weighs_costs else None,
+            copy_seconds=self._handoff.copy_seconds if weighs_costs else None,
+            work_seconds=self._node.measurements.worker.per_round if weighs_costs else None,
         )
 
     async def _put_record(self, record: SnapshotRecord) -> bytes | None:

@@ -3,10 +3,10 @@
 from gradientmail.clock import Signal, wait_or_sleep
 from gradientmail.events import StopRequested, TakenOut
 from gradientmail.learner.handoff import Handoff
-from gradientmail.syncer import timing
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.snapshot_buffers import Blanks
+from gradientmail.timing import polls, waits
 
 
 class Relay:
@@ -36,10 +36,10 @@ class Relay:
             if number != planned:
                 planned, since = number, now
             poll = node.watch.poll
-            pause = timing.seeking_pause(poll, due_in=due_in, waited=now - since)
+            pause = polls.seeking_pause(poll, due_in=due_in, waited=now - since)
             node.watch.seek("learner", None if pause else number)
             self._report(number)
-            await wait_or_sleep(node.clock, pause or timing.LONGEST_PAUSE, woken, changed)
+            await wait_or_sleep(node.clock, pause or polls.LONGEST_PAUSE, woken, changed)
 
     def _next_round(self) -> tuple[int | None, float]:
         """The round that the learner publishes next, and in how many seconds.
@@ -54,8 +54,10 @@ class Relay:
 
     def _report(self, number: int | None) -> None:
         node, handoff, watch = self._node, self._handoff, self._node.watch
-        node.pacing.stepped(handoff.plan.step_seconds)
-        handoff.patience = timing.leave(node.pacing.slowest(), watch.roster.book.longest_timeout)
+        node.measurements.stepped(handoff.plan.step_seconds)
+        handoff.patience = waits.leave(
+            node.measurements.slowest(), watch.roster.book.longest_timeout
+        )
         if handoff.stop_round != watch.stops.round:
             handoff.stop_round = watch.stops.round
             node.announce(StopRequested(round=handoff.stop_round))

@@ -2,9 +2,9 @@
 
 import asyncio
 
-from gradientmail.learner.due import publishable
 from gradientmail.learner.handoff import Blank, Handoff, rounds_held
 from gradientmail.syncer.context import Context
+from gradientmail.timing.due import publishable
 
 
 class Blanks:

@@ -11,7 +11,6 @@ from functools import cached_property
 from statistics import fmean, harmonic_mean
 from typing import Any
 
-from gradientmail.algorithm import period
 from gradientmail.algorithm.auto import for_schema, for_size
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.costs import GB, Costs, Sizes
@@ -20,6 +19,7 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut
 from gradientmail.run import Run, costs_of, planned
 from gradientmail.schema import BITS, Schema, TensorSpec
+from gradientmail.timing import period
 
 MONTH_SECONDS = 730 * 3600.0
 OPTIONS = ("sync_every", "fragments", "delta_dtype", "commit_dtype", "full_every", "keep_every")

@@ -4,10 +4,10 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from gradientmail.algorithm import period
 from gradientmail.algorithm.auto import THIN
 from gradientmail.commands.runs.bill import Plan
 from gradientmail.events.base import shown_seconds
+from gradientmail.timing import period
 
 
 @dataclass(frozen=True, slots=True)

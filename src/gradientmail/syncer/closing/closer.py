@@ -23,7 +23,7 @@ class Closer:
         """The backend of ``node`` does the merging."""
         self._node, self._watch, self._stopping = node, node.watch, Flag()
         node.finals_sent.set()
-        access = node.exchange, node.watch, node.pacing, node.clock, node.announce
+        access = node.exchange, node.watch, node.measurements, node.clock, node.announce
         loses_momentum = "outer" not in node.run.storage.stored
         self._tools = Tools(
             election=Election(node.learner, *access, self._stopping, loses_momentum),

@@ -15,11 +15,11 @@ from gradientmail.exchange.sealing import Payload, Sealing
 from gradientmail.run import arrays_over
 from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.schema import TensorSpec
-from gradientmail.syncer.closing.adapting import Timing
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.outer_state import Held
 from gradientmail.syncer.closing.wholes import Wholes
 from gradientmail.syncer.context import Context
+from gradientmail.timing.policy import RoundPlan
 
 MOST_COUNTED = 2**53
 """A run's sample count is capped at this number, so that it always fits into a record."""
@@ -35,7 +35,7 @@ class Closing:
     claim: int
     quorum_seconds: float
     grace_seconds: float
-    timing: Timing
+    timing: RoundPlan
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ async def make_commit(
         update=update,
         quorum_seconds=closing.quorum_seconds,
         grace_seconds=closing.grace_seconds,
-        estimates=node.pacing.estimates(closing.timing.step_seconds, closing.quorum_seconds),
+        estimates=node.measurements.estimates(closing.timing.step_seconds, closing.quorum_seconds),
         closed_at=node.clock.wall(),
         samples=_samples(node, collector),
         run=node.exchange.run_id,

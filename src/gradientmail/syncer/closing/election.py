@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from gradientmail.clock import Clock, Flag, wait_any, wait_or_sleep
 from gradientmail.events import Callback, HandedOver, RoundClaimed, TookOver
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.syncer import timing
-from gradientmail.syncer.pacing import Pacing
+from gradientmail.syncer.measurements import Measurements
 from gradientmail.syncer.watch.watch import Watch
+from gradientmail.timing import waits
 
 
 @dataclass(eq=False)
@@ -26,7 +26,7 @@ class Election:
     _learner: str
     _exchange: Exchange
     _watch: Watch
-    _pacing: Pacing
+    _measurements: Measurements
     _clock: Clock
     _announce: Callback
     _stopping: Flag
@@ -83,7 +83,7 @@ class Election:
                     continue
             pause = self._watch.poll
             if looked and claim is not None:  # no need to poll: the watch signals a lost lease
-                ends = began + timing.takeover(self._pacing.slowest())
+                ends = began + waits.takeover(self._measurements.slowest())
                 pause = max(pause, ends - self._clock.now())
             is_idle = self._loses_momentum and not self._watch.snapshots.of(number)
             await wait_or_sleep(self._clock, pause, changed, self._stopping)
@@ -96,7 +96,7 @@ class Election:
         """The reason to take over now, ``lease`` or ``silence``; None if there is none."""
         if fresh or not self._watch.roster.lives(self._closer):
             return "lease"
-        if self._clock.now() - began > timing.takeover(self._pacing.slowest()):
+        if self._clock.now() - began > waits.takeover(self._measurements.slowest()):
             return "silence"
         return None
 

@@ -7,13 +7,13 @@ A learner gets it if the closer's link holds up the rounds, and its own would cl
 from collections import Counter
 from collections.abc import Mapping
 
-from gradientmail.algorithm import period
 from gradientmail.algorithm.diloco import shortest_period
 from gradientmail.exchange.layout import is_merger
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.run import Run
-from gradientmail.syncer.closing.adapting import capacity_of
 from gradientmail.syncer.watch.roster import Roster
+from gradientmail.timing import period
+from gradientmail.timing.controller import capacity_of
 
 QUICKER, ROUNDS = 1.5, 3
 """A link must close this many times as quickly as the closer's, in so many rounds in a row."""

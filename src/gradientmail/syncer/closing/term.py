@@ -9,11 +9,9 @@ import asyncio
 import math
 from typing import NamedTuple
 
-from gradientmail.algorithm.period import Capacity
 from gradientmail.clock import Flag
 from gradientmail.events import Contribution, RoundCommitted, RoundSuperseded
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.syncer.closing.adapting import Adapter, Timing
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.committing import Closing, Step, compute, make_commit, takes_mean
 from gradientmail.syncer.closing.election import Election
@@ -23,6 +21,9 @@ from gradientmail.syncer.closing.sweeping import Sweeper
 from gradientmail.syncer.closing.waiting import Waiting
 from gradientmail.syncer.closing.wholes import Wholes
 from gradientmail.syncer.context import Context
+from gradientmail.timing.controller import PeriodController
+from gradientmail.timing.period import Capacity
+from gradientmail.timing.policy import RoundPlan
 
 
 class Claim(NamedTuple):
@@ -63,9 +64,11 @@ class Term:
         latest = node.watch.progress.latest
         predecessor = latest.merger if latest and claim.attempt == 1 else ""
         self._succession = Succession(node.run, node.learner, node.watch.roster, predecessor)
-        self._adapter = Adapter(node.run, node.settings, latest)
+        self._controller = PeriodController(
+            node.run.timing, node.learner, latest, is_billed=node.settings.is_billed
+        )
         self._waiting = Waiting(
-            node, self._adapter, tools.wholes, tools.stopping, tools.first_round
+            node, self._controller, tools.wholes, tools.stopping, tools.first_round
         )
         self._ahead: asyncio.Future[_Merged | None] | None = None
         """Collects and merges the next round while a commit is uploaded."""
@@ -135,23 +138,30 @@ class Term:
         collector.release()
         return _Merged(collector, step, *waits, node.clock.now() - began)
 
-    def _timing(self, collector: Collector) -> Timing:
-        watch, late = self._watch, self._watch.snapshots.take_late()
-        last, pace = watch.progress.history.get(collector.number - 1), self._node.pacing.pace()
-        return self._adapter.timing(
-            last, self._capacity(), pace, collector.accepted, late, watch.roster.live
+    def _plan(self, collector: Collector) -> RoundPlan:
+        run = self._node.run
+        previous = self._watch.progress.history.get(collector.number - 1)
+        samples = previous.samples_so_far if previous else run.manifest.samples
+        return self._controller.plan(
+            previous,
+            accepted=collector.accepted,
+            late=self._watch.snapshots.take_late(),
+            live=self._watch.roster.live,
+            own_capacity=self._capacity(),
+            durations=self._node.measurements.durations(),
+            samples_left=(run.algorithm.total_samples or math.inf) - samples,
         )
 
     def _capacity(self) -> Capacity:
-        pacing, poll = self._node.pacing, self._node.settings.shortest_poll
-        up, down = pacing.uplink.rate or math.inf, pacing.downlink.rate or math.inf
-        return Capacity(up, down, poll, arithmetic=pacing.worker.per_round)
+        measurements, poll = self._node.measurements, self._node.settings.shortest_poll
+        up, down = measurements.uplink.rate or math.inf, measurements.downlink.rate or math.inf
+        return Capacity(up, down, poll, arithmetic=measurements.worker.per_round)
 
     async def _commit(self, merged: _Merged, attempt: int) -> None:
         """Upload, create the record; then claim the next round and sweep."""
         node, began = self._node, self._node.clock.now() - merged.merge_seconds
         number, waits = merged.collector.number, (merged.quorum_seconds, merged.grace_seconds)
-        closing = Closing(merged.collector, attempt, *waits, self._timing(merged.collector))
+        closing = Closing(merged.collector, attempt, *waits, self._plan(merged.collector))
         if len(node.run.fragments) > 1:  # else the next round starts from this commit
             self._watch.seek("next round", number + 1)
             self._ahead = asyncio.ensure_future(self._merge(number + 1))
@@ -167,7 +177,7 @@ class Term:
             return
         node.kept.by_round.pop(number, None)
         sync_seconds = node.clock.now() - began
-        node.pacing.committed(sync_seconds)
+        node.measurements.committed(sync_seconds)
         self._tools.holding.put(stored, held)
         # Report the stored record. It may be another closer's, with the same payloads as ours but
         # more snapshots.

@@ -1,16 +1,16 @@
 """Waits for a round's snapshots: until it has its quorum, and then for the grace.
 
-``adapting`` says which learners are worth waiting for, and ``timing`` for how long.
+``PeriodController`` says which learners are worth waiting for, and ``timing.waits`` for how long.
 """
 
 from gradientmail.clock import Flag, wait_any, wait_or_sleep
 from gradientmail.runtime.daemon_calls import all_ended
-from gradientmail.syncer import timing
-from gradientmail.syncer.closing.adapting import Adapter, mean_step
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.wholes import Wholes
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.facts import QuorumLacking
+from gradientmail.timing import waits
+from gradientmail.timing.controller import PeriodController, mean_step
 
 
 def may_close(accepted: int, quorum_size: int, *, everyone: bool) -> bool:
@@ -22,10 +22,15 @@ class Waiting:
     """Decides when the rounds of one term may close. Used on the loop's thread."""
 
     def __init__(
-        self, node: Context, adapter: Adapter, wholes: Wholes, stopping: Flag, first_round: int
+        self,
+        node: Context,
+        controller: PeriodController,
+        wholes: Wholes,
+        stopping: Flag,
+        first_round: int,
     ) -> None:
         """``first_round`` was open when this node joined."""
-        self._node, self._watch, self._adapter = node, node.watch, adapter
+        self._node, self._watch, self._controller = node, node.watch, controller
         self._wholes, self._stopping, self._first_round = wholes, stopping, first_round
         self._quorum_size = node.run.algorithm.quorum_size
 
@@ -66,10 +71,12 @@ class Waiting:
         return None
 
     def _tell_what_lacks(self, collector: Collector) -> None:
-        pace = self._node.pacing.slowest(mean_step(collector.accepted.values()))
+        durations = self._node.measurements.slowest(mean_step(collector.accepted.values()))
         live = self._watch.roster.live
         accepted, rejected = collector.accepted.keys(), collector.rejected.keys()
-        fact = QuorumLacking(collector.number, accepted, rejected, live, pace.gap * pace.step)
+        fact = QuorumLacking(
+            collector.number, accepted, rejected, live, durations.gap * durations.step
+        )
         self._node.observe(fact)
 
     async def _look_around(self, collector: Collector) -> None:
@@ -83,19 +90,19 @@ class Waiting:
 
     def _is_new(self, number: int) -> bool:
         """Whether this node has seen too few rounds to know the run's timing."""
-        return number - self._first_round < timing.FIRST_ROUNDS
+        return number - self._first_round < waits.FIRST_ROUNDS
 
     def _missing(self, collector: Collector) -> set[str]:
         """The learners that count, and have not reported."""
-        return self._adapter.expected(self._watch.roster.live - collector.reported)
+        return self._controller.expected(self._watch.roster.live - collector.reported)
 
     def _grace(self, collector: Collector) -> float:
         number, options, found = collector.number, self._node.run.algorithm, collector.accepted
         is_new, history = self._is_new(number), self._watch.progress.history
         # With these two options, every step counts for more than time does.
         is_in_step = options.flush_on_close and options.overlap_steps == 0
-        return timing.stays_open(
-            self._node.pacing.pace(mean_step(found.values()) if is_new else None),
+        return waits.stays_open(
+            self._node.measurements.durations(mean_step(found.values()) if is_new else None),
             self._missing(collector),
             [history[one] for one in (number - 1, number - 2) if one in history],
             is_new=is_new,

@@ -1,7 +1,7 @@
 """Polls the mailbox for one node: new records, leases, and the snapshots of open rounds.
 
 The watch requests objects by key where it can, and polls rarely until the next commit is due. The
-formulas for its pauses are in ``timing``.
+formulas for its pauses are in ``timing.polls``.
 """
 
 import asyncio
@@ -18,7 +18,6 @@ from gradientmail.exchange.curves import mean_loss
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
-from gradientmail.syncer import timing
 from gradientmail.syncer.facts import LeasesRead, Observe, RoundRead
 from gradientmail.syncer.failures import Failures
 from gradientmail.syncer.settings import Settings
@@ -27,6 +26,7 @@ from gradientmail.syncer.watch.progress import Progress
 from gradientmail.syncer.watch.roster import Roster
 from gradientmail.syncer.watch.snapshots import ASKED_BY_KEY, SHARE, Snapshots
 from gradientmail.syncer.watch.stopping import StopRequests
+from gradientmail.timing import polls
 
 HURRIED_POLLS = 4
 """After this node has published, it polls more often for this many poll intervals at most."""
@@ -69,7 +69,7 @@ class Watch:
             exchange, self.progress, self.roster, settings.learner, self.changed
         )
         self.stops = StopRequests(run.algorithm.in_flight)
-        self._commits = timing.Rhythm(settings.shortest_poll, clock.now())
+        self._commits = polls.CommitTimes(settings.shortest_poll, clock.now())
         self._poke = Signal()
         self._sought: dict[Seeker, int | None] = {}
         self._undisputed: int | None = None
@@ -89,11 +89,11 @@ class Watch:
     def poll(self) -> float:
         """The seconds between polls now."""
         quick, slow = self._settings.shortest_poll, self._settings.poll_interval
-        return timing.poll(self._commits, self._clock.now(), quick=quick, slow=slow)
+        return polls.poll(self._commits, self._clock.now(), quick=quick, slow=slow)
 
     @property
-    def _rhythm(self) -> timing.Rhythm:
-        return timing.Rhythm(self.poll, self._commits.since, self._commits.lengths)
+    def _commit_times(self) -> polls.CommitTimes:
+        return polls.CommitTimes(self.poll, self._commits.since, self._commits.lengths)
 
     async def wait_past(self, number: int, seconds: float, *flags: Flag) -> None:
         """Wait a poll, or up to ``seconds`` while round ``number`` is open. A flag ends it."""
@@ -142,7 +142,7 @@ class Watch:
     async def look_for_newcomers(self) -> None:
         """List the leases if their last listing was over a poll before the open round began."""
         now = self._clock.now()
-        fresh = now - self._rhythm.since + self.poll
+        fresh = now - self._commit_times.since + self.poll
         if now - self._leases_listed > max(fresh, self._listing_seconds / LISTING_SHARE):
             await self.refresh_leases()
 
@@ -185,7 +185,7 @@ class Watch:
             # A closer that requests only one snapshot per poll can afford more polls.
             if missing or self._undisputed != number:
                 return self.poll / (8 if 0 < missing <= SHARE else 4)
-        return timing.poll_pause(self._rhythm, now + self._lead())
+        return polls.poll_pause(self._commit_times, now + self._lead())
 
     def _lead(self) -> float:
         """How long before the next commit a learner that has not published must look at the round.
@@ -215,7 +215,7 @@ class Watch:
     async def _poll_record(self) -> None:
         now = self._clock.now()
         is_own = self._undisputed == self.next_round
-        if not is_own or now - self._record_asked >= timing.closer_poll_pause(self._rhythm):
+        if not is_own or now - self._record_asked >= polls.closer_poll_pause(self._commit_times):
             self._record_asked = now
             try:
                 await self.progress.read_next()
@@ -224,20 +224,20 @@ class Watch:
 
     async def _poll_others(self) -> None:
         now, timeout = self._clock.now(), self._settings.lease_timeout
-        if now > self.roster.next_expiry or timing.are_leases_due(
-            self._rhythm, now, listed=self._leases_listed, lease_timeout=timeout
+        if now > self.roster.next_expiry or polls.are_leases_due(
+            self._commit_times, now, listed=self._leases_listed, lease_timeout=timeout
         ):
             await self.refresh_leases()
         for number in sorted({one for one in self._sought.values() if one is not None}):
             if self._is_closing(number):
                 await self._poll_as_closer(number)
-            elif not self._rhythm.quiet(self._clock.now() + self._lead()):
+            elif not self._commit_times.quiet(self._clock.now() + self._lead()):
                 await self.snapshots.poll_as_learner(number)
 
     async def _poll_as_closer(self, number: int) -> None:
         now, many = self._clock.now(), len(self.snapshots.missing(number)) > SHARE * ASKED_BY_KEY
         await self.snapshots.poll_as_closer(number)
-        pause = timing.listing_pause(self._rhythm, now, many_missing=many)
+        pause = polls.listing_pause(self._commit_times, now, many_missing=many)
         if now - self._snapshots_listed >= pause:
             await self.list_snapshots(number)
 

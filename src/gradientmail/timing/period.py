@@ -15,18 +15,20 @@ in seconds.
 import math
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import NamedTuple
 
 HALF_GAIN = 24
 """K, as measured on a small transformer."""
-SHORTEST_RUN, LONGEST_RUN = 1500, 160_000
+SHORTEST_RUN = 1500
+LONGEST_RUN = 160_000
 """T is taken to be twice the steps so far, within these bounds, but at most the run's real length.
 So a long run begins with short periods too, while its model changes most."""
 LATE_STEP = 1 / 4
 """The part of C that the step after a snapshot costs."""
-FEWEST_STEPS, AMPLE_STEPS = 2, 16
-"""A fragment trains for a step and travels for one. In a period of 16, that step hardly counts."""
+FEWEST_STEPS = 2
+"""In the shortest period, a fragment trains for one step and travels for one."""
+AMPLE_STEPS = 16
+"""In a period of this many steps, the step in which a fragment travels hardly counts."""
 EGRESS_SHARE = 0.03
 """In a bucket, a run gives up this share of its gain for less egress: up to 200 steps a period."""
 HEADROOM = 1 / 8
@@ -76,7 +78,7 @@ class Capacity:
     arithmetic: float = 0.0
     """The time of the background work on tensors, per round."""
     samples: float = 1.0
-    """Those of a step."""
+    """The samples in one of the node's steps."""
 
 
 class Limit(NamedTuple):
@@ -98,17 +100,22 @@ class Choice:
 
     @property
     def limit(self) -> Limit:
-        """The period."""
-        return max(self.floor, *self.closing, *self.learning, key=lambda one: one.seconds)
+        """The longest of all limits, which sets the period."""
+        return max(self.floor, *self.closing, *self.learning, key=lambda limit: limit.seconds)
 
 
 def limits(
     traffic: Traffic, own: Capacity, node: str = "", *, trains: bool = True, merges: int = 0
 ) -> list[Limit]:
     """A node's limits. If it is the closer, it ``merges`` so many learners' deltas."""
-    uploads_delta = trains and not (merges and traffic.keeps_delta)
-    sent = uploads_delta * traffic.deltas + bool(merges) * traffic.stored
-    received = (merges - trains) * traffic.deltas if merges else traffic.read
+    own_deltas = traffic.deltas if trains else 0.0
+    if merges:
+        other_learners = merges - 1 if trains else merges
+        sent = traffic.stored if traffic.keeps_delta else own_deltas + traffic.stored
+        received = other_learners * traffic.deltas
+    else:
+        sent = own_deltas
+        received = traffic.read
     room = (1 + min(1 / traffic.fragments, HEADROOM)) * max(ROUNDS * traffic.largest, 1)
     found = {
         "uplink": room * sent / own.uplink,
@@ -145,39 +152,51 @@ def choose(
     that is ``out`` comes back only for a clear gain. A fixed period has a ``stretch``, and takes
     all that need at most so many times as long as the quickest.
     """
-    known = [one.step for one in learners.values() if one.step]
-    step = max(min(known or [one.poll for one in learners.values()]), 1e-9)
-    speeds = {who: one.samples / max(one.step, step) for who, one in learners.items()}
-    real_length = steps + max(samples_left / (sum(speeds.values()) * step), 1)
+    step_times = [capacity.step for capacity in learners.values() if capacity.step]
+    poll_times = [capacity.poll for capacity in learners.values()]
+    quickest_step = max(min(step_times or poll_times), 1e-9)
+    speeds = {
+        learner: capacity.samples / max(capacity.step, quickest_step)
+        for learner, capacity in learners.items()
+    }
+    real_length = steps + max(samples_left / (sum(speeds.values()) * quickest_step), 1)
     shortest = shortest or max(fewest_steps(min(2 * steps, real_length)), traffic.fewest_bursts)
     length = min(max(2 * steps, SHORTEST_RUN), LONGEST_RUN, real_length)
-    half = length / HALF_GAIN * step  # the period that halves the gain
-    floor = Limit(shortest * step, "")
-    egress = Limit(is_billed * EGRESS_SHARE * half, "egress")
-    own = {
+    halving_period = length / HALF_GAIN * quickest_step  # it gives half of the possible gain
+
+    floor = Limit(shortest * quickest_step, "")
+    egress = Limit(EGRESS_SHARE * halving_period if is_billed else 0.0, "egress")
+    own_limits: dict[str, list[Limit]] = {}
+    needed: dict[str, float] = {}
+    for learner, capacity in learners.items():
         # The objective is highest near H = √(2·C·T / K).
-        who: [
-            *limits(traffic, one, who),
-            Limit(min(traffic.fragments, shortest) * one.step, "steps", who),
-            Limit(math.sqrt(2 * traffic.fragments * one.copies * half), "copies", who),
+        best_for_copies = math.sqrt(2 * traffic.fragments * capacity.copies * halving_period)
+        own_limits[learner] = [
+            *limits(traffic, capacity, learner),
+            Limit(min(traffic.fragments, shortest) * capacity.step, "steps", learner),
+            Limit(best_for_copies, "copies", learner),
         ]
-        for who, one in learners.items()
-    }
-    needs = {who: max(floor, egress, *closing, *own[who]).seconds for who in learners}
-    most = stretch * min(needs.values())
-    order = sorted((who for who in needs if needs[who] <= most), key=lambda x: (needs[x], x))
-    totals = accumulate(speeds[who] / (STEADY if who in out else 1) for who in order)
-    alone = 0.9 * max(speeds.values())  # not 1, or a second learner would be worth any period
-    # The objective overrates the shortest periods, so no learner is left out for their sake.
-    costs = (half + max(needs[who], AMPLE_STEPS * step) for who in order)
-    gains = [(total - alone) / cost for total, cost in zip(totals, costs, strict=True)]
-    counted = order if stretch < math.inf else order[: 1 + gains.index(max(gains))]
-    learning = (egress, *(limit for who in counted for limit in own[who]))
+        needed[learner] = max(floor, egress, *closing, *own_limits[learner]).seconds
+
+    longest_allowed = stretch * min(needed.values())
+    counted = [learner for learner in needed if needed[learner] <= longest_allowed]
+    counted.sort(key=lambda learner: (needed[learner], learner))
+    if stretch == math.inf:
+        alone = 0.9 * max(speeds.values())  # not 1, or a second learner would be worth any period
+        together = 0.0
+        gains: list[float] = []
+        for learner in counted:
+            together += speeds[learner] / STEADY if learner in out else speeds[learner]
+            # The objective overrates the shortest periods, so no learner is left out for them.
+            cost = halving_period + max(needed[learner], AMPLE_STEPS * quickest_step)
+            gains.append((together - alone) / cost)
+        counted = counted[: 1 + gains.index(max(gains))]
+    learning = (egress, *(limit for learner in counted for limit in own_limits[learner]))
     return Choice(frozenset(counted), floor, tuple(closing), learning)
 
 
 def approach(old: float, wanted: float, fragments: int) -> float:
-    """The next round's value. It changes at most twofold in a period."""
+    """Move a period's seconds towards ``wanted`` for one round: at most twofold in a period."""
     if old / STEADY <= wanted <= old * STEADY:
         return old
     most = 2 ** (1 / fragments)

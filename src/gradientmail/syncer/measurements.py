@@ -5,26 +5,29 @@ from collections.abc import Callable
 
 from gradientmail.exchange.records import Estimates
 from gradientmail.run import Fragment, Run
-from gradientmail.syncer import timing
 from gradientmail.syncer.meter import Meter
-from gradientmail.syncer.timing import RECENT, Pace, usual
 from gradientmail.syncer.watch.watch import Watch
+from gradientmail.timing import waits
+from gradientmail.timing.waits import RECENT, RoundDurations, usual
 
 UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 
 
-class Pacing:
+class Measurements:
     """Combines this node's own timings with those in the records. Used on the loop's thread."""
 
     def __init__(
         self, run: Run, watch: Watch, poll_interval: float, now: Callable[[], float]
     ) -> None:
         rounds = max(2 * len(run.fragments), 8)  # so that the largest fragment is there twice
-        self.uplink, self.downlink, self.worker = (
-            Meter(now, lambda: watch.next_round, rounds) for _ in range(3)
-        )
-        self._run, self._watch, self._slow_poll = run, watch, poll_interval
-        self._progress, self._roster = watch.progress, watch.roster
+        self.uplink = Meter(now, lambda: watch.next_round, rounds)
+        self.downlink = Meter(now, lambda: watch.next_round, rounds)
+        self.worker = Meter(now, lambda: watch.next_round, rounds)
+        self._run = run
+        self._watch = watch
+        self._slow_poll = poll_interval
+        self._progress = watch.progress
+        self._roster = watch.roster
         self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]
         self._syncs = deque[float](maxlen=RECENT)
         self._own_step = 0.0
@@ -44,10 +47,12 @@ class Pacing:
         """Note the time from closing a round until its record was stored."""
         self._syncs.append(seconds)
 
-    def _transfer(self, part: Fragment) -> float:
-        traffic, nbytes, rate = self._run.traffic, part.delta.nbytes, self.uplink.rate
-        return timing.transfer(
-            usual(self._uploads[part.index]) or (nbytes / rate if rate else None),
+    def _transfer(self, fragment: Fragment) -> float:
+        traffic = self._run.traffic
+        nbytes = fragment.delta.nbytes
+        rate = self.uplink.rate
+        return waits.transfer(
+            usual(self._uploads[fragment.index]) or (nbytes / rate if rate else None),
             delta_bytes=nbytes,
             commit_bytes=nbytes * traffic.stored / traffic.deltas,
             learners=len(self._roster.present),
@@ -67,20 +72,20 @@ class Pacing:
             sync=usual(self._syncs) or self._recorded.sync,
         )
 
-    def pace(self, step: float | None = None) -> Pace:
-        """The pace of the open round. ``step`` replaces the step time of the newest record."""
-        run, known = self._run, self._recorded
-        step, latest = step or known.step or 0.0, self._progress.latest
-        # The full gap counts even in the warmup: a slow learner may finish no step in a short one.
-        number, least = self._progress.next_round, 0.0 if run.schedule.adaptive else float("inf")
-        if (period := latest.period if latest else None) and step:
-            least = run.gap_seconds(period, number + 1) / step
-        gap = run.schedule.gap(number, least)
-        stretch = timing.STRETCH * gap * step if latest and latest.awaited else 0.0
-        ahead, overlap = run.in_flight * gap, run.algorithm.overlap_steps
-        if (learners := len(self._roster.present)) not in self._transfers:
+    def durations(self, step: float | None = None) -> RoundDurations:
+        """The durations of the open round. ``step`` replaces the newest record's step time."""
+        run = self._run
+        known = self._recorded
+        latest = self._progress.latest
+        step = step or known.step or 0.0
+        period = latest.period if latest else None
+        gap = run.timing.expected_gap(self._progress.next_round, period, step)
+        ahead = run.in_flight * gap
+        overlap = run.algorithm.overlap_steps
+        learners = len(self._roster.present)
+        if learners not in self._transfers:
             self._transfers[learners] = max(map(self._transfer, run.fragments))
-        return Pace(
+        return RoundDurations(
             poll=self._watch.poll,
             slow_poll=self._slow_poll,
             gap=gap,
@@ -89,9 +94,9 @@ class Pacing:
             quorum=known.quorum or 0.0,
             sync=usual(self._syncs) or known.sync or 0.0,
             transfer=self._transfers[learners],
-            stretch=period.wait + 3 * self._watch.poll + 2 * step if period else stretch,
+            stretch=waits.stretch(latest, gap=gap, step=step, poll=self._watch.poll),
         )
 
-    def slowest(self, step: float | None = None) -> Pace:
-        """The pace that a waiting node allows for: with the longest step time that it knows."""
-        return self.pace(max(self._recorded.step or 0.0, self._own_step, step or 0.0))
+    def slowest(self, step: float | None = None) -> RoundDurations:
+        """The durations that a waiting node allows for, with the longest known step time."""
+        return self.durations(max(self._recorded.step or 0.0, self._own_step, step or 0.0))
