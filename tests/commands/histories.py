@@ -1,5 +1,6 @@
 """Runs in the folder ``run`` whose records and leases are made up. They have no payloads."""
 
+import asyncio
 import time
 from pathlib import Path
 
@@ -7,7 +8,8 @@ import numpy as np
 
 import gradientmail as gm
 from gradientmail.exchange import layout
-from gradientmail.exchange.records import Beat, Estimates, Participant, Ref, RoundRecord
+from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
+from gradientmail.exchange.records import Beat, Estimates, Manifest, Participant, Ref, RoundRecord
 
 STEPS, BATCH = 10, 8
 """A learner makes so many steps in a round, of so many samples."""
@@ -23,6 +25,13 @@ def lease(learner, *, ago=1.0, joined_ago=1e6, every=None):
     now = time.time()
     beat = Beat(at=now - ago, since=now - joined_ago, every=every)
     plant(layout.beat_key(learner, 1), beat.to_bytes())
+
+
+def evaluate(values, name="eval_loss", ago=0.0, model="commit"):
+    """Store the evaluations ``{round: value}`` of the learner ``a`` as one batch."""
+    run_id = Manifest.from_bytes(Path("run", layout.MANIFEST).read_bytes()).run_id
+    found = [Evaluation(name, x, "a", n, time.time() - ago, model) for n, x in values.items()]
+    asyncio.run(EvaluationLog(gm.FilesystemMailbox("run"), run_id).append(found))
 
 
 def history(

@@ -2,12 +2,11 @@
 
 import asyncio
 import shlex
-import time
 from pathlib import Path
 
 import numpy as np
 import pytest
-from tests.commands.histories import history, plant
+from tests.commands.histories import evaluate, history, plant
 from tests.commands.test_report import data_of, drawn
 from tests.evaluations import evaluations_in
 from tests.session.models import QUICK
@@ -16,8 +15,7 @@ from tests.syncer.worlds import World
 
 import gradientmail as gm
 from gradientmail.exchange import layout
-from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
-from gradientmail.exchange.records import Manifest
+from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, summarize
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
@@ -37,12 +35,6 @@ def shown(cli):
 
 def page():
     return Path("run.html").read_text("utf-8")
-
-
-def evaluate(values, name="eval_loss", ago=0.0, model="commit"):
-    run_id = Manifest.from_bytes(Path("run", layout.MANIFEST).read_bytes()).run_id
-    found = [Evaluation(name, x, "a", n, time.time() - ago, model) for n, x in values.items()]
-    asyncio.run(EvaluationLog(gm.FilesystemMailbox("run"), run_id).append(found))
 
 
 def test_metrics_of_step_are_shown_however_long_ago_they_came(cli):
@@ -135,6 +127,37 @@ def test_status_gives_the_age_and_passes_over_damage(cli):
     assert cli("report run").status == 0
 
 
+def test_a_rare_metric_comes_after_the_training_loss(cli):
+    history()
+    evaluate({30: 0.7}, "grad_norm", model="")
+    evaluate({30: 31.0}, "rouge")
+    text = cli("status run").out
+    assert text.index("rouge 31") < text.index("training loss") < text.index("grad_norm 0.7")
+    cli("report run")
+    data = data_of(page())
+    assert [name for name, _ in data["facts"][:2]] == ["rouge, the commit", "rounds"]
+    assert [name for name, _ in data["rare_metrics"]] == ["grad_norm"]
+
+
+def test_a_kept_round_has_the_nearest_held_out_loss_or_else_a_wide_mean(cli):
+    history(70, loss=lambda number: 2.5 if number % 2 else 1.5)
+    evaluate({69: 9.0})  # says nothing about the older states
+    assert cli("status run --json").json["status"]["kept"] == [[31, 2], [55, 2], [63, 2]]
+    assert "55  mean training loss 2 in rounds 24 to 55" in cli("status run").out
+    evaluate({20: 4.0, 30: 3.0, 40: 2.8, 63: 2.6}, model="node")
+    evaluate({63: 2.7})
+    assert cli("status run --json").json["status"]["kept"] == [[31, 3], [55, None], [63, 2.7]]
+    assert "31  eval_loss 3 at round 30" in cli("status run").out
+
+
+def test_the_summary_outlines_a_long_curve_in_bounded_space():
+    summary = []
+    for start in range(0, 10_000, 100):
+        batch = [Evaluation("val_loss", 1.0, "a", start + offset, 0.0) for offset in range(100)]
+        summary = summarize(summary + batch)
+    assert [found.round for found in summary] == [*range(0, 9900, 128), *range(9900, 10_000)]
+
+
 @pytest.fixture
 def runs():
     """Rounds take 10 s. ``one`` ends at 2 after 400 s, which the other passes after 150 s."""
@@ -163,12 +186,20 @@ def test_the_last_commits_of_three_trainers_do_not_hide_the_way_there(runs, cli)
     assert data_of(page())["table"][2][3] == "4.00"
 
 
-def test_a_run_gets_no_credit_for_a_loss_that_only_its_nodes_reached(runs, cli):
+def test_commits_choose_the_target_and_the_whole_curve_gives_the_crossing(runs, cli):
+    """The run falls like ``one``, and then overfits."""
+    history(80)
+    evaluate({9: 4.0, 19: 3.0, 39: 2.0, 59: 2.2}, model="node")
+    evaluate({79: 2.5})
+    assert "eval_loss 2.5," in cli("report one run").err
+    assert data_of(page())["table"][2][2:6] == ["5 min", "1.00", "4,800", "2.5"]
+
+
+def test_a_run_that_was_first_evaluated_below_the_target_gets_no_speedup(runs, cli):
     history()
-    evaluate({4: 4.5, 9: 2.0, 19: 1.5, 39: 1.2}, model="node")
-    evaluate({39: 3.0})
-    assert "eval_loss 3," in cli("report one run").err
-    assert data_of(page())["table"][2][3:6:2] == ["0.50", "3"]
+    evaluate({29: 1.0})
+    cli("report one run")
+    assert data_of(page())["table"][2][2:5] == ["<5 min", "-", "<4,800"]
 
 
 def test_without_a_shared_evaluation_the_training_loss_decides(runs, cli):

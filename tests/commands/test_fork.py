@@ -59,7 +59,7 @@ def start_of(address):
 @pytest.mark.one_case
 def test_status_lists_the_kept_rounds_and_export_takes_them(options, kept, cli):
     trained(**options)
-    assert cli("status run --json").json["status"]["kept"] == [[n, n + 1] for n in kept]
+    assert [number for number, _ in cli("status run --json").json["status"]["kept"]] == kept
     for number in (*kept, 67):
         assert cli(f"export run {number}.safetensors --round {number}").status == 0
         assert load_file(f"{number}.safetensors")["c"][0] == number + 1

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.commands.histories import history
+from tests.commands.histories import evaluate, history
 from tests.promises.test_recorded_programs import RECORDED
 
+import gradientmail as gm
 from gradientmail.commands.runs.charts import as_html
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
@@ -33,13 +34,20 @@ document.title = JSON.stringify({
     return new Set(new Uint32Array(pixels.buffer)).size
   }),
   text: document.body.innerText,
-  labels, wide: document.documentElement.scrollWidth, window: innerWidth, ready: performance.now()
+  labels, strokes, rings,
+  wide: document.documentElement.scrollWidth, window: innerWidth, ready: performance.now()
 })
 </script>"""
 NOTE_LABELS = """<script>
 const labels = []
 CanvasRenderingContext2D.prototype.fillText = new Proxy(CanvasRenderingContext2D.prototype.fillText,
   { apply: (draw, pen, given) => { labels.push(given[0]); draw.apply(pen, given) } })
+const strokes = [], rings = [], pens = CanvasRenderingContext2D.prototype
+pens.stroke = new Proxy(pens.stroke,
+  { apply: (draw, pen) => { strokes.push([pen.canvas.ariaLabel, pen.strokeStyle]); draw.apply(pen) }
+})
+pens.arc = new Proxy(pens.arc, { apply: (draw, pen, given) => {
+  rings.push(given[0] + given[2] < pen.canvas.width ? "whole" : "cut"); draw.apply(pen, given) } })
 </script>"""
 MARKUP = "</script><b onclick=x>&"
 
@@ -57,7 +65,8 @@ def drawn(page: str, folder: Path, width: int, choice: str = "") -> dict[str, An
     path = folder / "page.html"
     framed = folder / "frame.html"
     page = page.replace("<style>", NOTE_LABELS + "<style>", 1)
-    chosen = f'<script>{choice}; labels.length = 0; dispatchEvent(new Event("change"))</script>'
+    forget = "labels.length = strokes.length = rings.length = 0"
+    chosen = f'<script>{choice}; {forget}; dispatchEvent(new Event("change"))</script>'
     path.write_text(page.replace("</html>", chosen + COUNT_COLORS + "</html>"), "utf-8")
     # A window of the browser has a least width; a frame has none.
     framed.write_text(
@@ -176,6 +185,54 @@ def test_the_cosine_is_that_of_the_period(cli):
     history(4, cosine=[0.8, 0.2, 0.8, 0.0].__getitem__)
     cli("report run")
     assert data_of(Path("run.html").read_text("utf-8"))["cosine"] == [0.5, 0.5, 0.4, 0.4]
+
+
+def test_no_line_bridges_an_absence_and_the_last_commit_has_a_ring(cli, tmp_path):
+    history(learners=lambda number: "b" if 10 <= number < 30 or number == 35 else "ab")
+    evaluate({2: 3.0, 8: 2.8, 29: 2.5, 38: 2.4}, model="node")
+    evaluate({39: 2.25})
+    cli("report run")
+    found = drawn(Path("run.html").read_text("utf-8"), tmp_path, 1400)
+    lines = [["eval_loss", "#4477aa"], ["Training loss", "#4477aa"], ["Training loss", "#ee6677"]]
+    assert [found["strokes"].count(line) for line in lines] == [2, 2, 1]
+    assert found["rings"] == ["whole"]
+    assert "last commit: 2.25" in found["text"]
+
+
+def test_a_restart_of_all_nodes_breaks_every_line(cli):
+    history(made=lambda number: number % 25 + 1)
+    cli("report run")
+    assert data_of(Path("run.html").read_text("utf-8"))["breaks"] == [24.5]
+
+
+def test_a_sample_of_a_long_run_gives_the_figures_of_the_whole(cli, monkeypatch):
+    def reported(line):
+        assert cli(line).status == 0
+        return data_of(Path("run.html").read_text("utf-8"))
+
+    history(600)
+    for number in range(30):
+        evaluate({20 * number: 1.0}, "grad_norm", model="")
+    for number, loss in {99: 3.0, 449: 2.0, 599: 2.5}.items():
+        evaluate({number: loss})
+    whole = reported("report run")
+    table = reported("report run run")["table"]
+
+    monkeypatch.setattr("gradientmail.commands.runs.history.MOST_RECORDS", 150)
+    monkeypatch.setattr("gradientmail.commands.runs.history.MOST_BATCHES", 2)
+    keys = []
+    get = gm.FilesystemMailbox.get
+    monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda box, x: keys.append(x) or get(box, x))
+    sample = reported("report run")
+    assert len(keys) < 160
+    assert sample["rounds"] == [*range(50), *range(275, 325), *range(550, 600)]
+    assert sample["facts"] == whole["facts"]
+    assert set(sample["rate"]) - {None} == {16}
+    merged = [data["learners"][0]["merged"] for data in (sample, whole)]
+    assert merged == pytest.approx([0.5, 0.5], abs=0.02)
+    assert sample["evaluations"][0][1][0]["points"] == [[49.221, 3], [99.553, 2], [149, 2.5]]
+    assert (whole["notes"], "150 of its 600 rounds" in sample["notes"][0]) == ([], True)
+    assert reported("report run run")["table"] == table
 
 
 def test_text_stays_text():

@@ -5,7 +5,7 @@ import json
 import sys
 
 import pytest
-from tests.commands.histories import history, lease, plant
+from tests.commands.histories import evaluate, history, lease, plant
 from tests.promises.test_recorded_programs import RECORDED
 from tests.syncer.worlds import World
 
@@ -66,6 +66,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert status.pop("losses")[0] == status.pop("loss_trend")[0] == [0, 3.0]
     assert [status.pop(x) for x in ("metrics", "stop", "damaged")] == [{"accuracy": 0.5}, None, []]
     assert [status.pop(x) for x in ("passed_stop", "progress", "seconds_left")] == [None] * 3
+    assert len(status.pop("kept_rounds")) == len(status["kept"])
     times = {"created_at", "committed_at", "joined_at"}
     assert status.keys() == {"options", "created_by", "learners", "kept", "evaluations", *times}
     text = cli("status run").out
@@ -94,6 +95,7 @@ def test_the_records_and_leases_of_real_nodes():
 
 def test_a_long_run_takes_few_requests(seen, monkeypatch):
     history(600)
+    evaluate(dict.fromkeys(range(0, 600, 10), 2.0))
     keys, get = [], gm.FilesystemMailbox.get
     monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda box, x: keys.append(x) or get(box, x))
     assert seen()[0]["round"] == 599

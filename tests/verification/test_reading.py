@@ -11,7 +11,7 @@ from tests.verification.long_runs import long_run
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.base import find_run
-from gradientmail.commands.runs.history import read_rounds
+from gradientmail.commands.runs.history import read_history
 from gradientmail.commands.runs.state import read_status
 from gradientmail.commands.verify import check
 from gradientmail.exchange import layout
@@ -44,6 +44,11 @@ class Store(FrozenMailbox):
 
     async def list(self, prefix, *, after=""):
         return [key for key in await super().list(prefix, after=after) if key not in self.unlisted]
+
+
+async def history_of(mailbox):
+    exchange = reading_exchange(mailbox)
+    return await read_history(exchange, await find_run(exchange, ""), "")
 
 
 def rotten(*keys, times=10**6):
@@ -96,7 +101,7 @@ def test_records_that_a_slow_listing_has_missed_are_not_missing():
     del store.objects[layout.round_key(2)]
     store.unlisted = {layout.round_key(number) for number in (55, 57, 58)}
     assert wrong(asyncio.run(verify(store))) == [layout.round_key(2)]
-    assert asyncio.run(read_rounds(reading_exchange(store)))[1] == 1
+    assert asyncio.run(history_of(store)).lost == 1
 
 
 @pytest.mark.parametrize(("at", "consistent"), [("blobs/", 0), (layout.round_key(0), 2)])
@@ -114,7 +119,7 @@ def test_a_run_that_goes_on_meanwhile_holds_and_is_not_followed(at, consistent):
     assert len(store.read) < 150
 
 
-@pytest.mark.parametrize("command", [verify, lambda box: read_rounds(reading_exchange(box))])
+@pytest.mark.parametrize("command", [verify, history_of])
 @pytest.mark.parametrize("down_from", [None, 2])
 def test_a_command_slows_down_for_a_throttled_store_and_gives_up_on_a_dead_one(command, down_from):
     served = []
@@ -134,14 +139,14 @@ def test_the_commands_name_unreadable_objects_and_show_the_rest():
     async def main():
         exchange = reading_exchange(store)
         status = await read_status(exchange, await find_run(exchange, ""), 0)
-        return await verify(store), await read_rounds(exchange), status
+        return await verify(store), await history_of(store), status
 
     beat = layout.beat_key("rotten", 1)
     store = Store(rotten(3, 50, beat))
     store.objects[beat] = b"{}"
-    report, (records, lost), status = asyncio.run(main())
+    report, history, status = asyncio.run(main())
     assert wrong(report) == [layout.round_key(3), layout.round_key(50)]
-    assert (len(records), lost) == (58, 2)
+    assert (len(history.records), history.lost) == (58, 2)
     assert (status.damaged, status.learners[-1].state) == ((50,), "unknown")
 
 

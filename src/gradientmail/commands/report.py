@@ -16,9 +16,9 @@ from gradientmail.commands.base import (
     table,
     warn,
 )
-from gradientmail.commands.runs.charts import as_html, columns, compared
+from gradientmail.commands.runs.charts import as_html, comparison_data, run_data
 from gradientmail.commands.runs.comparison import compare
-from gradientmail.commands.runs.history import History, read_history
+from gradientmail.commands.runs.history import MOST_RECORDS, History, read_history
 from gradientmail.events.base import counted
 
 
@@ -27,10 +27,10 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser = subcommands.add_parser(
         "report",
         help="draw the history of a run, or compare runs, in one HTML file",
-        description="Read every round of a run and write a page that draws evaluations, loss, "
-        "speed, who was in which round, agreement, times and traffic, against rounds, samples or "
-        "time. Of several runs, draw the losses together, and say how much sooner than the first "
-        "each has reached the loss that all have reached. The page needs no network.",
+        description="Write a page that draws a run's evaluations, loss, speed, who was in which "
+        "round, agreement, times and traffic, against rounds, samples or time. Given several runs, "
+        "draw their losses together, and say how much sooner than the first each reached the same "
+        f"loss. Runs of over {MOST_RECORDS:,} rounds are sampled. The page needs no network.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument(
@@ -64,15 +64,18 @@ async def run(arguments: argparse.Namespace) -> int:
     if arguments.others:
         comparison = compare(histories, arguments.metric)
         print(f"{comparison.about}:", *table(comparison.table), sep="\n", file=sys.stderr)
-        data = compared(histories, comparison)
+        data = comparison_data(histories, comparison)
     else:
-        data = columns(histories[0])
-    for one in histories:
-        if one.lost:
-            lost = counted(one.lost, "record")
-            damage = f"{lost} missing or damaged: run gradientmail verify {one.url}"
-            data["about"] = f"{data['about']}. {damage}"
+        data = run_data(histories[0])
+    notes: list[str] = []
+    for history in histories:
+        notes += history.sampling_notes()
+        if history.lost:
+            lost = counted(history.lost, "record")
+            damage = f"{lost} missing or damaged: run gradientmail verify {history.url}"
+            notes.append(damage)
             warn(damage)
+    data["notes"] = notes
     await asyncio.to_thread(output.write_text, as_html(data), "utf-8")  # a pipe waits for a reader
     print(f"{output}: open it in a browser", file=sys.stderr)  # the page may be on stdout
     return FINE

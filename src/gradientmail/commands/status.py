@@ -21,17 +21,32 @@ from gradientmail.commands.base import (
     open_exchange,
     table,
 )
+from gradientmail.commands.runs.kept import MEAN_ROUNDS, KeptRound, MeanCache
 from gradientmail.commands.runs.learners import LearnerStatus
 from gradientmail.commands.runs.problems import Problem, expected, problems_of
+from gradientmail.commands.runs.records import is_headline, shown_value
 from gradientmail.commands.runs.state import Status, read_status
 from gradientmail.errors import MailboxRefused, MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted, shown_rate, shown_seconds
+from gradientmail.exchange.curves import LOSS
+from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.layout import is_merger
 
 WATCH_SECONDS = 10.0
 MOST_ABSENT = 20
 """The table shows at most this many learners that are silent, unknown or have left."""
 COLORS = {"live": "green", "late": "yellow", "silent": "red"}
+HEADINGS = (
+    "learner",
+    "state",
+    "rounds",
+    "steps merged",
+    "steps/s",
+    "samples/s",
+    "loss",
+    "last seen",
+)
+CLEAR_SCREEN = "\x1b[H\x1b[J"
 
 
 class Line(NamedTuple):
@@ -49,7 +64,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         description=(
             "Read the newest records of a run and show its evaluations, learners, pace and loss, "
             "and what is wrong. "
-            "It takes about forty requests, however long the run is. Exit status: 0 if "
+            "It takes about forty requests, however long the run is. Without a held-out loss, "
+            f"each kept round adds {MEAN_ROUNDS}. Exit status: 0 if "
             "nothing is wrong, 2 for a wrong command line, and 1 if something is wrong, no run is "
             "there, or all learners have left before total_samples or a gradientmail stop."
         ),
@@ -70,10 +86,12 @@ async def run(arguments: argparse.Namespace) -> int:
     """Print the state of the run, once or until Ctrl-C."""
     url, seconds = _url_and_interval(arguments)
     exchange = await open_exchange(url)
+    cache: MeanCache = {}
     while True:
-        now, status = time.time(), None
+        now = time.time()
+        status = None
         try:
-            status = await read_status(exchange, await find_run(exchange, url), now)
+            status = await read_status(exchange, await find_run(exchange, url), now, cache)
             problems = problems_of(status, now)
         except ProtocolError as error:
             problems = [Problem(str(error))]
@@ -83,11 +101,12 @@ async def run(arguments: argparse.Namespace) -> int:
                 raise
             problems = [Problem(str(error))]
         if arguments.json:
-            texts = [one.text for one in problems]
+            texts = [problem.text for problem in problems]
             found = {"url": url, "status": status and asdict(status), "problems": texts}
             print(json.dumps(found), flush=True)
         else:
-            lines = [*(_lines(url, status, now) if status else ()), *_verdict(problems)]
+            lines = list(_lines(url, status, now)) if status else []
+            lines += _verdict(problems)
             _print(lines, in_place=seconds is not None and sys.stdout.isatty())
         if seconds is None:
             return FAULTY if problems else FINE
@@ -95,13 +114,15 @@ async def run(arguments: argparse.Namespace) -> int:
 
 
 def _url_and_interval(arguments: argparse.Namespace) -> tuple[str, float | None]:
-    url, watch = arguments.url, arguments.watch
+    url = arguments.url
+    watch = arguments.watch
     try:
         seconds = None if watch is None else float(watch)
     except ValueError:
         if url is not None:
             raise ValueError(f"--watch takes a number of seconds, not {watch!r}") from None
-        url, seconds = watch, WATCH_SECONDS
+        url = watch  # the command line was ``--watch URL``
+        seconds = WATCH_SECONDS
     if url is None:
         raise ValueError("pass the url of a run")
     if seconds is not None and not 0.5 <= seconds < 1e6:
@@ -119,7 +140,8 @@ def _print(lines: Sequence[Line], *, in_place: bool) -> None:
             for line in lines:
                 console.out(line.text, style=line.color, highlight=False)
     else:
-        print("\x1b[H\x1b[J" * in_place + "\n".join(line.text for line in lines), flush=True)
+        text = "\n".join(line.text for line in lines)
+        print(CLEAR_SCREEN + text if in_place else text, flush=True)
 
 
 def _lines(url: str, status: Status, now: float) -> Iterator[Line]:
@@ -130,23 +152,41 @@ def _lines(url: str, status: Status, now: float) -> Iterator[Line]:
     fragments = counted(status.fragments, "fragment")
     yield Line(f"{url}: {status.parameters:,} parameters in {fragments}, {created}")
     yield Line(f"options: {', '.join(_options(status))}")
-    for one in status.evaluations:
-        value = "NaN" if one.value is None else f"{one.value:.4g}"
-        when = f"at round {one.round}" if one.round >= 0 else "before the first round"
-        age = shown_seconds(max(now - one.at, 0.0))
-        yield Line(f"{one.name} {value} ({one.source} {when}, {age} ago)", "bold")
+    for evaluation in filter(is_headline, status.evaluations):
+        yield Line(_evaluation(evaluation, now), "bold")
     yield Line(", ".join(_pace(status, now)) if status.round >= 0 else "no round is committed yet")
+    if others := [
+        _evaluation(found, now) for found in status.evaluations if not is_headline(found)
+    ]:
+        yield Line(f"other metrics: {', '.join(others)}")
     if status.period:
         limit = f", limited by {status.period_limit}" if status.period_limit else ""
         yield Line(f"period: {status.period:,} steps{limit}")
-    if status.kept:
-        kept = (f"{n}" if loss is None else f"{n} (loss {loss:.4g})" for n, loss in status.kept)
-        yield Line(f"kept rounds, for export and fork: {', '.join(kept)}")
+    if status.kept_rounds:
+        yield Line("kept rounds, for export and fork:")
+        rows = [("", str(kept.round), _kept_loss(kept)) for kept in status.kept_rounds]
+        yield from map(Line, table(rows))
     yield from map(Line, _ending(status))
     yield Line("")
     if status.learners:
         yield from _table(status.learners)
         yield Line("")
+
+
+def _evaluation(evaluation: Evaluation, now: float) -> str:
+    age = shown_seconds(max(now - evaluation.at, 0.0))
+    when = f"at round {evaluation.round}" if evaluation.round >= 0 else "before the first round"
+    value = shown_value(evaluation.value)
+    return f"{evaluation.name} {value} ({evaluation.source} {when}, {age} ago)"
+
+
+def _kept_loss(kept: KeptRound) -> str:
+    if kept.measured is None:
+        return ""
+    first, last = kept.measured
+    if kept.metric == LOSS:
+        return f"mean training loss {shown_value(kept.value)} in rounds {first} to {last}"
+    return f"{kept.metric} {shown_value(kept.value)} at round {last}"
 
 
 def _ending(status: Status) -> Iterator[str]:
@@ -156,8 +196,11 @@ def _ending(status: Status) -> Iterator[str]:
     if request := status.stop or status.passed_stop:
         unit, number = request
         point = f"round {number}" if unit == "round" else f"{number:,} samples"
-        went_on = ", but went on: it was started again, or a loop ignores session.stopping"
-        outcome = went_on if status.passed_stop else ", which it has reached" * status.stop_reached
+        outcome = ""
+        if status.passed_stop:
+            outcome = ", but went on: it was started again, or a loop ignores session.stopping"
+        elif status.stop_reached:
+            outcome = ", which it has reached"
         yield f"asked to stop after {point}{outcome}"
     if status.progress == 1 or (status.stop_reached and not expected(status)):
         yield "the run is finished: gradientmail export writes its model"
@@ -167,12 +210,12 @@ def _options(status: Status) -> Iterator[str]:
     """``sync_every`` if it binds, and the options that differ from the defaults."""
     options = DiLoCo.from_json(status.options)
     usual = DiLoCo.from_json(DiLoCo(options.sync_every, options.fragments).to_json())
-    for one in fields(options):
-        value = getattr(options, one.name)
-        if (one.name == "sync_every" and shortest_period(options)) or (
-            one.name != "automatic" and value != getattr(usual, one.name)
-        ):
-            yield f"{one.name}={value!r}"
+    for field in fields(options):
+        value = getattr(options, field.name)
+        binds = field.name == "sync_every" and shortest_period(options)
+        differs = field.name != "automatic" and value != getattr(usual, field.name)
+        if binds or differs:
+            yield f"{field.name}={value!r}"
 
 
 def _pace(status: Status, now: float) -> Iterator[str]:
@@ -189,50 +232,48 @@ def _pace(status: Status, now: float) -> Iterator[str]:
     if status.loss is not None:
         number, earlier = status.losses[len(status.losses) // 4]
         yield f"training loss {status.loss:.4g} ({earlier:.4g} in round {number})"
-    shown = {one.name for one in status.evaluations}
-    yield from (f"{name} {x:.4g}" for name, x in status.metrics.items() if name not in shown)
+    shown = {evaluation.name for evaluation in status.evaluations}
+    for name, value in status.metrics.items():
+        if name not in shown:
+            yield f"{name} {value:.4g}"
 
 
 def _table(learners: Sequence[LearnerStatus]) -> Iterator[Line]:
-    absent = [one for one in learners if one.state in ("silent", "unknown", "left")]
-    hidden = {one.learner for one in sorted(absent, key=lambda one: -one.share)[MOST_ABSENT:]}
-    shown = [one for one in learners if one.learner not in hidden]
-    head = (
-        "learner",
-        "state",
-        "rounds",
-        "steps merged",
-        "steps/s",
-        "samples/s",
-        "loss",
-        "last seen",
-    )
-    colors = (None, *(COLORS.get(one.state) for one in shown))
-    yield from map(Line, table([head, *map(_row, shown)]), colors)
+    absent = [node for node in learners if node.state in ("silent", "unknown", "left")]
+    absent.sort(key=lambda node: -node.share)
+    hidden = {node.learner for node in absent[MOST_ABSENT:]}
+    shown = [node for node in learners if node.learner not in hidden]
+    heading, *rows = table([HEADINGS, *map(_row, shown)])
+    yield Line(heading)
+    for node, row in zip(shown, rows, strict=True):
+        yield Line(row, COLORS.get(node.state))
     if hidden:
         yield Line(f"... and {len(hidden):,} more; --json lists all")
-    if any(one.state == "unknown" for one in learners):
+    if any(node.state == "unknown" for node in learners):
         yield Line("not all leases have times: use --watch to see whether rounds still come")
 
 
-def _row(one: LearnerStatus) -> tuple[str, ...]:
-    loss = one.metrics.get("loss")
-    if is_merger(one.learner):
-        return (one.learner, one.state, *"-----", f"{shown_seconds(one.seen_seconds or 0.0)} ago")
+def _row(node: LearnerStatus) -> tuple[str, ...]:
+    last_seen = f"{shown_seconds(node.seen_seconds or 0.0)} ago"
+    if is_merger(node.learner):
+        return (node.learner, node.state, "-", "-", "-", "-", "-", last_seen)
     return (
-        one.learner,
-        one.state,
-        f"{one.share:.0%}",
-        "-" if one.merged_share is None else f"{one.merged_share:.0%}",
-        "-" if one.steps_per_second is None else f"{one.steps_per_second:.3g}",
-        "-" if one.tokens_per_second is None else shown_rate(one.tokens_per_second),
-        "-" if "loss" not in one.metrics else "NaN" if loss is None else f"{loss:.4g}",
-        "-" if one.seen_seconds is None else f"{shown_seconds(one.seen_seconds)} ago",
+        node.learner,
+        node.state,
+        f"{node.share:.0%}",
+        "-" if node.merged_share is None else f"{node.merged_share:.0%}",
+        "-" if node.steps_per_second is None else f"{node.steps_per_second:.3g}",
+        "-" if node.tokens_per_second is None else shown_rate(node.tokens_per_second),
+        "-" if LOSS not in node.metrics else shown_value(node.metrics[LOSS]),
+        "-" if node.seen_seconds is None else last_seen,
     )
 
 
 def _verdict(problems: Sequence[Problem]) -> Iterator[Line]:
-    for one in problems:
-        yield Line(f"{one.text}.") if one.is_notice else Line(f"PROBLEM  {one.text}.", "red")
+    for problem in problems:
+        if problem.is_notice:
+            yield Line(f"{problem.text}.")
+        else:
+            yield Line(f"PROBLEM  {problem.text}.", "red")
     if not problems:
         yield Line("nothing is wrong", "green")

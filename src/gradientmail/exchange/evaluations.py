@@ -1,11 +1,14 @@
 """Stores and reads a run's evaluations: metrics that are too rare to be found in recent rounds.
 
 Each batch of evaluations is stored for good, for ``report``. Its writer also replaces the
-*summaries* that it finds by a single one with the newest value of every metric, for ``status``. Two
-writers at once leave two summaries, which the next one joins.
+*summaries* that it finds by a single one, for ``status``. A summary has the newest value of every
+metric, and an outline of the held-out loss's curve. Two writers at once leave two summaries, which
+the next writer joins.
 """
 
 import asyncio
+import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Annotated
@@ -16,7 +19,10 @@ from gradientmail.exchange.records import ROUND_LIMIT, is_metric
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
 
-MOST_IN_SUMMARY, MOST_IN_BATCH = 128, 2048
+MOST_NEWEST = 128
+MOST_IN_BATCH = 2048
+OUTLINE_POINTS = 100
+"""An outline has this many of the newest values, and up to as many from all over the run."""
 LISTINGS = 3
 """A reader lists this many times at most, if the summaries are replaced while it reads them."""
 
@@ -38,6 +44,11 @@ class Evaluation:
     """``commit``, or ``node`` for the learner's own parameters; empty if that is unknown."""
 
     @property
+    def is_of_commit(self) -> bool:
+        """Whether the measured model is known to be the commit of ``round``."""
+        return self.model == "commit"
+
+    @property
     def source(self) -> str:
         """Whose model was measured, in words."""
         known = {"commit": "the commit", "node": f"the model of {self.learner}"}
@@ -53,13 +64,47 @@ class _Batch:
 def newest(evaluations: Iterable[Evaluation]) -> list[Evaluation]:
     """Of each metric, the newest value for the commit and the newest other one; oldest first."""
     found: dict[tuple[str, bool], Evaluation] = {}
-    for one in sorted(evaluations, key=_recency):
-        found[one.name, one.model == "commit"] = one
-    return sorted(found.values(), key=_recency)[-MOST_IN_SUMMARY:]
+    for evaluation in sorted(evaluations, key=_recency):
+        found[evaluation.name, evaluation.is_of_commit] = evaluation
+    return sorted(found.values(), key=_recency)[-MOST_NEWEST:]
 
 
-def _recency(one: Evaluation) -> tuple[int, float]:
-    return one.round, one.at
+def is_held_out_loss(name: str) -> bool:
+    """Whether a metric is named like ``held_out``, ``eval_loss``, ``val/loss`` or ``test_loss``."""
+    words = set(re.findall("[a-z]+", name.lower()))
+    splits = {"held", "heldout", "eval", "val", "valid", "validation", "test"}
+    return words == {"held", "out"} or ("loss" in words and not words.isdisjoint(splits))
+
+
+def held_out_losses(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
+    """The values of the held-out loss that was measured most often, oldest first."""
+    counts = Counter(evaluation.name for evaluation in evaluations)
+    names = sorted(filter(is_held_out_loss, counts))
+    chosen = max(names, key=lambda name: counts[name], default=None)
+    return sorted((found for found in evaluations if found.name == chosen), key=_recency)
+
+
+def summarize(evaluations: Iterable[Evaluation]) -> list[Evaluation]:
+    """The ``newest`` evaluations and an outline of the held-out loss, oldest first."""
+    distinct = list(dict.fromkeys(evaluations))
+    kept = dict.fromkeys([*_outline(held_out_losses(distinct)), *newest(distinct)])
+    return sorted(kept, key=_recency)
+
+
+def _outline(curve: Sequence[Evaluation]) -> list[Evaluation]:
+    """The newest values of a curve, and the first value in each equal span of its rounds."""
+    if not curve:
+        return []
+    # Spans only ever double, so a later outline needs no value that an earlier one has dropped.
+    span = 2 ** (curve[-1].round // OUTLINE_POINTS).bit_length()
+    firsts: dict[tuple[int, bool], Evaluation] = {}
+    for evaluation in curve:
+        firsts.setdefault((evaluation.round // span, evaluation.is_of_commit), evaluation)
+    return [*firsts.values(), *curve[-OUTLINE_POINTS:]]
+
+
+def _recency(evaluation: Evaluation) -> tuple[int, float]:
+    return evaluation.round, evaluation.at
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,14 +118,14 @@ class EvaluationLog:
         """Store up to ``MOST_IN_BATCH`` evaluations, with five requests."""
         await self._put(layout.EVALUATIONS_ALL, evaluations)
         replaced, known = await self._summaries()
-        await self._put(layout.EVALUATIONS_NEWEST, newest([*known, *evaluations]))
+        await self._put(layout.EVALUATIONS_NEWEST, summarize([*known, *evaluations]))
         if replaced:
             await self.mailbox.delete(replaced)
 
     async def summary(self) -> list[Evaluation]:
-        """The ``newest`` of all evaluations, usually with two requests."""
+        """What ``summarize`` keeps of all evaluations, usually read with two requests."""
         _, known = await self._summaries()
-        return newest(known)
+        return summarize(known)
 
     async def read(self, key: str) -> Sequence[Evaluation] | None:
         """The evaluations under ``key``; None if it is gone."""
@@ -96,12 +141,13 @@ class EvaluationLog:
 
     async def _summaries(self) -> tuple[list[str], list[Evaluation]]:
         """The keys of the summaries, and what they hold."""
-        keys, known = list[str](), list[Evaluation]()
+        keys: list[str] = []
+        known: list[Evaluation] = []
         for _ in range(LISTINGS):
             listed = await self.mailbox.list(layout.EVALUATIONS_NEWEST)
             keys = list(filter(layout.is_evaluations_key, listed))
             batches = await asyncio.gather(*map(self.read, keys))
-            known += [one for batch in batches for one in batch or ()]
+            known += [evaluation for batch in batches for evaluation in batch or ()]
             if None not in batches:
                 break
         return keys, known

@@ -1,28 +1,45 @@
 """One HTML page that plots the whole history of a run or compares several, and works offline."""
 
 import json
-from bisect import bisect_left
+import math
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from importlib.resources import files
 from itertools import groupby, pairwise
+from statistics import fmean
 
 from gradientmail.commands.runs.bill import MONTH_SECONDS, Prices, monthly_dollars, plan_of
 from gradientmail.commands.runs.comparison import Comparison
 from gradientmail.commands.runs.history import History
-from gradientmail.commands.runs.learners import merged_share
-from gradientmail.commands.runs.records import headline_first, headlines, mean_metrics, newest_rated
+from gradientmail.commands.runs.learners import FEW_ROUNDS, merged_share
+from gradientmail.commands.runs.records import (
+    held_out_first,
+    is_headline,
+    mean_metrics,
+    newest_values,
+    newest_with_metrics,
+    shown_value,
+)
 from gradientmail.costs import EGRESS, GB
 from gradientmail.events.base import counted, shown_bytes, shown_seconds
 from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
+from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.run import Run
 
 MOST_METRICS = 8
-"""Up to this many metrics besides the loss get a chart. The most often reported are chosen."""
+"""Up to this many regular metrics get a chart, and as many rare ones."""
 MOST_LEARNERS = 24
 """Up to this many learners get their own line. Those in the most rounds are chosen."""
+MOST_POINTS = 500
+"""A line of evaluations is thinned to about this many points, one for each pixel."""
+
+MERGED = "1"
+REJECTED = "x"
+ABSENT = "0"
+
+type Series = list[float | None]
+"""One value for each record that was read; None where there is none."""
 
 
 def as_html(data: Mapping[str, object]) -> str:
@@ -32,143 +49,243 @@ def as_html(data: Mapping[str, object]) -> str:
     return page.replace("DATA", text, 1)
 
 
-def compared(histories: Sequence[History], comparison: Comparison) -> dict[str, object]:
+def comparison_data(histories: Sequence[History], comparison: Comparison) -> dict[str, object]:
     """The data of a page for several runs."""
+    charts = []
+    for name, curves in comparison.curves.items():
+        lines = [
+            {"points": _thinned(curve.points), "last_commit": curve.commits[-1:]}
+            for curve in curves
+        ]
+        charts.append(("Training loss" if name == LOSS else name, lines))
     return {
         "title": f"{len(histories)} runs",
         "about": comparison.about,
         "table": comparison.table,
-        "runs": [one.url for one in histories],
-        "curves": [
-            ("Training loss" if name == LOSS else name, [curve.points for curve in curves])
-            for name, curves in comparison.curves.items()
-        ],
+        "runs": [history.url for history in histories],
+        "curves": charts,
     }
 
 
-def columns(history: History) -> dict[str, object]:
-    """The page's data. Each series has one value per round, and None marks a missing value."""
-    run, records = history.run, history.records
-    counts = Counter(part.learner for record in records for part in record.participants)
-    names = sorted(name for name, _ in counts.most_common(MOST_LEARNERS))
+def run_data(history: History) -> dict[str, object]:
+    """The data of a page for one run."""
+    run = history.run
+    records = history.records
+    attendance = Counter(part.learner for record in records for part in record.participants)
+    names = sorted(name for name, _ in attendance.most_common(MOST_LEARNERS))
+    presence_note = "A line for each learner"
+    if len(names) < len(attendance):
+        presence_note = f"The {len(names)} of {len(attendance)} learners in the most rounds"
     times = [record.closed_at for record in records]
     samples = [record.samples for record in records]
-    last_loss = mean_loss(newest_rated(run, records))
-    traffic = [run.costs.moved(run.costs.parts[x.fragment], len(x.participants)) for x in records]
-    egress = sum(down for _, down in traffic) / GB * EGRESS["AWS"]
-    seconds = [0.0, *(end - start if start and end else 0.0 for start, end in pairwise(times))]
-    more = len(counts) - len(names)
-    total = sum(up + down for up, down in traffic)
-    known = [time for time in times if time is not None]
+    cosines = [record.cosine for record in records]
+    traffic = _traffic(history)
+    stints = _stints(history)
+    headline_charts, rare_charts = _evaluation_charts(history)
     return {
         "title": history.url,
         "about": f"{sum(spec.count for spec in run.schema):,} parameters in "
         f"{counted(len(run.fragments), 'fragment')}, created by {run.manifest.created_by}",
-        "facts": [
-            *_headlines(history),
-            ["rounds", f"{len(records):,}"],
-            ["learners", f"{len(counts):,}"],
-            [
-                "time" if len(known) == len(times) else "time, as far as recorded",
-                shown_seconds(known[-1] - known[0]) if known else "-",
-            ],
-            ["last loss", "-" if last_loss is None else f"{last_loss:.4g}"],
-            ["traffic", shown_bytes(round(total))],
-            ["would cost on AWS S3", _dollars(run, records, known)],
-            ["plus, if nodes are outside AWS", f"${egress:,.2f}"],
-        ],
+        "facts": _facts(history, learners=len(attendance)),
         "rounds": [record.round for record in records],
-        "times": times if len(known) == len(times) else None,
+        "times": None if None in times else times,
         "samples": None if None in samples else samples,
+        "breaks": _breaks([stint for own in stints.values() for stint in own]),
         "loss": _rounded([mean_loss([record]) for record in records]),
-        "evaluations": _evaluations(history),
-        "metrics": _metrics(records, {one.name for one in history.evaluations}),
-        "rate": _by_period(records, samples_per_second(records), seconds),
-        "cosine": _by_period(records, [one.cosine for one in records], [1] * len(records)),
+        "evaluations": headline_charts,
+        "rare_metrics": rare_charts,
+        "metrics": _regular_metrics(history),
+        "rate": [rate for stretch in history.stretches() for rate in _rates(stretch)],
+        "cosine": _by_period(records, cosines, weights=[1] * len(records)),
         "quorum": _rounded([record.quorum_seconds for record in records]),
         "grace": _rounded([record.grace_seconds for record in records]),
         "sync": _rounded([record.estimates.sync for record in records]),
         "up": [round(up) for up, _ in traffic],
         "down": [down for _, down in traffic],
-        "presence_note": f"The {len(names)} of {len(counts)} learners that were in the most rounds"
-        if more
-        else "A line for each learner",
-        "learners": [_learner(name, records, len(run.fragments)) for name in names],
+        "presence_note": presence_note,
+        "learners": [_learner(name, history, stints[name]) for name in names],
     }
 
 
-def _headlines(history: History) -> list[list[str]]:
+# The figures above the charts
+
+
+def _facts(history: History, learners: int) -> list[tuple[str, str]]:
+    records = history.records
+    headlines = list(filter(is_headline, newest_values(history.evaluations)))[:2]
+    times = [record.closed_at for record in records if record.closed_at is not None]
+    seconds = times[-1] - times[0] if times else 0.0
+    time_label = "time" if len(times) == len(records) else "time, as far as recorded"
+    last_loss = mean_loss(newest_with_metrics(history.run, records))
+    traffic = _traffic(history)
+    rounds_per_record = history.rounds / max(len(records), 1)
+    uploaded = rounds_per_record * sum(up for up, _ in traffic)
+    downloaded = rounds_per_record * sum(down for _, down in traffic)
     return [
-        [f"{one.name}, {one.source}", "NaN" if one.value is None else f"{one.value:.4g}"]
-        for one in headlines(history.evaluations)[:2]
+        *((f"{found.name}, {found.source}", shown_value(found.value)) for found in headlines),
+        ("rounds", f"{history.rounds:,}"),
+        ("learners", f"{learners:,}"),
+        (time_label, shown_seconds(seconds) if times else "-"),
+        ("last loss", "-" if last_loss is None else shown_value(last_loss)),
+        ("traffic", shown_bytes(round(uploaded + downloaded))),
+        ("would cost on AWS S3", f"${_dollars(history, seconds):,.2f}" if seconds > 0 else "-"),
+        ("plus, if nodes are outside AWS", f"${downloaded / GB * EGRESS['AWS']:,.2f}"),
     ]
 
 
-def _evaluations(history: History) -> list[tuple[str, list[dict[str, object]]]]:
-    """For each metric, a line for the commit and for each learner: pairs of index and value."""
-    rounds = [record.round for record in history.records]
-    found: dict[str, dict[tuple[bool, str], list[tuple[int, float]]]] = {}
-    for one in history.evaluations:
-        if one.value is not None:
-            index = min(bisect_left(rounds, one.round), len(rounds) - 1)
-            line = found.setdefault(one.name, {}).setdefault(
-                (one.model != "commit", one.source), []
-            )
-            line.append((index, one.value))
-
-    def lines(name: str) -> list[dict[str, object]]:
-        chosen = sorted(found[name].items())[: 1 + MOST_LEARNERS]
-        return [{"name": source, "bold": not is_own, "points": x} for (is_own, source), x in chosen]
-
-    return [(name, lines(name)) for name in sorted(found, key=headline_first)[:MOST_METRICS]]
+def _traffic(history: History) -> list[tuple[float, float]]:
+    """For each record, the bytes that all nodes uploaded and downloaded."""
+    costs = history.run.costs
+    return [
+        costs.moved(costs.parts[record.fragment], len(record.participants))
+        for record in history.records
+    ]
 
 
-def _metrics(
-    records: Sequence[RoundRecord], drawn: Collection[str]
-) -> list[tuple[str, list[float | None]]]:
-    """Each metric but the loss and those ``drawn``, with its mean in each round."""
-    means = [mean_metrics([record]) for record in records]
-    counts = Counter(name for one in means for name in one if name not in drawn)
+def _dollars(history: History, seconds: float) -> float:
+    """The cost of the run's requests and storage on S3 Standard, for nodes in the same region."""
+    nodes = round(fmean(len(record.participants) for record in history.records))
+    plan = replace(plan_of(history.run, history.records), nodes=max(nodes, 1))
+    monthly = monthly_dollars(plan, Prices())
+    monthly_rounds = MONTH_SECONDS / plan.round_seconds
+    per_round = (monthly["PUT"] + monthly["LIST"] + monthly["GET"]) / monthly_rounds
+    return per_round * history.rounds + monthly["storage"] * seconds / MONTH_SECONDS
+
+
+# Metrics
+
+
+def _evaluation_charts(history: History) -> tuple[list[object], list[object]]:
+    """The charts that come before the training loss, and those of the other rare metrics."""
+    by_name: dict[str, list[Evaluation]] = {}
+    for evaluation in history.evaluations:
+        if evaluation.value is not None:
+            by_name.setdefault(evaluation.name, []).append(evaluation)
+    headlines = {evaluation.name for evaluation in filter(is_headline, history.evaluations)}
+    names = sorted(by_name, key=lambda name: (name not in headlines, held_out_first(name)))
+    before: list[object] = []
+    after: list[object] = []
+    for name in names[:MOST_METRICS]:
+        charts = before if name in headlines else after
+        charts.append((name, _evaluation_lines(history, by_name[name])))
+    return before, after
+
+
+def _evaluation_lines(history: History, evaluations: Sequence[Evaluation]) -> list[object]:
+    """A line for the commit and one for each learner. A point is a position and a value."""
+    by_source: dict[tuple[str, str], list[Evaluation]] = {}
+    for evaluation in evaluations:
+        learner = "" if evaluation.is_of_commit else evaluation.learner
+        by_source.setdefault((learner, evaluation.source), []).append(evaluation)
+    lines: list[object] = []
+    for learner, source in sorted(by_source)[: 1 + MOST_LEARNERS]:
+        shown = _thinned(by_source[learner, source])
+        positions = [round(history.position(evaluation.round), 3) for evaluation in shown]
+        values = _rounded([evaluation.value for evaluation in shown])
+        points = list(zip(positions, values, strict=True))
+        lines.append({"name": source, "learner": learner, "points": points})
+    return lines
+
+
+def _regular_metrics(history: History) -> list[tuple[str, Series]]:
+    """The metrics that only the records have, except the loss, with their means in each round."""
+    evaluated = {evaluation.name for evaluation in history.evaluations}
+    means = [mean_metrics([record]) for record in history.records]
+    counts = Counter(name for metrics in means for name in metrics if name not in evaluated)
     names = sorted(name for name, _ in counts.most_common(MOST_METRICS))
-    return [(name, _rounded([one.get(name) for one in means])) for name in names]
+    return [(name, _rounded([metrics.get(name) for metrics in means])) for name in names]
 
 
-def _learner(name: str, records: Sequence[RoundRecord], fragments: int) -> dict[str, object]:
-    presence: list[str] = []
-    losses: list[float | None] = []
-    for record in records:
-        part = record.part_of(name)
-        rejected = any(learner == name for learner, _ in record.rejected)
-        presence.append("1" if part and part.scale else "x" if part or rejected else "0")
-        losses.append(None if part is None else dict(part.metrics).get(LOSS))
-    share = merged_share([(one, part) for one in records if (part := one.part_of(name))], fragments)
-    return {"name": name, "presence": "".join(presence), "loss": _rounded(losses), "merged": share}
+def _rates(stretch: Sequence[RoundRecord]) -> Series:
+    """The samples a second in consecutive rounds."""
+    times = [record.closed_at for record in stretch]
+    durations = [end - start if start and end else 0.0 for start, end in pairwise(times)]
+    return _by_period(stretch, samples_per_second(stretch), weights=[0.0, *durations])
 
 
-def _by_period(
-    records: Sequence[RoundRecord], values: Sequence[float | None], weights: Sequence[float]
-) -> list[float | None]:
+# Learners
+
+
+def _learner(name: str, history: History, stints: Sequence[range]) -> dict[str, object]:
+    parts = [record.part_of(name) for record in history.records]
+    return {
+        "name": name,
+        "presence": "".join(_presence(name, record) for record in history.records),
+        "loss": _rounded([dict(part.metrics).get(LOSS) if part else None for part in parts]),
+        "merged": _mean_merged_share(name, history),
+        "breaks": _breaks(stints),
+    }
+
+
+def _presence(name: str, record: RoundRecord) -> str:
+    if part := record.part_of(name):
+        return MERGED if part.scale else REJECTED
+    return REJECTED if name in dict(record.rejected) else ABSENT
+
+
+def _mean_merged_share(name: str, history: History) -> float | None:
+    shares = []
+    for stretch in history.stretches():
+        parts = ((record, record.part_of(name)) for record in stretch)
+        contributions = [(record, part) for record, part in parts if part]
+        share = merged_share(contributions, len(history.run.fragments))
+        if share is not None:
+            shares.append(share)
+    return fmean(shares) if shares else None
+
+
+def _stints(history: History) -> dict[str, list[range]]:
+    """By learner, the indices of the records from each arrival to the next absence or restart."""
+    longest_gap = max(len(history.run.fragments), FEW_ROUNDS)
+    stints: dict[str, list[range]] = {}
+    last_steps: dict[str, int] = {}
+    for index, record in enumerate(history.records):
+        for part in record.participants:
+            own = stints.setdefault(part.learner, [])
+            has_restarted = part.local_step < last_steps.get(part.learner, 0)
+            if own and not has_restarted and index - own[-1].stop <= longest_gap:
+                own[-1] = range(own[-1].start, index + 1)
+            else:
+                own.append(range(index, index + 1))
+            last_steps[part.learner] = part.local_step
+    return stints
+
+
+def _breaks(stints: Sequence[range]) -> list[float]:
+    """The positions at which a line is interrupted: the middle of each gap between ``stints``."""
+    breaks = []
+    covered = -1
+    for stint in sorted(stints, key=lambda stint: stint.start):
+        if 0 <= covered < stint.start:
+            breaks.append((covered + stint.start) / 2)
+        covered = max(covered, stint[-1])
+    return breaks
+
+
+# Series
+
+
+def _by_period(records: Sequence[RoundRecord], values: Series, weights: Sequence[float]) -> Series:
     """For each round, the weighted mean of its period. Single rounds differ by their fragments."""
-    means: list[float | None] = []
-    for _, group in groupby(range(len(records)), lambda index: records[index].version):
-        period = [(values[index], weights[index]) for index in group]
-        known = [(x, weight) for x, weight in period if x is not None and weight > 0]
+    means: Series = []
+    for _, indices in groupby(range(len(records)), lambda index: records[index].version):
+        period = [(values[index], weights[index]) for index in indices]
+        known = [(value, weight) for value, weight in period if value is not None and weight > 0]
         total = sum(weight for _, weight in known)
-        means += [sum(x * weight for x, weight in known) / total if known else None] * len(period)
+        mean = sum(value * weight for value, weight in known) / total if known else None
+        means += [mean] * len(period)
     return _rounded(means)
 
 
-def _dollars(run: Run, records: Sequence[RoundRecord], times: Sequence[float]) -> str:
-    """The cost of the run's requests and storage on S3 Standard, for nodes in the same region."""
-    if len(times) < 2 or times[-1] <= times[0]:
-        return "-"
-    nodes = max(round(sum(len(one.participants) for one in records) / len(records)), 1)
-    plan = replace(plan_of(run, records), nodes=nodes)
-    costs = monthly_dollars(plan, Prices())
-    requests = sum(costs[name] for name in ("PUT", "LIST", "GET")) * plan.round_seconds
-    months = (times[-1] - times[0]) / MONTH_SECONDS
-    return f"${requests * len(records) / MONTH_SECONDS + costs['storage'] * months:,.2f}"
+def _thinned[T](points: Sequence[T]) -> list[T]:
+    """About ``MOST_POINTS`` evenly spaced points, with the first and the last."""
+    stride = max(math.ceil(len(points) / MOST_POINTS), 1)
+    return [*points[:-1:stride], *points[-1:]]
 
 
-def _rounded(values: Sequence[float | None]) -> list[float | None]:
-    return [float(f"{x:.5g}") if x is not None and abs(x) < 1e308 else None for x in values]
+def _rounded(values: Series) -> Series:
+    """The values with five digits. Those that could round to infinity, which JSON lacks, go."""
+    return [
+        float(f"{value:.5g}") if value is not None and abs(value) < 1e308 else None
+        for value in values
+    ]

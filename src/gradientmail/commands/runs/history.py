@@ -1,54 +1,132 @@
-"""All records and evaluations of a run, for ``report``."""
+"""Reads the records and evaluations of a run for ``report``: all, or a sample of a long run's."""
 
+from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 
 from gradientmail.commands.base import show_progress
-from gradientmail.commands.runs.records import is_held_out_loss, reported
+from gradientmail.commands.runs.records import newest_round, step_metrics
 from gradientmail.exchange import layout
-from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
+from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss, newest
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
-from gradientmail.verification.reading import each, sound_round, with_unlisted
+from gradientmail.verification.reading import each, sound_round
+
+MOST_RECORDS = 5000
+MOST_BATCHES = 3000
+"""At most this many stored batches of evaluations are read."""
+STRETCH_ROUNDS = 50
+"""A sample consists of stretches of this many consecutive rounds. Speeds and merged shares are
+measured between neighbouring rounds, and need about two periods of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """What is readable of the run at ``url``, in the order of the rounds."""
+    """What was read of the run at ``url``, in the order of the rounds."""
 
     url: str
     run: Run
+    rounds: int
+    """The number of rounds that the run has committed."""
     records: list[RoundRecord]
     evaluations: list[Evaluation]
-    lost: int
-    """The number of records that are missing or damaged."""
+    batches: int
+    """The number of batches of evaluations that the run has stored."""
+
+    @property
+    def lost(self) -> int:
+        """The number of requested records that were missing or damaged."""
+        return min(self.rounds, MOST_RECORDS) - len(self.records)
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether the run has more rounds than were requested."""
+        return self.rounds > MOST_RECORDS
+
+    def sampling_notes(self) -> list[str]:
+        """Sentences that tell the reader what was left out."""
+        notes = []
+        if self.is_sampled:
+            notes.append(
+                f"{self.url} is sampled: {MOST_RECORDS:,} of its {self.rounds:,} rounds were read, "
+                f"in evenly spaced stretches of {STRETCH_ROUNDS}. What happened between them is "
+                "not shown, and totals are estimates"
+            )
+        if self.batches > MOST_BATCHES:
+            notes.append(f"The evaluations of {self.url} are sampled")
+        return notes
+
+    def position(self, number: int) -> float:
+        """A round's index in ``records``; a fraction if the round lies between two of them."""
+        index = bisect_left(self.records, number, key=attrgetter("round"))
+        if index == 0:
+            return 0
+        if index == len(self.records):
+            return index - 1
+        before = self.records[index - 1].round
+        after = self.records[index].round
+        return index - (after - number) / (after - before)
+
+    def stretches(self) -> list[list[RoundRecord]]:
+        """The records, cut wherever the round between two of them was not read."""
+        stretches: list[list[RoundRecord]] = []
+        for record in self.records:
+            if not stretches or record.round > stretches[-1][-1].round + 1:
+                stretches.append([])
+            stretches[-1].append(record)
+        return stretches
 
 
 async def read_history(exchange: Exchange, run: Run, url: str) -> History:
-    """Read every record and evaluation."""
-    stored = await _stored_evaluations(exchange)  # first, so that each one's round is read too
-    records, lost = await read_rounds(exchange)
-    # A metric of ``step`` is only in the records for as long as each snapshot has it.
-    names, known = {one.name for one in stored}, {(x.name, x.learner, x.value) for x in stored}
-    stepped = reported(records, lambda name: name in names or is_held_out_loss(name))
-    evaluations = stored + [x for x in stepped if (x.name, x.learner, x.value) not in known]
-    return History(url, run, records, sorted(evaluations, key=lambda one: one.round), lost)
+    """Read up to ``MOST_RECORDS`` records and ``MOST_BATCHES`` batches of evaluations."""
+    # Evaluations come first, so that none of a live run is newer than the last record.
+    batch_keys = await exchange.keys(layout.EVALUATIONS_ALL)
+    stored = await _read_evaluations(exchange, batch_keys)
+    rounds = await newest_round(exchange, run) + 1
+    records = await _read_rounds(exchange, _sampled_rounds(rounds))
+    evaluations = sorted(stored + _only_in_records(records, stored), key=attrgetter("round", "at"))
+    return History(url, run, rounds, records, evaluations, batches=len(batch_keys))
 
 
-async def read_rounds(exchange: Exchange) -> tuple[list[RoundRecord], int]:
-    """All readable records in order, and the number of those that are missing or damaged."""
-    numbers = await exchange.rounds_from(0)
-    numbers = await with_unlisted(exchange, numbers, 0, max(numbers, default=-1))
+def _sampled_rounds(rounds: int) -> Sequence[int]:
+    """The rounds to read. They include the first and the last."""
+    if rounds <= MOST_RECORDS:
+        return range(rounds)
+    stretches = MOST_RECORDS // STRETCH_ROUNDS
+    last_start = rounds - STRETCH_ROUNDS
+    starts = (last_start * index // (stretches - 1) for index in range(stretches))
+    return [start + offset for start in starts for offset in range(STRETCH_ROUNDS)]
+
+
+async def _read_rounds(exchange: Exchange, numbers: Sequence[int]) -> list[RoundRecord]:
     records: list[RoundRecord] = []
     async for _, record in each(numbers, partial(sound_round, exchange)):
         if record is not None:
             records.append(record)
             show_progress("records", len(records), len(numbers))
-    return records, max(len(numbers), records[-1].round + 1 if records else 0) - len(records)
+    return records
 
 
-async def _stored_evaluations(exchange: Exchange) -> list[Evaluation]:
+async def _read_evaluations(exchange: Exchange, keys: Sequence[str]) -> list[Evaluation]:
     log = EvaluationLog(exchange.mailbox, exchange.run_id)
-    keys = await exchange.keys(layout.EVALUATIONS_ALL)
-    return [one async for _, batch in each(keys, log.read) for one in batch or ()]
+    is_sampled = len(keys) > MOST_BATCHES
+    # The summary has the newest values and the held-out loss's curve, which a sample might miss.
+    evaluations = await log.summary()
+    async for _, batch in each(keys[:MOST_BATCHES], log.read):  # the keys are random
+        if batch:
+            evaluations += newest(batch) if is_sampled else batch
+    return list(dict.fromkeys(evaluations))
+
+
+def _only_in_records(
+    records: Sequence[RoundRecord], stored: Sequence[Evaluation]
+) -> list[Evaluation]:
+    """The values that a node did not store as evaluations, because every snapshot had one."""
+    identity = attrgetter("name", "learner", "value")
+    known = set(map(identity, stored))
+    names = {evaluation.name for evaluation in stored}
+    recorded = step_metrics(records, lambda name: name in names or is_held_out_loss(name))
+    return [evaluation for evaluation in recorded if identity(evaluation) not in known]

@@ -26,7 +26,7 @@ type Contributions = Sequence[tuple[RoundRecord, Participant]]
 
 @dataclass(frozen=True, slots=True)
 class LearnerStatus:
-    """A learner. The fields are the keys of ``status --json``."""
+    """The state of a learner. The fields are the keys of ``status --json``."""
 
     learner: str
     state: State
@@ -45,7 +45,12 @@ class LearnerStatus:
     scaled: int
     """In how many of the newest rounds the guard has scaled its delta down or left it out."""
     left_out: int
-    """In how many of those it has left it out."""
+    """In how many of the newest rounds the guard has left its delta out."""
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the learner is alive and past its start."""
+        return self.state in ("live", "late")
 
 
 async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]:
@@ -75,88 +80,110 @@ def learners_of(
             merged.setdefault(part.learner, []).append((record, part))
         for learner, reason in record.rejected:
             rejected.setdefault(learner, []).append(reason)
-    found = (
-        _learner(
-            who,
-            merged.get(who, []),
-            rejected.get(who, []),
-            beats.get(who),
-            records,
-            now,
+    learners = []
+    for name in sorted({*beats, *merged, *rejected, *out}):
+        status = _learner(
+            name,
+            merged=merged.get(name, []),
+            rejected=rejected.get(name, []),
+            beat=beats.get(name),
+            records=records,
+            now=now,
             fragments=fragments,
         )
-        for who in sorted({*beats, *merged, *rejected, *out})
-    )
-    return tuple(replace(one, state="out") if one.learner in out else one for one in found)
+        learners.append(replace(status, state="out") if name in out else status)
+    return tuple(learners)
 
 
 def _learner(
-    who: str,
+    name: str,
+    *,
     merged: Contributions,
     rejected: Sequence[str],
     beat: Beat | None,
     records: Sequence[RoundRecord],
     now: float,
-    *,
     fragments: int,
 ) -> LearnerStatus:
     rounds = [record.round for record, _ in merged]
-    lease, is_merger = beat or Beat(), layout.is_merger(who)
+    lease = beat or Beat()
     joined = lease.since or 0.0
     # Once it is in a few rounds, or has left, the rounds of its startup no longer count as missed.
     first = rounds[0] if rounds and (beat is None or len(rounds) >= FEW_ROUNDS) else 0
     possible = [
-        one
-        for one in records
-        if one.round in rounds or (one.round >= first and (one.closed_at or now) > joined)
+        record
+        for record in records
+        if record.round in rounds or (record.round >= first and (record.closed_at or now) > joined)
     ]
-    signs = (lease.at, *(record.closed_at for record, _ in merged))
-    seen = max(filter(None, signs), default=None)
+    signs_of_life = (lease.at, *(record.closed_at for record, _ in merged))
+    seen = max(filter(None, signs_of_life), default=None)
+    if layout.is_merger(name):
+        state = _merger_state(seen, now)
+    else:
+        state = _state(beat, rounds, possible, seen, now)
     speed = _steps_per_second(merged, joined)
-    batch = sum(p.tokens for _, p in merged) / max(sum(p.steps for _, p in merged), 1)
+    parts = [part for _, part in merged]
+    batch = sum(part.tokens for part in parts) / max(sum(part.steps for part in parts), 1)
+    has_missed_all = not merged and len(possible) > FEW_ROUNDS
+    scaled = [part for record, part in merged if part.scale < 1 and is_outlier(record, part)]
     return LearnerStatus(
-        learner=who,
-        state=_merger_state(seen, now) if is_merger else _state(beat, rounds, possible, seen, now),
+        learner=name,
+        state=state,
         share=len(rounds) / max(len(possible), 1),
         steps_per_second=speed,
         tokens_per_second=None if speed is None else speed * batch,
-        metrics={name: value for _, part in merged for name, value in part.metrics},
+        metrics={metric: value for part in parts for metric, value in part.metrics},
         seen_seconds=None if seen is None else max(now - seen, 0.0),
         rejected=tuple(dict.fromkeys(rejected)),
-        merged_share=merged_share(merged, fragments)
-        if merged or len(possible) <= FEW_ROUNDS
-        else 0.0,
-        scaled=sum(part.scale < 1 and is_outlier(record, part) for record, part in merged),
-        left_out=sum(part.scale == 0 for _, part in merged),
+        merged_share=0.0 if has_missed_all else merged_share(merged, fragments),
+        scaled=len(scaled),
+        left_out=[part.scale for part in parts].count(0),
     )
 
 
 def merged_share(merged: Contributions, fragments: int) -> float | None:
     """Steps merged ÷ steps made, over all fragments; None if ``merged`` spans under a period."""
-    if not merged or merged[-1][0].round - merged[0][0].round < fragments:
+    if not merged:
         return None
-    made, before = 0, merged[0][1].local_step
-    first, last = dict[int, int](), dict[int, int]()
+    first_record, first_part = merged[0]
+    last_record, _ = merged[-1]
+    rounds = last_record.round - first_record.round
+    if rounds < fragments:
+        return None
+
+    steps_made = 0
+    previous_step = first_part.local_step
+    starts: dict[int, int] = {}  # by fragment, the steps made before its first delta began
+    ends: dict[int, int] = {}
     for record, part in merged:
-        made += part.local_step - before if part.local_step >= before else part.steps  # a restart
-        before, last[record.fragment] = part.local_step, made
-        first.setdefault(record.fragment, made - part.steps)
+        has_restarted = part.local_step < previous_step
+        steps_made += part.steps if has_restarted else part.local_step - previous_step
+        previous_step = part.local_step
+        starts.setdefault(record.fragment, steps_made - part.steps)
+        ends[record.fragment] = steps_made
+
     # A fragment is merged a period after its steps at the latest, unless rounds were missed.
-    period = made * fragments / (merged[-1][0].round - merged[0][0].round)
-    spans = (max(last.get(p, 0) - first.get(p, 0), made - period) for p in range(fragments))
-    return min(sum(part.merged_steps for _, part in merged) / max(sum(spans), 1), 1.0)
+    period = steps_made * fragments / rounds
+    steps_due = sum(
+        max(ends.get(fragment, 0) - starts.get(fragment, 0), steps_made - period)
+        for fragment in range(fragments)
+    )
+    steps_merged = sum(part.merged_steps for _, part in merged)
+    return min(steps_merged / max(steps_due, 1), 1.0)
 
 
 def _steps_per_second(merged: Contributions, joined: float) -> float | None:
     """Steps ÷ seconds between the contributions of one process: with pauses, without a flush."""
     timed = [(record.closed_at, part.local_step) for record, part in merged if record.closed_at]
-    spans = [
-        (end - start, after - before)
-        for (start, before), (end, after) in pairwise(timed)
-        if before <= after and before != timed[-1][1] and not start < joined < end
-    ]
-    seconds = sum(seconds for seconds, _ in spans)
-    return sum(steps for _, steps in spans) / seconds if seconds > 0 else None
+    steps = 0
+    seconds = 0.0
+    for (start, step_before), (end, step_after) in pairwise(timed):
+        has_restarted = step_after < step_before or start < joined < end
+        is_flushing = step_before == timed[-1][1]
+        if not has_restarted and not is_flushing:
+            steps += step_after - step_before
+            seconds += end - start
+    return steps / seconds if seconds > 0 else None
 
 
 def _merger_state(seen: float | None, now: float) -> State:
@@ -176,12 +203,13 @@ def _state(
     if seen is None:
         return "unknown"
     beats_missed = (now - seen) / max(beat.every or 0.0, BEAT_SECONDS)
-    rounds_missed = sum((record.closed_at or 0) > seen for record in possible)
-    longest_absence = max((b - a for a, b in pairwise(rounds)), default=math.inf)
+    rounds_missed = len([record for record in possible if (record.closed_at or 0) > seen])
+    longest_absence = max((end - start for start, end in pairwise(rounds)), default=math.inf)
     if beats_missed > SILENT_BEATS or rounds_missed > FEW_ROUNDS * longest_absence:
         return "silent"
     if len(possible) <= FEW_ROUNDS:
         return "live" if rounds else "starting"
     if 2 * len(rounds) >= len(possible):
         return "live"
-    return "silent" if now - seen > 1.25 * (beat.every or BEAT_SECONDS) else "late"
+    beat_is_overdue = now - seen > 1.25 * (beat.every or BEAT_SECONDS)
+    return "silent" if beat_is_overdue else "late"

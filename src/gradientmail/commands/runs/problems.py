@@ -8,13 +8,17 @@ from gradientmail.commands.runs.state import Status
 from gradientmail.events.base import counted, shown_names, shown_seconds
 from gradientmail.exchange.layout import is_merger
 
-STALL_ROUNDS, STALL_SECONDS = 5, 60.0
-"""A run has stalled if no commit has come for so many usual rounds, and so many seconds."""
+STALL_ROUNDS = 5
+"""A run has stalled if no commit has come in the usual time of this many rounds."""
+STALL_SECONDS = 60.0
+"""A shorter wait than this is never a stall."""
 SLOWER = 4
 """A learner is a straggler if the fastest learner steps more than this many times as fast."""
-PARALLEL, NEARLY_PARALLEL = 0.99, 0.92
-"""Learners that read the same batches have a cosine above the first. The second is reached if they
-read them a few steps apart, but also on their own data early in training."""
+PARALLEL = 0.99
+"""Learners that read the same batches have a cosine above this."""
+NEARLY_PARALLEL = 0.92
+"""Learners reach this cosine if they read the same batches a few steps apart, but also on their own
+data early in training."""
 FIRST_JUDGED = 8
 """The mean cosine of the newest rounds counts from this round on."""
 
@@ -50,29 +54,30 @@ def _damage(status: Status) -> Iterator[Problem]:
 
 def expected(status: Status) -> list[LearnerStatus]:
     """The learners that should be training. The run needs no merger."""
-    present = (one for one in status.learners if one.state not in ("left", "out"))
-    return [one for one in present if not is_merger(one.learner)]
+    present = (node for node in status.learners if node.state not in ("left", "out"))
+    return [node for node in present if not is_merger(node.learner)]
 
 
 def _attendance(status: Status) -> Iterator[Problem]:
-    if not (present := expected(status)) and not status.stop_reached:
+    present = expected(status)
+    if not present and not status.stop_reached:
         state = "finished" if status.progress is None else "paused"
         yield Problem(
             f"The run is {state}: all learners have left. gradientmail export writes its model. "
             "To train on, start its script again with the same address",
             is_notice=True,
         )
-    if silent := [one for one in present if one.state == "silent"]:
-        least = shown_seconds(min(one.seen_seconds or 0.0 for one in silent))
+    if silent := [node for node in present if node.state == "silent"]:
+        least = shown_seconds(min(node.seen_seconds or 0.0 for node in silent))
         yield Problem(
             f"No sign of life from {_named(silent)} for {least}. Look at the log. If a process has "
             "died, start it again with the same learner_id; the others go on without it"
         )
-    for one in present:
-        if one.rejected:
-            reasons = ", ".join(one.rejected)
-            yield Problem(f"Snapshots of {one.learner} are rejected ({reasons}): look at its log")
-    if late := [one for one in present if one.state == "late" and not one.rejected]:
+    for node in present:
+        if node.rejected:
+            reasons = ", ".join(node.rejected)
+            yield Problem(f"Snapshots of {node.learner} are rejected ({reasons}): look at its log")
+    if late := [node for node in present if node.state == "late" and not node.rejected]:
         yield Problem(
             f"Most of the newest rounds closed without {_named(late)}. Unless that was a pause, "
             "such as an evaluation, use a faster link or machine, or raise quorum_size or "
@@ -81,22 +86,23 @@ def _attendance(status: Status) -> Iterator[Problem]:
 
 
 def _guarded(status: Status) -> Iterator[Problem]:
-    """Once a learner or the run has ended, only deltas that were left out are worth a word."""
-    for one in status.learners:
-        is_over = one.state == "left" or status.progress == 1
-        rounds = one.left_out if is_over else one.scaled
-        if rounds and one.state != "out":
-            ending = "" if is_over else f". gradientmail stop URL --node {one.learner} takes it out"
+    """Deltas that the guard has scaled. After a learner's end, only those that it left out."""
+    for node in status.learners:
+        is_over = node.state == "left" or status.progress == 1
+        rounds = node.left_out if is_over else node.scaled
+        if rounds and node.state != "out":
+            advice = f". gradientmail stop URL --node {node.learner} takes it out"
+            ending = "" if is_over else advice
             yield Problem(
-                f"Deltas of {one.learner} are far longer than the others, and were scaled down or "
+                f"Deltas of {node.learner} are far longer than the others, and were scaled down or "
                 f"left out in {counted(rounds, 'recent round')}: check its learning rate{ending}"
             )
 
 
 def _stragglers(status: Status) -> Iterator[Problem]:
-    timed = [one for one in status.learners if one.state == "live" and one.steps_per_second]
-    fastest = max((one.steps_per_second or 0.0 for one in timed), default=0.0)
-    slow = [one for one in timed if SLOWER * (one.steps_per_second or 0.0) < fastest]
+    timed = [node for node in status.learners if node.state == "live" and node.steps_per_second]
+    fastest = max((node.steps_per_second or 0.0 for node in timed), default=0.0)
+    slow = [node for node in timed if SLOWER * (node.steps_per_second or 0.0) < fastest]
     if slow and status.grace_share > 0.5:
         yield Problem(
             f"Rounds wait {min(status.grace_share, 1):.0%} of their time for {_named(slow)}. "
@@ -108,7 +114,8 @@ def _stragglers(status: Status) -> Iterator[Problem]:
 def _stall(status: Status, now: float) -> Iterator[Problem]:
     if status.committed_at is None or not status.rounds_per_hour or not expected(status):
         return
-    usual, waited = 3600 / status.rounds_per_hour, now - status.committed_at
+    usual = 3600 / status.rounds_per_hour
+    waited = now - status.committed_at
     longest = max(STALL_ROUNDS * usual, STALL_SECONDS)
     if waited > longest:
         age = max(now - status.joined_at, 0.0)
@@ -121,8 +128,8 @@ def _stall(status: Status, now: float) -> Iterator[Problem]:
 
 
 def _training(status: Status) -> Iterator[Problem]:
-    training = [one for one in status.learners if one.state in ("live", "late")]
-    if diverged := [one for one in training if one.metrics.get("loss", 0.0) is None]:
+    training = [node for node in status.learners if node.is_training]
+    if diverged := [node for node in training if node.metrics.get("loss", 0.0) is None]:
         yield Problem(
             f"The loss of {_named(diverged)} is not a finite number: lower the learning rate, and "
             "reset the optimizer"
@@ -140,4 +147,4 @@ def _training(status: Status) -> Iterator[Problem]:
 
 
 def _named(learners: Sequence[LearnerStatus]) -> str:
-    return shown_names([one.learner for one in learners])
+    return shown_names([node.learner for node in learners])

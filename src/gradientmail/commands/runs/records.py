@@ -1,14 +1,13 @@
 """Finds and reads the newest records of a run that may be live, or damaged."""
 
 import asyncio
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import evaluations as stored
 from gradientmail.exchange import layout
 from gradientmail.exchange.curves import LOSS
-from gradientmail.exchange.evaluations import Evaluation
+from gradientmail.exchange.evaluations import Evaluation, is_held_out_loss
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
@@ -56,48 +55,63 @@ async def read_records(exchange: Exchange, numbers: Iterable[int]) -> list[Round
     return [record for record in found if record is not None]
 
 
-def newest_rated(run: Run, records: Sequence[RoundRecord]) -> list[RoundRecord]:
+def newest_with_metrics(run: Run, records: Sequence[RoundRecord]) -> list[RoundRecord]:
     """The records that give a run's current loss and metrics: the newest one of each fragment."""
-    rated = [one for one in records[-RECENT:] if any(part.metrics for part in one.participants)]
-    return rated[-len(run.fragments) :]
+    with_metrics = [
+        record for record in records[-RECENT:] if any(part.metrics for part in record.participants)
+    ]
+    return with_metrics[-len(run.fragments) :]
 
 
 def mean_metrics(records: Sequence[RoundRecord]) -> dict[str, float]:
     """The mean of each metric but the loss, over all merged contributions that have it."""
-    values: dict[str, list[float]] = {}
-    for part in (part for record in records for part in record.participants if part.scale):
-        for name, value in part.metrics:
-            if name != LOSS and value is not None:
-                values.setdefault(name, []).append(value)
-    return {name: sum(x / len(found) for x in found) for name, found in sorted(values.items())}
+    by_name: dict[str, list[float]] = {}
+    for metric in step_metrics(records, lambda _: True):
+        if metric.value is not None:
+            by_name.setdefault(metric.name, []).append(metric.value)
+    return {
+        name: sum(value / len(values) for value in values)  # a plain sum could overflow
+        for name, values in sorted(by_name.items())
+    }
 
 
-def is_held_out_loss(name: str) -> bool:
-    """Whether a metric is named like ``held_out``, ``eval_loss``, ``val/loss`` or ``test_loss``."""
-    words = set(re.findall("[a-z]+", name.lower()))
-    splits = {"held", "heldout", "eval", "val", "valid", "validation", "test"}
-    return words == {"held", "out"} or (LOSS in words and not words.isdisjoint(splits))
+def step_metrics(
+    records: Sequence[RoundRecord], is_wanted: Callable[[str], bool]
+) -> Iterator[Evaluation]:
+    """The wanted metrics of merged contributions, as evaluations, without the training loss."""
+    for record in records:
+        at = record.closed_at or 0.0
+        for part in record.participants:
+            for name, value in part.metrics:
+                if name != LOSS and is_wanted(name) and part.scale:
+                    yield Evaluation(name, value, part.learner, round=record.round - 1, at=at)
 
 
-def headline_first(name: str) -> tuple[bool, str]:
-    """The key by which evaluations are sorted for people."""
+def newest_values(evaluations: Iterable[Evaluation]) -> list[Evaluation]:
+    """Each metric's newest value for the commit, and its newest other value if that is newer."""
+    newest = stored.newest(evaluations)
+    commits = {found.name: (found.round, found.at) for found in newest if found.is_of_commit}
+    current = (
+        found
+        for found in newest
+        if found.name not in commits or (found.round, found.at) >= commits[found.name]
+    )
+    return sorted(current, key=lambda evaluation: held_out_first(evaluation.name))
+
+
+def held_out_first(name: str) -> tuple[bool, str]:
+    """The key by which metrics are sorted for people."""
     return not is_held_out_loss(name), name
 
 
-def reported(records: Sequence[RoundRecord], wanted: Callable[[str], bool]) -> Iterator[Evaluation]:
-    """The ``wanted`` metrics of ``step`` as evaluations, without the training loss."""
-    for record in records:
-        for part in record.participants:
-            for name, value in part.metrics:
-                if name != LOSS and wanted(name) and part.scale:
-                    yield Evaluation(
-                        name, value, part.learner, record.round - 1, record.closed_at or 0.0
-                    )
+def is_headline(evaluation: Evaluation) -> bool:
+    """Whether a value rates the model: it is a held-out loss, or comes from ``log_evaluation``.
+
+    Any other rare metric of ``step``, such as a gradient's norm, is shown after the training loss.
+    """
+    return bool(evaluation.model) or is_held_out_loss(evaluation.name)
 
 
-def headlines(evaluations: Iterable[Evaluation]) -> list[Evaluation]:
-    """Each metric's newest value for the commit, and the newest other one if that is newer."""
-    found = stored.newest(evaluations)
-    commits = {one.name: (one.round, one.at) for one in found if one.model == "commit"}
-    fresh = (one for one in found if (one.round, one.at) >= commits.get(one.name, (-1, 0.0)))
-    return sorted(fresh, key=lambda one: headline_first(one.name))
+def shown_value(value: float | None) -> str:
+    """A metric's value in four digits. Records store None for a value that is not finite."""
+    return "NaN" if value is None else f"{value:.4g}"
