@@ -14,7 +14,7 @@ import resource
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sized
 from dataclasses import asdict
 from pathlib import Path
 from random import Random
@@ -42,7 +42,7 @@ class CountingMailbox(WrappedMailbox):
         """Perform the call, and count it."""
         answer = await act()
         self.requests += 1
-        if call.operation == "list" and isinstance(answer, list | tuple):
+        if call.operation == "list" and isinstance(answer, Sized):
             self.requests += len(answer) // 1000
         return answer
 
