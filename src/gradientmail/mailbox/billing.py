@@ -1,4 +1,4 @@
-"""Tells a user's own server, whose traffic nobody bills, by its address."""
+"""Recognizes a user's own server, whose traffic nobody bills, by its address."""
 
 from ipaddress import ip_address
 from urllib.parse import urlsplit
@@ -14,7 +14,8 @@ def is_private(store: Mailbox) -> bool:
     """Whether a store that has answered is outside the internet. No name is looked up."""
     address = address_of(store)
     endpoint = address.endpoint if address else endpoint_of(store)
-    if not (host := urlsplit(endpoint or "").hostname):
+    host = urlsplit(endpoint or "").hostname
+    if not host:
         return False
     try:
         return not ip_address(host).is_global

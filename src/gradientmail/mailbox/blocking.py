@@ -21,12 +21,13 @@ REFUSED_SECONDS = 30.0
 The session survives such a refusal, and an error here would end its loop."""
 
 
-class _Patient(WrappedMailbox):
+class _RefusalsAsOutages(WrappedMailbox):
     """Takes a refusal for an outage at first, as happens while keys or policies are replaced."""
 
     def __init__(self, mailbox: Mailbox, clock: Clock, *, has_worked: bool) -> None:
         super().__init__(mailbox)
-        self._clock, self._has_worked = clock, has_worked
+        self._clock = clock
+        self._has_worked = has_worked
         self._refused_at: dict[str, float] = {}
 
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
@@ -39,7 +40,8 @@ class _Patient(WrappedMailbox):
             if not (self._has_worked and open_sessions.is_any_open()):
                 raise
             now = self._clock.now()
-            if now - self._refused_at.setdefault(call.operation, now) >= REFUSED_SECONDS:
+            first_refused_at = self._refused_at.setdefault(call.operation, now)
+            if now - first_refused_at >= REFUSED_SECONDS:
                 raise
             raise MailboxUnavailable(str(error)) from error
         self._refused_at.pop(call.operation, None)
@@ -55,7 +57,8 @@ class Store:
 
         A call that hangs is logged, unless its key starts with one of ``slow_prefixes``.
         """
-        self.clock, self._slow_prefixes = MonotonicClock(), slow_prefixes
+        self.clock = MonotonicClock()
+        self._slow_prefixes = slow_prefixes
         self.use(mailbox)
         self.last_failure: MailboxUnavailable | None = None
         """The error that caused the most recent retry."""
@@ -67,9 +70,10 @@ class Store:
 
     def use(self, mailbox: Mailbox, *, has_worked: bool = False) -> None:
         """Switch to ``mailbox``. Set ``has_worked`` if it has answered this process before."""
-        has_worked |= open_sessions.is_in_use(mailbox)
+        if open_sessions.is_in_use(mailbox):
+            has_worked = True
         watched = OverdueMailbox(
-            _Patient(mailbox, self.clock, has_worked=has_worked),
+            _RefusalsAsOutages(mailbox, self.clock, has_worked=has_worked),
             clock=self.clock,
             slow_prefixes=self._slow_prefixes,
             on_overdue=self._on_overdue,

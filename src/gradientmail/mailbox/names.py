@@ -24,7 +24,7 @@ def name_of(base: str, key: str) -> str:
 def may_begin_a_key(base: str, prefix: str) -> bool:
     """Whether any valid key can have this prefix. If not, no request is needed."""
     if prefix.rpartition("/")[2] in ("", ".", ".."):
-        prefix += "x"
+        prefix += "x"  # such a part is no name yet, but may begin one
     try:
         return len((base + check_key(prefix)).encode()) <= MAX_KEY_BYTES
     except ValueError:

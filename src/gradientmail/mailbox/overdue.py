@@ -40,7 +40,7 @@ def reported_if_overdue(on_overdue: Callable[[float], object]) -> Generator[None
 
 
 @dataclass(slots=True, eq=False)
-class _Waiting:
+class _PendingCall:
     operation: Operation
     ticks: int = -1
     """Whole intervals since the call began. The first tick ends only a part of an interval."""
@@ -69,14 +69,14 @@ class OverdueMailbox(WrappedMailbox):
         self._clock = clock
         self._slow_prefixes = slow_prefixes
         self._on_overdue = on_overdue
-        self._waiting: dict[_Waiting, None] = {}  # oldest first
+        self._waiting: dict[_PendingCall, None] = {}  # oldest first
         self._is_ticking = False
 
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         """Make the call, and track it until it ends."""
         if call.key.startswith(self._slow_prefixes):
             return await act()
-        waiting = _Waiting(call.operation)
+        waiting = _PendingCall(call.operation)
         self._waiting[waiting] = None
         if not self._is_ticking:
             self._is_ticking = True

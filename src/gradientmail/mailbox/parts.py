@@ -1,4 +1,4 @@
-"""Tells payloads by their keys, and cuts large ones into parts."""
+"""Recognizes payloads by their keys, and cuts large ones into parts."""
 
 import re
 
@@ -25,6 +25,11 @@ def named_hash(key: str) -> str | None:
     return match[1] if match else None
 
 
+def divide_up(dividend: int, divisor: int) -> int:
+    """The quotient of two integers, rounded up."""
+    return (dividend + divisor - 1) // divisor
+
+
 def cut(nbytes: int, width: int) -> list[tuple[int, int]]:
     """Start and stop offsets of an object's parts, for ``width`` parallel transfers.
 
@@ -33,7 +38,8 @@ def cut(nbytes: int, width: int) -> list[tuple[int, int]]:
     """
     if nbytes > MAX_OBJECT_BYTES:
         raise ValueError(f"an object of {nbytes} bytes is larger than S3's limit of 48.8 TiB")
-    size = min(max(-(-nbytes // (2 * width)), PART_BYTES), USUAL_PART_BYTES)
-    size = max(size, -(-nbytes // MAX_PARTS))
-    size = -(-size // MIB) * MIB
+    size = divide_up(nbytes, 2 * width)  # two parts for each transfer
+    size = min(max(size, PART_BYTES), USUAL_PART_BYTES)
+    size = max(size, divide_up(nbytes, MAX_PARTS))
+    size = divide_up(size, MIB) * MIB
     return [(start, min(start + size, nbytes)) for start in range(0, nbytes, size)]

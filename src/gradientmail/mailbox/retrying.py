@@ -69,29 +69,38 @@ class RetryingMailbox(WrappedMailbox):
         ``Unreadable`` gets only twice as many retries.
         """
         super().__init__(mailbox)
-        self._clock, self._random = clock, random
-        self._on_unavailable, self._on_available = on_unavailable, on_available
+        self._clock = clock
+        self._random = random
+        self._on_unavailable = on_unavailable
+        self._on_available = on_available
         self._retries = math.inf if retries is None else retries
         self._successes = 0
-        self._resumed, self._resumed_at = Signal(), -math.inf
+        self._resumed = Signal()
+        self._resumed_at = -math.inf
         self.answered = False
         """Whether the store has answered any call yet, even with a refusal."""
 
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         """Retry ``act`` until the store answers."""
         longest = min(FIRST_DELAY_SECONDS * 2**self._retries, LAST_DELAY_SECONDS)
-        delay, failed_at = FIRST_DELAY_SECONDS, math.inf
-        progress, stalled, unread = self._successes, 0, 0
+        delay = FIRST_DELAY_SECONDS
+        failed_at = math.inf
+        last_progress = self._successes
+        stalled_tries = 0
+        unreadable_tries = 0
         while True:
             try:
                 answer = await uncancelled(act())
             except MailboxUnavailable as error:
-                parts, before = len(current_download().parts), progress
-                progress = self._successes + parts
-                stalled = stalled + 1 if progress == before else 1
-                unread += isinstance(error, Unreadable) and not parts
-                is_dispensable = _is_optional.get() and unread >= OPTIONAL_TRIES
-                if is_dispensable or stalled > self._retries or unread > 2 * self._retries:
+                arrived_parts = len(current_download().parts)
+                progress = self._successes + arrived_parts
+                if progress != last_progress:
+                    last_progress = progress
+                    stalled_tries = 0
+                stalled_tries += 1
+                if isinstance(error, Unreadable) and not arrived_parts:
+                    unreadable_tries += 1
+                if self._gives_up(stalled_tries, unreadable_tries):
                     raise
                 pause = delay * self._random.uniform(0.5, 1.0)
                 if self._on_unavailable is not None:
@@ -102,11 +111,17 @@ class RetryingMailbox(WrappedMailbox):
             else:
                 self._note_success(call.operation, failed_at)
                 return answer
-            delay, failed_at = min(2 * delay, longest), min(failed_at, self._clock.now())
+            delay = min(2 * delay, longest)
+            failed_at = min(failed_at, self._clock.now())
             if self._on_available is None:
                 await self._clock.sleep(pause)
             else:
                 await wait_or_sleep(self._clock, pause, self._resumed.next)
+
+    def _gives_up(self, stalled_tries: int, unreadable_tries: int) -> bool:
+        if _is_optional.get() and unreadable_tries >= OPTIONAL_TRIES:
+            return True
+        return stalled_tries > self._retries or unreadable_tries > 2 * self._retries
 
     def _note_success(self, operation: str, failed_at: float) -> None:
         """After an outage, end all pauses; but so rarely that a throttled store hardly notices."""

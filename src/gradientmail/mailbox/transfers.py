@@ -30,7 +30,7 @@ class Content:
     etag: str = ""
 
 
-class Source(Protocol):
+class RangeReader(Protocol):
     """The blocking requests that a download needs."""
 
     where: str
@@ -45,21 +45,22 @@ class Source(Protocol):
         ...
 
 
-class Changed(MailboxUnavailable):
+class ObjectChanged(MailboxUnavailable):
     """The object was deleted or replaced during its download."""
 
 
-async def read_object(lanes: Lanes, bucket: Source, name: str, key: str) -> Buffer | None:
+async def read_object(lanes: Lanes, bucket: RangeReader, name: str, key: str) -> Buffer | None:
     """``Mailbox.get`` of ``key``, whose object is called ``name`` in the bucket."""
-    memory, limit = current_download().take or HOST.take, size_limit.get()
+    allocate = current_download().take or HOST.take
+    limit = size_limit.get()
 
     def take(nbytes: int) -> memoryview:
-        return memory(check_size(key, nbytes, limit)) if nbytes else memoryview(b"")
+        return allocate(check_size(key, nbytes, limit)) if nbytes else memoryview(b"")
 
     attempt = partial(_fetch, lanes, bucket, name, take, bulk=bool(named_hash(name)))
     try:
         found = await attempt()
-    except Changed:
+    except ObjectChanged:
         found = await attempt()
     if found is None:
         return None
@@ -67,22 +68,25 @@ async def read_object(lanes: Lanes, bucket: Source, name: str, key: str) -> Buff
 
 
 async def _fetch(
-    lanes: Lanes, bucket: Source, name: str, take: Take, *, bulk: bool
+    lanes: Lanes, bucket: RangeReader, name: str, take: Take, *, bulk: bool
 ) -> memoryview | None:
     """Download an object into a buffer from ``take``; None if it is missing.
 
     The first request asks for ``WHOLE_BYTES``, and its headers give the object's size. Any further
     ranges are fetched in parallel with it, straight into the buffer. A later attempt at the same
-    download requests only the missing ranges. Raises ``Changed`` if the caller must start over.
+    download requests only the missing ranges. After ``ObjectChanged``, the caller starts over.
     """
-    download, loop = current_download(), asyncio.get_running_loop()
-    if (buffer := download.buffer) is not None:
+    download = current_download()
+    loop = asyncio.get_running_loop()
+    buffer = download.buffer
+    if buffer is not None:
         await _fetch_ranges(lanes, bucket, name, buffer, download, with_first=True)
         return buffer
     announced: asyncio.Future[tuple[memoryview, str]] = loop.create_future()
 
     def fetch_first() -> memoryview | None:
-        if (found := bucket.open(name, 0, WHOLE_BYTES)) is None:
+        found = bucket.open(name, 0, WHOLE_BYTES)
+        if found is None:
             return None
         try:
             whole = take(found.total)
@@ -100,7 +104,8 @@ async def _fetch(
         await asyncio.wait((first, announced), return_when=asyncio.FIRST_COMPLETED)
         if announced.done():
             buffer, download.etag = announced.result()
-            download.buffer, download.parts = buffer, dict[int, int]()
+            download.buffer = buffer
+            download.parts = {}
             first.add_done_callback(partial(_note_first, download.parts))
             await _fetch_ranges(lanes, bucket, name, buffer, download, with_first=False)
         return await first
@@ -119,7 +124,7 @@ def _note_first(parts: dict[int, int], first: asyncio.Future[memoryview | None])
 
 async def _fetch_ranges(
     lanes: Lanes,
-    bucket: Source,
+    bucket: RangeReader,
     name: str,
     buffer: memoryview,
     download: Download,
@@ -130,7 +135,8 @@ async def _fetch_ranges(
     etag = download.etag
 
     def read(start: int, stop: int) -> bool:
-        if (found := bucket.open(name, start, stop)) is None:
+        found = bucket.open(name, start, stop)
+        if found is None:
             return False
         if (found.etag, found.stop, found.total) != (etag, stop, buffer.nbytes):
             found.body.close()
@@ -139,16 +145,22 @@ async def _fetch_ranges(
         return True
 
     async def receive(piece: tuple[int, int]) -> None:
-        if not await lanes.run(read, *piece, bulk=True):
+        start, stop = piece
+        is_unchanged = await lanes.run(read, start, stop, bulk=True)
+        if not is_unchanged:
             download.buffer = None
-            raise Changed(f"{name!r} in {bucket.where} was replaced while it was read")
-        download.parts[piece[0]] = piece[1] - piece[0]
+            raise ObjectChanged(f"{name!r} in {bucket.where} was replaced while it was read")
+        download.parts[start] = stop - start
 
     pieces = [(0, WHOLE_BYTES)] if with_first else []
     for start, stop in cut(buffer.nbytes - WHOLE_BYTES, lanes.bulk_width):
         pieces.append((WHOLE_BYTES + start, WHOLE_BYTES + stop))
-    missing = [piece for piece in pieces if piece[0] not in download.parts]
+    missing = [(start, stop) for start, stop in pieces if start not in download.parts]
     await side_by_side(receive, missing, lanes.bulk_width)
+
+
+def _has_succeeded(call: asyncio.Future[None]) -> bool:
+    return not call.exception()
 
 
 async def side_by_side[T](
@@ -161,7 +173,8 @@ async def side_by_side[T](
     work thus adapts to the number of connections that the store allows. Any other failure cancels
     the rest, and is raised.
     """
-    waiting, allowed = deque(items), width
+    waiting = deque(items)
+    allowed = width
     running: dict[asyncio.Future[None], T] = {}
     try:
         while waiting or running:
@@ -170,7 +183,7 @@ async def side_by_side[T](
                 running[asyncio.ensure_future(work(item))] = item
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             # Handle failures first: a failure is retried only while ``running`` holds another call.
-            call = min(filter(asyncio.Future.done, running), key=lambda one: not one.exception())
+            call = min(filter(asyncio.Future.done, running), key=_has_succeeded)
             item = running.pop(call)
             if running and isinstance(call.exception(), MailboxUnavailable):
                 waiting.appendleft(item)

@@ -46,13 +46,13 @@ S3_OPTIONS = {
     "checksums": "request_checksums",
     "addressing": "addressing",
 }
-"""By its name in a URL, an argument of ``S3Mailbox``."""
+"""The arguments of ``S3Mailbox``, by their names in a URL."""
 CLOUD_OPTIONS = {
     "gs": ("endpoint",),
     "az": ("account", "endpoint"),
     "abfss": ("account", "endpoint"),
 }
-"""By its scheme, the options of a URL that ``CloudMailbox`` serves."""
+"""The options of the URLs that ``CloudMailbox`` serves, by their schemes."""
 CLOUD_URL = re.compile(
     r"\w+://(?P<bucket>[\w.-]+)(@(?P<account>\w+)\.dfs\.core\.windows\.net)?/(?P<prefix>[^?#]+?)/?"
     r"(\?(?P<query>[^#]*))?",
@@ -71,8 +71,8 @@ NOT_LOCAL = re.compile(
 RANGES_AT_ONCE = 6
 """A command downloads this many byte ranges at a time. A session's default is the same."""
 
-_memories: dict[str, MemoryMailbox] = {}
-_memories_lock = lock_over_forks()
+_memory_mailboxes: dict[str, MemoryMailbox] = {}
+_memory_mailboxes_lock = lock_over_forks()
 
 
 def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox:
@@ -97,15 +97,20 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
     Raises ``ValueError`` for a malformed URL, ``TypeError`` for anything but a string or a path,
     and whatever the store's constructor raises.
     """
-    if isinstance(url, os.PathLike) and isinstance(path := os.fspath(url), str):
-        return FilesystemMailbox(_local(path), create=create)
+    if isinstance(url, os.PathLike):
+        path = os.fspath(url)
+        if isinstance(path, str):
+            return FilesystemMailbox(_local(path), create=create)
     if not isinstance(url, str):
         raise TypeError(f"the URL of a mailbox must be a str or a path, not {type(url).__name__}")
-    if (folder := path_of(url)) is not None:
+    folder = path_of(url)
+    if folder is not None:
         return FilesystemMailbox(folder, create=create)
     if _scheme(url) in CLOUD_OPTIONS:
         return CloudMailbox(cloud_address(url))
-    return S3Mailbox(**s3_arguments(url)) if _scheme(url) == "s3" else _memory(url)
+    if _scheme(url) == "s3":
+        return S3Mailbox(**s3_arguments(url))
+    return _memory(url)
 
 
 def open_to_read(url: str, *, at_once: int, customer_key: str = "") -> Mailbox:
@@ -139,12 +144,14 @@ def path_of(url: str) -> str | None:
 
     Raises ``ValueError`` as ``open_mailbox`` does.
     """
-    if scheme := _scheme(url):
-        if scheme != "file":
-            return None
-        if found := re.fullmatch(r"(?i:file)://(?:localhost)?(/+[^/?#][^?#]*)", url):
-            return _decoded(found[1])
-        raise ValueError("a file URL is file:///folder, with %3F for ? and %23 for #")
+    scheme = _scheme(url)
+    if scheme == "file":
+        found = re.fullmatch(r"(?i:file)://(?:localhost)?(/+[^/?#][^?#]*)", url)
+        if found is None:
+            raise ValueError("a file URL is file:///folder, with %3F for ? and %23 for #")
+        return _decoded(found[1])
+    if scheme:
+        return None
     if os.name != "nt" and re.search(r"^[A-Za-z]:(/|$)|\\", url):
         raise ValueError("this is a path of Windows; on this system, parts are separated by /")
     return _local(url)
@@ -152,30 +159,37 @@ def path_of(url: str) -> str | None:
 
 def s3_arguments(url: str) -> dict[str, Any]:
     """The arguments of ``S3Mailbox`` that an ``s3://`` URL stands for."""
-    if (found := S3_URL.fullmatch(url)) is None:
+    found = S3_URL.fullmatch(url)
+    if found is None:
         raise ValueError(
             "an S3 URL is s3://bucket/prefix?endpoint=https://host&region=name, with a prefix of "
             "its own for each run, and %23 for #"
         )
     known = [*S3_OPTIONS, *(name for name in PARAMETERS if name != "SSECustomerKey")]
-    prefix, given = check_key(_decoded(found["prefix"])), _options(found["query"], known)
-    arguments = {S3_OPTIONS[name]: given.pop(name) for name in S3_OPTIONS if name in given}
-    return {"bucket": found["bucket"], "prefix": prefix, "parameters": given, **arguments}
+    prefix = check_key(_decoded(found["prefix"]))
+    given = _options(found["query"], known)
+    arguments = {S3_OPTIONS[name]: given[name] for name in S3_OPTIONS if name in given}
+    parameters = {name: value for name, value in given.items() if name not in S3_OPTIONS}
+    return {"bucket": found["bucket"], "prefix": prefix, "parameters": parameters, **arguments}
 
 
 def cloud_address(url: str) -> Address:
     """The place that a ``gs://``, ``az://`` or ``abfss://`` URL stands for."""
-    if (found := CLOUD_URL.fullmatch(url)) is None:
+    found = CLOUD_URL.fullmatch(url)
+    if found is None:
         raise ValueError(
             "write gs://bucket/prefix, az://container/prefix?account=name or "
             "abfss://container@account.dfs.core.windows.net/prefix, with a prefix of its own for "
             "each run, and %23 for #"
         )
-    scheme, prefix = _scheme(url), check_key(_decoded(found["prefix"]))
+    scheme = _scheme(url)
+    prefix = check_key(_decoded(found["prefix"]))
     given = _options(found["query"], CLOUD_OPTIONS[scheme])
-    if (account := found["account"]) and given.setdefault("account", account) != account:
-        raise ValueError("the URL names two accounts")
-    check_place(found["bucket"], prefix, given.get("endpoint"), None)
+    if found["account"]:
+        given.setdefault("account", found["account"])
+        if given["account"] != found["account"]:
+            raise ValueError("the URL names two accounts")
+    check_place(found["bucket"], prefix, given.get("endpoint"), region=None)
     return Address("gs" if scheme == "gs" else "az", found["bucket"], prefix, **given)
 
 
@@ -201,7 +215,8 @@ def _scheme(url: str) -> str:
             "credentials do not belong in an address: put this one into "
             "AZURE_STORAGE_CONNECTION_STRING, and write az://container/prefix"
         )
-    if (found := SCHEME.match(url)) is None and "://" not in url:
+    found = SCHEME.match(url)
+    if found is None and "://" not in url:
         return ""
     scheme = (found[1] or found[2]).lower() if found else ""
     if scheme != "file" and CREDENTIALS.search(url):
@@ -231,15 +246,17 @@ def _local(path: str) -> str:
 
 
 def _memory(url: str) -> MemoryMailbox:
-    if (found := re.fullmatch(r"(?i:memory)://([A-Za-z0-9][A-Za-z0-9._-]*)", url)) is None:
+    found = re.fullmatch(r"(?i:memory)://([A-Za-z0-9][A-Za-z0-9._-]*)", url)
+    if found is None:
         raise ValueError("write memory:// and a name of letters, digits and . _ -")
-    with _memories_lock:
-        return _memories.setdefault(found[1], MemoryMailbox())
+    with _memory_mailboxes_lock:
+        return _memory_mailboxes.setdefault(found[1], MemoryMailbox())
 
 
 def _decoded(text: str, *, slashes: bool = False) -> str:
     """Decode the percent-encoding of ``text``. Raise ``ValueError`` if it is invalid."""
-    if re.search(r"%(?![0-9A-Fa-f]{2})|%00" + ("" if slashes else "|%2[fF]"), text):
+    has_forbidden_slash = not slashes and "%2f" in text.lower()
+    if has_forbidden_slash or re.search(r"%(?![0-9A-Fa-f]{2})|%00", text):
         raise ValueError("in a URL, write % as %25; a name cannot hold an encoded slash or NUL")
     try:
         # In an ASCII locale, Python keeps non-ASCII bytes of the command line as surrogates.

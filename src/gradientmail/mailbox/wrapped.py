@@ -42,20 +42,20 @@ class WrappedMailbox(ABC):
     # that saves a frame per wrapper in every call.
 
     def put_if_absent(self, key: str, data: Buffer, /) -> Coroutine[Any, Any, bool]:
-        """As ``Mailbox.put_if_absent``."""
+        """Pass ``put_if_absent`` through ``around``."""
         with memoryview(data) as view:
             call = Call("put_if_absent", (key,), view.nbytes)
         return self.around(call, partial(self.inner.put_if_absent, key, data))
 
     def get(self, key: str, /) -> Coroutine[Any, Any, Buffer | None]:
-        """As ``Mailbox.get``."""
+        """Pass ``get`` through ``around``."""
         return self.around(Call("get", (key,)), partial(self.inner.get, key))
 
     def list(self, prefix: str, /, *, after: str = "") -> Coroutine[Any, Any, Sequence[str]]:
-        """As ``Mailbox.list``."""
+        """Pass ``list`` through ``around``."""
         return self.around(Call("list", (prefix,)), partial(self.inner.list, prefix, after=after))
 
     def delete(self, keys: Iterable[str], /) -> Coroutine[Any, Any, None]:
-        """As ``Mailbox.delete``. An iterator is read only once, even if ``around`` retries."""
+        """Pass ``delete`` through ``around``. An iterator is read once, even if that retries."""
         wanted = tuple(keys)
         return self.around(Call("delete", wanted), partial(self.inner.delete, wanted))

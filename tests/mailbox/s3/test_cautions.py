@@ -73,6 +73,8 @@ def test_a_server_that_the_environment_names_is_not_aws(moto, prefix, monkeypatc
     monkeypatch.setenv("AWS_ENDPOINT_URL", moto)
     box = S3Mailbox("tests", prefix, region="us-east-1")
     assert put(box, "a", b"")
-    assert (box._here().bucket.endpoint, cloud_of(box)) == (moto, "")
-    monkeypatch.setattr(type(box._here().bucket), "endpoint", "https://s3.eu-west-1.amazonaws.com")
+    assert (box._connections().bucket.endpoint, cloud_of(box)) == (moto, "")
+    monkeypatch.setattr(
+        type(box._connections().bucket), "endpoint", "https://s3.eu-west-1.amazonaws.com"
+    )
     assert cloud_of(box) == "AWS"

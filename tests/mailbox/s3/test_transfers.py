@@ -240,6 +240,6 @@ def test_a_put_that_is_cancelled_after_its_headers_stores_nothing(seaweedfs, pre
     box, abandoned = mailbox(seaweedfs, prefix), threading.Event()
     abandoned.set()
     with pytest.raises(MailboxUnavailable):
-        box._here().bucket.put(f"{prefix}/a", Body(memoryview(bytes(100_000)), abandoned))
+        box._connections().bucket.put(f"{prefix}/a", Body(memoryview(bytes(100_000)), abandoned))
     time.sleep(0.2)  # the store goes on after the connection has ended
     assert put(box, "a", b"1")

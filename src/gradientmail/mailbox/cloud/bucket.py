@@ -14,7 +14,7 @@ from typing import Any, Literal
 from gradientmail.errors import MailboxUnavailable, MissingExtra
 from gradientmail.mailbox.base import MAYBE_DAMAGED, Unreadable
 from gradientmail.mailbox.cloud.azure import azure_options
-from gradientmail.mailbox.cloud.errors import STATUS, Failure
+from gradientmail.mailbox.cloud.errors import STATUS, CloudFailure
 from gradientmail.mailbox.parts import named_hash
 from gradientmail.mailbox.transfers import Content
 
@@ -43,27 +43,38 @@ class Address:
     def __str__(self) -> str:
         options = {"account": self.account, "endpoint": self.endpoint}
         query = "&".join(f"{name}={value}" for name, value in options.items() if value)
-        return f"{self.scheme}://{self.bucket}/{self.prefix}{query and '?'}{query}"
+        folder = f"{self.scheme}://{self.bucket}/{self.prefix}"
+        return f"{folder}?{query}" if query else folder
 
     def connect(self, upload_seconds: float = 0) -> Any:
         """A new store, with the credentials that obstore finds now."""
         from obstore.store import AzureStore, GCSStore
 
-        client: dict[str, Any] = {"timeout": f"{upload_seconds or UPLOAD_SECONDS[-1]}s"}
+        client_options: dict[str, Any] = {"timeout": f"{upload_seconds or UPLOAD_SECONDS[-1]}s"}
         if not upload_seconds:  # this timeout also counts the time in which a body is sent
-            client["read_timeout"] = f"{SILENT_SECONDS}s"
-        given = azure_options(self.account) if self.scheme == "az" else {}
-        if endpoint := self.endpoint or given.get("endpoint"):
-            client["allow_http"] = endpoint.lower().startswith("http:")
-            given["endpoint" if self.scheme == "az" else "base_url"] = endpoint.rstrip("/")
+            client_options["read_timeout"] = f"{SILENT_SECONDS}s"
+        arguments = azure_options(self.account) if self.scheme == "az" else {}
+        endpoint = self.endpoint or arguments.get("endpoint")
+        if endpoint:
+            client_options["allow_http"] = endpoint.lower().startswith("http:")
+            arguments["endpoint" if self.scheme == "az" else "base_url"] = endpoint.rstrip("/")
         retry = {"max_retries": UPLOAD_RETRIES if upload_seconds else 0}
-        given |= {"prefix": self.prefix, "client_options": client, "retry_config": retry}
-        kind = AzureStore if self.scheme == "az" else GCSStore
-        return kind(self.bucket, **{name: value for name, value in given.items() if value})
+        arguments |= {
+            "prefix": self.prefix,
+            "client_options": client_options,
+            "retry_config": retry,
+        }
+        store_class = AzureStore if self.scheme == "az" else GCSStore
+        return store_class(
+            self.bucket, **{name: value for name, value in arguments.items() if value}
+        )
 
 
-class Bucket:
-    """Safe from any thread. Raises ``MailboxUnavailable`` or ``MailboxRefused``."""
+class CloudBucket:
+    """Makes blocking requests to one store of obstore, from any thread.
+
+    Raises ``MailboxUnavailable`` or ``MailboxRefused``.
+    """
 
     def __init__(self, store: Any) -> None:
         """``store`` is an ``Address`` or a store of obstore. Nothing is sent yet."""
@@ -75,9 +86,10 @@ class Bucket:
         if not isinstance(store, Address | ObjectStore):
             raise TypeError("pass a store of obstore.store; open_mailbox takes a URL")
         self.where = str(store)
-        self._store, self._errors = store, (BaseError, OSError, NotImplementedError)
+        self._store = store
+        self._errors = (BaseError, OSError, NotImplementedError)
         self._connected: dict[float, Any] = {}
-        self._took: dict[int, float] = {}
+        self._upload_seconds: dict[int, float] = {}
         """The seconds of the last large upload, by the bit length of its size."""
         self._lock = threading.Lock()
         self._answered = False
@@ -87,11 +99,16 @@ class Bucket:
         doing = f"putting {name!r}"
         with self._timed(len(data)) if bulk else nullcontext(0) as seconds:
             answer = self._call(
-                doing, lambda store: store.put(name, data, mode="create"), (409, 412), seconds
+                doing,
+                lambda store: store.put(name, data, mode="create"),
+                expected=(409, 412),
+                upload_seconds=seconds,
             )
-        if isinstance(answer, Failure) and not self.exists(name):  # 409 has other meanings too
-            raise self._error(doing, answer)
-        return not isinstance(answer, Failure)
+        if not isinstance(answer, CloudFailure):
+            return True
+        if self.exists(name):  # 409 has other meanings too
+            return False
+        raise self._error(doing, answer)
 
     def upload(self, name: str, parts: Iterator[bytes], part_bytes: int, width: int) -> None:
         """Write an object in parts, ``width`` at a time. If ``parts`` raises, none appears."""
@@ -105,35 +122,40 @@ class Bucket:
     @contextmanager
     def _timed(self, nbytes: int) -> Generator[float]:
         """Yield an upload's timeout. It grows after one has run out, as the link may be slow."""
-        size, began = nbytes.bit_length(), time.monotonic()
-        needed = 2 * self._took.get(size, 0.0)
+        size_class = nbytes.bit_length()
+        began = time.monotonic()
+        needed = 2 * self._upload_seconds.get(size_class, 0.0)
         try:
-            yield next((one for one in UPLOAD_SECONDS if one > needed), UPLOAD_SECONDS[-1])
+            yield next((limit for limit in UPLOAD_SECONDS if limit > needed), UPLOAD_SECONDS[-1])
         finally:
-            self._took[size] = time.monotonic() - began
+            self._upload_seconds[size_class] = time.monotonic() - began
 
     def open(self, name: str, start: int, stop: int) -> Content | None:
         """Request a range of a payload, or all of another object; None if it is missing."""
         doing = f"getting {name!r}"
         options = {"range": (start, stop)} if named_hash(name) else None
-        answer = self._call(doing, lambda store: store.get(name, options=options), (404, 416))
-        if not isinstance(answer, Failure):
-            (_, end), meta = answer.range, answer.meta
+        answer = self._call(
+            doing, lambda store: store.get(name, options=options), expected=(404, 416)
+        )
+        if not isinstance(answer, CloudFailure):
+            _, end = answer.range
+            meta = answer.meta
             return Content(_chunks(answer), end, meta["size"], meta["e_tag"] or "")
         if answer.status == 416:  # past the object's end
-            return Content(_chunks(None), 0, 0)
+            return Content(_chunks(None), stop=0, total=0)
         self._confirm_missing(doing, name, answer)
         return None
 
     def fill(self, name: str, found: Content, view: memoryview) -> None:
         """Read an answer's body into ``view``, which has the same length."""
-        done, reason = 0, "the answer ended"
+        done = 0
+        reason = "the answer ended"
         try:
             for chunk in found.body:
                 view[done : done + len(chunk)] = chunk
                 done += len(chunk)
         except self._errors as error:
-            reason = Failure.of(error).words
+            reason = CloudFailure.of(error).words
         if done < view.nbytes:
             raise Unreadable(
                 f"getting {name!r} in {self.where}: only {done} of {view.nbytes} bytes arrived "
@@ -150,16 +172,16 @@ class Bucket:
             f"listing {folder!r}",
             lambda store: store.list(folder or None, offset=start_after or None).collect(),
         )
-        return [one["path"] for one in found]
+        return [entry["path"] for entry in found]
 
     def delete(self, name: str) -> None:
         """Remove an object, if it exists. obstore's batches end at the first missing one."""
         doing = f"deleting {name!r}"
-        answer = self._call(doing, lambda store: store.delete(name), (404,))
-        if isinstance(answer, Failure):
+        answer = self._call(doing, lambda store: store.delete(name), expected=(404,))
+        if isinstance(answer, CloudFailure):
             self._confirm_missing(doing, name, answer)
 
-    def _confirm_missing(self, doing: str, name: str, failure: Failure) -> None:
+    def _confirm_missing(self, doing: str, name: str, failure: CloudFailure) -> None:
         """A server's 404 must name the object as missing, or else a listing must agree."""
         is_unclear = STATUS.search(failure.words) and not NO_OBJECT.search(failure.words)
         if is_unclear and name in self.list_names(name.rpartition("/")[0]):
@@ -175,12 +197,12 @@ class Bucket:
         expected: Container[int] = (),
         upload_seconds: float = 0,
     ) -> Any:
-        """Return the result of ``request(store)``, or a ``Failure`` that is ``expected``."""
+        """Return the result of ``request(store)``, or a ``CloudFailure`` that is ``expected``."""
         store = self._connect(upload_seconds)
         try:
             answer = request(store)
         except self._errors as error:
-            failure = Failure.of(error)
+            failure = CloudFailure.of(error)
         else:
             self._answered = True
             return answer
@@ -200,10 +222,10 @@ class Bucket:
                     connected[upload_seconds] = self._store.connect(upload_seconds)
                 return connected[upload_seconds]
             except self._errors as error:
-                failure = Failure(401, Failure.of(error).words)
+                failure = CloudFailure(401, CloudFailure.of(error).words)
         raise self._error("opening", failure)  # without a context, which may quote a key
 
-    def _error(self, doing: str, failure: Failure) -> Exception:
+    def _error(self, doing: str, failure: CloudFailure) -> Exception:
         return failure.error(f"{doing} in {self.where}", answered=self._answered)
 
 

@@ -14,7 +14,7 @@ STATUS = re.compile(r"(?:status |\()code: (\d{3})")
 NO_TOKEN = re.compile(r"performing token request|account get-access-token")
 NOT_SENT = "HTTP error: builder error"
 """obstore's words for a request that its own settings forbid."""
-BY_CLASS = {
+STATUS_BY_CLASS = {
     "UnauthenticatedError": 401,
     "PermissionDeniedError": 403,
     "FileNotFoundError": 404,
@@ -23,7 +23,7 @@ BY_CLASS = {
 }
 """The status that an error stands for if it quotes none. Any other class stands for 400."""
 
-PASSING = {0, 408, 409, 412, 429, 499, *range(500, 600)} - {501, 507}
+TRANSIENT_STATUSES = {0, 408, 409, 412, 429, 499, *range(500, 600)} - {501, 507}
 """A retry may succeed after a failure with such a status."""
 HINTS = {
     0: "check the address, the network, and that this machine trusts the store's certificate",
@@ -39,7 +39,7 @@ HINTS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class CloudFailure:
     """A failed request: the HTTP status (0 if nobody answered), and obstore's words."""
 
     status: int
@@ -50,13 +50,17 @@ class Failure:
         """Describe ``error`` in one line."""
         words = " ".join(str(error).partition("\n\nDebug source")[0].split())
         quoted = STATUS.search(words)
-        status = int(quoted[1]) if quoted else BY_CLASS.get(type(error).__name__, 400)
-        if NO_TOKEN.search(words) and not (quoted and status in PASSING):
+        status = int(quoted[1]) if quoted else STATUS_BY_CLASS.get(type(error).__name__, 400)
+        if NO_TOKEN.search(words) and not (quoted and status in TRANSIENT_STATUSES):
             status = 401  # a 404 of the service that issues tokens says nothing about an object
-        return cls(400 if NOT_SENT in words else status, redacted(words))
+        if NOT_SENT in words:
+            status = 400
+        return cls(status, redacted(words))
 
     def error(self, doing: str, *, answered: bool) -> GradientMailError:
         """The error to raise. If the store has ``answered`` before, lost credentials may return."""
-        is_outage = self.status in PASSING or (answered and self.status == 401)
-        said = "; ".join(filter(None, [f"{doing}: {self.words}", HINTS.get(self.status)]))
-        return (MailboxUnavailable if is_outage else MailboxRefused)(said)
+        is_outage = self.status in TRANSIENT_STATUSES or (answered and self.status == 401)
+        message = f"{doing}: {self.words}"
+        if self.status in HINTS:
+            message += f"; {HINTS[self.status]}"
+        return MailboxUnavailable(message) if is_outage else MailboxRefused(message)

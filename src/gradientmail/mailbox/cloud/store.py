@@ -15,9 +15,9 @@ from typing import Any
 
 from gradientmail.errors import GradientMailError, MailboxRefused
 from gradientmail.mailbox.base import POOLED_BYTES, RESERVED, Abandoned, flat, is_key
-from gradientmail.mailbox.cloud.bucket import Address, Bucket
+from gradientmail.mailbox.cloud.bucket import Address, CloudBucket
 from gradientmail.mailbox.names import may_begin_a_key, name_of, start_after
-from gradientmail.mailbox.parts import PART_BYTES, WHOLE_BYTES, named_hash
+from gradientmail.mailbox.parts import PART_BYTES, WHOLE_BYTES, divide_up, named_hash
 from gradientmail.mailbox.transfers import read_object, side_by_side
 from gradientmail.runtime.fork_safety import unshare_epolls
 from gradientmail.runtime.lanes import Lanes
@@ -58,14 +58,17 @@ class CloudMailbox:
         return f"CloudMailbox({self._bucket.where})"
 
     def __getstate__(self) -> tuple[Any, int]:
-        """The arguments alone."""
+        """Pickle only the constructor's arguments."""
         return self._arguments
 
     def __setstate__(self, arguments: tuple[Any, int]) -> None:
-        """Begin with new threads."""
-        store, width = self._arguments = arguments
-        self._bucket, self._lanes = Bucket(store), Lanes(width, "gradientmail-cloud")
-        self._proving, self._is_proved = threading.Lock(), False
+        """Set the mailbox up from the constructor's arguments, with new threads."""
+        self._arguments = arguments
+        store, max_concurrency = arguments
+        self._bucket = CloudBucket(store)
+        self._lanes = Lanes(max_concurrency, "gradientmail-cloud")
+        self._test_lock = threading.Lock()
+        self._creates_once = False
         self._next_upload = threading.Lock()
         self._free_parts = threading.Semaphore(self._lanes.bulk_width)
 
@@ -74,9 +77,11 @@ class CloudMailbox:
 
         If obstore repeats a request, this may return False for an object that it has created.
         """
-        name, lanes, abandoned = name_of("", key), self._here(), threading.Event()
-        if not self._is_proved:
-            await lanes.run(self._prove)
+        name = name_of("", key)
+        lanes = self._usable_lanes()
+        abandoned = threading.Event()
+        if not self._creates_once:
+            await lanes.run(self._test_create_once)
         with flat(data) as view:
             if view.nbytes < POOLED_BYTES:
                 return await lanes.run(self._bucket.create, name, bytes(view))
@@ -87,7 +92,7 @@ class CloudMailbox:
 
     async def get(self, key: str, /) -> Buffer | None:
         """The object, read-only. A large object's buffer is reused after its last view is gone."""
-        return await read_object(self._here(), self._bucket, name_of("", key), key)
+        return await read_object(self._usable_lanes(), self._bucket, name_of("", key), key)
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         """The keys that start with ``prefix`` and are greater than ``after``.
@@ -96,19 +101,21 @@ class CloudMailbox:
         """
         if not may_begin_a_key("", prefix):
             return ()
-        folder, start = prefix.rpartition("/")[0], start_after("", prefix, after)
-        keys = await self._here().run(self._bucket.list_names, folder, start)
+        folder = prefix.rpartition("/")[0]
+        start = start_after("", prefix, after)
+        keys = await self._usable_lanes().run(self._bucket.list_names, folder, start)
         return sorted(key for key in keys if key.startswith(prefix) and key > after and is_key(key))
 
     async def delete(self, keys: Iterable[str], /) -> None:
         """Validate all ``keys``, then delete them with a request each."""
-        names, lanes = dict.fromkeys(name_of("", key) for key in keys), self._here()
+        names = dict.fromkeys(name_of("", key) for key in keys)
+        lanes = self._usable_lanes()
         await side_by_side(
             lambda name: lanes.run(self._bucket.delete, name), names, lanes.bulk_width
         )
 
-    def _here(self) -> Lanes:
-        """The threads, unless obstore would hang in this process."""
+    def _usable_lanes(self) -> Lanes:
+        """Return the mailbox's threads. Raises if obstore would hang in this process."""
         if _first_process() != os.getpid():
             raise MailboxRefused(
                 f"{self._bucket.where} cannot be reached from a child made by fork, once its "
@@ -116,20 +123,21 @@ class CloudMailbox:
             )
         return self._lanes
 
-    def _prove(self) -> None:
+    def _test_create_once(self) -> None:
         """Write an object twice, unless another thread has. The second must fail. Blocking."""
-        with self._proving:
-            if self._is_proved:
+        with self._test_lock:
+            if self._creates_once:
                 return
             name = f"{RESERVED}/create-once-{secrets.token_hex(8)}"
             self._bucket.create(name, b"1")
             try:
                 time.sleep(APART_SECONDS)
-                self._is_proved = not self._bucket.create(name, b"2")
+                is_replaced = self._bucket.create(name, b"2")
+                self._creates_once = not is_replaced
             finally:
                 with suppress(GradientMailError):
                     self._bucket.delete(name)
-            if not self._is_proved:
+            if not self._creates_once:
                 raise MailboxRefused(
                     f"{self._bucket.where} overwrites an object that it should only create, so two "
                     "nodes could commit one round. Use a store with conditional writes"
@@ -159,7 +167,7 @@ class CloudMailbox:
     @contextmanager
     def _reserved(self, nbytes: int) -> Generator[int]:
         """Wait for an upload's share of the parts. With more on a slow link, all would time out."""
-        width = min(-(-nbytes // PART_BYTES), self._lanes.bulk_width)
+        width = min(divide_up(nbytes, PART_BYTES), self._lanes.bulk_width)
         with self._next_upload:
             for _ in range(width):
                 self._free_parts.acquire()
@@ -171,7 +179,9 @@ class CloudMailbox:
 
 def address_of(mailbox: object) -> Address | None:
     """The address of a mailbox that was opened by a URL of Google or Azure."""
-    store = mailbox.__getstate__()[0] if isinstance(mailbox, CloudMailbox) else None
+    if not isinstance(mailbox, CloudMailbox):
+        return None
+    store, _ = mailbox.__getstate__()
     return store if isinstance(store, Address) else None
 
 

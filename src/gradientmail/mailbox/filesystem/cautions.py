@@ -20,14 +20,14 @@ RUN_FOLDERS = (
 )
 """The folders that every round writes into."""
 
-MARKS = {
+SYNC_PROGRAMS = {
     ".stfolder": "Syncthing",
     ".dropbox.cache": "Dropbox",
     ".849C9593-D756-4E56-8D6E-42412F2A707B": "OneDrive",
     ".tmp.drivedownload": "Google Drive",
     "com~apple~CloudDocs": "iCloud",
 }
-"""By the name that it leaves at the top of its folders, a program that synchronizes them."""
+"""Programs that synchronize folders, by the name that each leaves at the top of such a folder."""
 
 CLOUD_MOUNTS = re.compile(
     r"s3fs|rclone|gcsfuse|goofys|geesefs|mountpoint-s3|blobfuse2?|seaweedfs|drive(fs)?"
@@ -45,13 +45,14 @@ def cloud_mount(path: str) -> str | None:
 def synchronized_cautions(folder: str) -> Iterator[Caution]:
     """A warning if a program copies ``folder`` between machines, or mounts it from a cloud."""
     real = Path(folder).resolve()
-    marks = (
+    sync_programs = (
         program
         for above in (real, *real.parents)
-        for mark, program in MARKS.items()
+        for mark, program in SYNC_PROGRAMS.items()
         if os.path.lexists(above / mark)
     )
-    if program := cloud_mount(folder) or next(marks, None):
+    program = cloud_mount(folder) or next(sync_programs, None)
+    if program:
         yield Caution(
             "synchronized",
             f"{program} copies this folder's files elsewhere: an object may be created twice or "
@@ -61,9 +62,12 @@ def synchronized_cautions(folder: str) -> Iterator[Caution]:
         )
 
 
-def closed_cautions(root: str) -> Iterator[Caution]:
+def unwritable_cautions(root: str) -> Iterator[Caution]:
     """A fault if nodes of this user cannot write into one of the run's folders."""
-    for path in filter(os.path.isdir, (os.path.join(root, name) for name in RUN_FOLDERS)):
+    for name in RUN_FOLDERS:
+        path = os.path.join(root, name)
+        if not os.path.isdir(path):
+            continue
         if os.path.islink(path) or os.path.ismount(path):
             detail = f"{path} is a symbolic link or a mount, so nodes cannot write into it"
             advice = "keep all folders of the run in one place; its root may be a link or a mount"

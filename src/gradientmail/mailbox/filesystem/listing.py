@@ -10,7 +10,7 @@ from gradientmail.mailbox.filesystem.os_errors import NOTHING_THERE
 
 NEVER_THERE = NOTHING_THERE | {errno.ENAMETOOLONG}
 """Errors for a folder that does not or cannot exist."""
-OF_THE_SYSTEM = re.compile(r"(^|/)([.@$]|lost\+found/|System Volume Information/)")
+SYSTEM_FOLDER = re.compile(r"(^|/)([.@$]|lost\+found/|System Volume Information/)")
 """Matches the trash and index folders of disks and servers, which users often may not read."""
 
 
@@ -23,23 +23,27 @@ def located(path: str) -> str:
     try:
         os.fsencode(path)
     except UnicodeEncodeError:  # this locale lacks a character
-        path = _name_of(path)
+        path = _to_file_name(path)
     plain = os.path.abspath(path)
-    is_same = os.path.realpath(plain) == os.path.realpath(path) if ".." in path else True
-    return plain if is_same or os.path.isdir(f"{plain}/blobs") else os.path.realpath(path)
+    if ".." not in path:
+        return plain
+    real = os.path.realpath(path)
+    if os.path.realpath(plain) == real or os.path.isdir(f"{plain}/blobs"):
+        return plain
+    return real
 
 
 def path_of_key(root: str, key: str) -> str:
     """The path of a key or of a prefix."""
-    return os.path.join(root, _name_of(key))
+    return os.path.join(root, _to_file_name(key))
 
 
-def _name_of(text: str) -> str:
-    """Names are UTF-8 on the disk, so that all locales agree on them."""
+def _to_file_name(text: str) -> str:
+    """The file name whose bytes are ``text`` in UTF-8, so that all locales agree on it."""
     return text if text.isascii() else os.fsdecode(text.encode(errors="surrogateescape"))
 
 
-def _text_of(name: str) -> str:
+def _from_file_name(name: str) -> str:
     return name if name.isascii() else os.fsencode(name).decode(errors="surrogateescape")
 
 
@@ -70,7 +74,7 @@ def _children(root: str, base: str, prefix: str, after: str) -> Sequence[str]:
     try:
         with os.scandir(path_of_key(root, base)) as entries:
             for entry in entries:
-                child = base + _text_of(entry.name)
+                child = base + _from_file_name(entry.name)
                 if not child.startswith(prefix) or not is_key(child):
                     continue
                 if entry.is_dir(follow_symlinks=False):
@@ -80,7 +84,7 @@ def _children(root: str, base: str, prefix: str, after: str) -> Sequence[str]:
                 elif entry.is_file(follow_symlinks=False) and child > after:
                     children.add(child)
     except PermissionError:
-        if prefix.startswith(base) or not OF_THE_SYSTEM.search(base):
+        if prefix.startswith(base) or not SYSTEM_FOLDER.search(base):
             raise
     except OSError as error:
         if error.errno not in NEVER_THERE:

@@ -62,7 +62,8 @@ ADVICE = {
 
 def translate(error: OSError, doing: str, path: str) -> Exception:
     """Return the error to raise instead of ``error``. ``doing`` is a verb, such as "reading"."""
-    if (code := error.errno) is None:
+    code = error.errno
+    if code is None:
         return error
     reason = os.strerror(code)
     if code == errno.EIO and doing == "reading":

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-OF_A_GROUP = stat.S_ISGID | stat.S_IWGRP
+GROUP_FOLDER_BITS = stat.S_ISGID | stat.S_IWGRP
 """A folder with these bits is meant for its whole group."""
 PAUSES_SECONDS = (0.01, 0.04, 0.15, 0.8, 1.0, 1.0)
 """Seconds between tries in a folder that is about to be shared. A mount may cache its mode."""
@@ -38,7 +38,9 @@ class Sharing:
 
         If it cannot have the group, its own group gets only the rights of all users.
         """
-        mode, public = self.mode, self.mode & (0o707 | (self.mode & 0o007) << 3)
+        mode = self.mode
+        others_as_group = (mode & stat.S_IRWXO) << 3
+        public = mode & (stat.S_IRWXU | others_as_group | stat.S_IRWXO)
         with suppress(OSError):
             status = os.stat(made)
             if mode != public and status.st_gid != self.group:
@@ -46,8 +48,10 @@ class Sharing:
                     os.chown(made, -1, self.group)
                 except PermissionError:
                     mode = public
-            if more := mode & ~status.st_mode & (0o777 if stat.S_ISDIR(status.st_mode) else 0o666):
-                os.chmod(made, stat.S_IMODE(status.st_mode) | more)
+            applicable = 0o777 if stat.S_ISDIR(status.st_mode) else 0o666
+            missing = mode & applicable & ~status.st_mode
+            if missing:
+                os.chmod(made, stat.S_IMODE(status.st_mode) | missing)
 
 
 def make_folder(folder: str, sharing: Sharing | None) -> bool:
@@ -65,9 +69,11 @@ def make_folder(folder: str, sharing: Sharing | None) -> bool:
 
 def make_root(root: str) -> None:
     """Make ``root`` and its missing parents. In a group's folder, they get the group's rights."""
-    if not os.path.isdir(above := os.path.dirname(root)):
-        make_root(above)
-    make_folder(root, Sharing.of(above, 0o070) if _has_bits(above, OF_A_GROUP) else None)
+    parent = os.path.dirname(root)
+    if not os.path.isdir(parent):
+        make_root(parent)
+    sharing = Sharing.of(parent, stat.S_IRWXG) if _has_bits(parent, GROUP_FOLDER_BITS) else None
+    make_folder(root, sharing)
 
 
 def once_shared[*A, T](root: str, work: Callable[[*A], T], *arguments: *A) -> T:
@@ -93,8 +99,9 @@ def once_shared[*A, T](root: str, work: Callable[[*A], T], *arguments: *A) -> T:
 
 
 def _is_shared(root: str) -> bool:
-    above = Path(root).parents
-    return _has_bits(root, stat.S_IWGRP) or any(_has_bits(one, OF_A_GROUP) for one in above)
+    if _has_bits(root, stat.S_IWGRP):
+        return True
+    return any(_has_bits(parent, GROUP_FOLDER_BITS) for parent in Path(root).parents)
 
 
 def _has_bits(folder: str | Path, bits: int) -> bool:

@@ -52,7 +52,8 @@ def can_link(spare: str) -> bool:
 
 def _require_renames(spare: str) -> None:
     """Raise unless a folder can be renamed, but not onto a full one. ``spare`` is a file."""
-    own, full = spare + ".d", spare + ".d.l"
+    own = spare + ".d"
+    full = spare + ".d.l"
     inside = os.path.join(full, os.path.basename(spare))
     try:
         os.mkdir(own)
@@ -113,16 +114,17 @@ def rename_once(
     * Only a file's own writer withdraws it. So if that writer finds the file gone, another writer
       has published it.
     """
-    name, own = os.path.basename(source), source + ".d"
+    name = os.path.basename(source)
+    own = source + ".d"
     try:
         make_folder(own, sharing)  # other users may have to finish this writer's turn
         os.rename(source, os.path.join(own, name))
         for _ in range(TRIES):
             if _take_turn(own, turn):
-                return _settle(os.path.join(turn, name), target, make_parents)
+                return _end_own_turn(os.path.join(turn, name), target, make_parents)
             if os.path.lexists(target):
                 return False
-            _finish(turn, target, make_parents)
+            _finish_others_turn(turn, target, make_parents)
     finally:
         discard(os.unlink, os.path.join(own, name))
         discard(os.rmdir, own, turn)
@@ -141,7 +143,7 @@ def _take_turn(own: str, turn: str) -> bool:
     return True
 
 
-def _settle(waiting: str, target: str, make_parents: Callable[[str], None]) -> bool:
+def _end_own_turn(waiting: str, target: str, make_parents: Callable[[str], None]) -> bool:
     """End this writer's turn; return whether its file, at ``waiting``, became ``target``."""
     for _ in range(TRIES):
         if _is_there(target):
@@ -163,17 +165,19 @@ def _take_back(waiting: str) -> bool:
     try:
         os.unlink(waiting)
     except FileNotFoundError:
-        if not os.path.isdir(os.path.dirname(os.path.dirname(waiting))) or os.path.lexists(waiting):
+        staging_folder = os.path.dirname(os.path.dirname(waiting))
+        if not os.path.isdir(staging_folder) or os.path.lexists(waiting):
             raise  # the file only seemed gone, because its mount was away
         return False
     return True
 
 
-def _finish(turn: str, target: str, make_parents: Callable[[str], None]) -> None:
+def _finish_others_turn(turn: str, target: str, make_parents: Callable[[str], None]) -> None:
     """Publish the file of the writer that has the turn, unless ``target`` exists."""
     try:
         names = os.listdir(turn)
-        if not (waiting := [name for name in names if not name.startswith(".")]):
+        waiting = [name for name in names if not name.startswith(".")]
+        if not waiting:
             # Hidden files, such as macOS's companions, would block the turn.
             discard(os.unlink, *(os.path.join(turn, name) for name in names))
         elif not _is_there(target):
@@ -183,7 +187,8 @@ def _finish(turn: str, target: str, make_parents: Callable[[str], None]) -> None
 
 
 def _is_there(target: str) -> bool:
-    look_again(os.path.dirname(os.path.dirname(target)), os.path.dirname(target))
+    folder = os.path.dirname(target)
+    look_again(os.path.dirname(folder), folder)
     return os.path.lexists(target)
 
 

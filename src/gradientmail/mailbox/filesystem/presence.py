@@ -1,4 +1,4 @@
-"""Tells a mailbox's root from the bare folder that has its path while its share is away."""
+"""Distinguishes a mailbox's root from the bare folder at its path while its share is unmounted."""
 
 import os
 import stat
@@ -19,11 +19,14 @@ class Presence:
         self._root = root
         self._witnesses: set[str] = set()
         self.mount_point: Path | None = None
-        """None if the root lies on the system's disk."""
+        """The top folder of the root's mount; None if the root lies on the system's disk."""
         with suppress(OSError):
-            real, device = Path(root).resolve(), os.stat(root).st_dev
-            tops = (one for one in (real, *real.parents) if os.stat(one.parent).st_dev != device)
-            self.mount_point = next(tops, None)
+            real = Path(root).resolve()
+            device = os.stat(root).st_dev
+            for folder in (real, *real.parents):
+                if os.stat(folder.parent).st_dev != device:
+                    self.mount_point = folder
+                    break
 
     def witness(self, key: str) -> None:
         """Note that the root holds an object with this key."""
@@ -33,7 +36,8 @@ class Presence:
     def has(self, folder: str | Path) -> bool:
         """Whether ``folder`` exists, and does not lie below a bare mount point."""
         with suppress(OSError):
-            status, top = os.stat(folder), self.mount_point
+            status = os.stat(folder)
+            top = self.mount_point
             is_bare = top is not None and os.stat(top.parent).st_dev == status.st_dev
             return stat.S_ISDIR(status.st_mode) and not is_bare
         return False

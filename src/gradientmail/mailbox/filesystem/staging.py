@@ -26,7 +26,7 @@ OLD_SECONDS = 86_400.0
 """The age in seconds at which a file counts as abandoned, whichever host wrote it."""
 CHUNK_BYTES = 8 * 2**20
 """A write checks for cancellation each time it has written this many bytes."""
-OWN_NAME = re.compile(r"([\w.]*)-(\d+)-[0-9a-f]{16}(\.[dl]|\W)*", re.ASCII)
+OWN_NAME = re.compile(r"(?P<host>[\w.]*)-(?P<pid>\d+)-[0-9a-f]{16}(\.[dl]|\W)*", re.ASCII)
 """Matches the names of temporary files, with the endings that ``placing`` adds."""
 NO_LINKS = "no-links"
 """An empty folder of this name shows that some writer has no hard links. Its renames could replace
@@ -43,12 +43,14 @@ class Staging:
         self.folder = os.path.join(root, RESERVED)
         self.links: bool | None = None
         """Whether this writer has hard links; None until ``open`` has succeeded."""
-        self._root, self._host = root, _host()
+        self._root = root
+        self._host = _host()
 
     def open(self) -> None:
         """Make the folder, test whether hard links work there, and remove dead writers' files."""
         make_folder(self.folder, Sharing.of(self._root))
-        if not (links := can_link(self._new_path())):
+        links = can_link(self._new_path())
+        if not links:
             make_folder(os.path.join(self.folder, NO_LINKS), None)
         self.links = links
         self._clean(self.folder)
@@ -104,9 +106,10 @@ class Staging:
                     discard(os.unlink, entry.path)
 
     def _is_dead(self, entry: os.DirEntry[str]) -> bool:
-        if (found := OWN_NAME.fullmatch(entry.name)) is None:
+        found = OWN_NAME.fullmatch(entry.name)
+        if found is None:
             return False
-        if found[1] == self._host and not _is_running(int(found[2])):
+        if found["host"] == self._host and not _is_running(int(found["pid"])):
             return True
         with suppress(OSError):
             return time.time() - entry.stat(follow_symlinks=False).st_mtime > OLD_SECONDS

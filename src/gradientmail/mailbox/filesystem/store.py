@@ -39,8 +39,8 @@ from gradientmail.mailbox.base import (
 from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.filesystem.cautions import (
     RUN_FOLDERS,
-    closed_cautions,
     synchronized_cautions,
+    unwritable_cautions,
 )
 from gradientmail.mailbox.filesystem.listing import list_keys, located, path_of_key
 from gradientmail.mailbox.filesystem.os_errors import NOTHING_THERE, translate, translated
@@ -79,8 +79,10 @@ class FilesystemMailbox:
         It also removes the unfinished files of killed writers. ``create=False`` is for readers: it
         changes nothing, and a missing folder is an error.
         """
-        self.path, self._creates = located(_checked_path(os.fspath(path))), create
-        self._staging, self._pool = Staging(self.path), HOST
+        self.path = located(_checked_path(os.fspath(path)))
+        self._creates = create
+        self._staging = Staging(self.path)
+        self._pool = HOST
         self._flushed: set[str] = set()
         if not once_shared(self.path, _is_folder, self.path):
             if not create:
@@ -119,7 +121,7 @@ class FilesystemMailbox:
                 "a FilesystemMailbox is pickled only for a child process that is being started; "
                 "elsewhere, pass its path"
             )
-        return {name: one for name, one in vars(self).items() if name != "_pool"}
+        return {name: value for name, value in vars(self).items() if name != "_pool"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Open the folder in the child process."""
@@ -152,7 +154,7 @@ class FilesystemMailbox:
     async def cautions(self) -> Sequence[Caution]:
         """Cautions about unwritable folders, synchronization programs and mounted buckets."""
         return await asyncio.to_thread(
-            lambda: (*closed_cautions(self.path), *synchronized_cautions(self.path))
+            lambda: (*unwritable_cautions(self.path), *synchronized_cautions(self.path))
         )
 
     def was_deleted(self) -> bool:
@@ -188,10 +190,12 @@ class FilesystemMailbox:
             return is_created
 
     def _get(self, key: str) -> Buffer | None:
-        path, read = self._path(key), partial(self._read, key)
+        path = self._path(key)
+        read = partial(self._read, key)
         with translated("reading", path):
             self._check_folders(path)
-            if (found := _read_file(path, read)) is None:
+            found = _read_file(path, read)
+            if found is None:
                 look_again(*self._folders(path))
                 found = _read_file(path, read)
             if found is None:
@@ -201,10 +205,14 @@ class FilesystemMailbox:
             return found
 
     def _read(self, key: str, descriptor: int) -> Buffer:
-        size, done = check_size(key, os.fstat(descriptor).st_size), 0
+        size = check_size(key, os.fstat(descriptor).st_size)
         take = current_download().take or self._pool.take
         buffer = take(size) if size >= POOLED_BYTES else memoryview(bytearray(size))
-        while done < size and (count := os.readv(descriptor, [buffer[done : done + MAX_READ]])):
+        done = 0
+        while done < size:
+            count = os.readv(descriptor, [buffer[done : done + MAX_READ]])
+            if not count:
+                break
             done += count
         done = min(done, os.fstat(descriptor).st_size)  # a mount may correct a cached size
         return bytes(buffer[:done]) if done < POOLED_BYTES else buffer[:done].toreadonly()
@@ -217,7 +225,8 @@ class FilesystemMailbox:
         with translated("listing", folder):
             self._check_folders(folder)
             look_again(*self._folders(folder))
-            if not (keys := list_keys(self.path, prefix, after)):
+            keys = list_keys(self.path, prefix, after)
+            if not keys:
                 self._check_root()
             return keys
 
@@ -228,7 +237,8 @@ class FilesystemMailbox:
             for path in folders.values():
                 self._check_folders(path)
                 look_again(*self._folders(path))
-            if [path for path in paths if not _remove(path)]:
+            removed = [_remove(path) for path in paths]
+            if not all(removed):
                 self._check_root()
             for folder in folders:
                 self._prune(folder)
@@ -250,11 +260,12 @@ class FilesystemMailbox:
         """Refuse a path that leads through a symbolic link below the root, or past its mount."""
         if self._presence.mount_point is not None:
             self._check_root()
-        for folder in filter(os.path.islink, self._folders(path)[1:]):
-            raise ValueError(
-                f"{folder} is a symbolic link, and keys must not leave the root: keep all folders "
-                "of the run in one place; its root may be a link or a mount"
-            )
+        for folder in self._folders(path)[1:]:
+            if os.path.islink(folder):
+                raise ValueError(
+                    f"{folder} is a symbolic link, and keys must not leave the root: keep all "
+                    "folders of the run in one place; its root may be a link or a mount"
+                )
 
     def _make_parents(self, path: str) -> None:
         """Make the missing folders on the way to ``path``, but never the root."""
@@ -264,7 +275,7 @@ class FilesystemMailbox:
                 if make_folder(folder, Sharing.of(self.path)):
                     self._flushed.discard(folder)
                     if folder == os.path.join(self.path, LISTED_BY_ALL):
-                        Sharing(0o055, -1).apply(folder)
+                        Sharing(mode=0o055, group=-1).apply(folder)
 
     def _flush_names(self, path: str) -> None:
         """Flush the directory entries that lead from the root to ``path``.
@@ -295,9 +306,8 @@ class FilesystemMailbox:
                 folder = os.path.dirname(folder)
 
     def _has_root(self) -> bool:
-        return self._presence.has(
-            self.path if self._staging.links is None else self._staging.folder
-        )
+        has_staging = self._staging.links is not None
+        return self._presence.has(self._staging.folder if has_staging else self.path)
 
     def _check_root(self) -> None:
         """Raise ``MailboxUnavailable`` if the root was deleted or unmounted.
@@ -338,7 +348,7 @@ def _checked_path(path: str) -> str:
 
 
 def _is_folder(root: str) -> bool:
-    """False if ``root`` is missing. Raises if something keeps it from being a folder."""
+    """Whether the folder ``root`` exists. Raises if something keeps it from being a folder."""
     try:
         os.stat(os.path.join(root, ""))
     except FileNotFoundError:

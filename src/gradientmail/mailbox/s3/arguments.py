@@ -11,8 +11,15 @@ from gradientmail.mailbox.base import check_key
 from gradientmail.mailbox.s3.client import Addressing, Checksums
 
 PARAMETERS = (
-    *("RequestPayer", "ExpectedBucketOwner", "StorageClass", "ACL", "ServerSideEncryption"),
-    *("SSEKMSKeyId", "SSEKMSEncryptionContext", "SSECustomerAlgorithm", "SSECustomerKey"),
+    "RequestPayer",
+    "ExpectedBucketOwner",
+    "StorageClass",
+    "ACL",
+    "ServerSideEncryption",
+    "SSEKMSKeyId",
+    "SSEKMSEncryptionContext",
+    "SSECustomerAlgorithm",
+    "SSECustomerKey",
 )
 """Parameters that a bucket may require with each request, by boto3's names."""
 CHOICES = {
@@ -26,7 +33,8 @@ MOST_CONNECTIONS = 1000
 
 def check_place(bucket: str, prefix: str, endpoint_url: str | None, region: str | None) -> None:
     """Raise ``TypeError`` or ``ValueError`` unless these can name a folder in a bucket."""
-    if not all(isinstance(one, str) for one in (bucket, prefix, endpoint_url or "", region or "")):
+    texts = (bucket, prefix, endpoint_url or "", region or "")
+    if not all(isinstance(text, str) for text in texts):
         raise TypeError("bucket, prefix, endpoint_url and region must be strings")
     if not bucket or ("/" in bucket and not bucket.startswith("arn:")):
         raise ValueError("bucket must be the name of a bucket; what follows it goes into prefix")
@@ -81,6 +89,7 @@ def _customer_key(given: str | bytes) -> bytes:
     if len(raw) == 32:
         return raw
     with suppress(ValueError):
-        if len(key := base64.b64decode(raw.strip(), validate=True)) == 32:
+        key = base64.b64decode(raw.strip(), validate=True)
+        if len(key) == 32:
             return key
     raise ValueError("SSECustomerKey must be 32 bytes, or their base64 text")

@@ -25,7 +25,7 @@ class Body:
         self.named_hash = named_hash
         self._view = view
         self._abandoned = abandoned
-        self._at = 0
+        self._position = 0
 
     def __len__(self) -> int:
         return self._view.nbytes
@@ -37,8 +37,10 @@ class Body:
     def read(self, size: int = -1) -> bytes | memoryview:
         """Return the next chunk. ``size`` is ignored, because its usual 16 KiB is too small."""
         del size
-        start, end = self._at, self._view.nbytes
-        stop = self._at = min(start + CHUNK_BYTES, end)
+        start = self._position
+        end = self._view.nbytes
+        stop = min(start + CHUNK_BYTES, end)
+        self._position = stop
         if stop < end:
             chunk: bytes | memoryview = self._view[start:stop]
         else:
@@ -47,15 +49,16 @@ class Body:
             return chunk
         if start:
             raise Abandoned
-        self._at = 1  # if no byte of a body came, SeaweedFS 4.18 would store an empty object
+        # If no byte of a body came, SeaweedFS 4.18 would store an empty object.
+        self._position = 1
         return b"\0"
 
     def seek(self, offset: int, whence: int = SEEK_SET) -> int:
         """Move the read position and return it."""
-        base = {SEEK_SET: 0, SEEK_CUR: self._at, SEEK_END: self._view.nbytes}[whence]
-        self._at = min(max(base + offset, 0), self._view.nbytes)
-        return self._at
+        base = {SEEK_SET: 0, SEEK_CUR: self._position, SEEK_END: self._view.nbytes}[whence]
+        self._position = min(max(base + offset, 0), self._view.nbytes)
+        return self._position
 
     def tell(self) -> int:
         """The read position."""
-        return self._at
+        return self._position

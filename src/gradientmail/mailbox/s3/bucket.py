@@ -43,13 +43,17 @@ def persist[T](attempt: Callable[[], T], abandoned: threading.Event | None = Non
         try:
             return attempt()
         except MailboxUnavailable:
-            if (abandoned or threading.Event()).wait(pause * random.uniform(0.5, 1.0)):
+            abandoned = abandoned or threading.Event()
+            if abandoned.wait(pause * random.uniform(0.5, 1.0)):
                 raise
     return attempt()
 
 
 class Bucket:
-    """Safe from any thread. Raises ``MailboxUnavailable`` or ``MailboxRefused``."""
+    """Makes blocking requests to one bucket of S3, from any thread.
+
+    Raises ``MailboxUnavailable`` or ``MailboxRefused``.
+    """
 
     def __init__(self, name: str, options: Options) -> None:
         self.options = options
@@ -60,7 +64,8 @@ class Bucket:
         self._name = name
         self._sends_checksums = options.checksums == "when_supported"
         self._lock = threading.Lock()
-        self._client, self._renewed_at = Client(options), -math.inf
+        self._client = Client(options)
+        self._renewed_at = -math.inf
         self._upload_seconds: dict[int, float] = {}
         self._answered = False
 
@@ -94,9 +99,11 @@ class Bucket:
         try:
             return self.put(name, body)
         except MailboxUnavailable as error:
-            if is_race := status_of(error) in (409, 429):
+            is_race = status_of(error) in (409, 429)
+            if is_race:
                 time.sleep(RACE_SECONDS)
-            if (is_race or (isinstance(body, Body) and body.named_hash)) and self.exists(name):
+            is_payload = isinstance(body, Body) and body.named_hash
+            if (is_race or is_payload) and self.exists(name):
                 return False
             if not (is_race and again):
                 raise
@@ -105,8 +112,10 @@ class Bucket:
     def begin(self, name: str) -> str:
         """Begin an upload in parts, and return its id."""
         params = {"ChecksumAlgorithm": "CRC32"} if self._sends_checksums else {}
-        ask = partial(self.call, f"putting {name!r}", "create_multipart_upload", Key=name, **params)
-        return persist(ask)["UploadId"]
+        request = partial(
+            self.call, f"putting {name!r}", "create_multipart_upload", Key=name, **params
+        )
+        return persist(request)["UploadId"]
 
     def put_part(
         self, name: str, upload: str, number: int, view: memoryview, abandoned: threading.Event
@@ -118,9 +127,11 @@ class Bucket:
             part["ChecksumCRC32"] = _base64(zlib.crc32(view).to_bytes(4))
             params["ChecksumAlgorithm"] = "CRC32"
         with view:
-            body, doing = Body(view, abandoned), f"putting a part of {name!r}"
-            ask = partial(self.call, doing, "upload_part", Body=body, **params, **part)
-            return {**part, "ETag": persist(ask, abandoned)["ETag"]}
+            body = Body(view, abandoned)
+            doing = f"putting a part of {name!r}"
+            request = partial(self.call, doing, "upload_part", Body=body, **params, **part)
+            answer = persist(request, abandoned)
+            return {**part, "ETag": answer["ETag"]}
 
     def complete(
         self, name: str, upload: str, parts: Sequence[object], abandoned: threading.Event
@@ -128,8 +139,8 @@ class Bucket:
         """Join the parts into an object."""
         doing = f"putting {name!r}"
         params = {"Key": name, "UploadId": upload, "MultipartUpload": {"Parts": parts}}
-        ask = partial(self.call, doing, "complete_multipart_upload", (404,), **params)
-        answer = persist(ask, abandoned)
+        request = partial(self.call, doing, "complete_multipart_upload", (404,), **params)
+        answer = persist(request, abandoned)
         # The upload is unknown also if an earlier try has completed it, and lost its answer.
         if isinstance(answer, Failure) and not persist(partial(self.exists, name), abandoned):
             raise self._error(doing, answer) from answer
@@ -148,11 +159,12 @@ class Bucket:
 
         A store that ignores ranges sends the whole object. Past its end, ``total`` is 0.
         """
-        doing, span = f"getting {name!r}", f"bytes={start}-{stop - 1}"
+        doing = f"getting {name!r}"
+        span = f"bytes={start}-{stop - 1}"
         answer = self.call(doing, "get_object", (404, 416), Key=name, Range=span)
         if isinstance(answer, Failure):
             if answer.status == 416:
-                return Content(BytesIO(), 0, 0)
+                return Content(BytesIO(), stop=0, total=0)
             self._confirm_missing(doing, name, answer)
             return None
         first, end, total = _range_of(answer)
@@ -169,7 +181,8 @@ class Bucket:
         done = 0
         try:
             while done < view.nbytes:
-                if not (count := found.body.readinto(view[done : done + FILL_BYTES])):
+                count = found.body.readinto(view[done : done + FILL_BYTES])
+                if not count:
                     raise EOFError
                 done += count
         except Exception as error:  # botocore translates only some of urllib3's errors here
@@ -182,17 +195,19 @@ class Bucket:
     def exists(self, name: str) -> bool:
         """Whether the object exists. It reads one byte, as the errors of a HEAD have no code."""
         found = self.open(name, 0, 1)
-        if found is not None and found.stop > 1:
+        if found is None:
+            return False
+        if found.stop > 1:  # the store ignores ranges
             found.body.close()
-        elif found is not None:
+        else:
             self.fill(name, found, memoryview(bytearray(found.stop)))  # keeps the connection
-        return found is not None
+        return True
 
     def _confirm_missing(self, doing: str, name: str, failure: Failure) -> None:
         """A 404 without S3's code may come from a proxy, or concern the bucket. A listing tells."""
         if failure.code != "NoSuchKey" and name in self.list_names(name):
-            said = f"{doing} in {self.where}: {failure}, but a listing shows the object"
-            raise MailboxUnavailable(said) from failure
+            message = f"{doing} in {self.where}: {failure}, but a listing shows the object"
+            raise MailboxUnavailable(message) from failure
 
     def list_names(self, prefix: str, start_after: str = "") -> list[str]:
         """The names with ``prefix``, in the store's order. A store may ignore ``start_after``.
@@ -200,25 +215,32 @@ class Bucket:
         A directory bucket (S3 Express) lists only whole folders, so it may return more names.
         """
         if self._name.endswith(DIRECTORY_BUCKETS):
-            prefix, start_after = prefix[: prefix.rfind("/") + 1], ""
-        params = {"Prefix": prefix} | ({"StartAfter": start_after} if start_after else {})
-        ask = partial(self.call, f"listing {prefix!r}", "list_objects_v2", **params)
-        page, names, tokens = ask(), list[str](), {None, ""}
+            prefix = prefix[: prefix.rfind("/") + 1]
+            start_after = ""
+        params = {"Prefix": prefix}
+        if start_after:
+            params["StartAfter"] = start_after
+        request = partial(self.call, f"listing {prefix!r}", "list_objects_v2", **params)
+        names: list[str] = []
+        spent_tokens = {None, ""}
+        page = request()
         while True:
-            names += (one["Key"] for one in page.get("Contents", ()))
+            names += (entry["Key"] for entry in page.get("Contents", ()))
             if not page["IsTruncated"]:
                 return names
-            if (token := page.get("NextContinuationToken")) in tokens:
+            token = page.get("NextContinuationToken")
+            if token in spent_tokens:
                 raise MailboxUnavailable(f"listing {prefix!r} in {self.where}: its pages never end")
-            tokens.add(token)
-            page = persist(partial(ask, ContinuationToken=token))
+            spent_tokens.add(token)
+            page = persist(partial(request, ContinuationToken=token))
 
     # Deleting
 
     def delete(self, name: str) -> None:
         """Remove an object, if it exists."""
         doing = f"deleting {name!r}"
-        if isinstance(answer := self.call(doing, "delete_object", (404,), Key=name), Failure):
+        answer = self.call(doing, "delete_object", (404,), Key=name)
+        if isinstance(answer, Failure):
             self._confirm_missing(doing, name, answer)
 
     def delete_batch(self, names: Sequence[str]) -> Sequence[str] | None:
@@ -243,9 +265,12 @@ class Bucket:
         answer = self._request(client, operation, params)
         if isinstance(answer, Failure) and self._renew(client, answer):
             answer = self._request(self._client, operation, params)
-        if not isinstance(answer, Failure) or answer.code == "NoSuchKey":
+        if not isinstance(answer, Failure):
             self._answered = True
-        if not isinstance(answer, Failure) or answer.status in expected:
+            return answer
+        if answer.code == "NoSuchKey":
+            self._answered = True
+        if answer.status in expected:
             return answer
         if operation == "get_object" and (answer.status == 500 or answer.code == "SlowDownRead"):
             raise Unreadable(f"{self._error(doing, answer)}; {MAYBE_DAMAGED}") from answer
@@ -258,14 +283,17 @@ class Bucket:
         every try would fail.
         """
         params = {"Bucket": self._name, **params}
-        if not isinstance(body := params.get("Body"), Body):
+        body = params.get("Body")
+        if not isinstance(body, Body):
             return client.request(operation, TIMEOUTS_SECONDS[0], params)
-        size, began = len(body).bit_length(), time.monotonic()
-        needed = 2 * self._upload_seconds.get(size, 0.0)
-        timeout = next((one for one in TIMEOUTS_SECONDS if one > needed), TIMEOUTS_SECONDS[-1])
+        size_class = len(body).bit_length()
+        began = time.monotonic()
+        needed = 2 * self._upload_seconds.get(size_class, 0.0)
+        long_enough = (limit for limit in TIMEOUTS_SECONDS if limit > needed)
+        timeout = next(long_enough, TIMEOUTS_SECONDS[-1])
         body.seek(0)
         answer = client.request(operation, timeout, params)
-        self._upload_seconds[size] = time.monotonic() - began
+        self._upload_seconds[size_class] = time.monotonic() - began
         return answer
 
     def _renew(self, client: Client, failure: Failure) -> bool:
@@ -274,7 +302,8 @@ class Bucket:
             return False
         with self._lock:
             if self._client is client and time.monotonic() - self._renewed_at >= RENEW_SECONDS:
-                self._client, self._renewed_at = Client(self.options), time.monotonic()
+                self._client = Client(self.options)
+                self._renewed_at = time.monotonic()
             return self._client is not client
 
     def _error(self, doing: str, failure: Failure) -> Exception:
@@ -284,7 +313,8 @@ class Bucket:
 def _range_of(answer: Mapping[str, Any]) -> tuple[int, int, int]:
     """Where an answer's bytes start and stop, and the object's size. All are -1 if unknown."""
     length = answer.get("ContentLength")
-    if found := re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", answer.get("ContentRange", "")):
+    found = re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", answer.get("ContentRange", ""))
+    if found:
         start, last, total = map(int, found.groups())
         if length in (None, last + 1 - start):
             return start, last + 1, total

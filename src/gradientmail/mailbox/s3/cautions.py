@@ -21,15 +21,17 @@ VERSIONS = Caution(
 
 def bucket_cautions(bucket: Bucket, base: str) -> list[Caution]:
     """What the answer to the last put reveals about the objects below ``base``."""
-    answer, cautions = bucket.last_put, list[Caution]()
+    answer = bucket.last_put
+    cautions: list[Caution] = []
     # R2 has no versions, but answers each put with a version id.
     is_r2 = ".r2.cloudflarestorage.com" in (bucket.options.endpoint_url or "")
     has_version = answer.get("VersionId") not in (None, "", "null") and not is_r2
     if has_version and not any(_expires_versions(rule, base) for rule in _rules(bucket)):
         cautions.append(VERSIONS)
-    if found := re.search(r'expiry-date="([^"]{1,40})"', answer.get("Expiration", "")):
+    expiry = re.search(r'expiry-date="([^"]{1,40})"', answer.get("Expiration", ""))
+    if expiry:
         detail = (
-            f"a lifecycle rule of the bucket deletes objects written now at {found[1]}. Once it "
+            f"a lifecycle rule of the bucket deletes objects written now at {expiry[1]}. Once it "
             "has deleted a run's manifest or parameters, no node can join or load that run"
         )
         advice = "exempt the run's prefix from that rule, or export the model before then"
@@ -49,10 +51,11 @@ def _expires_versions(rule: Mapping[str, Any], base: str) -> bool:
     """Whether a rule soon removes all noncurrent versions below ``base``."""
     filters = rule.get("Filter") or {}
     filters = {name: value for name, value in filters.get("And", filters).items() if value}
+    prefix = filters.pop("Prefix", rule.get("Prefix") or "")
     expiration = rule.get("NoncurrentVersionExpiration", {})
     return (
         rule.get("Status") == "Enabled"
-        and base.startswith(filters.pop("Prefix", rule.get("Prefix") or ""))
+        and base.startswith(prefix)
         and not filters  # a filter by tag or size would miss some objects
         and 0 < expiration.get("NoncurrentDays", 0) <= MOST_DAYS
         and not expiration.get("NewerNoncurrentVersions")  # would keep each key's only version

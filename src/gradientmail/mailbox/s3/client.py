@@ -10,14 +10,22 @@ from functools import cache
 from typing import Any, Literal
 
 from gradientmail.errors import MissingExtra
-from gradientmail.mailbox.s3.errors import ARGUMENTS, CREDENTIALS, FOREIGN, NETWORK, TLS, Failure
+from gradientmail.mailbox.s3.errors import (
+    ARGUMENTS,
+    CREDENTIALS,
+    FOREIGN,
+    NETWORK,
+    NO_ANSWER,
+    TLS,
+    Failure,
+)
 
 CONNECT_SECONDS = 15.0
 """Seconds allowed for connecting, and for sending each chunk over a new connection."""
 CONTINUE_BYTES = 2**20
 """A body of at least this many bytes waits for "100 Continue", so a refused one is not sent."""
 
-PROOFS = {
+REQUIRED_FIELDS = {
     **dict.fromkeys(("get_object", "put_object", "upload_part"), "ETag"),
     "create_multipart_upload": "UploadId",
     "complete_multipart_upload": "ETag",
@@ -61,7 +69,7 @@ class Client:
         self._session: Any = None
         self._clients: dict[float, Any] = {}  # botocore fixes the timeout for each client
         self.endpoint = ""
-        """Known from the first request on. boto3's configuration may name it too."""
+        """The store's URL, known from the first request on: boto3's configuration may name it."""
 
     def request(self, operation: str, timeout: float, params: Mapping[str, Any]) -> Any:
         """Return the store's answer, or a ``Failure``. It waits ``timeout`` seconds for each byte.
@@ -73,14 +81,16 @@ class Client:
         except Exception as error:  # credentials come from files, programs and services
             cause = _failure_of(error)
             words = f"no valid credentials or configuration: {cause or error}"
-            return Failure(0, NETWORK if cause and cause.is_passing else CREDENTIALS, words)
+            code = NETWORK if cause and cause.is_transient else CREDENTIALS
+            return Failure(NO_ANSWER, code, words)
         name = client.meta.method_to_api_mapping[operation]
         taken = client.meta.service_model.operation_model(name).input_shape.members
         extra = {key: value for key, value in self._options.parameters.items() if key in taken}
         try:
             answer = getattr(client, operation)(**extra, **params)
         except Exception as error:
-            if (failure := _failure_of(error)) is None:
+            failure = _failure_of(error)
+            if failure is None:
                 raise
             return failure
         return _foreign(operation, answer) or answer
@@ -89,7 +99,8 @@ class Client:
         """The client for ``timeout``. Fetching the keys here tells their errors from S3's."""
         with self._lock:
             self._session = self._session or _new_session(self._options.region)
-            if (credentials := self._session.get_credentials()) is None:
+            credentials = self._session.get_credentials()
+            if credentials is None:
                 raise LookupError("boto3 has found none")
             if timeout not in self._clients:
                 self._clients[timeout] = _new_client(self._session, self._options, timeout)
@@ -107,7 +118,8 @@ def _new_session(region: str | None) -> Any:
     if region is not None:
         session.set_config_variable("region", region)  # also for the service that issues keys
     session.register_component("data_loader", _loader())
-    session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_time)
+    parsers = session.get_component("response_parser_factory")
+    parsers.set_parser_defaults(timestamp_parser=_parse_time)
     return session
 
 
@@ -141,7 +153,7 @@ def _loader() -> Any:
     return create_loader()
 
 
-def _time(value: Any) -> datetime:
+def _parse_time(value: Any) -> datetime:
     """Parse a timestamp. A listing has one for each key, and botocore's own parser is slow."""
     from botocore.utils import parse_timestamp
 
@@ -163,7 +175,8 @@ def _send_small_body_at_once(request: Any, **_: Any) -> None:
 def _follow_only_regions(response_dict: Any, **_: Any) -> None:
     """After a redirect, botocore asks for the region. It would recurse if that is redirected."""
     if response_dict is not None and "x-amz-bucket-region" not in response_dict["headers"]:
-        status, target = response_dict["status_code"], response_dict["headers"].get("location", "")
+        status = response_dict["status_code"]
+        target = response_dict["headers"].get("location", "")
         if 300 <= status < 400:
             target = re.sub(r"(?<=//)[^/]*@|[?#].*", "", target)  # these parts may be secret
             raise Failure(status, FOREIGN, f"the answer is a redirect to {target!r}")
@@ -171,14 +184,15 @@ def _follow_only_regions(response_dict: Any, **_: Any) -> None:
 
 def _foreign(operation: str, answer: Any) -> Failure | None:
     """A failure if a successful answer is not the store's, such as a proxy's maintenance page."""
-    status, headers = (answer["ResponseMetadata"][one] for one in ("HTTPStatusCode", "HTTPHeaders"))
+    status = answer["ResponseMetadata"]["HTTPStatusCode"]
+    headers = answer["ResponseMetadata"]["HTTPHeaders"]
     has_id = "x-amz-request-id" in headers or "x-amzn-requestid" in headers
     is_page = "text/html" in headers.get("content-type", "") and not has_id
-    if operation not in PROOFS or (PROOFS[operation] in answer and not is_page):
+    if operation not in REQUIRED_FIELDS or (REQUIRED_FIELDS[operation] in answer and not is_page):
         return None
     if "Body" in answer:
         answer["Body"].close()
-    flaw = "is a web page" if is_page else f"has no {PROOFS[operation]}"
+    flaw = "is a web page" if is_page else f"has no {REQUIRED_FIELDS[operation]}"
     return Failure(status, FOREIGN, f"the answer with status {status} {flaw}")
 
 
@@ -194,20 +208,26 @@ def _failure_of(error: Exception) -> Failure | None:
         case boto.ClientError():
             return _refusal(error.response)
         case boto.SSLError() if "EOF" not in words:
-            return Failure(0, TLS, words)
+            return Failure(NO_ANSWER, TLS, words)
         case boto.ConnectionError() | boto.HTTPClientError() | ResponseParserError():
-            return Failure(0, NETWORK, words)
+            return Failure(NO_ANSWER, NETWORK, words)
         case boto.BotoCoreError():
-            return Failure(0, ARGUMENTS, words)
+            return Failure(NO_ANSWER, ARGUMENTS, words)
         case _:
             return None
 
 
 def _refusal(answer: Any) -> Failure:
     """Describe an answer with an error status."""
-    status, said = answer["ResponseMetadata"]["HTTPStatusCode"], answer.get("Error", {})
-    code = str(said.get("Code") or "").removeprefix(str(status))  # botocore's default is the status
-    message = " ".join(str(said[one]) for one in ("Message", "Details") if said.get(one))
-    words = " ".join(filter(None, [f"the answer is {status}", code, message and f"({message})"]))
+    status = answer["ResponseMetadata"]["HTTPStatusCode"]
+    error = answer.get("Error", {})
+    # If the answer has no code, botocore puts the status in its place.
+    code = str(error.get("Code") or "").removeprefix(str(status))
+    message = " ".join(str(error[field]) for field in ("Message", "Details") if error.get(field))
+    words = f"the answer is {status}"
+    if code:
+        words += f" {code}"
+    if message:
+        words += f" ({message})"
     may_be_proxy = not code and status in (303, 308, 401, 403, 404, 407)
     return Failure(status, FOREIGN if may_be_proxy else code, words)

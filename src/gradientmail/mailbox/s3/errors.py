@@ -7,21 +7,45 @@ from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavai
 from gradientmail.mailbox.redacting import redacted
 
 # The codes of failures that are not the store's answers.
-NETWORK, TLS, CREDENTIALS, FOREIGN, ARGUMENTS = "network", "tls", "keys", "foreign", "arguments"
+NETWORK = "network"
+TLS = "tls"
+CREDENTIALS = "keys"
+FOREIGN = "foreign"
+ARGUMENTS = "arguments"
 
-PASSING_STATUSES = {307, 408, 409, 423, 425, 429, 499, *range(500, 600)} - {501, 507}
-PASSING_CODES = {
+NO_ANSWER = 0
+"""The status of a request that nobody has answered."""
+
+TRANSIENT_STATUSES = {307, 408, 409, 423, 425, 429, 499, *range(500, 600)} - {501, 507}
+TRANSIENT_CODES = {
     NETWORK,
-    *("SlowDown", "Throttling", "ThrottlingException", "KMS.ThrottlingException"),
-    *("RequestTimeout", "RequestLimitExceeded", "IDPCommunicationError"),
-    *("IncompleteBody", "BadDigest", "XAmzContentSHA256Mismatch", "InvalidPart", "NoSuchUpload"),
+    "SlowDown",
+    "Throttling",
+    "ThrottlingException",
+    "KMS.ThrottlingException",
+    "RequestTimeout",
+    "RequestLimitExceeded",
+    "IDPCommunicationError",
+    "IncompleteBody",
+    "BadDigest",
+    "XAmzContentSHA256Mismatch",
+    "InvalidPart",
+    "NoSuchUpload",
 }
 """A retry may succeed after a failure with such a status or code."""
 
 MENDABLE_CODES = {
-    *(TLS, CREDENTIALS, FOREIGN, "RequestTimeTooSkewed", "SignatureDoesNotMatch", "Unauthorized"),
-    *("InvalidAccessKeyId", "InvalidToken", "InvalidTokenId"),
-    *("ExpiredToken", "TokenRefreshRequired"),
+    TLS,
+    CREDENTIALS,
+    FOREIGN,
+    "RequestTimeTooSkewed",
+    "SignatureDoesNotMatch",
+    "Unauthorized",
+    "InvalidAccessKeyId",
+    "InvalidToken",
+    "InvalidTokenId",
+    "ExpiredToken",
+    "TokenRefreshRequired",
 }
 """Before the store's first answer, these codes mean a wrong setting. Later they mean an outage."""
 
@@ -53,7 +77,7 @@ HINTS: dict[str | int, str] = {
     501: NO_CHECKSUMS,
     507: "the store is full: free space there, or move the run",
 }
-"""By a failure's code, or else by its status."""
+"""Advice for the user, by a failure's code, or else by its status."""
 
 
 class Failure(Exception):
@@ -61,22 +85,24 @@ class Failure(Exception):
 
     def __init__(self, status: int, code: str, words: str) -> None:
         super().__init__(redacted(words))
-        self.status, self.code = status, code
+        self.status = status
+        self.code = code
 
     @property
-    def is_passing(self) -> bool:
+    def is_transient(self) -> bool:
         """Whether a retry may succeed even if nobody changes a setting."""
-        is_busy = self.status in PASSING_STATUSES and self.code != FOREIGN
-        return is_busy or self.code in PASSING_CODES
+        is_busy = self.status in TRANSIENT_STATUSES and self.code != FOREIGN
+        return is_busy or self.code in TRANSIENT_CODES
 
 
 def translate(failure: Failure, doing: str, *, answered: bool) -> GradientMailError:
     """The error for ``failure``. ``answered`` says whether the store has ever served a request."""
-    if failure.is_passing:
+    if failure.is_transient:
         return MailboxUnavailable(f"{doing}: {failure}")
     hint = HINTS.get(failure.code) or HINTS.get(failure.status, "check the mailbox's arguments")
     is_outage = answered and failure.code in MENDABLE_CODES
-    return (MailboxUnavailable if is_outage else MailboxRefused)(f"{doing}: {failure}; {hint}")
+    message = f"{doing}: {failure}; {hint}"
+    return MailboxUnavailable(message) if is_outage else MailboxRefused(message)
 
 
 def status_of(error: GradientMailError) -> int:

@@ -51,15 +51,15 @@ def tidy(bucket: Bucket, base: str) -> None:
     """
     with suppress(GradientMailError):
         answer = bucket.call("tidying", "list_multipart_uploads", Prefix=base)
-        for one in _old(answer, "Uploads", "Initiated"):
-            if "/blobs/" in f"/{one['Key']}" and named_hash(one["Key"]):
-                bucket.abort(one["Key"], one["UploadId"])
+        for upload in _old_entries(answer, "Uploads", "Initiated"):
+            if "/blobs/" in f"/{upload['Key']}" and named_hash(upload["Key"]):
+                bucket.abort(upload["Key"], upload["UploadId"])
     with suppress(GradientMailError):
         answer = bucket.call("tidying", "list_objects_v2", Prefix=base + PROBES)
-        for one in _old(answer, "Contents", "LastModified"):
-            bucket.delete(one["Key"])
+        for probe in _old_entries(answer, "Contents", "LastModified"):
+            bucket.delete(probe["Key"])
 
 
-def _old(answer: Any, what: str, since: str) -> list[Any]:
+def _old_entries(answer: Any, list_field: str, time_field: str) -> list[Any]:
     now = parsedate_to_datetime(answer["ResponseMetadata"]["HTTPHeaders"]["date"])
-    return [one for one in answer.get(what, ()) if now - one[since] > OLD]
+    return [entry for entry in answer.get(list_field, ()) if now - entry[time_field] > OLD]

@@ -87,7 +87,9 @@ class S3Mailbox:
             allow_overwrites=allow_overwrites,
         )
         require_boto3()
-        self.bucket, self.prefix, self.endpoint_url = bucket, prefix.strip("/"), endpoint_url
+        self.bucket = bucket
+        self.prefix = prefix.strip("/")
+        self.endpoint_url = endpoint_url
         self._base = f"{self.prefix}/" if self.prefix else ""
         self._allow_overwrites = allow_overwrites
         self._options: dict[str, Any] = {
@@ -98,7 +100,7 @@ class S3Mailbox:
             "checksums": request_checksums,
             "parameters": checked_parameters(parameters or {}),
         }
-        self._process = self._begin()
+        self._process = self._new_connections()
 
     def __repr__(self) -> str:
         """A constructor call with the bucket, the prefix and the endpoint."""
@@ -112,18 +114,18 @@ class S3Mailbox:
         return copied
 
     def __getstate__(self) -> dict[str, Any]:
-        """The arguments alone. A customer key is passed only to a child process, not to a file."""
+        """Pickle only the arguments. A customer key goes only to a child process, not to a file."""
         if "SSECustomerKey" in self._options["parameters"] and get_spawning_popen() is None:
             raise TypeError(
                 "an S3Mailbox with SSECustomerKey is pickled only for a child process that is "
                 "being started, so that the key reaches no file. In a pool, make it in the worker"
             )
-        return {name: one for name, one in vars(self).items() if name != "_process"}
+        return {name: value for name, value in vars(self).items() if name != "_process"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Begin with new threads and connections."""
+        """Restore the arguments, with new threads and connections."""
         vars(self).update(state)
-        self._process = self._begin()
+        self._process = self._new_connections()
 
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         """Create ``key`` with ``data``, and wait until it is stored. Return False if it exists.
@@ -131,26 +133,28 @@ class S3Mailbox:
         If a payload's upload is cut off and the payload exists, this returns False, even if that
         upload has created it. If the store refuses a payload in parts, it is sent whole.
         """
-        name, here = name_of(self._base, key), await self._proved()
+        name = name_of(self._base, key)
+        connections = await self._tested_connections()
         with flat(data) as view:
             if view.nbytes < POOLED_BYTES:
-                return await here.lanes.run(here.create, name, bytes(view))
-            whole_bytes = WHOLE_BYTES if here.takes_parts else MAX_WHOLE_BYTES
+                return await connections.lanes.run(connections.create, name, bytes(view))
+            whole_bytes = WHOLE_BYTES if connections.takes_parts else MAX_WHOLE_BYTES
             if view.nbytes <= whole_bytes or not named_hash(name):
-                return await here.send_whole(name, view)
+                return await connections.send_whole(name, view)
             try:
-                return await _send_parts(here.lanes, here.bucket, name, view)
+                return await _send_parts(connections.lanes, connections.bucket, name, view)
             except MailboxRefused:  # a policy may demand headers that parts cannot carry
                 if view.nbytes > MAX_WHOLE_BYTES:
                     raise
-            is_created = await here.send_whole(name, view)
-            here.takes_parts = False
+            is_created = await connections.send_whole(name, view)
+            connections.takes_parts = False
             return is_created
 
     async def get(self, key: str, /) -> Buffer | None:
         """The object, read-only. A large object's buffer is reused after its last view is gone."""
-        name, here = name_of(self._base, key), self._here()
-        return await read_object(here.lanes, here.bucket, name, key)
+        name = name_of(self._base, key)
+        connections = self._connections()
+        return await read_object(connections.lanes, connections.bucket, name, key)
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         """The keys that start with ``prefix`` and are greater than ``after``.
@@ -159,50 +163,54 @@ class S3Mailbox:
         """
         if not may_begin_a_key(self._base, prefix):
             return ()
-        here, start = self._here(), self._base + prefix
-        names = await here.lanes.run(
-            here.bucket.list_names, start, start_after(self._base, prefix, after)
+        connections = self._connections()
+        start = self._base + prefix
+        names = await connections.lanes.run(
+            connections.bucket.list_names, start, start_after(self._base, prefix, after)
         )
         keys = (name.removeprefix(self._base) for name in names if name.startswith(start))
         return sorted(key for key in keys if key > after and is_key(key))
 
     async def delete(self, keys: Iterable[str], /) -> None:
         """Validate all ``keys``, then delete them in batches of up to 1,000."""
-        here = self._here()
-        for names in batched(dict.fromkeys(name_of(self._base, key) for key in keys), BATCH):
-            await here.delete(names)
+        connections = self._connections()
+        names = dict.fromkeys(name_of(self._base, key) for key in keys)
+        for batch in batched(names, BATCH):
+            await connections.delete(batch)
 
     async def cautions(self) -> Sequence[Caution]:
         """Warnings if the bucket would bill deleted objects, or delete a run's objects itself."""
-        here = await self._proved()
-        return await here.lanes.run(bucket_cautions, here.bucket, self._base)
+        connections = await self._tested_connections()
+        return await connections.lanes.run(bucket_cautions, connections.bucket, self._base)
 
     def limit_ranges(self, most: int) -> None:
         """In this process, transfer no more than ``most`` parts of payloads at a time."""
-        lanes = self._here().lanes
+        lanes = self._connections().lanes
         lanes.bulk_width = min(lanes.bulk_width, most)
 
-    def _begin(self) -> "_Process":
+    def _new_connections(self) -> "_Connections":
         options = Options(**self._options)
         lanes = Lanes(options.connections, f"gradientmail-s3-{self.bucket}")
-        return _Process(os.getpid(), lanes, Bucket(self.bucket, options))
+        return _Connections(os.getpid(), lanes, Bucket(self.bucket, options))
 
-    def _here(self) -> "_Process":
+    def _connections(self) -> "_Connections":
         """This process's threads and connections. A forked child gets new ones."""
         if self._process.pid != os.getpid():
-            self._process = self._begin()
+            self._process = self._new_connections()
         return self._process
 
-    async def _proved(self) -> "_Process":
-        """Like ``_here``, once the store's create-once has been tested."""
-        here = self._here()
-        if here.has_conditions is None:
-            await here.lanes.run(here.prove, self._base, self._allow_overwrites)
-        return here
+    async def _tested_connections(self) -> "_Connections":
+        """This process's threads and connections, once the store's create-once has been tested."""
+        connections = self._connections()
+        if connections.has_conditions is None:
+            await connections.lanes.run(
+                connections.test_create_once, self._base, self._allow_overwrites
+            )
+        return connections
 
 
 @dataclass(slots=True)
-class _Process:
+class _Connections:
     """The threads and connections of a mailbox in one process, and what it knows of the store."""
 
     pid: int
@@ -216,7 +224,7 @@ class _Process:
     takes_batches: bool = True
     """False once the store has refused a batch of deletions, and has accepted them one by one."""
 
-    def prove(self, base: str, allow_overwrites: bool) -> None:
+    def test_create_once(self, base: str, allow_overwrites: bool) -> None:
         """Test create-once, unless another thread has. Blocking."""
         with self.lock:
             if self.has_conditions is not None:
@@ -238,7 +246,7 @@ class _Process:
         return not self.bucket.exists(name) and self.bucket.put(name, body, condition=False)
 
     async def send_whole(self, name: str, view: memoryview) -> bool:
-        """Like ``create``, without a copy. ``view`` may change once this call has ended."""
+        """Create an object without a copy. ``view`` may change once this call has ended."""
         abandoned = threading.Event()
 
         def send(own: memoryview) -> bool:
@@ -268,7 +276,9 @@ class _Process:
 
 def endpoint_of(mailbox: object) -> str:
     """Where an ``S3Mailbox`` has sent its requests, which boto3's configuration may decide."""
-    return mailbox._here().bucket.endpoint if isinstance(mailbox, S3Mailbox) else ""  # noqa: SLF001
+    if not isinstance(mailbox, S3Mailbox):
+        return ""
+    return mailbox._connections().bucket.endpoint  # noqa: SLF001
 
 
 def is_at_aws(mailbox: object) -> bool:
@@ -285,12 +295,14 @@ async def _send_parts(lanes: Lanes, bucket: Bucket, name: str, view: memoryview)
     """
     if await lanes.run(bucket.exists, name):
         return False
-    pieces, abandoned = cut(view.nbytes, lanes.bulk_width), threading.Event()
+    pieces = cut(view.nbytes, lanes.bulk_width)
+    abandoned = threading.Event()
     parts: list[object] = [None] * len(pieces)
     upload = await lanes.run(bucket.begin, name)
 
     async def send(index: int) -> None:
-        piece = view[slice(*pieces[index])]
+        start, stop = pieces[index]
+        piece = view[start:stop]
         parts[index] = await lanes.run(
             bucket.put_part, name, upload, index + 1, piece, abandoned, bulk=True
         )
