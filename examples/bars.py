@@ -11,8 +11,10 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
 
-BAR_SECONDS, LINE_SECONDS = 0.2, 10.0
-"""Seconds between updates of the bars on a terminal, and between lines in a file or a pipe."""
+BAR_SECONDS = 0.2
+"""Seconds between updates of the bars on a terminal."""
+LINE_SECONDS = 10.0
+"""Seconds between lines in a file or a pipe."""
 
 
 @dataclass
@@ -30,6 +32,10 @@ class Progress:
     held_out: float = math.nan
     seconds: float = 0.0
     """The time since ``first_step``."""
+
+    def seconds_until(self, step: int) -> float:
+        """The time that it takes to reach ``step`` at the pace so far."""
+        return (step - self.step) * self.seconds / (self.step - self.first_step)
 
     def send(self, pipe: Connection) -> None:
         """Send this to the parent process. Exit if the parent has closed the pipe or is gone."""
@@ -74,11 +80,13 @@ class Row[Options]:
     ) -> None:
         """Start the process."""
         context = process_context()
-        self.pipe, theirs = context.Pipe()
-        self.process = context.Process(target=work, args=(options, theirs))
+        self.pipe, child_pipe = context.Pipe()
+        self.process = context.Process(target=work, args=(options, child_pipe))
         self.process.start()
-        theirs.close()
-        self.progress, self.running, self.steps = Progress(), True, steps
+        child_pipe.close()
+        self.progress = Progress()
+        self.running = True
+        self.steps = steps
 
     def receive(self) -> None:
         """Receive one progress report, or detect that the process has ended."""
@@ -90,44 +98,49 @@ class Row[Options]:
 
     @property
     def state(self) -> str:
-        """``running``, ``done``, ``killed`` or ``failed``."""
+        """The state of the process: ``running``, ``done``, ``killed`` or ``failed``."""
         code = self.process.exitcode
         if self.running or code is None:
             return "running"
-        return "done" if code == 0 else "killed" if code < 0 else "failed"
+        if code == 0:
+            return "done"
+        return "killed" if code < 0 else "failed"
 
     def __str__(self) -> str:
-        """One line of text."""
-        now = self.progress
-        filled = min(16, 16 * now.step // max(self.steps, 1))
-        words = [f"{now.name[-18:]:<18} [{'#' * filled:-<16}] {now.step:>4}/{self.steps}"]
-        if now.step > now.first_step:
-            words.append(f"{now.loss:.2f} bits/byte")
+        """The process's line in the display."""
+        progress = self.progress
+        filled = min(16, 16 * progress.step // max(self.steps, 1))
+        words = [f"{progress.name[-18:]:<18} [{'#' * filled:-<16}] {progress.step:>4}/{self.steps}"]
+        if progress.step > progress.first_step:
+            words.append(f"{progress.loss:.2f} bits/byte")
         if not self.running:
             words.append(self.state)
-        elif now.participants:
-            words.append(f"round {now.round}, merged from {now.participants}")
+        elif progress.participants:
+            words.append(f"round {progress.round}, merged from {progress.participants}")
         return "  ".join(words)
 
 
 def summary(running: Sequence[Progress], steps: int) -> str:
     """Summarize the running processes: the lowest step, the mean loss and the longest time left."""
-    training = [one for one in running if one.step > one.first_step]
+    training = [child for child in running if child.step > child.first_step]
     if not training:
         return "starting" if running else ""
-    left = max((steps - one.step) * one.seconds / (one.step - one.first_step) for one in training)
-    minutes, seconds = divmod(math.ceil(left), 60)
-    loss = sum(one.loss for one in training) / len(training)
+    seconds_left = max(child.seconds_until(steps) for child in training)
+    minutes, seconds = divmod(math.ceil(seconds_left), 60)
+    loss = sum(child.loss for child in training) / len(training)
+    lowest_step = min(child.step for child in training)
     return (
-        f"{len(running)} running, step {min(one.step for one in training)}/{steps}, "
+        f"{len(running)} running, step {lowest_step}/{steps}, "
         f"{loss:.2f} bits/byte, about {minutes} min {seconds} s left"
     )
 
 
 def follow[Options](rows: Sequence[Row[Options]], until: Callable[[], bool]) -> None:
     """Show progress while any process runs: as bars on a terminal, else as periodic lines."""
-    pause, drawn_at = (BAR_SECONDS if sys.stdout.isatty() else LINE_SECONDS), -math.inf
-    while not until() and (running := {row.pipe: row for row in rows if row.running}):
+    pause = BAR_SECONDS if sys.stdout.isatty() else LINE_SECONDS
+    drawn_at = -math.inf
+    while not until() and any(row.running for row in rows):
+        running = {row.pipe: row for row in rows if row.running}
         for pipe in wait(list(running), timeout=1.0):
             if isinstance(pipe, Connection):
                 running[pipe].receive()
@@ -143,9 +156,10 @@ def draw[Options](rows: Sequence[Row[Options]], *, again: bool) -> None:
     """
     line = summary([row.progress for row in rows if row.running], rows[0].steps)
     if sys.stdout.isatty():
-        lines, width = [*map(str, rows), line], shutil.get_terminal_size().columns - 1
+        lines = [*map(str, rows), line]
+        width = shutil.get_terminal_size().columns - 1
         up = f"\x1b[{len(lines)}A" if again else ""
-        print(up + "".join(f"{one[:width]}\x1b[K\n" for one in lines), end="", flush=True)
+        print(up + "".join(f"{text[:width]}\x1b[K\n" for text in lines), end="", flush=True)
     else:
         print(line or "\n".join(map(str, rows)), flush=True)
 

@@ -32,7 +32,10 @@ from torch.nn import functional
 import gradientmail as gm
 from bars import Progress, Row, follow, stop
 
-CONTEXT, BATCH, WARMUP, LEARNING_RATE = 64, 8, 50, 2e-3
+CONTEXT = 64  # bytes
+BATCH = 8
+WARMUP = 50  # steps
+LEARNING_RATE = 2e-3
 PARTS = 16  # for callers that want the text in parts
 
 
@@ -64,12 +67,19 @@ class ByteModel(nn.Module):
     def __init__(self, width: int, depth: int) -> None:
         """Make a transformer of ``depth`` blocks. Each attention head has 32 dimensions."""
         super().__init__()
-        self.embed, self.head = nn.Embedding(256, width), nn.Linear(width, 256)
+        self.embed = nn.Embedding(256, width)
+        self.head = nn.Linear(width, 256)
         self.position = nn.Parameter(torch.randn(CONTEXT, width) * 0.02)
         self.norm = nn.LayerNorm(width)
         self.blocks = nn.ModuleList(
             nn.TransformerEncoderLayer(
-                width, width // 32, 4 * width, 0.0, "gelu", batch_first=True, norm_first=True
+                width,
+                nhead=width // 32,
+                dim_feedforward=4 * width,
+                dropout=0.0,
+                activation="gelu",
+                batch_first=True,
+                norm_first=True,
             )
             for _ in range(depth)
         )
@@ -77,11 +87,11 @@ class ByteModel(nn.Module):
 
     def forward(self, text: Tensor) -> Tensor:
         """The mean loss in bits per byte. ``text`` has the shape ``(batch, CONTEXT + 1)``."""
-        past = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
-        x = self.embed(text[:, :-1]) + self.position
+        causal_mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
+        hidden = self.embed(text[:, :-1]) + self.position
         for block in self.blocks:
-            x = block(x, past, is_causal=True)
-        logits = self.head(self.norm(x))
+            hidden = block(hidden, causal_mask, is_causal=True)
+        logits = self.head(self.norm(hidden))
         return functional.cross_entropy(logits.mT, text[:, 1:]) / math.log(2)
 
 
@@ -91,7 +101,8 @@ def source_text(part: int | None, parts: int = PARTS) -> Tensor:
     names = sorted(path.relative_to(root).as_posix() for path in root.rglob("*.py"))
     names = [name for name in names if not {"site-packages", "test"} & set(name.split("/"))]
     held_out = [name for name in names if zlib.crc32(name.encode()) % 20 == 0]
-    chosen = held_out if part is None else sorted({*names} - {*held_out})[part % parts :: parts]
+    training = sorted(set(names) - set(held_out))
+    chosen = held_out if part is None else training[part % parts :: parts]
     text = b"".join((root / name).read_bytes() for name in chosen)
     return torch.frombuffer(bytearray(text), dtype=torch.uint8)
 
@@ -105,20 +116,25 @@ def draw(text: Tensor, size: int, generator: torch.Generator) -> Tensor:
 @torch.no_grad()
 def held_out_loss(model: ByteModel) -> float:
     """Bits per byte on text that nobody trained on."""
-    text, generator = source_text(None), torch.Generator().manual_seed(0)
-    return sum(model(draw(text, 128, generator)).item() for _ in range(8)) / 8
+    text = source_text(None)
+    generator = torch.Generator().manual_seed(0)
+    batches = [draw(text, size=128, generator=generator) for _ in range(8)]
+    return sum(model(batch).item() for batch in batches) / len(batches)
 
 
 def train(
     model: ByteModel, steps: int, progress: Progress, pipe: Connection, session: gm.Session | None
 ) -> None:
     """The training loop. The learners follow the run; the baseline has no session."""
-    text, generator = source_text(0, parts=1), torch.Generator()
+    text = source_text(0, parts=1)
+    generator = torch.Generator()
     generator.manual_seed(session.seed if session else 0)
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.99))
     has_length = session is not None and session.progress is not None
-    began, done = time.monotonic(), session.progress if has_length else 0.0
-    progress.first_step = progress.step = int(done * steps)
+    began = time.monotonic()
+    done = session.progress if has_length else 0.0
+    progress.first_step = int(done * steps)
+    progress.step = progress.first_step
     progress.send(pipe)
     while done < 1 and not (session and session.stopping):
         progress.made += 1
@@ -132,18 +148,21 @@ def train(
         if session:
             session.step(samples=BATCH * CONTEXT, loss=loss)
         done = session.progress if has_length else progress.made / steps
-        progress.step, progress.loss = round(done * steps), loss.item()
+        progress.step = round(done * steps)
+        progress.loss = loss.item()
         progress.seconds = time.monotonic() - began
         progress.send(pipe)
 
 
 def learn_together(options: Options, pipe: Connection) -> None:
     """The main function of a learner's process: join the run and train."""
-    model, progress = options.new_model(), Progress()
+    model = options.new_model()
+    progress = Progress()
 
     def notice(event: gm.events.Event) -> None:
         if isinstance(event, gm.events.RoundSeen):
-            progress.round, progress.participants = event.round, len(event.learners)
+            progress.round = event.round
+            progress.participants = len(event.learners)
 
     total = options.steps * options.learners * BATCH * CONTEXT
     run = gm.DiLoCo.auto(total_samples=total) if options.is_new else None
@@ -155,7 +174,8 @@ def learn_together(options: Options, pipe: Connection) -> None:
 
 def learn_alone(options: Options, pipe: Connection) -> None:
     """The main function of the baseline process: train alone."""
-    model, progress = options.new_model(), Progress("alone")
+    model = options.new_model()
+    progress = Progress("alone")
     train(model, options.steps, progress, pipe, session=None)
     progress.held_out = held_out_loss(model)
     progress.send(pipe)
@@ -173,12 +193,14 @@ def report(options: Options, learners: list[Row[Options]], alone: list[Row[Optio
     )
     print(f"                   {sum(steps) * BATCH * CONTEXT:,} bytes read")
     for row in alone:
-        single, count = row.progress.held_out, row.progress.step
-        print(f"  alone     {single:.3f}  {count} steps,")
+        loss_alone = row.progress.held_out
+        count = row.progress.step
+        print(f"  alone     {loss_alone:.3f}  {count} steps,")
         print(f"                   {count * BATCH * CONTEXT:,} bytes read")
-        helped = together < single
-        print(f"Training together {'helped' if helped else 'did not help'}: ", end="")
-        print(f"{abs(single - together):.3f} {'lower' if helped else 'higher'}.")
+        if together < loss_alone:
+            print(f"Training together helped: {loss_alone - together:.3f} lower.")
+        else:
+            print(f"Training together did not help: {together - loss_alone:.3f} higher.")
 
 
 def was_stopped(learners: list[Row[Options]]) -> bool:
@@ -191,8 +213,10 @@ def parse_options() -> Options:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    new = f"runs/byte-lm-{time.strftime('%Y%m%d-%H%M%S')}"
-    parser.add_argument("--mailbox", default=new, help="folder or URL (default: a new folder)")
+    new_folder = f"runs/byte-lm-{time.strftime('%Y%m%d-%H%M%S')}"
+    parser.add_argument(
+        "--mailbox", default=new_folder, help="folder or URL (default: a new folder)"
+    )
     parser.add_argument("--learners", type=int, default=4, help="how many to start (default: 4)")
     parser.add_argument(
         "--steps", type=int, default=720, help="length of the whole run (default: 720)"
@@ -208,16 +232,19 @@ def parse_options() -> Options:
 def main() -> int:
     """Start the processes, show them, and report."""
     options = parse_options()
-    box = gm.open_mailbox(options.mailbox)
-    exists = asyncio.run(box.get("manifest.json")) is not None
+    mailbox = gm.open_mailbox(options.mailbox)
+    exists = asyncio.run(mailbox.get("manifest.json")) is not None
     options = replace(options, is_new=not exists)
     print("Joining the run in" if exists else "A new run in", options.mailbox)
     print("Join it from a second terminal: the same command with", f"--mailbox {options.mailbox}\n")
     rows: list[Row[Options]] = []
     try:
-        for work in [learn_together] * options.learners + [learn_alone] * (not exists):
-            rows.append(Row(work, options, options.steps))  # noqa: PERF401 - stop() needs them
-        learners, alone = rows[: options.learners], rows[options.learners :]
+        for _ in range(options.learners):  # one by one, so that Ctrl-C finds those that started
+            rows.append(Row(learn_together, options, options.steps))  # noqa: PERF401
+        if options.is_new:
+            rows.append(Row(learn_alone, options, options.steps))
+        learners = rows[: options.learners]
+        alone = rows[options.learners :]
         follow(rows, until=lambda: was_stopped(learners))
         if was_stopped(learners):
             stop(alone)

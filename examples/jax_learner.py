@@ -41,7 +41,8 @@ def loss_of(params: Any, windows: jax.Array) -> jax.Array:
     """The mean loss in bits per byte. ``windows`` has the shape ``(batch, CONTEXT + 1)``."""
     first, last = params["layers"]
     past = params["embed"]["weight"][windows[:, :-1]].reshape(len(windows), -1)
-    logits = jnp.tanh(past @ first["weight"].T + first["bias"]) @ last["weight"].T + last["bias"]
+    hidden = jnp.tanh(past @ first["weight"].T + first["bias"])
+    logits = hidden @ last["weight"].T + last["bias"]
     losses = optax.softmax_cross_entropy_with_integer_labels(logits, windows[:, -1])
     return losses.mean() / math.log(2)
 
@@ -56,14 +57,16 @@ def train_step(params: Any, state: Any, windows: jax.Array) -> tuple[Any, Any, j
 
 def train(options: Namespace) -> None:
     """Join the run, train until it has ``--rounds`` rounds, leave, and evaluate the last commit."""
-    text, params = twins.Text(), gm.Tree(new_parameters())
+    text = twins.Text()
+    params = gm.Tree(new_parameters())
     state = OPTIMIZER.init(params.value)
     with gm.Session(params, options.folder, **twins.SESSION) as session:
         twins.begin_together(session, options, "JAX")
         for batch in twins.batches(session, text, options):
             params.value, state, loss = train_step(params.value, state, np.array(batch))
             session.step(samples=BATCH, loss=loss)
-    twins.show_result(session, float(loss_of(params.value, np.array(text.held_out()))))
+    held_out_loss = loss_of(params.value, np.array(text.held_out()))
+    twins.show_result(session, float(held_out_loss))
 
 
 if __name__ == "__main__":

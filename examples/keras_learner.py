@@ -43,8 +43,15 @@ def main() -> None:
         total_samples=options.samples,
         learning_rate=lambda progress: 4e-3 * (1 - progress),
     )
-    model.fit(training[:, :-1], training[:, -1], 64, epochs=1000, verbose=2, callbacks=[callback])
-    loss = model.evaluate(held_out[:, :-1], held_out[:, -1], 4096, verbose=0)
+    model.fit(
+        training[:, :-1],
+        training[:, -1],
+        batch_size=64,
+        epochs=1000,
+        verbose=2,
+        callbacks=[callback],
+    )
+    loss = model.evaluate(held_out[:, :-1], held_out[:, -1], batch_size=4096, verbose=0)
     print(f"{loss / math.log(2):.3f} bits per byte of held-out text")
 
 

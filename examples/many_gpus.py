@@ -59,7 +59,8 @@ def say(text: str) -> None:
 def train(options: argparse.Namespace, device: torch.device) -> None:
     """Join the run, train, leave, and evaluate the newest commit. Every rank runs this function."""
     text = read_text()
-    training, held_out = text[: -len(text) // 10], text[-len(text) // 10 :]
+    training = text[: -len(text) // 10]
+    held_out = text[-len(text) // 10 :]
     model = spread(NextByte(), device, fsdp=options.fsdp)
     optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
     with gm.Session(
@@ -69,7 +70,8 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
         stop_on=(signal.SIGTERM,),  # as torchrun ends its workers
     ) as session:
         random = Random(session.seed + dist.get_rank())
-        ranks, first = dist.get_world_size(), session.rounds_seen + 1
+        ranks = dist.get_world_size()
+        first = session.rounds_seen + 1
         say(f"{session.learner_id} trains on {ranks} ranks ({device.type}), from round {first} on")
         while session.rounds_seen + 1 < options.rounds and not session.stopping:
             loss = model(torch.tensor(draw(training, BATCH, random), device=device))

@@ -35,13 +35,15 @@ class NextByte(nn.Module):
     def __call__(self, windows: mx.array) -> mx.array:
         """The mean loss in bits per byte. ``windows`` has the shape ``(batch, CONTEXT + 1)``."""
         past = self.embed(windows[:, :-1]).flatten(1)
-        logits = self.layers[1](mx.tanh(self.layers[0](past)))
+        hidden = mx.tanh(self.layers[0](past))
+        logits = self.layers[1](hidden)
         return nn.losses.cross_entropy(logits, windows[:, -1], reduction="mean") / math.log(2)
 
 
 def train(options: Namespace) -> None:
     """Join the run, train until it has ``--rounds`` rounds, leave, and evaluate the last commit."""
-    text, model = twins.Text(), NextByte()
+    text = twins.Text()
+    model = NextByte()
     optimizer = optimizers.Adam(learning_rate=2e-3)
     loss_and_gradients = nn.value_and_grad(model, model)
     with gm.Session(model, options.folder, **twins.SESSION) as session:
@@ -51,7 +53,8 @@ def train(options: Namespace) -> None:
             optimizer.update(model, gradients)
             mx.eval(loss, model.parameters(), optimizer.state)
             session.step(samples=BATCH, loss=loss)
-    twins.show_result(session, model(mx.array(text.held_out())).item())
+    held_out_loss = model(mx.array(text.held_out()))
+    twins.show_result(session, held_out_loss.item())
 
 
 if __name__ == "__main__":

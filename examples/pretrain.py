@@ -35,10 +35,13 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset
 
 import gradientmail as gm
 
-RANK, RANKS = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+RANK = int(os.environ.get("RANK", "0"))
+RANKS = int(os.environ.get("WORLD_SIZE", "1"))
 GPT2 = {"width": 768, "depth": 12, "context": 1024, "accumulation": 8, "learning_rate": 6e-4}
 TINY = {"width": 64, "depth": 1, "context": 32, "accumulation": 2, "learning_rate": 3e-3}
-WARMUP_STEPS, LOG_STEPS, HELD_OUT_WINDOWS = 100, 50, 256
+WARMUP_STEPS = 100
+LOG_STEPS = 50
+HELD_OUT_WINDOWS = 256
 PRIME = 2**61 - 1
 
 
@@ -62,12 +65,13 @@ class Block(nn.Module):
             nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width)
         )
 
-    def forward(self, x: Tensor) -> Tensor:
-        """``x`` has the shape ``(batch, time, width)``."""
-        query, key, value = self.attend(x).unflatten(2, (3, -1, 64)).permute(2, 0, 3, 1, 4)
+    def forward(self, hidden: Tensor) -> Tensor:
+        """Apply the block to ``hidden``, which has the shape ``(batch, time, width)``."""
+        projections = self.attend(hidden).unflatten(2, (3, -1, 64))  # batch, time, 3, head, 64
+        query, key, value = projections.transpose(1, 3).unbind(2)
         heads = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
-        x = x + self.project(heads.transpose(1, 2).flatten(2))
-        return x + self.feed(x)
+        hidden = hidden + self.project(heads.transpose(1, 2).flatten(2))
+        return hidden + self.feed(hidden)
 
 
 class Transformer(nn.Module):
@@ -75,7 +79,8 @@ class Transformer(nn.Module):
 
     def __init__(self, width: int, depth: int, context: int, vocabulary: int = 256) -> None:
         super().__init__()
-        self.embed, self.position = nn.Embedding(vocabulary, width), nn.Embedding(context, width)
+        self.embed = nn.Embedding(vocabulary, width)
+        self.position = nn.Embedding(context, width)
         self.blocks = nn.Sequential(*(Block(width) for _ in range(depth)))
         self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, vocabulary))
         for table in (self.embed, self.position):
@@ -85,7 +90,8 @@ class Transformer(nn.Module):
         """The mean loss on ``windows``, which have the shape ``(batch, context + 1)``."""
         tokens = windows.to(self.embed.weight.device).long()
         with torch.autocast("cuda", precision_on(tokens.device), enabled=tokens.is_cuda):
-            logits = self.head(self.blocks(self.embed(tokens[:, :-1]) + self.position.weight))
+            embedded = self.embed(tokens[:, :-1]) + self.position.weight
+            logits = self.head(self.blocks(embedded))
         return functional.cross_entropy(logits.float().flatten(0, 1), tokens[:, 1:].flatten())
 
 
@@ -99,8 +105,10 @@ class Windows(Dataset):
     """The files, joined and cut into windows of ``context + 1`` tokens."""
 
     def __init__(self, paths: list[Path], dtype: str, context: int, vocabulary: int) -> None:
-        self.paths, self.dtype = paths, np.dtype(dtype)
-        self.context, self.vocabulary = context, vocabulary
+        self.paths = paths
+        self.dtype = np.dtype(dtype)
+        self.context = context
+        self.vocabulary = vocabulary
         lengths = (path.stat().st_size // self.dtype.itemsize for path in paths)
         self.starts = [0, *itertools.accumulate(lengths)]
 
@@ -110,10 +118,12 @@ class Windows(Dataset):
     def __getitem__(self, index: int) -> Tensor:
         # The factor scatters the windows, so that the first ones are a sample of all files.
         position = index * PRIME % len(self) * self.context
-        end, parts = position + self.context + 1, []
+        end = position + self.context + 1
+        parts = []
         while position < end:
             file = bisect.bisect(self.starts, position) - 1
-            path, start = self.paths[file], self.starts[file]
+            path = self.paths[file]
+            start = self.starts[file]
             part = mapped(path, self.dtype)[position - start : end - start].astype(np.int64)
             if part.max() >= self.vocabulary:
                 sys.exit(f"{path} has the token {part.max()}, so --vocabulary must be above that")
@@ -126,38 +136,46 @@ def loaders(options: argparse.Namespace) -> tuple[DataLoader, list[Tensor]]:
     """The training's batches, and held-out ones, which are the same on every machine."""
     dtype = "uint16" if options.token_files else "uint8"
     data = Windows(options.token_files or options.text, dtype, options.context, options.vocabulary)
-    if data.starts[-1] <= (least := (HELD_OUT_WINDOWS + RANKS) * options.context):
+    least = (HELD_OUT_WINDOWS + RANKS) * options.context
+    if data.starts[-1] <= least:
         sys.exit(f"the files have {data.starts[-1]:,} tokens; they need over {least:,}")
     held_out = Subset(data, range(HELD_OUT_WINDOWS))
     training = Subset(data, range(HELD_OUT_WINDOWS, len(data)))
     sampler = DistributedSampler(training, RANKS, RANK) if RANKS > 1 else None
     loader = DataLoader(training, options.batch_size, shuffle=RANKS == 1, sampler=sampler)
-    return loader, list(DataLoader(held_out, 8))
+    return loader, list(DataLoader(held_out, batch_size=8))
 
 
 @torch.no_grad()
-def evaluate(session: gm.Session, model: Transformer, held_out: list[Tensor], round_: int) -> None:
+def evaluate(
+    session: gm.Session, model: Transformer, held_out: list[Tensor], round_number: int
+) -> None:
     """Print the loss of a model that holds that round's commit, and tell `status` and `report`."""
     if RANK == 0:
         loss = torch.stack([model(batch) for batch in held_out]).mean()
-        print(f"round {round_}: held-out loss {loss:.3f}", flush=True)
-        session.log_evaluation(metrics={"held_out_loss": loss}, commit=round_)
+        print(f"round {round_number}: held-out loss {loss:.3f}", flush=True)
+        session.log_evaluation(metrics={"held_out_loss": loss}, commit=round_number)
 
 
 def save(state: dict, path: Path) -> None:
     """Write the file whole or not at all, even if other nodes share its folder."""
     if RANK == 0:
         path.parent.mkdir(parents=True, exist_ok=True)
-        torch.save(state, unfinished := path.with_suffix(f".{uuid.uuid4().hex}"))
+        unfinished = path.with_suffix(f".{uuid.uuid4().hex}")
+        torch.save(state, unfinished)
         unfinished.replace(path)
 
 
 def resume(session: gm.Session, optimizer: torch.optim.Optimizer, path: Path) -> int:
     """Load the checkpoint, if there is one of this run, and return its step."""
-    found = [torch.load(path, "cpu", weights_only=True) if RANK == 0 and path.exists() else None]
+    saved = None
+    if RANK == 0 and path.exists():
+        saved = torch.load(path, "cpu", weights_only=True)
     if RANKS > 1:
-        dist.broadcast_object_list(found)
-    if (saved := found[0]) is None:
+        objects = [saved]
+        dist.broadcast_object_list(objects)
+        saved = objects[0]
+    if saved is None:
         return 0
     try:
         session.load_state_dict(saved["session"])
@@ -171,9 +189,11 @@ def resume(session: gm.Session, optimizer: torch.optim.Optimizer, path: Path) ->
 
 def accumulate(model: nn.Module, batches: tuple[Tensor, ...], scaler: GradScaler) -> Tensor:
     """Sum the gradients of the batches, and return their mean loss. Ranks exchange only the sum."""
-    mean, count = 0.0, sum(map(len, batches))
+    mean = 0.0
+    count = sum(map(len, batches))
     for batch in batches:
-        with model.no_sync() if RANKS > 1 and batch is not batches[-1] else nullcontext():
+        defers_sync = RANKS > 1 and batch is not batches[-1]
+        with model.no_sync() if defers_sync else nullcontext():
             loss = model(batch) * len(batch) / count
             scaler.scale(loss).backward()
         mean += loss.detach()
@@ -200,8 +220,9 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
     trained = nn.parallel.DistributedDataParallel(model) if RANKS > 1 else model
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0.1)
     scaler = GradScaler(device.type, enabled=precision_on(device) == torch.float16)
-    tokens = options.tokens or 20 * sum(one.numel() for one in model.parameters())
-    checkpoint, committed = options.out / "checkpoint.pt", copy.deepcopy(model)
+    tokens = options.tokens or 20 * sum(parameter.numel() for parameter in model.parameters())
+    checkpoint = options.out / "checkpoint.pt"
+    committed = copy.deepcopy(model)
 
     def save_checkpoint() -> None:
         state = {"session": session.state_dict(), "optimizer": optimizer.state_dict()}
@@ -223,14 +244,16 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
             decay = 0.55 + 0.45 * math.cos(math.pi * session.progress)
             optimizer.param_groups[0]["lr"] = options.learning_rate * warmup * decay
             loss = accumulate(trained, batches, scaler)
-            if update(model, optimizer, scaler):
+            has_stepped = update(model, optimizer, scaler)
+            if has_stepped:
                 session.step(samples=sum(map(len, batches)) * options.context, loss=loss)
             if step % LOG_STEPS == 0 and RANK == 0:
                 print(f"step {step}: {session.progress:.1%} done, loss {loss:.3f}", flush=True)
             if step % options.save_every == 0 and not session.stopping:
                 save_checkpoint()
                 if RANK == 0:  # ``model`` is ahead of the commit by this node's newest steps
-                    evaluate(session, committed, held_out, gm.align(committed, options.mailbox))
+                    newest_round = gm.align(committed, options.mailbox)
+                    evaluate(session, committed, held_out, newest_round)
         if session.progress < 1:
             save_checkpoint()  # before leaving, which may take all the time that is left
     if session.stop_signal:
@@ -245,10 +268,10 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    python = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    stdlib = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     add = parser.add_argument
     add("mailbox", help="the run's folder or bucket")
-    add("--text", type=Path, nargs="+", default=python, help="files (default: Python's source)")
+    add("--text", type=Path, nargs="+", default=stdlib, help="files (default: Python's source)")
     add("--token-files", type=Path, nargs="+", help="files of 16-bit tokens, in place of --text")
     add("--vocabulary", type=int, default=256, help="of --token-files (default: 50304, for GPT-2)")
     add("--tiny", action="store_true", help="a model for a first try on a CPU")
@@ -274,7 +297,8 @@ def parse_options() -> argparse.Namespace:
 
 def main() -> int:
     """Choose the device, meet the other ranks of this node, and train."""
-    options, device = parse_options(), torch.device("cpu")
+    options = parse_options()
+    device = torch.device("cpu")
     if torch.cuda.is_available():
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
         torch.cuda.set_device(device)

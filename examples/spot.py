@@ -34,7 +34,9 @@ def save(path: Path, session: gm.Session, optimizer: torch.optim.Optimizer) -> N
 def train(options: Namespace) -> int:
     """Train until all shards are done, or until a stop. Return the exit status."""
     torch.set_num_threads(1)  # the model is small
-    text, model, name = read_text(), NextByte(), f"node-{options.node}"
+    text = read_text()
+    model = NextByte()
+    name = f"node-{options.node}"
     optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
     checkpoint = options.checkpoints / f"{name}.pt"
     shards = {f"shard-{number}": number for number in range(options.shards)}

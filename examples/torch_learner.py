@@ -36,14 +36,16 @@ class NextByte(nn.Module):
     def forward(self, windows: Tensor) -> Tensor:
         """The mean loss in bits per byte. ``windows`` has the shape ``(batch, CONTEXT + 1)``."""
         past = self.embed(windows[:, :-1]).flatten(1)
-        logits = self.layers[1](torch.tanh(self.layers[0](past)))
+        hidden = torch.tanh(self.layers[0](past))
+        logits = self.layers[1](hidden)
         return functional.cross_entropy(logits, windows[:, -1]) / math.log(2)
 
 
 def train(options: Namespace) -> None:
     """Join the run, train until it has ``--rounds`` rounds, leave, and evaluate the last commit."""
     torch.set_num_threads(1)  # the model is small
-    text, model = twins.Text(), NextByte()
+    text = twins.Text()
+    model = NextByte()
     optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
     with gm.Session(model, options.folder, **twins.SESSION) as session:
         twins.begin_together(session, options, "PyTorch")
@@ -53,7 +55,8 @@ def train(options: Namespace) -> None:
             loss.backward()
             optimizer.step()
             session.step(samples=BATCH, loss=loss)
-    twins.show_result(session, model(torch.tensor(text.held_out())).item())
+    held_out_loss = model(torch.tensor(text.held_out()))
+    twins.show_result(session, held_out_loss.item())
 
 
 if __name__ == "__main__":

@@ -25,7 +25,8 @@ class Text:
     def __init__(self) -> None:
         """Hold out the last tenth."""
         text = read_text()
-        self._training, self._held_out = text[: -len(text) // 10], text[-len(text) // 10 :]
+        self._training = text[: -len(text) // 10]
+        self._held_out = text[-len(text) // 10 :]
         self._random = Random()  # another seed in each process
 
     def batch(self) -> Batch:

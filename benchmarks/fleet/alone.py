@@ -18,7 +18,7 @@ class Task:
     """A model and its optimizer."""
 
     module: str
-    """Has ``Trainer`` and ``texts``."""
+    """The name of the module that has the task's ``Trainer`` and ``texts``."""
     batch: int
     rates: tuple[float, ...]
     """Peaks of the learning rate. One machine gets the best for each length of run."""
@@ -28,7 +28,7 @@ class Task:
 
     @property
     def fleet_rate(self) -> float:
-        """The middle one."""
+        """The peak learning rate of a fleet's nodes: the middle one of ``rates``."""
         return self.rates[len(self.rates) // 2]
 
     def trainer(self, seed: int, machines: int = 1) -> Any:
@@ -38,20 +38,21 @@ class Task:
 
 
 TASKS = {
-    "small": Task("ordinary_model", 32, (0.005, 0.01, 0.02), is_cut=True),
-    "adamw": Task("fleet.transformer", 8, (0.003,)),
-    "muon": Task("fleet.transformer", 8, (0.003,), muon=True),
+    "small": Task("ordinary_model", batch=32, rates=(0.005, 0.01, 0.02), is_cut=True),
+    "adamw": Task("fleet.transformer", batch=8, rates=(0.003,)),
+    "muon": Task("fleet.transformer", batch=8, rates=(0.003,), muon=True),
 }
 
 
 def rate(step: float, steps: int, peak: float) -> float:
-    """A warmup of 50 steps, and a cosine."""
-    return peak / 2 * min((step + 1) / 50, 1) * (1 + math.cos(math.pi * step / steps))
+    """The learning rate at ``step``: a warmup of 50 steps, and a cosine."""
+    warmup = min((step + 1) / 50, 1)
+    return peak / 2 * warmup * (1 + math.cos(math.pi * step / steps))
 
 
 @functools.cache
 def _folder(task: Task) -> Path:
-    """It is named after the code and the text, so that no outdated loss is read."""
+    """The folder of a task's cached losses. It is named by the code and the text, to stay fresh."""
     module = import_module(task.module)
     code = b"".join(Path(file).read_bytes() for file in (module.__file__, __file__))
     digest = hashlib.sha256(code + module.texts()[0].tobytes() + repr(task).encode()).hexdigest()
@@ -82,12 +83,15 @@ def steps_alone(loss: float, peaks: Sequence[float] = (), task: Task = TASKS["sm
 
     steps = 125
     while best(2 * steps) > loss:
-        if (steps := 2 * steps) >= LONGEST:
+        steps *= 2
+        if steps >= LONGEST:
             return LONGEST
-    return steps * 2 ** ((best(steps) - loss) / (best(steps) - best(2 * steps)))
+    share_of_doubling = (best(steps) - loss) / (best(steps) - best(2 * steps))
+    return steps * 2**share_of_doubling
 
 
 def data_parallel_speedup(task: Task, machines: int, steps: int) -> float:
-    """On a free link, with the fleet's rate or a higher one."""
+    """The speedup of data parallelism on a free link, with the fleet's rate or a higher one."""
     peaks = (peak for peak in task.rates if peak >= task.fleet_rate)
-    return steps_alone(min(loss_alone(task, steps, x, machines) for x in peaks), (), task) / steps
+    loss = min(loss_alone(task, steps, peak, machines) for peak in peaks)
+    return steps_alone(loss, task.rates, task) / steps

@@ -42,9 +42,9 @@ one. Only two threads were measured: 1.9 to 2.1 times."""
 COPIES = {"capture": 0.7, "apply": 0.7, "carry_over": 1.3}
 """Nanoseconds an element for what ``step`` does on an EPYC, with the model on the host."""
 SPECTRAL = 9.6
-"""Those for flattening a spectrum, as in ``ARITHMETIC``."""
+"""Nanoseconds an element for flattening a spectrum, measured like ``ARITHMETIC``."""
 HASH = 0.7
-"""Nanoseconds a byte."""
+"""Nanoseconds a byte for hashing a payload."""
 IN_BYTES = (
     "gradientmail.syncer.scratch.budget.HELD_BYTES",
     "gradientmail.timing.waits.SLOWEST_UPLOAD",
@@ -52,8 +52,12 @@ IN_BYTES = (
     "gradientmail.syncer.creating.CHECKED_BYTES",
 )
 """The constants that the library compares with the sizes of payloads."""
-_owed: list[float] = []
+_job_nanoseconds: list[float] = []
 """The nanoseconds of the job that is being computed, before scaling."""
+
+
+def ignore(_: object) -> None:
+    """A callback that does nothing."""
 
 
 def at_scale(scale: float) -> ExitStack:
@@ -66,25 +70,25 @@ def at_scale(scale: float) -> ExitStack:
 
 
 def _flatten(buffer: memoryview, shape: tuple[int, ...], bound: float) -> None:
-    _owed.append(math.prod(shape) * SPECTRAL)
+    _job_nanoseconds.append(math.prod(shape) * SPECTRAL)
     flatten(buffer, shape, bound)
 
 
 def in_equal_parts(model: Model, fragments: int) -> Model:
     """Views of blocks of rows, as few as keep each fragment within a tenth above the mean."""
-    most = mean = sum(one.size for one in model.values()) / fragments
+    mean = sum(tensor.size for tensor in model.values()) / fragments
+    part_limit = mean
     while True:
-        parts = {
-            f"{number}.{name}": part
-            for name, one in model.items()
-            for number, part in enumerate(np.array_split(one, math.ceil(one.size / most)))
-            if part.size
-        }
-        schema = [TensorSpec(name, "F32", one.shape) for name, one in parts.items()]
+        parts = {}
+        for name, tensor in model.items():
+            blocks = np.array_split(tensor, math.ceil(tensor.size / part_limit))
+            parts |= {f"{number}.{name}": part for number, part in enumerate(blocks) if part.size}
+        schema = [TensorSpec(name, "F32", part.shape) for name, part in parts.items()]
         plan = partition(schema, ByBytes(), fragments)
-        if most < 64 or all(sum(parts[name].size for name in one) <= 1.1 * mean for one in plan):
+        largest = max(sum(parts[name].size for name in fragment) for fragment in plan)
+        if part_limit < 64 or largest <= 1.1 * mean:
             return parts
-        most *= 0.95
+        part_limit *= 0.95
 
 
 def _elements(value: object) -> int:
@@ -96,11 +100,13 @@ def _elements(value: object) -> int:
 class SlowHost(NumpyBackend):
     """A backend whose work takes virtual time, on the threads for tensors and two for hashes."""
 
-    def __init__(self, scale: float, in_step: Callable[[float], object] = bool) -> None:
+    def __init__(self, scale: float, in_step: Callable[[float], object] = ignore) -> None:
         """``in_step`` gets the seconds of each copy to or from the model."""
-        self._nanosecond, self._in_step = scale * 1e-9, in_step
-        self._tensors, self._hashes = asyncio.Lock(), asyncio.Semaphore(2)
-        self._meter(self, ARITHMETIC, _owed.append)
+        self._nanosecond = scale * 1e-9
+        self._in_step = in_step
+        self._tensor_threads = asyncio.Lock()
+        self._hash_threads = asyncio.Semaphore(2)
+        self._meter(self, ARITHMETIC, _job_nanoseconds.append)
 
     def _meter(self, owner: object, costs: dict[str, float], charge: Callable[..., Any]) -> None:
         def metered(method: Callable[..., Any], cost: float) -> Callable[..., Any]:
@@ -114,21 +120,22 @@ class SlowHost(NumpyBackend):
             setattr(owner, name, metered(getattr(owner, name), cost))
 
     def bind(self, model: object) -> Any:
-        """The model's parameters."""
+        """Return the model's parameters, whose copies add to the time of a step."""
         parameters = super().bind(model)
         self._meter(parameters, COPIES, lambda ns: self._in_step(ns * self._nanosecond))
         return parameters
 
     async def offload(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Do work on tensors."""
-        async with self._tensors:
-            result, seconds = work(*args, **kwargs), sum(_owed) * self._nanosecond / SPREAD
-            _owed.clear()
+        """Do work on tensors, and take as long as the large model would."""
+        async with self._tensor_threads:
+            result = work(*args, **kwargs)
+            seconds = sum(_job_nanoseconds) * self._nanosecond / SPREAD
+            _job_nanoseconds.clear()
             return await asyncio.sleep(seconds, result)
 
     async def hashing(self, work: Callable[..., Any], /, *args: Any) -> Any:
-        """Hash a payload."""
-        subject = next(one for one in args if isinstance(one, Sealing | memoryview))
-        async with self._hashes:
+        """Hash a payload, and take as long as the large model's would."""
+        subject = next(arg for arg in args if isinstance(arg, Sealing | memoryview))
+        async with self._hash_threads:
             seconds = getattr(subject, "buffer", subject).nbytes * HASH * self._nanosecond
             return await asyncio.sleep(seconds, work(*args))

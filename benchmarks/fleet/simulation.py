@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 from fleet.alone import TASKS, data_parallel_speedup, rate, steps_alone
-from fleet.scaling import SlowHost, at_scale, in_equal_parts
+from fleet.scaling import SlowHost, at_scale, ignore, in_equal_parts
 from gradientmail import DiLoCo, GradientMailError
 from gradientmail.commands.runs.bill import Prices
 from gradientmail.costs import EGRESS, GB
@@ -25,7 +25,9 @@ from gradientmail.testing.simulated import Connection, SimulatedMailbox, Simulat
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
 from gradientmail.testing.world import SimulatedNode, Training
 
-MBIT, LATENCY_SECONDS = 125e3, 0.03
+MBIT = 125e3
+"""The bytes in a megabit."""
+LATENCY_SECONDS = 0.03
 MERGER_MBIT = 2000
 AWAY_SECONDS = 120.0
 """A preempted node is killed, and returns after this long without its model or its optimizer."""
@@ -44,7 +46,7 @@ class Fleet:
     links: tuple[float, ...] = (1,)
     """The factors of the nodes' links, repeated."""
     speeds: tuple[float, ...] = (1,)
-    """Those of their training. A slower node makes fewer steps, in the same time."""
+    """The factors of the nodes' speeds, repeated. A slower node makes fewer steps."""
     preempted_every: float = math.inf
     """The mean seconds of training between a node's preemptions."""
     has_merger: bool = False
@@ -52,24 +54,51 @@ class Fleet:
 
     @property
     def machines(self) -> int:
-        """As many machines of full speed, for data parallelism."""
+        """The number of machines of full speed that compute as much as the fleet."""
         return round(sum(self.speeds[index % len(self.speeds)] for index in range(self.nodes)))
 
 
-class Simulation:
-    """All nodes start at the same moment, with the same parameters."""
+class NodeProcess(NamedTuple):
+    """One process of a node, from its start until it closes or is preempted."""
 
-    def __init__(self, fleet: Fleet, options: DiLoCo, seed: int, listen: Callback = bool) -> None:
+    node: SimulatedNode
+    trainer: Any
+
+
+class Traffic(NamedTuple):
+    """The bytes that a node has sent and received in a number of rounds."""
+
+    up: float
+    down: float
+    rounds: int
+
+    def since(self, earlier: "Traffic") -> "Traffic":
+        """The traffic after an earlier reading. It counts as one round at least."""
+        rounds = max(self.rounds - earlier.rounds, 1)
+        return Traffic(self.up - earlier.up, self.down - earlier.down, rounds)
+
+
+class Simulation:
+    """One run of a fleet. All nodes start at the same moment, with the same parameters."""
+
+    def __init__(self, fleet: Fleet, options: DiLoCo, seed: int, listen: Callback = ignore) -> None:
         """``listen`` gets the events of all nodes."""
-        self.fleet, self.options, self._seed, self._listen = fleet, options, seed, listen
+        self.fleet = fleet
+        self.options = options
+        self._seed = seed
+        self._listen = listen
         self._task = TASKS[fleet.task]
-        self.scale = fleet.parameters / sum(x.size for x in self._task.trainer(0).model.values())
+        small_model = self._task.trainer(seed=0).model
+        self.scale = fleet.parameters / sum(tensor.size for tensor in small_model.values())
         self.records: list[RoundRecord] = []
-        self._store, self._clock = SimulatedStore(seed=seed), VirtualClock()
+        self._store = SimulatedStore(seed=seed)
+        self._clock = VirtualClock()
         self._links: list[SimulatedMailbox] = []
-        self._carried: list[tuple[float, float, float]] = []
-        """For each node that has closed: bytes up and down, and rounds, while it trained."""
-        self._joins, self._closes, self._steps = list[float](), list[float](), 0
+        self._traffic: list[Traffic] = []
+        """The traffic of each node that has closed, while it trained."""
+        self._join_seconds: list[float] = []
+        self._close_seconds: list[float] = []
+        self._steps = 0
 
     def run(self) -> dict[str, float]:
         """The figures of the run. Periods are medians, joining and closing the longest.
@@ -78,29 +107,36 @@ class Simulation:
         """
         with at_scale(self.scale):
             loss, seconds = run_virtual(self._main)
-        count, records = self.options.fragments, self.records
+        fleet = self.fleet
+        fragments = self.options.fragments
+        records = self.records
         periods = [
-            b.closed_at - a.closed_at for a, b in zip(records, records[count:], strict=False)
+            later.closed_at - earlier.closed_at
+            for earlier, later in zip(records, records[fragments:], strict=False)
         ]
-        merged = sum(part.merged_steps for one in records for part in one.participants)
-        fleet, bits = self.fleet, 8 * count / self.fleet.parameters
+        merged = sum(part.merged_steps for record in records for part in record.participants)
+        to_bits = 8 * fragments / fleet.parameters  # from bytes a round
+        bits_up = [to_bits * traffic.up / traffic.rounds for traffic in self._traffic]
+        bits_down = [to_bits * traffic.down / traffic.rounds for traffic in self._traffic]
+        steps_of_one_machine = steps_alone(loss, self._task.rates, self._task)
         return {
-            "speedup": steps_alone(loss, (), self._task) * fleet.step_seconds / seconds,
+            "speedup": steps_of_one_machine * fleet.step_seconds / seconds,
             "data parallel": data_parallel_speedup(self._task, fleet.machines, fleet.steps),
             "loss": loss,
-            "periods": len(records) / count,
+            "periods": len(records) / fragments,
             "period s": median(periods or [seconds]),
-            "merged %": 100 * merged / count / self._steps,
-            "join s": max(self._joins),
-            "close s": max(self._closes, default=0.0),
-            "bits up": max((bits * up / n for up, _, n in self._carried), default=0.0),
-            "bits down": max((bits * down / n for _, down, n in self._carried), default=0.0),
+            "merged %": 100 * merged / fragments / self._steps,
+            "join s": max(self._join_seconds),
+            "close s": max(self._close_seconds, default=0.0),
+            "bits up": max(bits_up, default=0.0),
+            "bits down": max(bits_down, default=0.0),
             **self._bill(),
         }
 
     def _bill(self) -> dict[str, float]:
-        """At AWS's prices, for learners outside the bucket's region and a merger inside it."""
-        views, prices = self._store.views, Prices()
+        """The run's bill at AWS, with learners outside the bucket's region and a merger inside."""
+        views = self._store.views
+        prices = Prices()
         calls = sum((view.calls for view in views), Counter[str]())
         parts = sum(view.up.carried for view in views) / USUAL_PART_BYTES
         writes = calls["put_if_absent"] + calls["list"] + parts
@@ -115,12 +151,12 @@ class Simulation:
     async def _main(self) -> tuple[float, float]:
         async with asyncio.TaskGroup() as tasks:
             merging = tasks.create_task(self._merge())
-            nodes = await asyncio.gather(*map(self._live, range(self.fleet.nodes)))
+            processes = await asyncio.gather(*map(self._live, range(self.fleet.nodes)))
             merging.cancel()
         for key in await self._store.mailbox.list(layout.ROUNDS):
             self.records.append(RoundRecord.from_bytes(await self._store.mailbox.get(key)))
-        _, trainer = max(nodes, key=lambda pair: pair[0].learner.rounds_seen)
-        return trainer.held_out_loss(), self._clock.now()
+        newest = max(processes, key=lambda process: process.node.learner.rounds_seen)
+        return newest.trainer.held_out_loss(), self._clock.now()
 
     def _link(self, up: float, down: float) -> SimulatedMailbox:
         link = Connection(LATENCY_SECONDS, up=up * MBIT, down=down * MBIT, scale=self.scale)
@@ -129,7 +165,8 @@ class Simulation:
     async def _merge(self) -> None:
         if not self.fleet.has_merger:
             return
-        host, link = SlowHost(self.scale), self._link(MERGER_MBIT, MERGER_MBIT)
+        host = SlowHost(self.scale)
+        link = self._link(MERGER_MBIT, MERGER_MBIT)
         machine = Machine(self._clock, Random(0), host.offload, host.hashing, has_disk=False)
         settings = Settings("merge--1", lease_every=BEAT_SECONDS, is_billed=True)
         merger = Merger(link, settings, host, machine, self._listen)
@@ -140,60 +177,79 @@ class Simulation:
         finally:
             await merger.life.node.abandon()
 
-    async def _live(self, index: int) -> tuple[SimulatedNode, Any]:
-        """A node's processes. The schedule goes on while it is away."""
-        fleet, now, random = self.fleet, self._clock.now, Random(f"{self._seed}/{index}")
-        speed, done = fleet.speeds[index % len(fleet.speeds)], 0.0
-        node, trainer = self._node(index, speed, lambda: done)
-        await node.join()
-        self._joins.append(now())
+    async def _live(self, index: int) -> NodeProcess:
+        """Run a node's processes, and return the last. The schedule goes on while it is away."""
+        fleet = self.fleet
+        now = self._clock.now
+        random = Random(f"{self._seed}/{index}")
+        speed = fleet.speeds[index % len(fleet.speeds)]
+        done = 0.0  # the place in the schedule, in steps of full speed
+
+        def new_process() -> NodeProcess:
+            return self._new_process(index, speed, lambda: done)
+
+        process = new_process()
+        await process.node.join()
+        self._join_seconds.append(now())
         while True:
-            lasts = random.expovariate() * fleet.preempted_every / fleet.step_seconds
-            steps = max(round(min(lasts, fleet.steps - done) * speed), 0)
-            before = _counters(node)
+            node = process.node
+            until_preempted = random.expovariate() * fleet.preempted_every / fleet.step_seconds
+            scheduled_steps = min(until_preempted, fleet.steps - done)
+            steps = max(round(scheduled_steps * speed), 0)
+            traffic_before = _traffic_of(node)
             await node.train(steps)
-            done, stopped, self._steps = done + lasts, now(), self._steps + steps
+            stopped_at = now()
+            done += until_preempted
+            self._steps += steps
             if done >= fleet.steps:
-                up, down, rounds = (b - a for a, b in zip(before, _counters(node), strict=True))
-                self._carried.append((up, down, max(rounds, 1)))
+                self._traffic.append(_traffic_of(node).since(traffic_before))
                 await node.close()
-                self._closes.append(now() - stopped)
-                return node, trainer
+                self._close_seconds.append(now() - stopped_at)
+                return process
             await node.kill()
-            again = self._node(index, speed, lambda: done)  # noqa: B023 - it follows ``done``
+            successor = new_process()
             try:
                 async with asyncio.timeout((fleet.steps - done) * fleet.step_seconds):
                     await asyncio.sleep(AWAY_SECONDS)
-                    await again[0].join()
+                    await successor.node.join()
             except TimeoutError:  # the run is over before the node is back
-                if hasattr(again[0], "node"):
-                    await again[0].kill()
+                if hasattr(successor.node, "node"):  # it has begun to join
+                    await successor.node.kill()
                 node.learner.settle()
-                return node, trainer
-            (node, trainer), done = again, done + (now() - stopped) / fleet.step_seconds
+                return process
+            process = successor
+            done += (now() - stopped_at) / fleet.step_seconds
 
-    def _node(
-        self, index: int, speed: float, done: Callable[[], float]
-    ) -> tuple[SimulatedNode, Any]:
+    def _new_process(self, index: int, speed: float, done: Callable[[], float]) -> NodeProcess:
         def in_step(seconds: float) -> None:
             node.busy += seconds
 
-        fleet, task, seed = self.fleet, self._task, 1000 * self._seed + len(self._links)
-        trainer, host = task.trainer(seed), SlowHost(self.scale, in_step)
+        def train_step(_model: object, step: int) -> Any:
+            place = done() + step / speed
+            return trainer.step(rate(place, fleet.steps, task.fleet_rate))
+
+        fleet = self.fleet
+        task = self._task
+        seed = 1000 * self._seed + len(self._links)
+        trainer = task.trainer(seed)
+        host = SlowHost(self.scale, in_step)
         factor = fleet.links[index % len(fleet.links)]
-        self._links.append(link := self._link(factor * fleet.up, factor * fleet.down))
+        link = self._link(factor * fleet.up, factor * fleet.down)
+        self._links.append(link)
         training = Training(
             in_equal_parts(trainer.model, self.options.fragments) if task.is_cut else trainer.model,
-            lambda _, step: trainer.step(rate(done() + step / speed, fleet.steps, task.fleet_rate)),
+            train_step,
             step_seconds=fleet.step_seconds / speed * (1 + 0.02 * index / fleet.nodes),
             samples=task.batch,
         )
         settings = Settings(f"node-{index}", is_billed=True)
         node = SimulatedNode(link, settings, self.options, training, seed)
-        node.backend, node.offload, node.hashing = host, host.offload, host.hashing
+        node.backend = host
+        node.offload = host.offload
+        node.hashing = host.hashing
         node.announce = self._listen
-        return node, trainer
+        return NodeProcess(node, trainer)
 
 
-def _counters(node: SimulatedNode) -> tuple[float, float, float]:
-    return node.mailbox.up.carried, node.mailbox.down.carried, node.learner.rounds_seen
+def _traffic_of(node: SimulatedNode) -> Traffic:
+    return Traffic(node.mailbox.up.carried, node.mailbox.down.carried, node.learner.rounds_seen)

@@ -10,22 +10,32 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-CONTEXT, WIDTH, LAYERS, HEADS, SYMBOLS, HELD_OUT = 32, 128, 4, 4, 128, 1536
+CONTEXT = 32
+WIDTH = 128
+LAYERS = 4
+HEADS = 4
+SYMBOLS = 128
+HELD_OUT_WINDOWS = 1536
 
 
 @functools.cache
 def texts() -> tuple[np.ndarray, np.ndarray]:
     """Python's standard library without its indentation: for training, and every 20th file."""
     root = Path(sysconfig.get_path("stdlib"))
-    files = sorted(x for x in root.rglob("*.py") if not {"site-packages", "test"} & set(x.parts))
-    words = [b" ".join(one.read_bytes()[:20_000].split()) for one in files]
-    parts = [one for place, one in enumerate(words) if place % 20], words[::20]
-    train, held_out = (np.frombuffer(b" ".join(one), np.uint8) % SYMBOLS for one in parts)
-    return train, held_out
+    skipped = {"site-packages", "test"}
+    files = sorted(file for file in root.rglob("*.py") if skipped.isdisjoint(file.parts))
+    passages = [b" ".join(file.read_bytes()[:20_000].split()) for file in files]
+    training = [passage for number, passage in enumerate(passages) if number % 20 != 0]
+    held_out = passages[::20]
+    return _symbols(training), _symbols(held_out)
+
+
+def _symbols(passages: list[bytes]) -> np.ndarray:
+    return np.frombuffer(b" ".join(passages), np.uint8) % SYMBOLS
 
 
 def windows(text: np.ndarray, count: int, random: np.random.Generator) -> Tensor:
-    """Rows of a context and one more byte."""
+    """Draw ``count`` windows of ``text``, each a context and one more byte."""
     starts = random.integers(len(text) - CONTEXT, size=(count, 1))
     return torch.from_numpy(text[starts + np.arange(CONTEXT + 1)]).long()
 
@@ -51,7 +61,7 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """Every instance begins with the same parameters."""
+    """Predicts the next byte. Every instance begins with the same parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -71,10 +81,12 @@ def orthogonalized(stack: Tensor) -> Tensor:
     """Muon's Newton–Schulz steps on wide matrices. PyTorch's use bfloat16, slow on a CPU."""
     x = functional.normalize(stack, dim=(1, 2))
     identity = torch.eye(x.shape[1])
-    gram, total = x @ x.mT, identity
+    gram = x @ x.mT
+    total = identity
     for _ in range(5):  # on the small side only
         step = 3.4445 * identity + (2.0315 * gram - 4.775 * identity) @ gram
-        gram, total = step @ gram @ step, step @ total
+        gram = step @ gram @ step
+        total = step @ total
     return total @ x
 
 
@@ -83,32 +95,46 @@ class Trainer:
 
     def __init__(self, seed: int, batch: int, *, muon: bool = False) -> None:
         """With ``muon``, AdamW trains only what is not a matrix of a block."""
-        self._net, self._random, self._batch = Transformer(), np.random.default_rng(seed), batch
-        named = dict(self._net.named_parameters())
-        self.model = {name: one.detach().numpy() for name, one in named.items()}
+        self._net = Transformer()
+        self._random = np.random.default_rng(seed)
+        self._batch = batch
+        self.model: dict[str, np.ndarray] = {}
         self._stacks: dict[torch.Size, list[Tensor]] = {}
-        for name, one in tuple(named.items()):
-            if muon and name.startswith("blocks") and one.ndim == 2:
-                self._stacks.setdefault(one.shape, []).append(named.pop(name))
-        self._momenta = {shape: torch.zeros(len(x), *shape) for shape, x in self._stacks.items()}
-        self._adam = torch.optim.AdamW(named.values(), betas=(0.9, 0.99), fused=True)
+        """The matrices that Muon trains, by their shape."""
+        adam_parameters = []
+        for name, parameter in self._net.named_parameters():
+            self.model[name] = parameter.detach().numpy()
+            if muon and name.startswith("blocks") and parameter.ndim == 2:
+                self._stacks.setdefault(parameter.shape, []).append(parameter)
+            else:
+                adam_parameters.append(parameter)
+        self._momenta = {
+            shape: torch.zeros(len(matrices), *shape) for shape, matrices in self._stacks.items()
+        }
+        self._adam = torch.optim.AdamW(adam_parameters, betas=(0.9, 0.99), fused=True)
 
     def step(self, rate: float) -> None:
         """Train on one batch."""
         self._net.zero_grad()
-        self._net(windows(texts()[0], self._batch, self._random)).backward()
+        training, _ = texts()
+        loss = self._net(windows(training, self._batch, self._random))
+        loss.backward()
         nn.utils.clip_grad_norm_(self._net.parameters(), 1.0)
         self._adam.param_groups[0]["lr"] = rate
         self._adam.step()
         for shape, matrices in self._stacks.items():
-            gradients = torch.stack([one.grad for one in matrices])
-            ahead = gradients.lerp(self._momenta[shape].lerp_(gradients, 0.05), 0.95)
+            gradients = torch.stack([matrix.grad for matrix in matrices])
+            momentum = self._momenta[shape]
+            momentum.lerp_(gradients, 0.05)
+            ahead = gradients.lerp(momentum, 0.95)
             moves = orthogonalized(ahead.mT).mT if shape[0] > shape[1] else orthogonalized(ahead)
-            for one, move in zip(matrices, moves, strict=True):
-                one.data.sub_(move, alpha=rate * 0.2 * math.sqrt(max(shape)))  # as long as AdamW's
+            step_size = rate * 0.2 * math.sqrt(max(shape))  # makes a move as long as AdamW's
+            for matrix, move in zip(matrices, moves, strict=True):
+                matrix.data.sub_(move, alpha=step_size)
 
     @torch.no_grad()
     def held_out_loss(self) -> float:
         """Bits per byte on text that nobody trains on."""
-        rows = windows(texts()[1], HELD_OUT, np.random.default_rng(0))
-        return float(np.mean([self._net(some) for some in rows.split(64)])) / math.log(2)
+        _, held_out = texts()
+        rows = windows(held_out, HELD_OUT_WINDOWS, np.random.default_rng(0))
+        return float(np.mean([self._net(batch) for batch in rows.split(64)])) / math.log(2)
