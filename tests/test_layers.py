@@ -34,6 +34,7 @@ THIRD_PARTY = {
 FOLDERS = {
     "testing": {"hypothesis", "pytest"},
     "commands": {"rich"},
+    "training_files": {"datasets", "pyarrow"},
     "launch": {"lightning", "pytorch_lightning", "sitecustomize"},
     "session/ranks": {"torch"},
     "integrations": {
