@@ -19,7 +19,7 @@ import torch
 
 from gradientmail.runtime import buffers
 from gradientmail.runtime.buffers import GRAIN, PAGE, SMALL, BufferPool, show
-from gradientmail.runtime.pages import TOUCHED, touch
+from gradientmail.runtime.pages import TOUCH_BYTES, touch
 
 BIG = 2 * SMALL
 
@@ -150,7 +150,7 @@ def test_a_buffer_outlives_its_pool(make: Callable[[], BufferPool]) -> None:
 
 @each_pool
 def test_a_pool_in_a_cycle_with_its_buffers_ends(make: Callable[[], BufferPool]) -> None:
-    lent = len(buffers._lent)
+    lent = len(buffers._checkouts)
     for _ in range(3):
         cycle: list[Any] = [make()]
         ended = weakref.ref(cycle[0])
@@ -158,7 +158,7 @@ def test_a_pool_in_a_cycle_with_its_buffers_ends(make: Callable[[], BufferPool])
         del cycle
         gc.collect()
         assert ended() is None
-        assert len(buffers._lent) == lent
+        assert len(buffers._checkouts) == lent
 
 
 @each_pool
@@ -218,7 +218,7 @@ def test_what_is_shown_may_outlive_its_class_in_silence() -> None:
     script = (
         "from gradientmail.runtime import buffers\n"
         "view, _ = buffers.show(memoryview(bytearray(9)))\n"
-        "buffers._Shown.held = [view]\n"
+        "buffers._TrackedMemory.held = [view]\n"
     )
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=110
@@ -284,7 +284,7 @@ def test_a_program_ends_as_it_would_without_the_package(body: str, last_line: st
 def warm_bytes(pool: BufferPool) -> int:
     """Idle memory that has pages."""
     with pool._lock:
-        pool._mend()
+        pool._collect_returned()
         return pool._idle()
 
 
@@ -409,7 +409,7 @@ def test_memory_that_the_process_has_locked_is_kept() -> None:
         libc.munlock(ctypes.c_void_p(address), ctypes.c_size_t(PAGE))
 
 
-@pytest.mark.parametrize("nbytes", [0, 1, PAGE + 1, TOUCHED + PAGE, 3 * TOUCHED + 5])
+@pytest.mark.parametrize("nbytes", [0, 1, PAGE + 1, TOUCH_BYTES + PAGE, 3 * TOUCH_BYTES + 5])
 def test_without_populate_touching_writes_only_a_byte_of_each_page(nbytes, monkeypatch):
     monkeypatch.setattr("gradientmail.runtime.pages.POPULATE_WRITE", -1)
     buffer = memoryview(bytearray(b"\7" * nbytes))

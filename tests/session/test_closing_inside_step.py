@@ -74,7 +74,7 @@ def test_closing_while_the_pool_is_locked_is_refused(monkeypatch):
     model = {"w": np.zeros(2**16, np.float32)}
     with gm.Session(model, gm.MemoryMailbox()) as session:
         pool = BufferPool()  # with the session's own pool, a failure would be a deadlock
-        monkeypatch.setattr(pool, "_mend", session.close)
+        monkeypatch.setattr(pool, "_collect_returned", session.close)
         with pytest.raises(RuntimeError, match="set a flag"):
             pool.take(2**16)
 

@@ -56,7 +56,7 @@ class Meeting:
 
     async def complete(self, seconds: float) -> bool:
         """Arrive, then poll until all parties have arrived; False if ``seconds`` pass first."""
-        ends = self.clock.now() + seconds
+        deadline = self.clock.now() + seconds
         while True:
             if self.learner not in self.arrived:  # at first, or if the mailbox was cleared
                 # The result does not matter. False means that this learner has already arrived: in
@@ -66,21 +66,25 @@ class Meeting:
             self.is_listing = True
             keys = await self._arrivals()
             self.is_listing = False
-            self.arrived = frozenset(one[1] for one in map(layout.parse_arrival_key, keys) if one)
-            remaining = ends - self.clock.now()
-            if len(self.arrived) >= self.parties or remaining <= 0:
-                return len(self.arrived) >= self.parties
+            arrivals = filter(None, map(layout.parse_arrival_key, keys))
+            self.arrived = frozenset(learner for _, learner in arrivals)
+            if len(self.arrived) >= self.parties:
+                return True
+            remaining = deadline - self.clock.now()
+            if remaining <= 0:
+                return False
             await self.clock.sleep(min(self.poll_interval, remaining))
 
     async def _arrivals(self) -> list[str]:
         """List the arrivals. Also meet nodes of version 0.1.0, which do not normalize the name."""
-        prefix, as_it_is = layout.arrivals_prefix(self.name), f"{layout.BARRIERS}{self.name}/"
+        prefix = layout.arrivals_prefix(self.name)
+        raw_prefix = f"{layout.BARRIERS}{self.name}/"
         keys = list(await self.mailbox.list(prefix))
-        if as_it_is != prefix:
+        if raw_prefix != prefix:
             with if_storable(self.name):
-                keys += await self.mailbox.list(as_it_is)
-                if as_it_is + self.learner not in keys:
-                    await self.mailbox.put_if_absent(as_it_is + self.learner, b"")
+                keys += await self.mailbox.list(raw_prefix)
+                if raw_prefix + self.learner not in keys:
+                    await self.mailbox.put_if_absent(raw_prefix + self.learner, b"")
         return keys
 
 
@@ -123,28 +127,33 @@ class Barrier:
                 below 1, or ``timeout`` below 0.
 
         """
-        layout.arrival_key(name, self._learner)
+        layout.arrival_key(name, self._learner)  # raises for a wrong name
         wanted = count_of("parties", parties)
-        seconds = math.inf if timeout is None else _not_negative(timeout)
+        seconds = math.inf if timeout is None else _checked_timeout(timeout)
         store = Store(self._mailbox, f"gradientmail-barrier-{self._learner}")
         interval = self._poll_interval
         if self._follows_sessions:
-            interval = min([interval, *(one.poll_interval for one in open_sessions.all_open())])
-        meeting = Meeting(store.mailbox, store.clock, name, self._learner, wanted, interval)
-        ends = store.clock.now() + seconds
+            for session in open_sessions.all_open():
+                interval = min(interval, session.poll_interval)
+        meeting = Meeting(
+            store.mailbox, store.clock, name, self._learner, parties=wanted, poll_interval=interval
+        )
+        deadline = store.clock.now() + seconds
         try:
-            whole = None if seconds > threading.TIMEOUT_MAX / 2 else seconds + GRACE_SECONDS
-            if store.call(self._meet(meeting, store, ends), whole):
+            call_timeout = None if seconds > threading.TIMEOUT_MAX / 2 else seconds + GRACE_SECONDS
+            is_complete = store.call(self._meet(meeting, store, deadline), call_timeout)
+            if is_complete:
                 return meeting.arrived
         except TimeoutError:
-            if store.clock.now() < ends:  # the store raised it, not our timeout
+            if store.clock.now() < deadline:  # the store raised it, not our timeout
                 raise
         finally:
-            self._has_worked |= meeting.present
+            if meeting.present:
+                self._has_worked = True
             store.stop()
-        raise TimeoutError(_missing(meeting, seconds, store))
+        raise TimeoutError(_timeout_message(meeting, seconds, store))
 
-    async def _meet(self, meeting: Meeting, store: Store, ends: float) -> bool:
+    async def _meet(self, meeting: Meeting, store: Store, deadline: float) -> bool:
         """Choose the mailbox, and wait. Choosing looks at folders, so it may hang in a mount."""
         mailbox = await asyncio.to_thread(
             lambda: store_in_use(self._address) or reopened(self._mailbox)
@@ -152,19 +161,20 @@ class Barrier:
         store.use(mailbox, has_worked=self._has_worked)
         meeting.mailbox = store.mailbox
         asyncio.get_running_loop().call_later(
-            WARN_SECONDS, _report, meeting, called(mailbox), WARN_SECONDS
+            WARN_SECONDS, _log_waiting, meeting, called(mailbox), WARN_SECONDS
         )
-        return await meeting.complete(ends - store.clock.now())
+        return await meeting.complete(deadline - store.clock.now())
 
 
-def _report(meeting: Meeting, where: str, seconds: float) -> None:
+def _log_waiting(meeting: Meeting, where: str, seconds: float) -> None:
     """Log a long wait, and do so again when it has doubled. The loop's end stops that."""
-    who, here = shown_names(sorted(meeting.arrived)) or "nobody", f" in {where}" if where else ""
-    logger.info(WAITING, meeting.name, here, seconds, len(meeting.arrived), meeting.parties, who)
-    asyncio.get_running_loop().call_later(seconds, _report, meeting, where, 2 * seconds)
+    who = shown_names(sorted(meeting.arrived)) or "nobody"
+    place = f" in {where}" if where else ""
+    logger.info(WAITING, meeting.name, place, seconds, len(meeting.arrived), meeting.parties, who)
+    asyncio.get_running_loop().call_later(seconds, _log_waiting, meeting, where, 2 * seconds)
 
 
-def _not_negative(timeout: float) -> float:
+def _checked_timeout(timeout: float) -> float:
     if isinstance(timeout, bool) or not isinstance(timeout, int | float):
         raise TypeError(f"timeout must be a number of seconds or None, not {timeout!r}")
     if not timeout >= 0:
@@ -172,19 +182,19 @@ def _not_negative(timeout: float) -> float:
     return math.inf if timeout > MOST_SECONDS else float(timeout)
 
 
-def _missing(meeting: Meeting, seconds: float, store: Store) -> str:
+def _timeout_message(meeting: Meeting, seconds: float, store: Store) -> str:
     who = f" ({', '.join(sorted(meeting.arrived))})" if meeting.arrived else ""
-    failure = (
-        "" if store.last_failure is None else f"; the store's last error was: {store.last_failure}"
-    )
-    own = (
-        "This node's arrival stays in the mailbox; call wait again to keep waiting"
-        if meeting.present
-        else f"This node's arrival may not have been written{failure}"
-    )
+    failure = ""
+    if store.last_failure is not None:
+        failure = f"; the store's last error was: {store.last_failure}"
+    if meeting.present:
+        details = "This node's arrival stays in the mailbox; call wait again to keep waiting"
+    else:
+        details = f"This node's arrival may not have been written{failure}"
     if meeting.is_listing:
-        own = f"More may have arrived: the store has not answered the last listing{failure}. {own}"
+        doubt = f"More may have arrived: the store has not answered the last listing{failure}"
+        details = f"{doubt}. {details}"
     return (
         f"barrier {meeting.name!r}: {len(meeting.arrived)} of {meeting.parties} learners had "
-        f"arrived{who} after {seconds:g} s. {own}"
+        f"arrived{who} after {seconds:g} s. {details}"
     )

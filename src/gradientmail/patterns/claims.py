@@ -24,12 +24,14 @@ async def claim_unit(
     learner's own. It may come from a request whose answer was lost, or from an earlier process with
     this id.
     """
-    key, as_it_is = layout.unit_key(unit, generation), layout.UNITS + unit
-    if not generation and as_it_is != key:  # version 0.1.0 does not normalize ids: claim both
-        if (is_ours := await is_held_by(mailbox, key, learner)) is not None:
+    key = layout.unit_key(unit, generation)
+    raw_key = layout.UNITS + unit
+    if generation == 0 and raw_key != key:  # version 0.1.0 does not normalize ids: claim both
+        is_ours = await is_held_by(mailbox, key, learner)
+        if is_ours is not None:
             return is_ours
         with if_storable(unit):
-            if not await _claim(mailbox, clock, as_it_is, learner):
+            if not await _claim(mailbox, clock, raw_key, learner):
                 return False
     return await _claim(mailbox, clock, key, learner)
 
@@ -37,7 +39,8 @@ async def claim_unit(
 async def _claim(mailbox: Mailbox, clock: Clock, key: str, learner: str) -> bool:
     while True:
         await mailbox.put_if_absent(key, learner.encode())
-        if (is_ours := await is_held_by(mailbox, key, learner)) is not None:
+        is_ours = await is_held_by(mailbox, key, learner)
+        if is_ours is not None:
             return is_ours
         await clock.sleep(1.0)  # the claim was deleted after the put, so the unit is free again
 
@@ -57,14 +60,16 @@ async def claim_next(
         return False
 
     while pending:
-        if await claim(unit := pending.popleft()):
+        unit = pending.popleft()
+        if await claim(unit):
             return unit
-        width, free = 1, list[str]()
+        batch_size = 1
+        free: list[str] = []
         while pending and not free:
-            batch = [pending.popleft() for _ in range(min(width, len(pending)))]
+            batch = [pending.popleft() for _ in range(min(batch_size, len(pending)))]
             taken = await asyncio.gather(*map(is_taken, batch))
-            free = [one for one, is_lost in zip(batch, taken, strict=True) if not is_lost]
-            width = min(2 * width, READ_AHEAD)
+            free = [unit for unit, is_lost in zip(batch, taken, strict=True) if not is_lost]
+            batch_size = min(2 * batch_size, READ_AHEAD)
         pending.extendleft(reversed(free))
     return None
 

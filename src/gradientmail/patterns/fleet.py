@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from multiprocessing import parent_process
+from typing import NamedTuple
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.clock import inline
@@ -14,22 +15,32 @@ from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.open_sessions import OpenSession, process_tag
 
 
+class NodeIdentity(NamedTuple):
+    """A node's id, and the token of its lease, which is new in each process."""
+
+    learner: str
+    token: str
+
+
 class Fleet:
-    """The leases as of the last ``refresh``. Used on the loop of ``store``."""
+    """The run's live nodes as of the last ``refresh``. Use it on the loop of ``store``."""
 
     def __init__(
         self, store: Store, learner: str, session: Callable[[], OpenSession | None]
     ) -> None:
         """``session`` returns the reader's session, if one is open in this process."""
         self._exchange = Exchange(store.mailbox, offload=inline, take=HOST.take)
-        self._clock, self._learner, self._session = store.clock, learner, session
+        self._clock = store.clock
+        self._learner = learner
+        self._session = session
         self._sought: OpenSession | None = None
+        """The session that was open when ``node`` was last looked up."""
         self._beats: dict[str, Beat] = {}
         self._next_round: int | None = None
-        self.node: tuple[str, str] | None = None
-        """The id and the lease's token of the node that trains on this reader's units."""
+        self.node: NodeIdentity | None = None
+        """The node that trains on this reader's units."""
         self.timeout = 2 * BEAT_SECONDS
-        self._book = LeaseBook(self.timeout)
+        self._leases = LeaseBook(self.timeout)
 
     def has_session(self) -> bool:
         """Whether the reader's session is open in this process."""
@@ -42,47 +53,61 @@ class Fleet:
 
     async def refresh(self) -> None:
         """List the leases. The reader's node is that of its session, or of its parent process."""
-        session, keys = self._session(), await self._exchange.keys(layout.LEASES)
+        session = self._session()
+        keys = await self._exchange.keys(layout.LEASES)
         newest = dict(sorted(layout.beats_among(keys)))
-        if self.node is None or session is not self._sought or self.node[0] not in newest:
+        if self.node is None or session is not self._sought or self.node.learner not in newest:
             while not await self._find_node(newest, session):  # a beat was replaced meanwhile
                 keys = await self._exchange.keys(layout.LEASES)
-                previous, newest = newest, dict(sorted(layout.beats_among(keys)))
+                previous = newest
+                newest = dict(sorted(layout.beats_among(keys)))
                 if newest == previous:
                     break
             self._sought = session
-        self._book.observe(keys, self._clock.now())
-        for who, number in self._book.overdue().items():
-            beat = await self._exchange.beat(layout.beat_key(who, number))
-            self._book.allow(who, number, 2 * (self.timeout if beat is None else beat.every or 0))
+        self._leases.observe(keys, self._clock.now())
+        for learner, number in self._leases.overdue().items():
+            beat = await self._exchange.beat(layout.beat_key(learner, number))
+            interval = self.timeout if beat is None else beat.every
+            self._leases.allow(learner, number, 2 * (interval or 0))
 
     async def _find_node(self, newest: dict[str, int], session: OpenSession | None) -> bool:
         """Set ``node``. Return False if its beat may be one that could not be read."""
         parent = parent_process()
-        tag = process_tag(None if session or not parent else parent.pid)
-        names = [who for who in newest if (who == session.learner_id if session else parent)]
-        # If a process has several nodes, one whose id is part of the reader's wins.
-        names.sort(key=lambda who: -len(who) * (who in self._learner))
-        known, self._beats = self._beats, dict[str, Beat]()
-        for who in names:
-            key = layout.beat_key(who, newest[who])
-            if beat := known.get(key) or await self._exchange.beat(key):
-                self._beats[key] = beat
-                if beat.token and tag in (beat.processes or ()):
-                    self.node, self.timeout = (who, beat.token), beat.timeout or self.timeout
-                    self._book = LeaseBook(self.timeout)
-                    return True
+        tag = process_tag()
+        candidates: list[str] = []
+        if session is not None:
+            candidates = [learner for learner in newest if learner == session.learner_id]
+        elif parent is not None:
+            tag = process_tag(parent.pid)
+            candidates = list(newest)
+        # If a process has several nodes, the longest id that is part of the reader's wins.
+        candidates.sort(
+            key=lambda learner: len(learner) if learner in self._learner else 0, reverse=True
+        )
+        known = self._beats
+        self._beats = dict[str, Beat]()
+        for learner in candidates:
+            key = layout.beat_key(learner, newest[learner])
+            beat = known.get(key) or await self._exchange.beat(key)
+            if beat is None:
+                continue
+            self._beats[key] = beat
+            if beat.token and tag in (beat.processes or ()):
+                self.node = NodeIdentity(learner, beat.token)
+                self.timeout = beat.timeout or self.timeout
+                self._leases = LeaseBook(self.timeout)
+                return True
         self.node = None
-        return len(self._beats) == len(names)
+        return len(self._beats) == len(candidates)
 
     def lives(self, node: str, token: str) -> bool:
         """Whether a node holds its lease. An earlier process with this node's id does not."""
-        if self.node is not None and node == self.node[0]:
-            return token == self.node[1]
-        return node in self._book.live()
+        if self.node is not None and node == self.node.learner:
+            return token == self.node.token
+        return node in self._leases.live()
 
     async def quorum_size(self) -> int:
-        """The run's option."""
+        """Read the run's ``quorum_size``; it is 1 while there is no run."""
         manifest = await self._exchange.manifest()
         return 1 if manifest is None else DiLoCo.from_json(manifest.algorithm).quorum_size
 
@@ -92,7 +117,9 @@ class Fleet:
             keys = await self._exchange.keys(layout.BLOBS_ROUNDS)
             self._next_round = layout.newest_commit(keys) + 1
         learners = set[str]()
-        while record := await self._exchange.readable_round(self._next_round):
+        while True:
+            record = await self._exchange.readable_round(self._next_round)
+            if record is None:
+                return learners
             learners.update(part.learner for part in record.participants)
             self._next_round += 1
-        return learners

@@ -29,11 +29,13 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.layout import Marker, Note
 from gradientmail.mailbox.blocking import Store
 from gradientmail.patterns.claims import claim_next, claim_unit, is_held_by
-from gradientmail.patterns.fleet import Fleet
-from gradientmail.patterns.survey import Survey, survey
+from gradientmail.patterns.fleet import Fleet, NodeIdentity
+from gradientmail.patterns.survey import QueueSurvey, survey
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.05, 10.0
-"""The seconds between the listings of a reader that waits."""
+SHORTEST_PAUSE = 0.05
+"""A waiting reader at first pauses this many seconds between listings."""
+LONGEST_PAUSE = 10.0
+"""The pause between a waiting reader's listings grows up to this many seconds."""
 IDLE_SECONDS = 600.0
 """A reader stops waiting if neither a marker nor the run has changed for this long, and for two
 lease timeouts. The holders may be waiting for it, such as at a barrier."""
@@ -46,8 +48,10 @@ class Ledger:
     """One reader's part in a queue. The coroutines run on the loop of ``store``."""
 
     def __init__(self, store: Store, units: Iterable[str], learner: str, fleet: Fleet) -> None:
-        self._mailbox, self._clock = store.mailbox, store.clock
-        self._learner, self._fleet = learner, fleet
+        self._mailbox = store.mailbox
+        self._clock = store.clock
+        self._learner = learner
+        self._fleet = fleet
         self.reader = f"{learner}_{os.urandom(6).hex()}"
         self._untaken = {layout.unit_name(unit): unit for unit in units}
         """By their names in keys, the units that this reader may yet take."""
@@ -57,73 +61,89 @@ class Ledger:
         """The units that are prefetched or in hand."""
         self._started: set[Marker] = set()
         """The markers, also of others, whose units are known to have been yielded."""
-        self._read: deque[Marker] = deque()
+        self._unreported: deque[Marker] = deque()
         """The units that were read to their end, and of which the node does not know yet."""
-        self._noted: tuple[str, str] | None = None
+        self._noted_node: NodeIdentity | None = None
         """The node that this reader's notes have named last."""
-        self._seen, self._looked_at = Survey(), -math.inf
+        self._survey = QueueSurvey()
+        self._surveyed_at = -math.inf
         self._writing = asyncio.Lock()
-        self._has_left = self.is_waiting = False
+        self._has_left = False
+        self.is_waiting = False
 
     # The reader's own units
 
     async def next(self) -> str | None:
         """Claim a unit, an orphan first. None if all are claimed."""
         await self.report()
-        if self._fleet.node and self._clock.now() - self._looked_at > self._fleet.timeout / 4:
-            await self._look()
+        if self._fleet.node and self._clock.now() - self._surveyed_at > self._fleet.timeout / 4:
+            await self._renew_survey()
         if self._pending is None:
             listed = await self._mailbox.list(layout.QUEUE_DONE)
             taken = {unicodedata.normalize("NFC", key) for key in listed}
-            taken |= {layout.done_key(one.unit) for one in self._seen.resting}
+            taken |= {layout.done_key(marker.unit) for marker in self._survey.resting}
             units = self._untaken.values()
             self._pending = deque(unit for unit in units if layout.done_key(unit) not in taken)
-        return await self._take_over(self._seen.orphans) or await claim_next(
-            self._mailbox, self._pending, self._learner, self._take
-        )
+        orphan = await self._take_over(self._survey.orphans)
+        if orphan is not None:
+            return orphan
+        return await claim_next(self._mailbox, self._pending, self._learner, self._take)
 
     async def start(self, unit: str) -> bool:
         """Return whether a prefetched unit is still this reader's. If so, it stays that."""
-        if (marker := self._own.get(unit)) is None or marker in self._started:
+        marker = self._own.get(unit)
+        if marker is None or marker in self._started:
             return True
         self._started.add(marker)
-        is_lent = self._noted or self._fleet.node or self._fleet.has_session()
-        return not is_lent or await self._put_start(marker, self._learner)
+        is_lent = self._noted_node or self._fleet.node or self._fleet.has_session()
+        if not is_lent:
+            return True
+        return await self._put_start(marker, self._learner)
 
     async def forget(self, unit: str) -> None:
         """Give up a unit. Its marker stays, so this reader takes it again unless another has."""
-        if marker := self._own.pop(unit, None):
+        marker = self._own.pop(unit, None)
+        if marker is not None:
             self._untaken[marker.unit] = unit
             self._started.discard(marker)
 
     def finish(self, unit: str, *, report: bool) -> Marker:
-        """A unit was read to its end. Without ``report``, the caller tells the node. Any thread."""
-        self._started.discard(marker := self._own.pop(unit))
+        """Record that a unit was read to its end, and return its marker. Any thread may call it.
+
+        Without ``report``, the caller must tell the node.
+        """
+        marker = self._own.pop(unit)
+        self._started.discard(marker)
         if report:
-            self._read.append(marker)
+            self._unreported.append(marker)
         return marker
 
     async def report(self) -> None:
         """Find the reader's node, and tell it of the units that were read."""
         async with self._writing:
-            if self._fleet.may_find_node() and (self._own or self._read or not self._has_left):
+            if self._fleet.may_find_node() and (
+                self._own or self._unreported or not self._has_left
+            ):
                 await self._fleet.refresh()
-            if (node := self._fleet.node) and node != self._noted:
-                for marker in self._started.intersection(self._own.values()).union(self._read):
+            node = self._fleet.node
+            if node and node != self._noted_node:
+                in_hand = self._started.intersection(self._own.values())
+                for marker in in_hand.union(self._unreported):
                     await self._put_start(marker, self._learner)
-                await self._note("open")
-                self._noted = node
-            while len(self._read) > (0 if node else EARLY_UNITS):
+                await self._put_note("open")
+                self._noted_node = node
+            most_unreported = 0 if node else EARLY_UNITS
+            while len(self._unreported) > most_unreported:
                 if node:
-                    await self._note("read", self._read[0])
-                elif not self._noted:
-                    await self._mailbox.delete([layout.marker_key(self._read[0])])
-                self._read.popleft()
+                    await self._put_note("read", self._unreported[0])
+                elif not self._noted_node:
+                    await self._mailbox.delete([layout.marker_key(self._unreported[0])])
+                self._unreported.popleft()
 
     async def seek_node(self) -> None:
         """Look for a session that opens after the queue, even if no unit is asked for."""
         began = self._clock.now()
-        while not (self._noted or self._has_left):
+        while not (self._noted_node or self._has_left):
             with suppress(Exception):  # ``next`` raises it
                 await self.report()
             await self._pause(began)
@@ -135,16 +155,17 @@ class Ledger:
         """
         self._has_left = True
         await self.report()  # it waits for a claim that is under way
-        markers = [*self._own.values(), *self._read]
-        if self._noted:
+        markers = [*self._own.values(), *self._unreported]
+        if self._noted_node:
             keys = [layout.marker_key(marker, free=True) for marker in markers]
             await asyncio.gather(*(self._mailbox.put_if_absent(key, b"") for key in keys))
-            await self._note("left")
+            await self._put_note("left")
         elif markers and not failed:  # after a failure, a session may have been about to open
             await self._mailbox.delete(list(map(layout.marker_key, markers)))
 
-    async def _note(self, state: str, marker: Marker | None = None) -> None:
-        if node := self._fleet.node:
+    async def _put_note(self, state: str, marker: Marker | None = None) -> None:
+        node = self._fleet.node
+        if node is not None:
             key = layout.note_key(Note(*node, self.reader, state, marker))
             await self._mailbox.put_if_absent(key, b"")
 
@@ -156,17 +177,20 @@ class Ledger:
 
     async def _take(self, unit: str, generation: int = 0) -> bool:
         """Claim a generation of a unit; return whether this reader is to work on it."""
-        mailbox, learner, name = self._mailbox, self._learner, layout.unit_name(unit)
+        mailbox = self._mailbox
+        learner = self._learner
+        name = layout.unit_name(unit)
         async with self._writing:
             if self._has_left or name not in self._untaken:
                 return False
-            self._own[unit] = marker = Marker(self.reader, generation, name)
+            marker = Marker(self.reader, generation, name)
+            self._own[unit] = marker
             await mailbox.put_if_absent(layout.marker_key(marker), b"")
             # The claim may be an earlier process's, and the unit finished or taken over since.
             if await claim_unit(mailbox, self._clock, unit, learner, generation):
                 later = (layout.done_key(unit), layout.unit_key(unit, generation + 1))
                 found = await asyncio.gather(*(is_held_by(mailbox, key, learner) for key in later))
-                if all(one is None for one in found):
+                if all(is_ours is None for is_ours in found):
                     del self._untaken[name]
                     return True
             await mailbox.delete([layout.marker_key(marker)])
@@ -182,35 +206,43 @@ class Ledger:
         node's steps meanwhile, so it leaves the rest to a node that it sees training.
         """
         await self.report()
-        if (node := self._fleet.node) is None or self._has_left:
+        node = self._fleet.node
+        if node is None or self._has_left:
             return None
-        if unit := await self._take_any():
+        unit = await self._take_any()
+        if unit is not None:
             return unit
-        await self._note("idle")  # before the next listing, so that no two rely on each other
+        await self._put_note("idle")  # before the next listing, so that no two rely on each other
         try:
-            if unit := await self._wait(node[0], patient=patient):
+            unit = await self._wait(node.learner, patient=patient)
+            if unit is not None:
                 await self._mailbox.delete([layout.note_key(Note(*node, self.reader, "idle"))])
             return unit
         finally:
             self.is_waiting = False
 
     async def _wait(self, node: str, *, patient: bool) -> str | None:
-        fleet, clock = self._fleet, self._clock
-        began = changed = clock.now()
-        quorum_size, training = await fleet.quorum_size(), await fleet.training(anew=True)
+        """Wait for a unit that another node fails to finish; None once waiting is of no use."""
+        fleet = self._fleet
+        clock = self._clock
+        began = clock.now()
+        changed_at = began
+        quorum_size = await fleet.quorum_size()
+        training = await fleet.training(anew=True)
         while True:
-            before = self._seen.busy
-            if unit := await self._take_any():
+            busy_before = self._survey.busy
+            unit = await self._take_any()
+            if unit is not None:
                 return unit
-            holders = set(self._seen.busy.values())
+            holders = set(self._survey.busy.values())
             # A worker that waits would block its loader, and with it the node's other workers.
             if len(holders) < quorum_size or node in holders or fleet.node is None:
                 return None
             if holders & training and not patient:
                 return None
-            if training or self._seen.busy != before:
-                changed = clock.now()
-            if clock.now() - changed > max(IDLE_SECONDS, 2 * fleet.timeout):
+            if training or self._survey.busy != busy_before:
+                changed_at = clock.now()
+            if clock.now() - changed_at > max(IDLE_SECONDS, 2 * fleet.timeout):
                 return None
             if not self.is_waiting:
                 self.is_waiting = True
@@ -222,32 +254,34 @@ class Ledger:
         waited = self._clock.now() - since
         await self._clock.sleep(min(max(waited / 8, SHORTEST_PAUSE), LONGEST_PAUSE))
 
-    async def _look(self) -> None:
+    async def _renew_survey(self) -> None:
         """List the markers and then the leases, so that each holder has joined before."""
         async with self._writing:
-            self._looked_at = self._clock.now()
+            self._surveyed_at = self._clock.now()
             keys = await self._mailbox.list(layout.QUEUE_OPEN)
             await self._fleet.refresh()
-            self._seen = survey(keys, self._untaken, self.reader, self._fleet.lives)
-            if self._seen.garbage:
-                await self._mailbox.delete(self._seen.garbage)
-            if not self._seen.knows_reader:  # another has taken this node for dead
-                await self._note("open")
+            self._survey = survey(keys, self._untaken, self.reader, self._fleet.lives)
+            if self._survey.garbage:
+                await self._mailbox.delete(self._survey.garbage)
+            if not self._survey.knows_reader:  # another has taken this node for dead
+                await self._put_note("open")
 
     async def _take_any(self) -> str | None:
         """Take a unit that no node works on. Start it at once, or others could take it back."""
-        await self._look()
-        seen = self._seen
-        prefetched = deque(one for one in reversed(seen.busy) if one.has_notes)
-        while unit := (
-            await self._take_over(seen.orphans)
-            or await self._take_over(prefetched, unless_started=True)
-            or await self._take_over(seen.strays)
-        ):
+        await self._renew_survey()
+        seen = self._survey
+        prefetched = deque(marker for marker in reversed(seen.busy) if marker.has_notes)
+        while True:
+            unit = await self._take_over(seen.orphans)
+            if unit is None:
+                unit = await self._take_over(prefetched, unless_started=True)
+            if unit is None:
+                unit = await self._take_over(seen.strays)
+            if unit is None:
+                return None
             if await self.start(unit):
                 return unit
             await self.forget(unit)
-        return None
 
     async def _take_over(
         self, markers: deque[Marker], *, unless_started: bool = False
@@ -255,7 +289,8 @@ class Ledger:
         """Remove markers from the front until the unit of one is this reader's."""
         while markers and not self._has_left:
             marker = markers.popleft()
-            unit, generation = self._untaken.get(marker.unit), marker.generation
+            unit = self._untaken.get(marker.unit)
+            generation = marker.generation
             if unit is None or (unless_started and marker in self._started):
                 continue
             # The holder may have lost its claim, or not made it yet. Making it in the holder's name
@@ -263,10 +298,13 @@ class Ledger:
             has_owned = await claim_unit(
                 self._mailbox, self._clock, unit, marker.learner, generation
             )
-            if has_owned and not await self._put_start(marker, "") and unless_started:
-                self._started.add(marker)
-                continue
-            is_taken = has_owned and await self._take(unit, generation + 1)
+            is_taken = False
+            if has_owned:
+                is_withdrawn = await self._put_start(marker, "")
+                if unless_started and not is_withdrawn:
+                    self._started.add(marker)
+                    continue
+                is_taken = await self._take(unit, generation + 1)
             if not self._has_left:  # else ``_take`` may not have tried
                 keys = [layout.marker_key(marker, free=free) for free in (False, True)]
                 await self._mailbox.delete(keys)

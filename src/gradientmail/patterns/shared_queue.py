@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
 from types import TracebackType
-from typing import Any, NoReturn, Self, cast, override
+from typing import Any, NoReturn, Self, override
 
 from gradientmail.events.reporting import called
 from gradientmail.exchange import layout
@@ -34,7 +34,7 @@ LOAD_SECONDS = 120.0
 CLOSE_SECONDS = 5.0
 """The end of a block without an error waits this long for the store, and for a running ``load``."""
 START_SECONDS = 2.0
-"""If the store has not confirmed a prefetched unit by then, the unit is yielded anyway."""
+"""A prefetched unit is yielded anyway if the store has not confirmed it in this many seconds."""
 FLUSH_SECONDS = 0.05
 """A training thread that waits at the queue's end looks for commits this often."""
 
@@ -83,7 +83,7 @@ def shared_queue[V, T](
             f"{type(units).__name__}"
         )
     for unit in units:
-        layout.unit_key(unit)
+        layout.unit_key(unit)  # raises for a wrong id
     if not callable(load):
         raise TypeError(f"load must be a function of one unit's value, not {load!r}")
     learner = layout.check_learner_id(learner_id)
@@ -115,10 +115,11 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
     ) -> None:
         """Store the arguments. The threads start in ``__enter__``."""
         self._units = units
-        self._address, self._mailbox = address, mailbox
+        self._address = address
+        self._mailbox = mailbox
         self._learner = learner
         self._load = load
-        self._room = threading.Semaphore(prefetch)
+        self._free_slots = threading.Semaphore(prefetch)
         self._ready: queue.SimpleQueue[tuple[str, T] | _End] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._session: OpenSession | None = None
@@ -126,13 +127,16 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
         self._asked = threading.Semaphore(0)
         """Released for each item that is asked for."""
         self._is_patient = False
-        self._starting: Future[bool] | None = None
+        """Whether the thread that waits for an item can publish its node's steps meanwhile."""
+        self._late_start: Future[bool] | None = None
+        """The last start of a unit that the store did not confirm in time."""
         self._group: _Group | None = None
         self._read_in: OpenSession | None = None
+        """The session that was open at the last request for an item."""
         self._in_hand: list[str] = []
         """The units that were yielded since the last request for an item."""
         self._closed = False
-        self._process = os.getpid()
+        self._process_id = os.getpid()
         self._store: Store | None = None
         self._thread: threading.Thread | None = None
 
@@ -145,9 +149,11 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
             )
         name = f"gradientmail-queue-{self._learner}"
         self._mailbox = store_in_use(self._address) or self._mailbox
-        self._store = store = Store(self._mailbox, name)
+        store = Store(self._mailbox, name)
+        self._store = store
         self._opened_on = threading.current_thread()
-        if (session := self._find_session()) and session.learner_id == self._learner:
+        session = self._find_session()
+        if session and session.learner_id == self._learner:
             self._session = session
         fleet = Fleet(store, self._learner, self._find_session)
         self._ledger = Ledger(store, self._units, self._learner, fleet)
@@ -155,7 +161,7 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
         store.submit(self._ledger.seek_node())
         # A daemon, so that a loader that hangs does not keep the process alive.
         self._thread = threading.Thread(
-            target=self._fill, args=(self._claimed(),), name=f"{name}-load", daemon=True
+            target=self._fill, args=(self._units_to_load(),), name=f"{name}-load", daemon=True
         )
         self._thread.start()
         atexit.register(self._end_at_exit)
@@ -175,12 +181,13 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
         """Free the unfinished units, and end the threads. It waits only a limited time."""
         if self._is_finalizing():  # a generator has kept the queue open, and its threads are frozen
             return
-        if self._store is None or self._thread is None or self._process != os.getpid():
+        if self._store is None or self._thread is None or self._process_id != os.getpid():
             return
         atexit.unregister(self._end_at_exit)
         with self._lock:
-            was_closed, self._closed = self._closed, True
-        self._room.release()
+            was_closed = self._closed
+            self._closed = True
+        self._free_slots.release()
         self._asked.release()
         self._ready.put(_End(None))  # wakes a thread that waits for an item
         seconds = CLOSE_SECONDS if kind is None else STOP_SECONDS
@@ -201,46 +208,59 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
     def __next__(self) -> T:
         """Count the last item as read; wait for the next one and take it."""
         self._check_usable()
-        if (session := self._find_session()) and session.is_stopping():
+        session = self._find_session()
+        if session and session.is_stopping():
             raise StopIteration  # the loop may have broken off its unit
         self._join_group(session)
         if self._group is not None and not self._group.leads:
-            wanted = self._group.follow()
-            while (loaded := self._take(None))[0] != wanted:
-                pass
-            return loaded[1]
+            return self._follow_first_rank(self._group)
         peers = None
         if session and session.thread is threading.current_thread():
-            peers = session.peers if _is_same(session.store, self._mailbox) else None
+            peers = session.peers if _is_same_mailbox(session.store, self._mailbox) else None
         self._finish(session, peers)
-        unit = None
+        yielded_unit = None
         try:
-            while not self._start((loaded := self._take(peers))[0]):
-                self._submit(self._ledger.forget(loaded[0]))
+            unit, item = self._take(peers)
+            while not self._start(unit):
+                self._submit(self._ledger.forget(unit))
+                unit, item = self._take(peers)
             with self._lock:
-                self._in_hand.append(unit := loaded[0])
-            return loaded[1]
+                yielded_unit = unit
+                self._in_hand.append(unit)
+            return item
         finally:
             if self._group is not None:
-                self._group.lead(unit)
+                self._group.lead(yielded_unit)
+
+    def _follow_first_rank(self, group: "_Group") -> T:
+        """Return the item that the first rank yields, and drop those that it has passed over."""
+        wanted = group.follow()
+        while True:
+            unit, item = self._take(None)
+            if unit == wanted:
+                return item
 
     def _finish(self, session: OpenSession | None, peers: Peers | None) -> None:
         """Pass the units in hand to the session: directly if there are ``peers``."""
         with self._lock:
-            read, self._in_hand = self._in_hand, list[str]()
-            read_in, self._read_in = self._read_in, session
+            read = self._in_hand
+            self._in_hand = list[str]()
+            read_in = self._read_in
+            self._read_in = session
         for unit in read:
             if read_in not in (None, session):  # that session has closed in the middle of the unit
                 self._submit(self._ledger.forget(unit))
             elif peers is not None:
-                peers.has_read(self._ledger.finish(unit, report=False))
+                marker = self._ledger.finish(unit, report=False)
+                peers.has_read(marker)
             else:
                 self._ledger.finish(unit, report=True)
                 self._submit(self._ledger.report())
 
     def _take(self, peers: Peers | None) -> tuple[str, T]:
         """Wait for a loaded unit. At the queue's end, publish the node's steps meanwhile."""
-        idle, outcome = peers.idle if peers else None, None
+        idle = peers.idle if peers else None
+        outcome = None
         self._is_patient = idle is not None
         self._asked.release()
         try:
@@ -256,16 +276,16 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
             self._ready.put(outcome)  # for the next call
             self._check_usable()
             raise outcome.error or StopIteration
-        self._room.release()
+        self._free_slots.release()
         return outcome
 
     def _start(self, unit: str) -> bool:
-        """False if another node has taken the unit. An outage must not hold up the training."""
-        is_late = self._starting is not None and not self._starting.done()
+        """Start a unit; False if another node has taken it. An outage must not hold up training."""
+        is_late = self._late_start is not None and not self._late_start.done()
         starting = self._submit(self._ledger.start(unit))
         wait([starting], 0 if is_late else START_SECONDS)
         if not starting.done():
-            self._starting = starting
+            self._late_start = starting
             return True
         return starting.cancelled() or starting.exception() is not None or starting.result()
 
@@ -281,27 +301,34 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
 
         Only a group's first rank has a mailbox to compare, so any group with this id will do.
         """
-        every, mailbox = open_sessions.all_open(), self._mailbox
-        here = [
-            one
-            for one in every
-            if _is_same(one.store or one.address, mailbox) or one.address == self._address
-        ]
-        groups = [one for one in every if one.board is not None]
-        found = [one for one in here + groups if one.learner_id == self._learner]
-        found += [one for one in here if one.thread in (self._opened_on, threading.main_thread())]
-        return self._session or next(iter(found), None)
+        if self._session is not None:
+            return self._session
+        sessions = open_sessions.all_open()
+        in_mailbox = [session for session in sessions if self._shares_mailbox_with(session)]
+        groups = [session for session in sessions if session.board is not None]
+        for session in in_mailbox + groups:
+            if session.learner_id == self._learner:
+                return session
+        for session in in_mailbox:
+            if session.thread in (self._opened_on, threading.main_thread()):
+                return session
+        return None
+
+    def _shares_mailbox_with(self, session: OpenSession) -> bool:
+        store = session.store or session.address
+        return _is_same_mailbox(store, self._mailbox) or session.address == self._address
 
     def _join_group(self, session: OpenSession | None) -> None:
         """If the queue has a group's id, only the first rank claims from now on."""
         if session and session.board and session.learner_id == self._learner and not self._group:
-            self._session, leads = session, session.peers is not None
+            self._session = session
+            leads = session.peers is not None
             self._group = _Group(session.board, self._units, self._has_ended, leads=leads)
             if not leads:
                 self._submit(self._ledger.leave(failed=False))
 
     def _check_usable(self) -> None:
-        if self._process != os.getpid():
+        if self._process_id != os.getpid():
             raise RuntimeError(
                 "a shared queue cannot be read in a child made by fork, where its threads do not "
                 "run; make it there, with another learner_id, or read it in the parent"
@@ -334,34 +361,43 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
 
     def _items(self, units: Iterator[str]) -> Iterator[tuple[str, T]]:
         """Load the units. A ``StopIteration`` from ``load`` becomes a ``RuntimeError``."""
-        self._room.acquire()
+        self._free_slots.acquire()
         for unit in units:
             yield unit, self._load(self._units[unit])
-            self._room.acquire()
+            self._free_slots.acquire()
 
-    def _claimed(self) -> Generator[str]:
-        """The units to load. In a group, those are the first rank's, also its earlier ones."""
-        claims, early = self._claims(), list[str]()
-        while self._group is None and (unit := next(claims, None)):
+    def _units_to_load(self) -> Generator[str]:
+        """Yield the units to load: in a group the first rank's, including its earlier ones."""
+        claims = self._claims()
+        early: list[str] = []
+        while self._group is None:
+            unit = next(claims, None)
+            if unit is None:
+                break
             early.append(unit)
             yield unit
-        if (group := self._group) is not None:
+        group = self._group
+        if group is not None:
+            already_loaded = len(early) if group.leads else 0
             with closing(group.share(chain(early, claims))) as units:
-                yield from islice(units, len(early) if group.leads else 0, None)
+                yield from islice(units, already_loaded, None)
 
     def _claims(self) -> Iterator[str]:
         """Claim units. Turn to those of others only when the loop has none left to work on."""
-        ahead = 0
+        ahead = 0  # the claims that no request for an item has matched yet
         while True:
             ahead += 1
-            if (unit := self._result(self._ledger.next())) is None:
+            unit = self._wait_for_claim(self._ledger.next())
+            if unit is None:
                 while ahead and not self._has_ended():
-                    ahead -= self._asked.acquire(timeout=WAKE_SECONDS)
-                if (unit := self._result(self._ledger.last(patient=self._is_patient))) is None:
-                    return
+                    if self._asked.acquire(timeout=WAKE_SECONDS):
+                        ahead -= 1
+                unit = self._wait_for_claim(self._ledger.last(patient=self._is_patient))
+            if unit is None:
+                return
             yield unit
 
-    def _result(self, claim: Coroutine[Any, Any, str | None]) -> str | None:
+    def _wait_for_claim(self, claim: Coroutine[Any, Any, str | None]) -> str | None:
         if self._has_ended():
             claim.close()
             return None
@@ -372,7 +408,10 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
 
     def _has_ended(self) -> bool:
         """Whether to give out no more units. A first rank knows it before ``stopping`` is true."""
-        if self._closed or (session := self._find_session()) is None:
+        if self._closed:
+            return True
+        session = self._find_session()
+        if session is None:
             return self._closed
         if session.peers is not None and session.peers.is_ending():
             return True
@@ -385,7 +424,8 @@ class _Group:
     def __init__(
         self, board: Board, ids: Collection[str], has_ended: Callable[[], bool], *, leads: bool
     ) -> None:
-        self.leads, self._unit = leads, cast("str | None", "")
+        self.leads = leads
+        self._unit: str | None = ""
         self._yielded = board.share(ids, iter(lambda: self._unit, None), has_ended)
         self._claimed: list[Iterator[str]] = []
         self._loaded = board.share(ids, chain.from_iterable(self._claimed), has_ended)
@@ -393,14 +433,17 @@ class _Group:
             self.lead("")  # shows the others that the queue is open
 
     def share(self, claimed: Iterator[str]) -> Generator[str]:
+        """Return the units to load on any rank: those that the first rank has ``claimed``."""
         self._claimed.append(claimed)
         return self._loaded
 
     def lead(self, unit: str | None) -> None:
+        """Tell the other ranks which unit the first one yields; None ends the queue."""
         self._unit = unit
         next(self._yielded, None)
 
     def follow(self) -> str | None:
+        """Wait for the unit that the first rank yields next; None at the queue's end."""
         return next(filter(None, self._yielded), None)
 
     def close(self) -> None:
@@ -408,5 +451,8 @@ class _Group:
             self.lead(None)
 
 
-def _is_same(store: object, mailbox: Mailbox) -> bool:
-    return store is mailbox or called(store) == called(mailbox) != ""
+def _is_same_mailbox(store: object, mailbox: Mailbox) -> bool:
+    if store is mailbox:
+        return True
+    name = called(mailbox)
+    return name != "" and called(store) == name

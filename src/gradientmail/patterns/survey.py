@@ -3,22 +3,24 @@
 from collections import deque
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.layout import Marker
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
-    """What one listing shows to a reader."""
+class QueueSurvey:
+    """What one listing of a queue's markers and notes shows to a reader."""
 
     busy: dict[Marker, str] = field(default_factory=dict)
     """The markers of readers at work, each with its node."""
     resting: list[Marker] = field(default_factory=list)
-    """Those of readers that have ended or wait. Their nodes have yet to commit the steps."""
+    """The markers of readers that have ended or wait. Their nodes have yet to commit the steps."""
     orphans: deque[Marker] = field(default_factory=deque)
+    """The markers of units that were given up, or whose node has no live lease."""
     strays: deque[Marker] = field(default_factory=deque)
-    """Those of readers without a node. It may be joining, or have died before it could."""
+    """The markers of readers without a node. It may be joining, or have died before it could."""
     garbage: list[str] = field(default_factory=list)
     """The keys of the notes that dead nodes no longer need."""
     knows_reader: bool = True
@@ -27,30 +29,37 @@ class Survey:
 
 def survey(
     keys: Sequence[str], units: Container[str], reader: str, lives: Callable[[str, str], bool]
-) -> Survey:
+) -> QueueSurvey:
     """Sort the markers of ``units``, none of which ``reader`` has.
 
     ``lives`` takes a node's id and the token of its lease.
     """
-    found = list(filter(None, map(layout.parse_marker_key, keys)))
+    listed = list(filter(None, map(layout.parse_marker_key, keys)))
     notes = list(filter(None, map(layout.parse_note_key, keys)))
-    nodes = {note.reader: note.node for note in notes if lives(note.node, note.token)}
-    nodes |= {x.holder: x.holder for x, _ in found if not x.has_notes and lives(x.holder, "")}
-    known = {note.reader for note in notes}
-    resting = {note.reader for note in notes if note.state in ("idle", "left")}
-    needed = nodes.keys() | {marker.holder for marker, _ in found}
-    garbage = [layout.note_key(note) for note in notes if note.reader not in needed]
-    seen = Survey(garbage=garbage, knows_reader=reader in nodes)
-    markers = {marker for marker, _ in found if marker.unit in units}
-    free = {marker for marker, is_free in found if is_free or marker.holder == reader}
-    held = {one for one in markers - free if one.holder in nodes}
-    claims = {(one.learner, one.generation, one.unit) for one in held}
-    for one in sorted(markers, key=lambda one: (one.generation, one.unit, one.holder)):
-        if one in held and one.holder in resting:
-            seen.resting.append(one)
-        elif one in held:
-            seen.busy[one] = nodes[one.holder]
-        elif (one.learner, one.generation, one.unit) not in claims:  # else a restart has it
-            is_stray = one.has_notes and one.holder not in known and one not in free
-            (seen.strays if is_stray else seen.orphans).append(one)
-    return seen
+    live_nodes = {note.reader: note.node for note in notes if lives(note.node, note.token)}
+    for marker, _ in listed:
+        if not marker.has_notes and lives(marker.holder, ""):  # such a holder is a node itself
+            live_nodes[marker.holder] = marker.holder
+
+    known_readers = {note.reader for note in notes}
+    resting_readers = {note.reader for note in notes if note.state in ("idle", "left")}
+    needed_readers = live_nodes.keys() | {marker.holder for marker, _ in listed}
+    garbage = [layout.note_key(note) for note in notes if note.reader not in needed_readers]
+    result = QueueSurvey(garbage=garbage, knows_reader=reader in live_nodes)
+
+    markers = {marker for marker, _ in listed if marker.unit in units}
+    free = {marker for marker, is_free in listed if is_free or marker.holder == reader}
+    held = {marker for marker in markers - free if marker.holder in live_nodes}
+    held_claims = {(marker.learner, marker.generation, marker.unit) for marker in held}
+    for marker in sorted(markers, key=attrgetter("generation", "unit", "holder")):
+        if marker in held and marker.holder in resting_readers:
+            result.resting.append(marker)
+        elif marker in held:
+            result.busy[marker] = live_nodes[marker.holder]
+        elif (marker.learner, marker.generation, marker.unit) in held_claims:
+            continue  # the learner has restarted, and works on the unit again
+        elif marker.has_notes and marker.holder not in known_readers and marker not in free:
+            result.strays.append(marker)
+        else:
+            result.orphans.append(marker)
+    return result

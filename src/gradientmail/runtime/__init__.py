@@ -1,1 +1,1 @@
-"""Clocks, threads and memory for sessions. Nothing here depends on training or mailboxes."""
+"""Threads, signals and memory for sessions. Nothing here depends on training or mailboxes."""

@@ -35,9 +35,9 @@ TURNS = 2
 total size."""
 
 
-GIVEN_BACK = 2**24
+RELEASE_BYTES = 2**24
 """One call releases at most this many bytes to the system, because the call holds the GIL."""
-GIVES_BACK = mmap.MADV_FREE if sys.platform == "darwin" else getattr(mmap, "MADV_DONTNEED", 0)
+RELEASE_ADVICE = mmap.MADV_FREE if sys.platform == "darwin" else getattr(mmap, "MADV_DONTNEED", 0)
 """The ``madvise`` option that frees pages. On macOS ``MADV_DONTNEED`` frees none."""
 
 type Take = Callable[[int], memoryview]
@@ -55,23 +55,36 @@ class _Ranges:
 
     def mark(self, start: int, stop: int, *, inside: bool) -> None:
         """Add a range to the set, or remove it."""
-        first, last = bisect_left(self._edges, start), bisect_right(self._edges, stop)
-        ends = (start, first), (stop, last)
-        self._edges[first:last] = [edge for edge, index in ends if index % 2 != inside]
+        first = bisect_left(self._edges, start)
+        last = bisect_right(self._edges, stop)
+        is_inside_before = first % 2 == 1
+        is_inside_after = last % 2 == 1
+        edges = list[int]()
+        if is_inside_before != inside:
+            edges.append(start)
+        if is_inside_after != inside:
+            edges.append(stop)
+        self._edges[first:last] = edges
 
     def within(self, start: int = 0, stop: int = sys.maxsize) -> list[tuple[int, int]]:
         """The ranges in order, clipped to the interval from ``start`` to ``stop``."""
-        edges = self._cut(start, stop)
+        edges = self._clipped_edges(start, stop)
         return list(zip(edges[::2], edges[1::2], strict=True))
 
     def count(self, start: int = 0, stop: int = sys.maxsize) -> int:
         """How many offsets between ``start`` and ``stop`` are in the set."""
-        edges = self._cut(start, stop)
+        edges = self._clipped_edges(start, stop)
         return sum(edges[1::2]) - sum(edges[::2])
 
-    def _cut(self, start: int, stop: int) -> list[int]:
-        first, last = bisect_right(self._edges, start), bisect_left(self._edges, stop)
-        return [start] * (first % 2) + self._edges[first:last] + [stop] * (last % 2)
+    def _clipped_edges(self, start: int, stop: int) -> list[int]:
+        first = bisect_right(self._edges, start)
+        last = bisect_left(self._edges, stop)
+        edges = self._edges[first:last]
+        if first % 2 == 1:  # the interval begins inside a range
+            edges.insert(0, start)
+        if last % 2 == 1:
+            edges.append(stop)
+        return edges
 
 
 class _Block:
@@ -83,7 +96,8 @@ class _Block:
     def __init__(self, memory: memoryview, mapping: mmap.mmap | None) -> None:
         self.memory = memory
         self.mapping = mapping
-        self.gaps, self.warm = _Ranges(0, memory.nbytes), _Ranges()
+        self.gaps = _Ranges(0, memory.nbytes)
+        self.warm = _Ranges()
 
     def mark(self, start: int, stop: int, *, unused: bool) -> None:
         """Mark a range as returned to the pool if ``unused``, or else as handed out."""
@@ -120,21 +134,25 @@ class _Block:
 
         The smallest gaps go first, as they are of least use.
         """
-        left = wanted = nbytes // PAGE * PAGE
+        wanted = nbytes // PAGE * PAGE
+        left = wanted
         if not wanted or self.mapping is None or not hasattr(self.mapping, "madvise"):
             return 0
         with contextlib.suppress(OSError):  # a process that locks its memory can release none
             for gap in sorted(self.gaps.within(), key=lambda gap: gap[1] - gap[0]):
-                while left and (warm := self.warm.within(*gap)):
+                while left:
+                    warm = self.warm.within(*gap)
+                    if not warm:
+                        break
                     begin, end = warm[-1]
-                    cold = min(left, end - begin, GIVEN_BACK)
-                    self.mapping.madvise(GIVES_BACK, end - cold, cold)
+                    cold = min(left, end - begin, RELEASE_BYTES)
+                    self.mapping.madvise(RELEASE_ADVICE, end - cold, cold)
                     self.warm.mark(end - cold, end, inside=False)
                     left -= cold
         return wanted - left
 
 
-class _Shown:
+class _TrackedMemory:
     """Exports views of ``memory``. Each view keeps this object alive."""
 
     __slots__ = ("__weakref__", "_memory")
@@ -142,7 +160,8 @@ class _Shown:
     def __init__(self, memory: memoryview) -> None:
         self._memory = memory
 
-    def __buffer__(self, flags: int, /) -> memoryview:  # without ``__release_buffer__``: see _Lease
+    # ``_Checkout`` says why there is no ``__release_buffer__``.
+    def __buffer__(self, flags: int, /) -> memoryview:
         return memoryview(self._memory)
 
 
@@ -151,44 +170,45 @@ def show(memory: memoryview) -> tuple[memoryview, Callable[[], bool]]:
 
     The function returns True once the view and all views derived from it are gone.
     """
-    shown = _Shown(memory.toreadonly())
-    found = ref(shown)
-    return memoryview(shown), lambda: found() is None
+    tracked = _TrackedMemory(memory.toreadonly())
+    reference = ref(tracked)
+    return memoryview(tracked), lambda: reference() is None
 
 
-class _Lease(int):
+class _Checkout(int):
     """One use of a buffer. When its last view is gone, the memory returns to the pool.
 
-    A lease is an int without attributes, and serves as the key of its memoryview in ``_lent``. If
-    the lease itself held the memoryview, the cyclic garbage collector could release the memory
-    while views of it still exist.
+    A checkout is an int without attributes, and is the key of its memoryview in ``_checkouts``. If
+    it held the memoryview itself, the cyclic garbage collector could release the memory while
+    views of it still exist.
     """
 
     __slots__ = ()
 
     def __buffer__(self, flags: int, /) -> memoryview:
-        return memoryview(_lent[self][1])
+        _, memory, *_ = _checkouts[self]
+        return memoryview(memory)
 
     # ``__del__`` is used instead of ``__release_buffer__``. At exit, Python may clear the class
     # while views still exist. It then prints an error for a missing ``__release_buffer__``, but
     # silently skips a missing ``__del__``.
     def __del__(self) -> None:
-        if _lent is None:  # the program has ended, and the module's names are gone
+        if _checkouts is None:  # the program has ended, and the module's names are gone
             return
-        found, _, block, start, stop = _lent.pop(self)
-        pool = found()
+        pool_reference, _, block, start, stop = _checkouts.pop(self)
+        pool = pool_reference()
         if pool is not None:
             # The collector may call this inside ``take``, so only append: locking would deadlock.
             pool._returned.append((block, start, stop))  # noqa: SLF001
 
 
-_lent: dict[int, tuple["ref[BufferPool]", memoryview, _Block, int, int]] = {}
-"""Maps each lease to its pool, its memory, its block, and its start and stop in the block."""
-_leases = count()
+_checkouts: dict[int, tuple["ref[BufferPool]", memoryview, _Block, int, int]] = {}
+"""Maps each checkout to its pool, its memory, its block, and its start and stop in the block."""
+_checkout_numbers = count()
 
 
 class BufferPool:
-    """Buffers of any size. Safe to use from several threads."""
+    """Hands out buffers of any size, and reuses their memory. Safe to use from several threads."""
 
     def __init__(self, *, allocate: Take | None = None) -> None:
         """``allocate`` supplies special memory, such as pinned; the default is host memory."""
@@ -196,29 +216,34 @@ class BufferPool:
         self._blocks: list[_Block] = []
         self._returned: deque[tuple[_Block, int, int]] = deque()
         self._lock = lock_over_forks()
-        self._lent = self._most = 0
-        """Bytes in use now, and at the peak."""
+        self._lent = 0
+        """The bytes that are in use."""
+        self._most = 0
+        """The most bytes that were ever in use."""
         self._taken = 0
+        """The bytes handed out in the present interval of ``_give_up_surplus``."""
         self._surplus = 0
+        """The bytes that were idle throughout the present interval."""
 
     def take(self, nbytes: int) -> memoryview:
         """A writable, uninitialized view of exactly ``nbytes`` bytes."""
         if nbytes < SMALL and self._allocate is None:
             return memoryview(bytearray(nbytes))
         grain = PAGE if self._allocate else GRAIN
-        size = max(-(-nbytes // grain), 1) * grain
+        grains = (nbytes + grain - 1) // grain
+        size = max(grains, 1) * grain
         with self._lock:
-            self._mend()
+            self._collect_returned()
             block, start = self._carve(size)
             self._lent += size
             self._most = max(self._most, self._lent)
             if self._allocate is None:  # release idle pages in excess of the peak use
                 self._give_back(max(self._lent + self._idle() - self._most, 0))
             self._give_up_surplus(size)
-        number = next(_leases)
+        number = next(_checkout_numbers)
         memory = block.memory[start : start + nbytes]
-        _lent[number] = ref(self), memory, block, start, start + size
-        return memoryview(_Lease(number))
+        _checkouts[number] = ref(self), memory, block, start, start + size
+        return memoryview(_Checkout(number))
 
     def footprint(self, nbytes: int) -> int:
         """The memory that a buffer of ``nbytes`` takes from the system, for estimates."""
@@ -227,7 +252,7 @@ class BufferPool:
     def trim(self) -> None:
         """Give all unused memory back to the system."""
         with self._lock:
-            self._mend()
+            self._collect_returned()
             self._give_back(self._idle())
 
     def _carve(self, size: int) -> tuple[_Block, int]:
@@ -240,7 +265,7 @@ class BufferPool:
         block.carve(size)
         return block, 0
 
-    def _mend(self) -> None:
+    def _collect_returned(self) -> None:
         """Mark the ranges of returned buffers as unused."""
         while self._returned:
             block, start, stop = self._returned.popleft()
@@ -264,8 +289,13 @@ class BufferPool:
 
     def _give_back(self, nbytes: int) -> None:
         for block in reversed(self._blocks):
-            nbytes -= block.give_back(nbytes)
-            if block.mapping is None and block.gaps.count() == block.memory.nbytes <= nbytes:
+            released = block.give_back(nbytes)
+            nbytes -= released
+            if block.mapping is not None:
+                continue
+            # Special memory can only be released as a whole block.
+            is_unused = block.gaps.count() == block.memory.nbytes
+            if is_unused and block.memory.nbytes <= nbytes:
                 nbytes -= block.memory.nbytes
                 self._blocks.remove(block)
 

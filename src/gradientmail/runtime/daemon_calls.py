@@ -22,8 +22,11 @@ class PendingCall[T]:
 
     def run(self) -> None:
         """Do the work once, unless the future was cancelled meanwhile."""
-        work, self._work = self._work, None
-        if work is None or not self.future.set_running_or_notify_cancel():
+        work = self._work
+        self._work = None
+        if work is None:
+            return
+        if not self.future.set_running_or_notify_cancel():
             return
         try:
             result = work()
@@ -52,7 +55,7 @@ async def uncancelled[T](work: Awaitable[T]) -> T:
     except (Exception, GeneratorExit):
         raise
     except BaseException as error:
-        if _is_meant(error):
+        if _was_requested(error):
             raise
         raise RuntimeError(
             f"a call of the mailbox or a callback ended in {error!r}, but this node cancelled "
@@ -72,7 +75,7 @@ async def all_ended[T](works: Iterable[Awaitable[T]]) -> list[T]:
         del results, failure  # break the cycle from error to frame, which keeps payloads alive
 
 
-def _is_meant(error: BaseException) -> bool:
+def _was_requested(error: BaseException) -> bool:
     """Whether ``error`` comes from a requested cancellation or from Ctrl-C."""
     if isinstance(error, asyncio.CancelledError):
         # The task is looked up here, not in ``uncancelled``. As a local variable there, it would

@@ -23,10 +23,10 @@ def lock_over_forks() -> threading.Lock:
 
     Hold it only briefly, and take no other lock while holding it.
     """
-    made = threading.Lock()
+    lock = threading.Lock()
     with _forking:
-        _locks.add(made)
-    return made
+        _locks.add(lock)
+    return lock
 
 
 def unshare_epolls() -> None:
@@ -42,18 +42,20 @@ def unshare_epolls() -> None:
                     os.dup2(empty.fileno(), int(path.name), inheritable=False)
 
 
-def _hold_all() -> None:
+def _acquire_all() -> None:
     _forking.acquire()
-    for one in tuple(_locks):
-        one.acquire()
-        _held.append(one)
+    for lock in tuple(_locks):
+        lock.acquire()
+        _held.append(lock)
 
 
-def _let_go() -> None:
+def _release_all() -> None:
     while _held:
         _held.pop().release()
     _forking.release()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_hold_all, after_in_parent=_let_go, after_in_child=_let_go)
+    os.register_at_fork(
+        before=_acquire_all, after_in_parent=_release_all, after_in_child=_release_all
+    )

@@ -15,7 +15,7 @@ IDLE_SECONDS = 10.0
 """An idle thread ends after this many seconds. Nothing else would end a mailbox's threads, since
 mailboxes are never closed."""
 LAST_IDLE = 15
-"""The last thread stays this many times as long, which outlasts the pauses of a session. Python
+"""The last thread stays this many times ``IDLE_SECONDS``, to outlast a session's pauses. Python
 3.12.1 starts no thread once the program is ending, and the session may still have to leave."""
 
 
@@ -48,7 +48,7 @@ class Lanes(ThreadPoolExecutor):
         self._started: set[threading.Thread] = set()
         self.ending: tuple[threading.Thread, ...] = ()
         """The threads that were there at ``shutdown``."""
-        self._idle = 0
+        self._idle_threads = 0
 
     async def run[T](self, work: Callable[..., T], /, *args: Any, bulk: bool = False) -> T:
         """Run ``work`` on one of the threads. Cancelling drops the call if it has not begun."""
@@ -59,9 +59,11 @@ class Lanes(ThreadPoolExecutor):
         """Queue ``work(*args)`` for one of the threads."""
         call = PendingCall(partial(work, *args))
         with self._lock:
-            (self._bulk if bulk else self._short).append(call)
-            if self._idle < len(self._short) + len(self._bulk) and len(self._started) < self._width:
-                self._start()
+            queue = self._bulk if bulk else self._short
+            queue.append(call)
+            queued_calls = len(self._short) + len(self._bulk)
+            if self._idle_threads < queued_calls and len(self._started) < self._width:
+                self._start_thread()
             self._changed.notify()
         return call.future
 
@@ -69,15 +71,16 @@ class Lanes(ThreadPoolExecutor):
         """Let the threads end once no call is queued. Does not wait for them."""
         del wait, cancel_futures
         with self._lock:
-            self._idle_seconds, self.ending = 0.0, tuple(self._started)
+            self._idle_seconds = 0.0
+            self.ending = tuple(self._started)
             self._changed.notify_all()
 
-    def join(self, ends: float) -> None:
-        """After ``shutdown``, wait for the threads until ``time.monotonic`` reaches ``ends``."""
+    def join(self, deadline: float) -> None:
+        """After ``shutdown``, wait for the threads until ``deadline``, by ``time.monotonic``."""
         for thread in self.ending:
-            thread.join(max(ends - time.monotonic(), 0.0))
+            thread.join(max(deadline - time.monotonic(), 0.0))
 
-    def _start(self) -> None:
+    def _start_thread(self) -> None:
         name = f"{self._name}-{len(self._started) + 1}"
         thread = threading.Thread(target=self._work, name=name, daemon=True)
         try:
@@ -88,9 +91,12 @@ class Lanes(ThreadPoolExecutor):
                 raise
 
     def _work(self) -> None:
-        while (found := self._next()) is not None:
-            call, bulk = found
-            del found
+        while True:
+            queued = self._next_call()
+            if queued is None:
+                return
+            call, bulk = queued
+            del queued
             call.run()
             del call  # releases its result
             if bulk:
@@ -98,11 +104,11 @@ class Lanes(ThreadPoolExecutor):
                     self._bulk_running -= 1
                     self._changed.notify()
 
-    def _next(self) -> tuple[PendingCall[Any], bool] | None:
+    def _next_call(self) -> tuple[PendingCall[Any], bool] | None:
         """Wait for a call; return it and whether it is bulk, or None if the thread should end."""
         with self._lock:
-            self._idle += 1
-            rests = 0
+            self._idle_threads += 1
+            timeouts = 0
             try:
                 while True:
                     if self._short:
@@ -110,9 +116,11 @@ class Lanes(ThreadPoolExecutor):
                     if self._bulk and self._bulk_running < self.bulk_width:
                         self._bulk_running += 1
                         return self._bulk.popleft(), True
-                    if rests >= (LAST_IDLE if len(self._started) == 1 else 1):
+                    most_timeouts = LAST_IDLE if len(self._started) == 1 else 1
+                    if timeouts >= most_timeouts:
                         self._started.discard(threading.current_thread())
                         return None
-                    rests = 0 if self._changed.wait(self._idle_seconds) else rests + 1
+                    was_notified = self._changed.wait(self._idle_seconds)
+                    timeouts = 0 if was_notified else timeouts + 1
             finally:
-                self._idle -= 1
+                self._idle_threads -= 1

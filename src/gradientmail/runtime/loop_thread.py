@@ -20,7 +20,10 @@ from gradientmail.runtime.pool import Pool
 
 logger = logging.getLogger("gradientmail")
 
-HASHES = 2
+STORE_THREADS = 16
+"""This many blocking calls of a store run at a time."""
+
+HASH_THREADS = 2
 """This many threads hash payloads, so that a commit's two large ones are hashed at once."""
 
 GIVE_WAY_SECONDS = 0.1
@@ -46,14 +49,14 @@ class LoopThread:
     def __init__(self, name: str, threads: int = 1) -> None:
         """Start the thread. Work on tensors spreads over so many ``threads``."""
         self.loop = asyncio.SelectorEventLoop()
-        self._blocking = Lanes(16, f"{name}-store", lasting=True)
+        self._blocking = Lanes(STORE_THREADS, f"{name}-store", lasting=True)
         self._pool = Pool(threads, name)
-        self._hashes = Lanes(HASHES, f"{name}-hashes", lasting=True)
+        self._hashes = Lanes(HASH_THREADS, f"{name}-hashes", lasting=True)
         self.loop.set_default_executor(self._blocking)
         self.gives_way: Callable[[], bool] = lambda: False
         """Whether the training needs the cores at this moment."""
-        self._process = os.getpid()
-        self._made_on = threading.get_ident()
+        self._process_id = os.getpid()
+        self._training_thread_id = threading.get_ident()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -78,8 +81,8 @@ class LoopThread:
         return await self._hashes.run(self._after_training, partial(work, *args, **kwargs))
 
     def _after_training[T](self, work: Callable[[], T]) -> T:
-        ends = time.monotonic() + GIVE_WAY_SECONDS
-        while self.gives_way() and time.monotonic() < ends:
+        deadline = time.monotonic() + GIVE_WAY_SECONDS
+        while self.gives_way() and time.monotonic() < deadline:
             time.sleep(0.002)
         return work()
 
@@ -94,10 +97,13 @@ class LoopThread:
     def call[T](self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
         """Run ``work`` on the loop and return its result. If the wait ends early, cancel it."""
         future = self.submit(work)
-        ends = math.inf if timeout is None else time.monotonic() + timeout
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
         try:
-            while not future.done() and (left := ends - time.monotonic()) > 0:
-                wait([future], min(left, WAKE_SECONDS))
+            while not future.done():
+                remaining = deadline - time.monotonic()
+                if remaining <= 0:
+                    break
+                wait([future], min(remaining, WAKE_SECONDS))
             return future.result(0)
         except BaseException:
             future.cancel()
@@ -111,11 +117,11 @@ class LoopThread:
         ``Thread.is_alive`` is unreliable: in Python 3.12, it keeps returning False after Ctrl-C has
         interrupted it once.
         """
-        return self._process == os.getpid()
+        return self._process_id == os.getpid()
 
     def was_made_here(self) -> bool:
         """Whether the caller is on the training thread, which created this object."""
-        return threading.get_ident() == self._made_on
+        return threading.get_ident() == self._training_thread_id
 
     def check_waitable(self) -> None:
         """Raise ``RuntimeError`` if the caller would block forever by waiting for the loop."""
@@ -146,13 +152,16 @@ class LoopThread:
             return
         self.notify(self._cancel_all)
         self._thread.join(patience)
-        executors = (self._pool.first, self._pool.others, self._hashes, self._blocking)
+        computing = (self._pool.first, self._pool.others, self._hashes)
+        executors = (*computing, self._blocking)
         for executor in executors:
             executor.shutdown()
-        exiting.stop(self._thread, *(one for lanes in executors[:-1] for one in lanes.ending))
-        ends = time.monotonic() + LAST_CALLS_SECONDS
+        exiting.stop(self._thread)
+        for executor in computing:  # the exit must not wait for a call that hangs in a store
+            exiting.stop(*executor.ending)
+        deadline = time.monotonic() + LAST_CALLS_SECONDS
         for executor in executors:
-            executor.join(ends)
+            executor.join(deadline)
 
     def _cancel_all(self) -> None:
         tasks = asyncio.all_tasks(self.loop)

@@ -25,8 +25,8 @@ class Peers:
     has_read: Callable[[Any], None]
     """Takes the marker of a unit that the training thread has read to its end."""
     idle: Callable[[str | None], None] | None
-    """Flushes without closing while the named reader waits; None ends the wait. Training thread.
-    A group cannot do that."""
+    """Flushes without closing while the named reader waits; None ends the wait. Only the training
+    thread may call it. It is None in a group, which cannot flush."""
 
 
 class Board(Protocol):
@@ -37,7 +37,7 @@ class Board(Protocol):
     def share(
         self, ids: Iterable[str], claimed: Iterator[str], has_ended: Callable[[], bool]
     ) -> Generator[str]:
-        """The first rank's ``claimed`` units of the queue of ``ids``."""
+        """Yield, on every rank, the units that the first rank has ``claimed`` among ``ids``."""
         ...
 
 
@@ -51,17 +51,18 @@ class OpenSession:
     address: object
     """The session's argument ``mailbox``."""
     store: object
-    """The mailbox that the session has opened there; None on a rank that uses none."""
+    """The mailbox that the session has opened; None on a rank that uses none."""
     peers: Peers | None
-    """None on a rank that uses no mailbox."""
+    """What a queue may ask of this node; None on a rank that uses no mailbox."""
     board: Board | None
-    """None outside a group."""
+    """Passes values from the first rank to the others; None outside a group."""
     poll_interval: float
     is_stopping: Callable[[], bool]
     """Whether ``Session.stopping`` is true, or the session is closed."""
     give_way: Callable[[], None]
     """Closes the session at once, because another one takes over the model."""
     check_lease: Callable[[], None]
+    """Has the session check at once whether another one has replaced it."""
     disown: Callable[[], None]
     """Makes the session refuse to train, in a forked child."""
     thread: threading.Thread = field(default_factory=threading.current_thread)
@@ -89,15 +90,18 @@ def all_open() -> list[OpenSession]:
 
 def sessions_with(identity: frozenset[int]) -> list[OpenSession]:
     """The open sessions that train this model."""
-    return [one for one in all_open() if one.identity & identity]
+    return [session for session in all_open() if session.identity & identity]
 
 
 def mailbox_at(address: object) -> object | None:
     """The store that an open session has opened for ``address``; None if there is none."""
-    return next((one.store for one in all_open() if _text(one.address) == _text(address)), None)
+    for session in all_open():
+        if _comparable(session.address) == _comparable(address):
+            return session.store
+    return None
 
 
-def _text(address: object) -> object:
+def _comparable(address: object) -> object:
     return os.fspath(address) if isinstance(address, os.PathLike) else address
 
 
@@ -108,7 +112,7 @@ def is_any_open() -> bool:
 
 def is_in_use(store: object) -> bool:
     """Whether an open session has this store. Such a store has answered before."""
-    return any(one.store is store for one in all_open())
+    return any(session.store is store for session in all_open())
 
 
 def give_way_to(identity: frozenset[int]) -> None:
@@ -129,13 +133,14 @@ def opened(session: OpenSession) -> None:
 def closed(session: OpenSession | None) -> None:
     """Unregister ``session``, if it is registered."""
     with _lock:
-        _sessions[:] = [one for one in _sessions if one is not session]
+        _sessions[:] = [other for other in _sessions if other is not session]
 
 
 def _forget_all() -> None:
     """Disown all sessions in a forked child, where their threads do not run."""
     while _sessions:
-        _sessions.pop().disown()
+        session = _sessions.pop()
+        session.disown()
 
 
 if hasattr(os, "register_at_fork"):

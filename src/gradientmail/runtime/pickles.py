@@ -12,10 +12,10 @@ def set_fields(instance: Any, state: Sequence[object]) -> None:
     if ``state`` is too short, the last fields with defaults are the ones that it lacks.
     """
     stored = list(fields(instance))
-    optional = [one for one in stored if one.default is not MISSING]
+    optional = [field for field in stored if field.default is not MISSING]
     while optional and len(stored) > len(state):
         added = optional.pop()
         stored.remove(added)
         object.__setattr__(instance, added.name, added.default)
-    for one, value in zip(stored, state, strict=False):
-        object.__setattr__(instance, one.name, value)
+    for field, value in zip(stored, state, strict=False):
+        object.__setattr__(instance, field.name, value)

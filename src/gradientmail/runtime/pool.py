@@ -8,7 +8,7 @@ so neither do its results.
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import wait
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
 
@@ -22,7 +22,7 @@ take the interpreter's lock from the training loop, which delays both."""
 SMALL = 2**16
 """Tensors of fewer elements mostly keep Python busy, so one thread takes them all."""
 
-_here = threading.local()
+_this_thread = threading.local()
 
 
 class Pool:
@@ -41,27 +41,29 @@ class Pool:
 
     def run[T](self, work: Callable[[], T]) -> T:
         """Call ``work`` on this thread, and let it spread over the others."""
-        _here.pool = self
+        _this_thread.pool = self
         try:
             return work()
         finally:
-            _here.pool = None
+            _this_thread.pool = None
 
 
-def spread[X, T](work: Callable[[X], T], items: Sequence[X]) -> list[T]:
-    """``work`` of each item. Items begin in order; all have ended when this returns or raises.
+def spread[Item, T](work: Callable[[Item], T], items: Sequence[Item]) -> list[T]:
+    """Call ``work`` for each item on the pool's threads, and return the results in order.
 
-    The caller works too, and waits only for items that are under way. So calls may nest.
+    Items begin in order, and all have ended when this returns or raises. The caller works too, and
+    waits only for items that are under way. So calls may nest.
     """
-    pool: Pool | None = getattr(_here, "pool", None)
+    pool: Pool | None = getattr(_this_thread, "pool", None)
     if pool is None or min(pool.threads, len(items)) < 2:
         return [work(item) for item in until_stopped(items)]
-    waiting, results = deque(enumerate(items)), dict[int, T]()
+    waiting = deque(enumerate(items))
+    results: dict[int, T] = {}
 
     def drain() -> None:
         try:
-            for place, item in until_stopped(_taken(waiting)):
-                results[place] = work(item)
+            for index, item in until_stopped(_pop_until_empty(waiting)):
+                results[index] = work(item)
         finally:
             waiting.clear()
 
@@ -70,34 +72,47 @@ def spread[X, T](work: Callable[[X], T], items: Sequence[X]) -> list[T]:
         try:
             drain()
         finally:
-            others = [one for one in others if not one.cancel()]
+            others = _cancel_unstarted(others)
             wait(others)
         while others:  # no name may keep a future: its error refers to this frame
             others.pop().result()
-        return [results[place] for place in range(len(items))]
+        return [results[index] for index in range(len(items))]
     finally:
         others.clear()
 
 
-def _taken[X](waiting: deque[X]) -> Iterator[X]:
+def _cancel_unstarted[T](futures: list[Future[T]]) -> list[Future[T]]:
+    """Cancel the calls that have not begun, and return the futures of the others."""
+    for future in futures:
+        future.cancel()
+    return [future for future in futures if not future.cancelled()]
+
+
+def _pop_until_empty[Item](waiting: deque[Item]) -> Iterator[Item]:
     with suppress(IndexError):
         while True:
             yield waiting.popleft()
 
 
 def each_tensor[T](work: Callable[[TensorSpec], T], specs: Iterable[TensorSpec]) -> dict[str, T]:
-    """``work`` of each tensor, by name and in their order. The largest begin first."""
+    """Call ``work`` for each tensor, the largest first. Return the results by name, in order."""
     specs = tuple(specs)
-    large = sorted((one for one in specs if one.count >= SMALL), key=lambda one: -one.count)
-    batches = [*([one] for one in large), [one for one in specs if one.count < SMALL]]
-    done = spread(
-        lambda batch: [(one.name, work(one)) for one in until_stopped(batch)],
-        list(filter(None, batches)),
-    )
-    found = dict(pair for batch in done for pair in batch)
-    return {one.name: found[one.name] for one in specs}
+    small = [spec for spec in specs if spec.count < SMALL]
+    large = [spec for spec in specs if spec.count >= SMALL]
+    large.sort(key=lambda spec: spec.count, reverse=True)
+    batches = [[spec] for spec in large]
+    if small:
+        batches.append(small)
+
+    def work_through(batch: list[TensorSpec]) -> dict[str, T]:
+        return {spec.name: work(spec) for spec in until_stopped(batch)}
+
+    results: dict[str, T] = {}
+    for batch_results in spread(work_through, batches):
+        results.update(batch_results)
+    return {spec.name: results[spec.name] for spec in specs}
 
 
 def each_piece[T](work: Callable[[int, int], T], count: int) -> list[T]:
-    """``work(start, stop)`` for the pieces of ``count`` elements."""
+    """Cut ``count`` elements into pieces, and return ``work(start, stop)`` for each piece."""
     return spread(lambda start: work(start, min(start + PIECE, count)), range(0, count, PIECE))

@@ -13,25 +13,32 @@ type Listener = Callable[[int], None]
 
 _listeners: dict[Listener, frozenset[int]] = {}
 _earlier: dict[int, Any] = {}
-"""By signal, what handled it before."""
+"""Maps each signal to the handler that it had before ``listen``."""
 _caught: dict[Listener, int] = {}
+"""The first signal that each listener has received."""
 
 
 def checked(stop_on: Iterable[int]) -> frozenset[int]:
-    """The signals in ``stop_on``, if this thread can catch them. Under ``nohup``, not SIGHUP."""
+    """Return the signals of ``stop_on``, without SIGHUP under ``nohup``.
+
+    Raises ``TypeError`` or ``ValueError`` unless this thread can catch them.
+    """
     try:
         numbers = frozenset(map(signal.Signals, stop_on))
     except (TypeError, ValueError):
         raise TypeError(
             f"stop_on must hold signals, as in stop_on=(signal.SIGTERM,), not {stop_on!r}"
         ) from None
-    if fatal := [one.name for one in numbers if one.name in ("SIGKILL", "SIGSTOP")]:
-        raise ValueError(f"stop_on holds {fatal[0]}, which no process can catch")
+    for number in numbers:
+        if number.name in ("SIGKILL", "SIGSTOP"):
+            raise ValueError(f"stop_on holds {number.name}, which no process can catch")
     if numbers and threading.current_thread() is not threading.main_thread():
         raise ValueError("stop_on needs the main thread: Python catches signals only there")
-    return frozenset(
-        one for one in numbers if one.name != "SIGHUP" or signal.getsignal(one) != signal.SIG_IGN
-    )
+    return frozenset(number for number in numbers if not _is_ignored_hangup(number))
+
+
+def _is_ignored_hangup(number: signal.Signals) -> bool:
+    return number.name == "SIGHUP" and signal.getsignal(number) == signal.SIG_IGN
 
 
 def listen(listener: Listener, numbers: frozenset[int]) -> None:
@@ -39,12 +46,13 @@ def listen(listener: Listener, numbers: frozenset[int]) -> None:
     _listeners[listener] = numbers
     workers.shield(listener, numbers)
     for number in numbers:
-        if (earlier := signal.signal(number, _catch)) is not _catch:
+        earlier = signal.signal(number, _catch)
+        if earlier is not _catch:
             _earlier[number] = signal.SIG_DFL if earlier is None else earlier
 
 
 def caught(numbers: Container[int]) -> int:
-    """The one of these signals that a present listener has got, or 0."""
+    """Return the signal among ``numbers`` that a present listener has received, or 0."""
     return next((number for number in _caught.copy().values() if number in numbers), 0)
 
 
@@ -63,7 +71,7 @@ def _give_back(listener: Listener) -> None:
 
 
 def _listening_to(number: int) -> list[Listener]:
-    return [one for one, numbers in _listeners.copy().items() if number in numbers]
+    return [listener for listener, numbers in _listeners.copy().items() if number in numbers]
 
 
 def _catch(number: int, _frame: object) -> None:

@@ -39,8 +39,11 @@ def spawn_context() -> SpawnContext:
     return _Context()
 
 
-class _Spawned(SpawnProcess):
-    """Inherits blocked signals. Any later, imports have started threads that would take them."""
+class _ShieldedProcess(SpawnProcess):
+    """A worker that starts with the signals blocked.
+
+    Blocking them in ``run`` is too late: by then, imports have started threads that take them.
+    """
 
     _numbers = frozenset[int]()
 
@@ -59,24 +62,27 @@ class _Spawned(SpawnProcess):
 
 
 class _Context(SpawnContext):
-    Process = _Spawned
+    Process = _ShieldedProcess
 
 
 def _signals_for(child: BaseProcess) -> frozenset[int]:
-    return frozenset[int]().union(*_shielded.values() if child.daemon else ())
+    if not child.daemon:
+        return frozenset()
+    return frozenset[int]().union(*_shielded.values())
 
 
 def _obey_only_parent(numbers: frozenset[int]) -> None:
-    if numbers and (parent := multiprocessing.parent_process()):
+    parent = multiprocessing.parent_process()
+    if numbers and parent is not None:
         signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
         threading.Thread(target=_watch, args=(parent, numbers), daemon=True).start()
 
 
 def _watch(parent: BaseProcess, numbers: frozenset[int]) -> None:
     """Exit on the parent's signal. After any other, also exit once the parent is gone."""
-    got = signal.sigwaitinfo(numbers)
-    while parent.is_alive() and (got is None or got.si_pid != parent.pid):
-        got = signal.sigtimedwait(numbers, 1.0)
+    received = signal.sigwaitinfo(numbers)
+    while parent.is_alive() and (received is None or received.si_pid != parent.pid):
+        received = signal.sigtimedwait(numbers, 1.0)
     os._exit(0)  # a DataLoader reports any other status as a crash
 
 
