@@ -117,7 +117,7 @@ class Flag:
         self._set = False
 
     async def wait(self) -> None:
-        """Return when it is set."""
+        """Return when the flag is set."""
         await wait_any(self)
 
 
@@ -129,7 +129,8 @@ class Signal:
 
     def set(self) -> None:
         """Set the flag in ``next``, which wakes its waiters, and replace it with a new flag."""
-        flag, self._flag = self._flag, Flag()
+        flag = self._flag
+        self._flag = Flag()
         flag.set()
 
     @property

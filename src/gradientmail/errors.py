@@ -67,18 +67,23 @@ class MissingExtra(GradientMailError, ImportError):
         package index may hold a different project named ``gradientmail``.
         """
         package = {"ml_dtypes": "ml-dtypes", "mlx": "'mlx[cpu]'"}.get(module, module)
-        super().__init__(
-            f"{module} {too_old} is too old; upgrade it with: pip install -U {package}"
-            if too_old
-            else f"{module} is not installed; install it with: pip install {package}"
-        )
-        self.extra, self.name, self._too_old = extra, module, too_old
+        if too_old:
+            message = f"{module} {too_old} is too old; upgrade it with: pip install -U {package}"
+        else:
+            message = f"{module} is not installed; install it with: pip install {package}"
+        super().__init__(message)
+        self.extra = extra
+        self.name = module
+        self._too_old = too_old
 
     def __str__(self) -> str:
         """The message. If the module is there but its import failed, it quotes that error."""
-        cause, text = self.__cause__, super().__str__()
-        lacking = cause.name or "" if isinstance(cause, ModuleNotFoundError) else ""
-        if isinstance(cause, ImportError) and lacking.partition(".")[0] != self.name:
+        cause = self.__cause__
+        text = super().__str__()
+        missing_package = ""
+        if isinstance(cause, ModuleNotFoundError) and cause.name:
+            missing_package = cause.name.partition(".")[0]
+        if isinstance(cause, ImportError) and missing_package != self.name:
             return text.replace(
                 "is not installed; install it with: pip install",
                 f"cannot be imported ({cause}); repair it with: pip install -U",

@@ -48,8 +48,9 @@ def is_spectral(buffer: str, names: Container[str]) -> bool:
 
     ``names`` holds the model's exchanged tensors, among which the normed weight must be.
     """
-    if found := re.fullmatch(r"(.*parametrizations\.\w+\.)\d+\._[uv]", buffer):
-        return found[1] + "original" in names
+    parametrized = re.fullmatch(r"(.*parametrizations\.\w+\.)\d+\._[uv]", buffer)
+    if parametrized:
+        return parametrized[1] + "original" in names
     return buffer.endswith(("_u", "_v")) and buffer[:-1] + "orig" in names
 
 

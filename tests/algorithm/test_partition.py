@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gradientmail.algorithm.diloco import ByBytes, Strided
-from gradientmail.algorithm.partition import Plan, partition
+from gradientmail.algorithm.partition import FragmentNames, partition
 from gradientmail.schema import TensorSpec
 
 HOWS = (ByBytes(), Strided())
@@ -31,7 +31,7 @@ def schemas(draw: st.DrawFn) -> list[TensorSpec]:
     return [spec(name, draw(st.integers(0, 50)), draw(dtypes)) for name in names]
 
 
-def by_definition(schema: list[TensorSpec], fragments: int) -> Plan:
+def by_definition(schema: list[TensorSpec], fragments: int) -> FragmentNames:
     """``ByBytes`` as the specification words it."""
     parts: list[list[TensorSpec]] = [[] for _ in range(min(fragments, len(schema)))]
     for item in sorted(schema, key=lambda s: (-s.nbytes, s.name)):

@@ -11,38 +11,45 @@ ROUNDED_FROM = 16 * 2**20
 """From this many bytes of parameters on, deltas have 4 bits and commits are thin."""
 THIN: dict[str, Any] = {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 32}
 IN_FLIGHT = 3
-"""Such a run keeps its links busy: a delta goes up, the one before is merged, a commit goes up."""
+"""With so many rounds in flight, a thin run keeps its links busy: a delta goes up, the one before
+is merged, and a commit goes up."""
 MOST_FRAGMENTS = 24
 """A model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and make
 commits less late, but each round takes its polls."""
 
 
 def for_schema(options: DiLoCo, schema: Schema) -> DiLoCo:
-    """The options of a new run of a model."""
+    """Return the options of a new run of a model with this schema."""
     return for_size(options, nbytes=sum(spec.nbytes for spec in schema), tensors=len(schema))
 
 
 def for_size(options: DiLoCo, *, nbytes: float, tensors: int) -> DiLoCo:
-    """``options`` with at most the period left open. A plain ``DiLoCo`` leaves nothing open."""
-    if not (free := options.automatic):
+    """Choose the automatic options for a model of this size. Only the period may stay open."""
+    automatic = options.automatic
+    if not automatic:
         return options
-    chosen: dict[str, Any] = {}
-    period, fragments, in_flight = options.sync_every, options.fragments, options.in_flight
-    may_lengthen = "sync_every" in free
+
+    formats: dict[str, Any] = {}
+    in_flight = options.in_flight
     if nbytes >= ROUNDED_FROM:
-        chosen = {name: getattr(options, name) or THIN[name] for name in THIN if name in free}
-        if not chosen.get("commit_dtype", options.commit_dtype):
-            chosen["full_every"] = None
-        if "in_flight" in free and options.adaptive:
+        formats = {name: getattr(options, name) or THIN[name] for name in THIN if name in automatic}
+        if not formats.get("commit_dtype", options.commit_dtype):
+            formats["full_every"] = None  # a thin commit needs an update
+        if "in_flight" in automatic and options.adaptive:
             in_flight = IN_FLIGHT
-    if "fragments" in free:
+
+    fragments = options.fragments
+    if "fragments" in automatic:
         wanted = min(math.ceil(math.sqrt(nbytes / 2**20) / 2), MOST_FRAGMENTS)
-        fragments = min(max(fragments, wanted if may_lengthen else min(wanted, period)), tensors)
+        if "sync_every" not in automatic:
+            wanted = min(wanted, options.sync_every)  # each fragment needs a step of the period
+        fragments = min(max(fragments, wanted), tensors)
+
     return replace(
         options,
-        sync_every=max(period, fragments),
+        sync_every=max(options.sync_every, fragments),
         fragments=fragments,
         in_flight=min(in_flight, fragments),
         automatic=() if shortest_period(options) else ("sync_every",),
-        **chosen,
+        **formats,
     )

@@ -40,13 +40,14 @@ class ThinCommits:
     kept = ("theta", "update")
 
     def base(self, _version: int, whole: int) -> int:
-        """The version that the record names."""
+        """The newest version whose ``theta`` is stored, which a thin commit's record names."""
         return whole
 
     def oldest_to_update(self, _version: int, whole: int) -> int:
-        """Earlier updates may be swept."""
+        """The oldest version from which a node catches up by updates. Earlier ones may be swept."""
         return whole - 2
 
     def last_due(self, version: int, fragment: int) -> int:
-        """The fragments take turns."""
-        return version - (version + fragment * self.every // self.fragments) % self.every
+        """The last version up to ``version`` whose ``theta`` is due to be stored."""
+        offset = fragment * self.every // self.fragments  # the fragments take turns
+        return version - (version + offset) % self.every

@@ -19,8 +19,12 @@ from typing import NamedTuple
 
 from gradientmail.backend.base import Array, Backend
 
-CLIP_RATIO, DROP_RATIO = 3.0, 8.0
+CLIP_RATIO = 3.0
+"""A delta is long, and is clipped, above this multiple of its expected norm."""
+DROP_RATIO = 8.0
+"""A delta that does not persist is left out above this multiple of its expected norm."""
 PERSISTENT = 0.8
+"""A learner's long deltas persist if the cosine between them is at least this."""
 BUCKETS = 127
 """The size of a sketch. It is prime, so that a matrix's column spreads over all buckets."""
 
@@ -47,11 +51,14 @@ def expected(own: Move, other: Move) -> float:
 def long_deltas(moves: Mapping[str, Move], reference: Move | None) -> dict[str, float]:
     """``norm / R`` by learner, for the long deltas. All norms must be positive."""
     # Large rounds are compared with an even sample, so that the time stays linear.
-    sample = sorted(moves, key=moves.__getitem__)[:: len(moves) // 32 + 1]
+    by_norm = sorted(moves, key=lambda learner: moves[learner])
+    sample = by_norm[:: len(moves) // 32 + 1]
     ratios: dict[str, float] = {}
     for learner, own in moves.items():
-        others = [expected(own, moves[who]) for who in sample if who != learner]
-        norm = max(median_high(others or [0.0]), expected(own, reference) if reference else 0.0)
+        others = [expected(own, moves[other]) for other in sample if other != learner]
+        norm = median_high(others) if others else 0.0
+        if reference:
+            norm = max(norm, expected(own, reference))
         if 0 < CLIP_RATIO * norm < own.norm:
             ratios[learner] = own.norm / norm
     return ratios
@@ -88,23 +95,31 @@ def sketch(backend: Backend, tensors: Iterable[tuple[Array, int]], norm: float) 
 
     ``tensors`` are the delta's arrays, each with its number of elements.
     """
-    signs, buffer = Random(0), memoryview(b"")
-    for width, factor in ((BUCKETS**2, 1 / norm), (BUCKETS, 1.0)):  # two passes need fewer calls
+    signs = Random(0)
+
+    def fold(arrays: Iterable[tuple[Array, int]], width: int, factor: float) -> memoryview:
+        """Cut the arrays into rows of ``width``, and sum these with random signs."""
         buffer = memoryview(bytearray(4 * width))
         sums = backend.array(buffer, "F32", (width,))
-        for x, count in tensors:
+        for tensor, count in arrays:
             for start in range(0, count, width):
                 size = min(width, count - start)
                 signed = factor if signs.random() < 0.5 else -factor
-                piece = backend.part(x, start, start + size)
-                backend.accumulate(backend.part(sums, 0, size), piece, keep=1.0, scale=signed)
-        tensors = [(sums, width)]
-    largest = max(map(abs, buffer.cast("f"))) or 1.0
-    return array("b", (round(127 * one / largest) for one in buffer.cast("f"))).tobytes()
+                row = backend.part(tensor, start, start + size)
+                backend.accumulate(backend.part(sums, 0, size), row, keep=1.0, scale=signed)
+        return buffer
+
+    # Folding twice needs far fewer calls of the backend than going straight to ``BUCKETS``.
+    width = BUCKETS**2
+    wide = backend.array(fold(tensors, width, factor=1 / norm), "F32", (width,))
+    buckets = fold([(wide, width)], BUCKETS, factor=1.0).cast("f")
+    largest = max(map(abs, buckets)) or 1.0
+    return array("b", (round(127 * bucket / largest) for bucket in buckets)).tobytes()
 
 
-def cosine(one: bytes, other: bytes) -> float:
+def cosine(first: bytes, second: bytes) -> float:
     """The cosine of two sketches; 0 if they cannot be compared."""
-    x, y = array("b", one), array("b", other)
+    x = array("b", first)
+    y = array("b", second)
     norms = math.hypot(*x) * math.hypot(*y)
     return math.sumprod(x, y) / norms if norms and len(x) == len(y) else 0.0

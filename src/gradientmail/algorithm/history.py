@@ -14,16 +14,19 @@ DIGITS = (5, 3, 1)
 def older_versions(newest: int, keep_every: int | None, *, unit: int = 1) -> Sequence[int]:
     """The versions before ``newest − 1`` that are kept, in order, without the initial one.
 
-    By default, each is the last one before the next that is round to so many ``DIGITS``. In a long
-    run they lie up to 6 %, 3 to 25 %, and 20 to 60 % of its length back. All are multiples of
-    ``unit``.
+    By default, going back from the newest, each is the latest version whose binary number has only
+    so many significant ``DIGITS``. In a long run they lie up to 6 %, 3 to 25 %, and 20 to 60 % of
+    its length back. All are multiples of ``unit``.
     """
     if keep_every is not None:
         return range(keep_every, newest - 1, keep_every) if keep_every else ()
-    found, latest = list[int](), (newest - 2) // unit
+    kept: list[int] = []
+    latest = (newest - 2) // unit
     for digits in DIGITS:
-        if latest > 0:
-            shift = max(latest.bit_length() - digits, 0)
-            found.insert(0, latest >> shift << shift)
-            latest = found[0] - 1
-    return [one * unit for one in found]
+        if latest <= 0:
+            break
+        spacing = 2 ** max(latest.bit_length() - digits, 0)
+        rounded = latest - latest % spacing
+        kept.append(rounded * unit)
+        latest = rounded - 1
+    return sorted(kept)

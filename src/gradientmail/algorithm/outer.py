@@ -87,11 +87,17 @@ class OuterStep:
         Values that overflow their dtype are clamped, so finite contributions never make parameters
         infinite. Returns the names of the clamped parameters.
         """
-        return tuple(one.name for one in specs if not self._step(backend, one, change, take))
+        clamped = []
+        for spec in specs:
+            fits = self._step(backend, spec, change, take)
+            if not fits:
+                clamped.append(spec.name)
+        return tuple(clamped)
 
     def _step(self, backend: Backend, spec: TensorSpec, change: Transition, take: Take) -> bool:
         """Write the momentum and the master, then the update and Θ. Return whether all fit."""
-        name, new = spec.name, change.new
+        name = spec.name
+        new = change.new
         if self._starts_from_theta(spec):
             fits = self._mean_step(backend, name, change)
         elif change.final:
@@ -110,16 +116,19 @@ class OuterStep:
         # After a clamped master, theta may be finite: encoding saturates instead of overflowing.
         if fits and backend.is_finite(new.theta[name]):
             return True
-        self._hold(backend, spec, change, take)
+        self._clamp_theta(backend, spec, change, take)
         return False
 
-    def _hold(self, backend: Backend, spec: TensorSpec, change: Transition, take: Take) -> None:
+    def _clamp_theta(
+        self, backend: Backend, spec: TensorSpec, change: Transition, take: Take
+    ) -> None:
         """Clamp the update and theta to their largest finite values.
 
         A node that rebuilds theta from the update may then get a different hash. In that case it
         fetches theta instead.
         """
-        old, new = change.old, change.new
+        old = change.old
+        new = change.new
         if self.commit_dtype is not None:
             difference = fp32_array(backend, spec, take)
             backend.subtract(new.master(spec.name), old.theta[spec.name], difference)
@@ -158,7 +167,8 @@ class OuterStep:
         With β = 0, no later step depends on the momentum. It is set to how far the master moved,
         as in a Nesterov step with β = 0, because ``verify`` compares the two.
         """
-        theta, master = change.old.theta[name], change.new.master(name)
+        theta = change.old.theta[name]
+        master = change.new.master(name)
         if change.final:
             return self._final_step(backend, name, change, theta)
         momentum = change.new.outer[f"momentum.{name}"]
@@ -173,10 +183,11 @@ class OuterStep:
 
         Return whether the master is finite.
         """
-        momentum, kept = change.new.outer[f"momentum.{name}"], change.old.momentum(name)
-        backend.combine(change.deltas[name], momentum)
+        momentum = change.new.outer[f"momentum.{name}"]
+        old_momentum = change.old.momentum(name)
+        backend.combine(change.deltas[name], momentum)  # holds Δ until the old value is copied
         backend.subtract(start, momentum, change.new.master(name))
-        backend.combine(() if kept is None else ((1.0, kept),), momentum)
+        backend.combine(() if old_momentum is None else ((1.0, old_momentum),), momentum)
         return backend.is_finite(change.new.master(name))
 
     def _commit_update(
@@ -190,7 +201,8 @@ class OuterStep:
         self._apply(backend, spec, change, take)
 
     def _apply(self, backend: Backend, spec: TensorSpec, change: Transition, take: Take) -> None:
-        old, new = change.old.theta, change.new.theta
+        old = change.old.theta
+        new = change.new.theta
         apply_update(backend, [spec], old, change.update, self.commit_dtype, new, take)
 
 
@@ -200,7 +212,7 @@ def step_of(trained: OuterStep, spec: TensorSpec, averaged: Container[str]) -> O
     Buffers are statistics and are not trained, so they are set to the learners' weighted mean
     (η = 1, β = 0). Momentum could push a running variance below zero.
     """
-    mean = OuterStep(1.0, 0.0, trained.commit_dtype, is_mean=True)
+    mean = OuterStep(lr=1.0, momentum=0.0, commit_dtype=trained.commit_dtype, is_mean=True)
     return mean if spec.name in averaged else trained
 
 
@@ -219,10 +231,14 @@ def apply_update(
     """
 
     def apply(spec: TensorSpec) -> None:
-        old, data, new = theta[spec.name], update[spec.name], out[spec.name]
-        if (form := format_of(spec, commit_dtype)) in QUANTIZED:
-            scale, blank = update[scale_name(spec.name)], partial(fp32_array, backend, spec, take)
-            backend.add_decoded(old, data, form, scale, new, blank)
+        old = theta[spec.name]
+        data = update[spec.name]
+        new = out[spec.name]
+        encoding = format_of(spec, commit_dtype)
+        if encoding in QUANTIZED:
+            scale = update[scale_name(spec.name)]
+            make_scratch = partial(fp32_array, backend, spec, take)
+            backend.add_decoded(old, data, encoding, scale, new, make_scratch)
         else:
             backend.add(old, data, new)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from gradientmail.algorithm import option_checks
 from gradientmail.schema import TensorSpec
 
-type Plan = tuple[tuple[str, ...], ...]
+type FragmentNames = tuple[tuple[str, ...], ...]
 """The names of each fragment's tensors, sorted."""
 
 
@@ -46,7 +46,9 @@ class Strided:
             )
 
 
-def partition(schema: Sequence[TensorSpec], how: ByBytes | Strided, fragments: int) -> Plan:
+def partition(
+    schema: Sequence[TensorSpec], how: ByBytes | Strided, fragments: int
+) -> FragmentNames:
     """Cut the tensors into at most ``fragments`` parts, none of them empty.
 
     ``ByBytes`` takes the tensors from largest to smallest, with ties ordered by name. It puts each
@@ -82,7 +84,10 @@ def _place_blocks(
     rest = []
     for spec in schema:
         number = _block_number(pattern, spec.name)
-        (rest if number is None else blocks[number]).append(spec)
+        if number is None:
+            rest.append(spec)
+        else:
+            blocks[number].append(spec)
     for turn, number in enumerate(sorted(blocks)):
         index = turn % len(parts)
         parts[index].extend(spec.name for spec in blocks[number])

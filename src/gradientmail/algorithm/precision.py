@@ -93,9 +93,9 @@ def encode_tensors(
 ) -> None:
     """Encode the F32 ``arrays`` as ``dtype`` into ``out``, which has the ``delta_specs`` layout."""
     for spec in specs:
-        form = format_of(spec, dtype)
-        scale = out[scale_name(spec.name)] if form in QUANTIZED else None
-        backend.encode(arrays[spec.name], form, out[spec.name], scale)
+        encoding = format_of(spec, dtype)
+        scale = out[scale_name(spec.name)] if encoding in QUANTIZED else None
+        backend.encode(arrays[spec.name], encoding, out[spec.name], scale)
 
 
 def encode_difference(
@@ -114,15 +114,21 @@ def encode_difference(
     output is undefined.
     """
 
-    def is_encoded(spec: TensorSpec) -> bool:
-        x, y, data = left[spec.name], right[spec.name], out[spec.name]
-        if (form := format_of(spec, dtype)) not in QUANTIZED:
-            backend.subtract(x, y, data)
+    def encode(spec: TensorSpec) -> bool:
+        """Encode one tensor's difference; return False if it was found not to be finite."""
+        minuend = left[spec.name]
+        subtrahend = right[spec.name]
+        data = out[spec.name]
+        encoding = format_of(spec, dtype)
+        if encoding not in QUANTIZED:
+            backend.subtract(minuend, subtrahend, data)
             return dtype not in QUANTIZED or backend.is_finite(data)
-        scale, blank = out[scale_name(spec.name)], partial(fp32_array, backend, spec, take)
-        return backend.encode_difference(x, y, form, data, scale, blank)
+        scale = out[scale_name(spec.name)]
+        make_scratch = partial(fp32_array, backend, spec, take)
+        return backend.encode_difference(minuend, subtrahend, encoding, data, scale, make_scratch)
 
-    return [name for name, is_finite in each_tensor(is_encoded, specs).items() if not is_finite]
+    finite = each_tensor(encode, specs)
+    return [name for name, is_finite in finite.items() if not is_finite]
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,15 +136,15 @@ class Encoded:
     """The tensors of a payload with the ``delta_specs`` layout, to be read as F32, F16 or BF16."""
 
     data: Callable[[str], memoryview]
-    """The bytes of each entry."""
+    """Returns the bytes of the payload's tensor of that name."""
     dtype: str | None
 
     def piece(self, backend: Backend, spec: TensorSpec, start: int, stop: int, take: Take) -> Array:
-        """Like ``whole``, for the flat elements from ``start``, a multiple of 32, to ``stop``."""
+        """Read a tensor's flat elements from ``start``, a multiple of 32, to ``stop``."""
         return self.whole(backend, replace(spec, shape=(stop - start,)), take, start)
 
     def whole(self, backend: Backend, spec: TensorSpec, take: Take, start: int = 0) -> Array:
-        """A tensor. If it is quantized, it is decoded into a buffer from ``take``."""
+        """Read a tensor. If it is quantized, it is decoded into a buffer from ``take``."""
         data, *scale = self._arrays(backend, spec, start)
         if not scale:
             return data
@@ -154,19 +160,27 @@ class Encoded:
             data, *scale = self._arrays(backend, spec, start)
             if not scale:
                 return backend.sum_of_squares(data)
-            blank = partial(fp32_array, backend, spec, HOST.take)
-            return backend.decoded_squares(data, format_of(spec, self.dtype), scale[0], blank)
+            make_scratch = partial(fp32_array, backend, spec, HOST.take)
+            return backend.decoded_squares(
+                data, format_of(spec, self.dtype), scale[0], make_scratch
+            )
 
-        return each_tensor(lambda x: sum(each_piece(partial(of_piece, x), x.count), 0.0), specs)
+        def of_tensor(spec: TensorSpec) -> float:
+            return sum(each_piece(partial(of_piece, spec), spec.count), 0.0)
+
+        return each_tensor(of_tensor, specs)
 
     def _arrays(self, backend: Backend, spec: TensorSpec, start: int) -> list[Array]:
         """The data and any scales of the elements from ``start`` on."""
-        form = format_of(spec, self.dtype)
-        offsets = start * BITS[form] // 8, start // BLOCK if form == "F4" else 0
-        return [
-            backend.array(self.data(one.name)[offset : offset + one.nbytes], one.dtype, one.shape)
-            for one, offset in zip(_encoded_specs(spec, form), offsets, strict=False)
-        ]
+        encoding = format_of(spec, self.dtype)
+        data_offset = start * BITS[encoding] // 8
+        scale_offset = start // BLOCK if encoding == "F4" else 0
+        parts = _encoded_specs(spec, encoding)
+        arrays = []
+        for part, offset in zip(parts, (data_offset, scale_offset), strict=False):
+            buffer = self.data(part.name)[offset : offset + part.nbytes]
+            arrays.append(backend.array(buffer, part.dtype, part.shape))
+        return arrays
 
 
 def fp32_array(backend: Backend, spec: TensorSpec, take: Take) -> Array:
@@ -179,7 +193,7 @@ def _encoded_specs(spec: TensorSpec, dtype: str) -> list[TensorSpec]:
         scale = TensorSpec(scale_name(spec.name), "F32", ())
         return [TensorSpec(spec.name, dtype, spec.shape), scale]
     if dtype == "F4":
-        blocks = -(-spec.count // BLOCK)
+        blocks = (spec.count + BLOCK - 1) // BLOCK
         scale = TensorSpec(scale_name(spec.name), "F8_E8M0", (blocks,))
         return [TensorSpec(spec.name, dtype, (blocks * BLOCK,)), scale]
     return [TensorSpec(spec.name, dtype, spec.shape)]

@@ -12,11 +12,11 @@ from gradientmail.algorithm.option_codec import Generation
 
 CARRY = 0.5
 """The default ``carry``."""
-CAP = 0.8
+MOMENTUM_CAP = 0.8
 """The momentum of one learner counts with at most this multiple of the norm of its delta."""
 LATE_DELTAS = 0.6
 """Learners keep all late steps only while these add up to at most this share of a delta."""
-FOLLOWING = 48
+STEPS_TO_FOLLOW = 48
 """A run of unknown length is expected to go on for this many steps."""
 
 
@@ -25,26 +25,32 @@ class Rules:
     """One field for each rule. The defaults are the published design."""
 
     first_lr: float
+    """The outer learning rate η at a fragment's first commit."""
     lr: float
+    """The outer learning rate η after the warmup."""
     keep_every: int | None
     warmup: int = 0
     """η and the carry start higher, and fall during a third of this many commits."""
     caps_momentum: bool = False
-    """Whether ``momentum`` applies. Records then hold the norms of their deltas."""
+    """Whether β is lowered when the deltas shrink. Records then hold the norms of their deltas."""
     pair: float = 2
-    """In that cap, two learners count as so many. With 2, long runs at a high rate overshoot."""
+    """In the momentum's cap, two learners count as so many. With 2, long runs at a high rate
+    overshoot."""
     grows_horizon: bool = False
+    """Whether the momentum's horizon, 1 / (1 − β), grows linearly in the warmup, instead of β."""
     guard: bool = False
+    """Whether the closer scales down or leaves out harmful deltas."""
     awaits_slow_links: bool = False
+    """Whether rounds stay open longer for learners whose uploads are slow."""
     ends_with_mean: bool = False
-    """Whether ``takes_mean`` applies."""
+    """Whether the run's last rounds get the weighted mean: see ``takes_mean``."""
 
     def earliness(self, commits: int) -> float:
-        """``e = max(0, 1 − 3k / warmup)``, after ``k`` commits of a fragment."""
+        """How early a fragment with ``k`` commits is: ``e = max(0, 1 − 3k / warmup)``."""
         return max(1 - 3 * commits / self.warmup, 0.0) if self.warmup else 0.0
 
     def outer_lr(self, commits: int) -> float:
-        """``η = lr + (first_lr − lr)·e``."""
+        """The outer learning rate: ``η = lr + (first_lr − lr)·earliness``."""
         return self.lr + (self.first_lr - self.lr) * self.earliness(commits)
 
     def beta(self, options: DiLoCo, commits: int) -> float:
@@ -59,7 +65,9 @@ class Rules:
     def carry(
         self, wanted: float, commits: int, *, late: float, learners: int, is_short: bool
     ) -> float:
-        """``c + (1 − c)·e``, where ``c`` is 0.5, or 0 in a short round. Any other ``wanted`` holds.
+        """The share of its unmerged steps that a learner keeps: ``c + (1 − c)·earliness``.
+
+        ``c`` is 0.5, or 0 in a short round. If the user has ``wanted`` another share, that holds.
 
         ``late`` is the share of the learner's steps on the fragment that the commit lacks. If many
         learners keep many such steps, the model gets worse, so the result is then ``c``.
@@ -97,9 +105,11 @@ def takes_mean(samples: int, steps: int, *, done: int, total: int | None) -> boo
 
     A merge that goes beyond the mean raises the loss at first, and needs training to pay off. The
     deltas hold ``samples`` from ``steps`` steps each, which brings the run to ``done`` samples.
-    Without a ``total``, as much is expected to follow as came before them; ``FOLLOWING`` at least.
+    Without a ``total``, as much is expected to follow as came before them, and at least
+    ``STEPS_TO_FOLLOW``.
     """
-    left = max(done - samples, FOLLOWING * samples / steps) if total is None else total - done
+    expected = max(done - samples, STEPS_TO_FOLLOW * samples / steps)
+    left = expected if total is None else total - done
     return left < samples
 
 
@@ -109,5 +119,5 @@ def momentum(beta: float, *, old: float, deltas: float, learners: float) -> floa
     ``old`` is the norm of the momentum, and ``deltas`` the mean norm of the round's deltas. More
     learners make a less noisy delta, which bears a longer momentum.
     """
-    longest = CAP * math.sqrt(learners) * deltas
+    longest = MOMENTUM_CAP * math.sqrt(learners) * deltas
     return beta * longest / old if old > longest else beta

@@ -31,10 +31,11 @@ from gradientmail.runtime.pool import PIECE, spread
 BLOCK = 64
 """The rows of a block. OpenBLAS multiplies squares of this size without waking other threads."""
 DAMPING = 1 / 128
-"""λ."""
+"""The λ of the formula, which keeps tiny singular values from growing without limit."""
 LARGEST_FACTOR = math.sqrt(1 + 1 / DAMPING)
 GROWTH = 1024
-"""Unlike a test for zero, a bound does not depend on how the merge was rounded."""
+"""An element grows by at most this factor. Unlike a test for zero, such a bound does not depend on
+how the merge was rounded."""
 LEAST = 1e-30
 """Up to this sum of squares, fp32 cannot hold ``X·Xᵀ``, and ``X`` stays as it is."""
 
@@ -42,14 +43,15 @@ LEAST = 1e-30
 def matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
     """The squarest matrix that a tensor reshapes to, wherever a framework puts its channels."""
     count = math.prod(shape)
-    return min(
-        ((rows, count // max(rows, 1)) for rows in accumulate(shape, mul, initial=1)), key=max
-    )
+    row_counts = accumulate(shape, mul, initial=1)
+    candidates = [(rows, count // max(rows, 1)) for rows in row_counts]
+    return min(candidates, key=max)
 
 
 def flatten(buffer: memoryview, shape: tuple[int, ...], bound: float = math.inf) -> None:
     """Flatten the F32 tensor in ``buffer``, whose norm is 1 at most. A vector stays as it is."""
-    short, long = sorted(shape := matrix_shape(shape))
+    shape = matrix_shape(shape)
+    short, long = sorted(shape)
     if short < 2:
         return
     xp = _array_library()
@@ -57,17 +59,24 @@ def flatten(buffer: memoryview, shape: tuple[int, ...], bound: float = math.inf)
     wide = matrix if len(matrix) == short else matrix.T
 
     def flatten_stack(cut: tuple[slice, int]) -> None:
+        rows, block_rows = cut
         with lock_over_forks():  # OpenBLAS's own locks would stay held in a forked child
-            _flatten(xp, wide[cut[0]].reshape(-1, cut[1], long), bound)
+            _flatten(xp, wide[rows].reshape(-1, block_rows, long), bound)
 
-    spread(flatten_stack, _cut(short, min(BLOCK, short), PIECE // long))
+    spread(flatten_stack, _cut(short, part=min(BLOCK, short), most=PIECE // long))
 
 
 def _cut(size: int, part: int, most: int) -> list[tuple[slice, int]]:
-    """Ranges of about ``most``, each with the size of its equal parts: ``part``, or the rest."""
-    whole, step = size // part * part, max(most // part, 1) * part
+    """Cut ``range(size)`` into slices of about ``most``, each a whole number of equal parts.
+
+    Each slice comes with the size of its parts. That is ``part``, except for a remainder.
+    """
+    whole = size // part * part
+    step = max(most // part, 1) * part
     cuts = [(slice(start, min(start + step, whole)), part) for start in range(0, whole, step)]
-    return cuts + [(slice(whole, size), size - whole)] * (whole < size)
+    if whole < size:
+        cuts.append((slice(whole, size), size - whole))
+    return cuts
 
 
 def _array_library() -> ModuleType:
@@ -85,7 +94,7 @@ def _flatten(xp: ModuleType, blocks: Array, bound: float) -> None:
     count, rows, columns = blocks.shape
     pieces = [
         blocks[:, :, cut].reshape(count, rows, -1, width).swapaxes(1, 2)
-        for cut, width in _cut(columns, BLOCK**2 // rows, PIECE // rows)
+        for cut, width in _cut(columns, part=BLOCK**2 // rows, most=PIECE // rows)
     ]
     gram: Array = sum((tiles @ tiles.swapaxes(2, 3)).sum(1) for tiles in pieces)
     identity = xp.diag(xp.ones_like(gram[0, 0]))
@@ -98,10 +107,13 @@ def _flatten(xp: ModuleType, blocks: Array, bound: float) -> None:
         root = _smooth_minimum(root, bound, identity)
     root = xp.where(is_flattened, root, identity)[:, None]
     for tiles in pieces:
-        new = root @ tiles
-        limit = xp.multiply(xp.abs(tiles, out=tiles), GROWTH, out=tiles)
-        xp.minimum(new, limit, out=new)
-        xp.maximum(new, xp.negative(limit, out=limit), out=tiles)
+        flattened = root @ tiles
+        limit = tiles  # its old values are not needed again, so it saves an allocation
+        xp.abs(limit, out=limit)
+        xp.multiply(limit, GROWTH, out=limit)
+        xp.minimum(flattened, limit, out=flattened)
+        xp.negative(limit, out=limit)
+        xp.maximum(flattened, limit, out=tiles)
 
 
 def _smooth_minimum(factors: Array, bound: float, identity: Array) -> Array:
@@ -114,11 +126,13 @@ def _smooth_minimum(factors: Array, bound: float, identity: Array) -> Array:
 
 def _inverse_root(gram: Array, identity: Array) -> Array:
     """``((gram + λ·I) / (1 + λ))^(−1/2)`` for eigenvalues up to 1, by Newton–Schulz steps."""
-    rest, root = (gram + DAMPING * identity) / (1 + DAMPING), identity
+    rest = (gram + DAMPING * identity) / (1 + DAMPING)
+    root = identity
     least = math.sqrt(DAMPING / (1 + DAMPING))  # the eigenvalues of √rest lie from this to 1
     while least < 0.999:
         scale = math.sqrt(3 / (1 + least + least**2))
         step = 1.5 * scale * identity - 0.5 * scale**3 * rest
-        rest, root = step @ rest @ step, step @ root
+        rest = step @ rest @ step
+        root = step @ root
         least = 1.5 * scale * least - 0.5 * (scale * least) ** 3
     return root

@@ -36,7 +36,7 @@ from gradientmail.testing.recomputing import (
     skipped_positions,
 )
 from gradientmail.verification import INVARIANTS, Violation
-from gradientmail.verification.commits import Commits
+from gradientmail.verification.commits import CommitChecker
 from gradientmail.verification.reading import memory, reading_exchange
 from gradientmail.verification.structure import (
     MOST_BEATS,
@@ -108,7 +108,7 @@ class RecordingMailbox(MemoryMailbox):
         self._history = hashlib.sha256()
         self._foreign: set[str] = set()
         self._exchange: Exchange | None = None
-        self._commits: Commits | None = None
+        self._commits: CommitChecker | None = None
         self._states: dict[int, Held | None] = {}
         self._restarted: set[str] = set()
         self._counted: dict[tuple[str, int], int] = {}
@@ -241,7 +241,9 @@ class RecordingMailbox(MemoryMailbox):
         self.run = read_run(Manifest.from_bytes(data))
         self._run_id = self.run.manifest.run_id
         self._exchange = reading_exchange(self)
-        self._commits = Commits(self.run, self._exchange, self._backend, self._report_violation)
+        self._commits = CommitChecker(
+            self.run, self._exchange, self._backend, self._report_violation
+        )
         if self.run.averaged != self._averaged:
             self.report("manifest", layout.MANIFEST, f"buffers are {sorted(self.run.averaged)}")
         for fragment in self.run.fragments:

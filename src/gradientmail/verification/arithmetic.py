@@ -35,13 +35,13 @@ from gradientmail.schema import TensorSpec
 from gradientmail.syncer.closing.outer_state import Held
 from gradientmail.verification.reading import memory
 
-ROUNDING = 2.0**-21
+ROUNDING_TOLERANCE = 2.0**-21
 """The relative error that is tolerated after a few fp32 operations."""
-MERGING = 1e-4
+MERGE_TOLERANCE = 1e-4
 """The relative error that is tolerated after a merge, which may sum in a different order."""
-BEYOND = 1.0 + 2.0**-23
+OVERFLOW_FACTOR = 1.0 + 2.0**-23
 """Multiplying by this factor overflows only the two largest fp32 values."""
-COSINE = 1e-3
+COSINE_TOLERANCE = 1e-3
 """The absolute error that is tolerated in a record's cosine."""
 
 
@@ -61,7 +61,7 @@ class Arithmetic:
         self._run = run
         self._backend = backend
         options = run.algorithm
-        self._gain = max(1.0, (1 + options.outer_momentum) * run.outer_step(0).lr)
+        self._longest_step = max(1.0, (1 + options.outer_momentum) * run.outer_step(0).lr)
         """The longest outer step, as a multiple of the round's merged delta."""
 
     # Recomputing the whole step, if the deltas still exist
@@ -75,7 +75,9 @@ class Arithmetic:
         if not (run.weight(part.tokens, part.steps) > 0 and is_finite):
             return "has no weight or is not finite"
         length = run.length(fragment, delta.squares)
-        if part.length is not None and not math.isclose(length, part.length, rel_tol=MERGING):
+        if part.length is not None and not math.isclose(
+            length, part.length, rel_tol=MERGE_TOLERANCE
+        ):
             return f"is {length:.6g} long, but the record says {part.length:.6g}"
         return None
 
@@ -83,7 +85,8 @@ class Arithmetic:
         self, record: RoundRecord, deltas: Sequence[Payload], old: Held | None, *, final: bool
     ) -> Merged:
         """The merge of the ``deltas`` that a record lists. Without ``old``, use only its cosine."""
-        run, tensors = self._run, dict[str, Combination]()
+        run = self._run
+        tensors: dict[str, Combination] = {}
         merge = run.merge(
             self._backend,
             zip(record.participants, deltas, strict=True),
@@ -105,21 +108,30 @@ class Arithmetic:
         A closer of an earlier version moves every buffer from its master. That result is accepted.
         """
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
-        before, after = old.arrays(self._backend), new.arrays(self._backend)
-        update = {} if fragment.update is None else self._blank(fragment.update)[1]
-        expected = FragmentState(self._blank(fragment.theta)[1], self._blank(fragment.outer)[1])
+        before = old.arrays(self._backend)
+        after = new.arrays(self._backend)
+        update: dict[str, Array] = {}
+        if fragment.update is not None:
+            _, update = self._blank(fragment.update)
+        _, theta = self._blank(fragment.theta)
+        _, outer = self._blank(fragment.outer)
+        expected = FragmentState(theta, outer)
         change = Transition(before, merged.tensors, expected, update, merged.final)
 
-        def distance(step: OuterStep, spec: TensorSpec) -> str | None:
+        def recompute(step: OuterStep, spec: TensorSpec) -> str | None:
             step(self._backend, [spec], change, memory)
-            return self._apart(spec, before, after, expected, MERGING)
+            return self._mismatch(spec, before, after, expected, MERGE_TOLERANCE)
 
         for step, spec in self._steps(fragment, old.version, record.momentum):
             if spec.count == 1 and isinstance(self._run.algorithm.merge, Rda):
                 continue  # version 0.1.0 merged these differently; ``trace_faults`` checks them
-            apart = distance(step, spec)
-            if apart and (not step.is_mean or distance(replace(step, is_mean=False), spec)):
-                yield f"{spec.name}: {apart} from the outer step on the listed deltas"
+            mismatch = recompute(step, spec)
+            if mismatch and step.is_mean:
+                from_master = replace(step, is_mean=False)
+                if recompute(from_master, spec) is None:
+                    continue
+            if mismatch:
+                yield f"{spec.name}: {mismatch} from the outer step on the listed deltas"
 
     def _blank(self, layout: PayloadLayout) -> tuple[memoryview, dict[str, Array]]:
         buffer = layout.blank(memory)
@@ -140,47 +152,57 @@ class Arithmetic:
         to the new one. Two cases cannot be checked: a final round, which leaves the momentum
         unchanged, and a tensor that was clamped to fp32's range.
         """
-        backend, run = self._backend, self._run
+        backend = self._backend
+        run = self._run
         fragment = run.fragments[run.schedule.fragment(record.round)]
-        before, after = old.arrays(backend), new.arrays(backend)
+        before = old.arrays(backend)
+        after = new.arrays(backend)
         beta = run.momentum(backend, record.round, before, record.participants)
-        if not math.isclose(beta or 0.0, record.momentum or 0.0, rel_tol=MERGING):
+        if not math.isclose(beta or 0.0, record.momentum or 0.0, rel_tol=MERGE_TOLERANCE):
             yield f"the recorded momentum is {record.momentum!r}, but the lengths give {beta!r}"
-        if all(self._kept(before, after, spec) for spec in fragment.specs):
+        if all(self._has_same_momentum(before, after, spec) for spec in fragment.specs):
             return  # a final round, or one whose deltas were zero
         for outer, spec in self._steps(fragment, old.version, record.momentum):
-            taken, kept = after.momentum(spec.name), before.momentum(spec.name)
-            if self._held(spec, taken) or self._held(spec, after.master(spec.name)):
+            new_momentum = after.momentum(spec.name)
+            old_momentum = before.momentum(spec.name)
+            results = (new_momentum, after.master(spec.name))
+            if any(self._may_be_clamped(spec, result) for result in results):
                 continue
-            delta = [(1.0, taken)] + ([] if kept is None else [(-outer.momentum, kept)])
-            momentum, master = (fp32_array(backend, spec, memory) for _ in range(2))
+            delta = [(1.0, new_momentum)]
+            if old_momentum is not None:
+                delta.append((-outer.momentum, old_momentum))
+            momentum = fp32_array(backend, spec, memory)
+            master = fp32_array(backend, spec, memory)
             expected = FragmentState({spec.name: master}, {f"momentum.{spec.name}": momentum})
             backend.nesterov(
                 delta,
-                kept,
+                old_momentum,
                 before.master(spec.name),
                 beta=outer.momentum,
                 lr=outer.lr,
                 new_momentum=momentum,
                 new_master=master,
             )
-            apart = self._apart(spec, before, after, expected, ROUNDING)
-            if apart is not None:
-                yield f"{spec.name}: {apart} from the step that the momentum implies"
+            mismatch = self._mismatch(spec, before, after, expected, ROUNDING_TOLERANCE)
+            if mismatch is not None:
+                yield f"{spec.name}: {mismatch} from the step that the momentum implies"
 
-    def _kept(self, before: FragmentState, after: FragmentState, spec: TensorSpec) -> bool:
-        taken, kept = after.momentum(spec.name), before.momentum(spec.name)
-        if kept is None:
-            return self._backend.sum_of_squares(taken) == 0.0
-        return self._distance(spec, taken, kept) == 0.0
+    def _has_same_momentum(
+        self, before: FragmentState, after: FragmentState, spec: TensorSpec
+    ) -> bool:
+        new_momentum = after.momentum(spec.name)
+        old_momentum = before.momentum(spec.name)
+        if old_momentum is None:
+            return self._backend.sum_of_squares(new_momentum) == 0.0
+        return self._distance(spec, new_momentum, old_momentum) == 0.0
 
-    def _held(self, spec: TensorSpec, x: Array) -> bool:
+    def _may_be_clamped(self, spec: TensorSpec, x: Array) -> bool:
         """Whether the F32 array ``x`` has a value at fp32's limit, and so may have been clamped."""
-        further = fp32_array(self._backend, spec, memory)
-        self._backend.combine(((BEYOND, x),), further)
-        return not self._backend.is_finite(further)
+        enlarged = fp32_array(self._backend, spec, memory)
+        self._backend.combine(((OVERFLOW_FACTOR, x),), enlarged)
+        return not self._backend.is_finite(enlarged)
 
-    def _apart(
+    def _mismatch(
         self,
         spec: TensorSpec,
         before: FragmentState,
@@ -193,14 +215,19 @@ class Arithmetic:
         Tensors whose norms overflow are not compared.
         """
         name = spec.name
-        moved, goal = after.momentum(name), expected.momentum(name)
-        kept = before.momentum(name)
-        force = self._length(moved) + self._length(goal) + self._length(kept)
-        place = self._length(before.master(name)) + self._length(after.master(name))
-        reach = rounding * self._gain * force + ROUNDING * place
+        new_momentum = after.momentum(name)
+        expected_momentum = expected.momentum(name)
+        old_momentum = before.momentum(name)
+        momentum_norms = (
+            self._norm(new_momentum) + self._norm(expected_momentum) + self._norm(old_momentum)
+        )
+        master_norms = self._norm(before.master(name)) + self._norm(after.master(name))
+        master_tolerance = (
+            rounding * self._longest_step * momentum_norms + ROUNDING_TOLERANCE * master_norms
+        )
         checks = (
-            ("momentum", moved, goal, rounding * force),
-            ("master", after.master(name), expected.master(name), reach),
+            ("momentum", new_momentum, expected_momentum, rounding * momentum_norms),
+            ("master", after.master(name), expected.master(name), master_tolerance),
         )
         for what, found, wanted, allowed in checks:
             distance = self._distance(spec, found, wanted)
@@ -208,24 +235,23 @@ class Arithmetic:
                 return f"{what} differs by {distance:.3g} (rounding allows {allowed:.3g})"
         return None
 
-    def _length(self, x: Array | None) -> float:
+    def _norm(self, x: Array | None) -> float:
         return 0.0 if x is None else math.sqrt(self._backend.sum_of_squares(x))
 
     def _distance(self, spec: TensorSpec, x: Array, y: Array) -> float:
         difference = fp32_array(self._backend, spec, memory)
         self._backend.subtract(x, y, difference)
-        return self._length(difference)
+        return self._norm(difference)
 
     # Payloads that must match byte for byte
 
     def updated(self, record: RoundRecord, old: Payload, update: Payload) -> Payload:
         """The parameters that the record's ``update`` makes of ``old``."""
-        backend, fragment = (
-            self._backend,
-            self._run.fragments[self._run.schedule.fragment(record.round)],
-        )
+        backend = self._backend
+        fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
         buffer, theta = self._blank(fragment.theta)
-        before, arrays = payload_arrays(backend, old), payload_arrays(backend, update)
+        before = payload_arrays(backend, old)
+        arrays = payload_arrays(backend, update)
         dtype = self._run.algorithm.commit_dtype
         apply_update(backend, fragment.specs, before, arrays, dtype, theta, memory)
         return Payload(record.theta, buffer, fragment.theta.slots)
@@ -273,21 +299,22 @@ class Arithmetic:
         """
         dtype = self._run.algorithm.commit_dtype
         assert dtype is not None  # noqa: S101
-        before, after = old.arrays(self._backend), new.arrays(self._backend)
+        before = old.arrays(self._backend)
+        after = new.arrays(self._backend)
         for spec in fragment.specs:
-            way = fp32_array(self._backend, spec, memory)
-            self._backend.subtract(after.master(spec.name), before.theta[spec.name], way)
+            difference = fp32_array(self._backend, spec, memory)
+            self._backend.subtract(after.master(spec.name), before.theta[spec.name], difference)
             for limit in (LARGEST["F32"], largest(format_of(spec, dtype))):
-                self._backend.clamp(way, limit)
-                if self._is_encoded(spec, way, dtype, update):
+                self._backend.clamp(difference, limit)
+                if self._is_encoded(spec, difference, dtype, update):
                     break
             else:
                 yield f"{spec.name}: the update does not lead to the master"
 
-    def _is_encoded(self, spec: TensorSpec, way: Array, dtype: str, update: Payload) -> bool:
+    def _is_encoded(self, spec: TensorSpec, difference: Array, dtype: str, update: Payload) -> bool:
         layout = PayloadLayout(update_specs([spec], dtype))
         buffer, out = self._blank(layout)
-        encode_tensors(self._backend, {spec.name: way}, [spec], dtype, out)
+        encode_tensors(self._backend, {spec.name: difference}, [spec], dtype, out)
         return all(
             update.data(name) == buffer[slot.start : slot.stop]
             for name, slot in layout.slots.items()

@@ -12,14 +12,12 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, Run
 from gradientmail.syncer.closing.collecting import judge
 from gradientmail.syncer.closing.outer_state import Held
-from gradientmail.verification.arithmetic import COSINE, Arithmetic, Merged
+from gradientmail.verification.arithmetic import COSINE_TOLERANCE, Arithmetic, Merged
 from gradientmail.verification.reading import read_snapshot
 from gradientmail.verification.report import Violation
 
-type Tell = Callable[[Violation], None]
 
-
-class Commits:
+class CommitChecker:
     """Reads the versions of fragments, and checks each against the previous version."""
 
     def __init__(
@@ -27,11 +25,11 @@ class Commits:
         run: Run,
         exchange: Exchange,
         backend: Backend | None,
-        tell: Tell,
+        on_violation: Callable[[Violation], None],
         on_fetch: Callable[[int], object] = lambda _: None,
         only: Container[str] | None = None,
     ) -> None:
-        """Without a ``backend`` no arithmetic is checked. ``tell`` is called with each violation.
+        """Without a ``backend`` no arithmetic is checked.
 
         ``on_fetch`` is called before each download with the number of payloads read so far. If
         ``only`` is set, payloads with other keys are not fetched, and cause no violation.
@@ -39,7 +37,7 @@ class Commits:
         self._run = run
         self._exchange = exchange
         self._arithmetic = None if backend is None else Arithmetic(run, backend)
-        self._tell = tell
+        self._on_violation = on_violation
         self._on_fetch = on_fetch
         self._only = only
         self.counts = Counter[str]()
@@ -51,9 +49,11 @@ class Commits:
         theta = await self._operand(ref, fragment.theta, "manifest")
         return None if theta is None else Held(0, theta, None)
 
-    async def _operand(self, ref: Ref, shape: PayloadLayout, invariant: str) -> Payload | None:
+    async def _operand(
+        self, ref: Ref, payload_layout: PayloadLayout, invariant: str
+    ) -> Payload | None:
         """Check a payload, and keep it in memory only if there is a backend to compute with it."""
-        payload = await self.payload(ref, shape, invariant)
+        payload = await self.payload(ref, payload_layout, invariant)
         return None if self._arithmetic is None else payload
 
     async def payload(
@@ -69,12 +69,14 @@ class Commits:
         try:
             payload = await self._exchange.fetch_surely(ref, payload_layout)
             fault = "it does not exist"
-            self.counts["payloads"] += payload is not None
+            if payload is not None:
+                self.counts["payloads"] += 1
         except PayloadCorrupt as error:
-            payload, fault = None, str(error)
+            payload = None
+            fault = str(error)
             self.counts["payloads"] += 1
         if payload is None and invariant is not None:
-            self._tell(Violation(invariant, ref.key, fault))
+            self._on_violation(Violation(invariant, ref.key, fault))
         return payload
 
     async def check(self, record: RoundRecord, old: Held | None, *, complete: bool) -> Held | None:
@@ -84,7 +86,9 @@ class Commits:
         must exist; otherwise deltas may have been swept.
         """
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
-        theta = outer = update = None
+        theta = None
+        outer = None
+        update = None
         if "theta" in self._run.storage.stored:  # else ``check_kept`` follows the updates
             theta = await self._operand(record.theta, fragment.theta, "payloads")
             outer = await self._operand(record.outer, fragment.outer, "payloads")
@@ -93,17 +97,23 @@ class Commits:
         merged = await self._merge(record, fragment, old, complete=complete)
         if theta is None or outer is None or self._arithmetic is None:
             return None
-        new, arithmetic = Held(record.version, theta, outer), self._arithmetic
+        new = Held(record.version, theta, outer)
+        arithmetic = self._arithmetic
 
         def report(invariant: str, faults: Iterable[str]) -> None:
             for text in faults:
-                self._tell(Violation(invariant, record.key, text))
+                self._on_violation(Violation(invariant, record.key, text))
 
         if record.update is None or update is not None:
             digest = "" if record.update is None else record.update.theta_digest
             report("theta", arithmetic.theta_faults(fragment, old, new, update, digest))
-        stored, cosine = record.cosine, None if merged is None else merged.cosine
-        if stored is not None and cosine is not None and not abs(stored - cosine) <= COSINE:
+        stored = record.cosine
+        cosine = None if merged is None else merged.cosine
+        if (
+            stored is not None
+            and cosine is not None
+            and not abs(stored - cosine) <= COSINE_TOLERANCE
+        ):
             text = (
                 f"the recorded cosine is {stored:.6f}, but that of the listed deltas is "
                 f"{cosine:.6f}"
@@ -120,11 +130,15 @@ class Commits:
 
     async def check_kept(self, fragment: Fragment, last: int) -> None:
         """Check the fragment's older versions after round ``last``; if thin, the newest too."""
-        run, newest = self._run, self._run.schedule.commits(fragment.index, last)
-        is_unchecked = newest > 0 and "theta" not in run.storage.stored
-        for version in (*run.older_versions(newest), *[newest] * is_unchecked):
+        run = self._run
+        newest = self._run.schedule.commits(fragment.index, last)
+        versions = list(run.older_versions(newest))
+        if newest > 0 and "theta" not in run.storage.stored:
+            versions.append(newest)
+        for version in versions:
             number = run.schedule.round_of(fragment.index, version)
-            if (record := await self._exchange.readable_round(number)) is None:
+            record = await self._exchange.readable_round(number)
+            if record is None:
                 continue  # the check of the records reports it
             if run.storage.base(version, record.whole) < version:
                 await self._check_chain(fragment, record)
@@ -133,38 +147,41 @@ class Commits:
 
     async def _check_chain(self, fragment: Fragment, record: RoundRecord) -> None:
         """Check that the last whole version and the updates since lead to the record's digest."""
-        run, arithmetic = self._run, self._arithmetic
-        theta = (
-            None
-            if record.whole
-            else await self._operand(run.manifest.init[fragment.index], fragment.theta, "manifest")
-        )
+        run = self._run
+        arithmetic = self._arithmetic
+        theta = None
+        if record.whole == 0:
+            initial = run.manifest.init[fragment.index]
+            theta = await self._operand(initial, fragment.theta, "manifest")
         for version in range(max(record.whole, 1), record.version + 1):
-            link = await self._exchange.readable_round(
-                run.schedule.round_of(fragment.index, version)
-            )
-            if link is None or link.update is None or fragment.update is None:
+            number = run.schedule.round_of(fragment.index, version)
+            commit = await self._exchange.readable_round(number)
+            if commit is None or commit.update is None or fragment.update is None:
                 return
             if version == record.whole:
-                theta = await self._operand(link.theta, fragment.theta, "payloads")
+                theta = await self._operand(commit.theta, fragment.theta, "payloads")
                 continue
-            update = await self._operand(link.update.payload, fragment.update, "payloads")
-            theta = (
-                arithmetic.updated(link, theta, update) if theta and update and arithmetic else None
-            )
-            if theta and {link.update.theta_digest, link.theta.sha256} != {
-                sha256_hex(theta.buffer)
-            }:
-                self._tell(Violation("theta", link.key, "the update does not lead to its digest"))
+            update = await self._operand(commit.update.payload, fragment.update, "payloads")
+            if theta is None or update is None or arithmetic is None:
+                theta = None  # of the later updates, only the payloads can be checked
+                continue
+            theta = arithmetic.updated(commit, theta, update)
+            digest = sha256_hex(theta.buffer)
+            if digest != commit.update.theta_digest or digest != commit.theta.sha256:
+                self._on_violation(
+                    Violation("theta", commit.key, "the update does not lead to its digest")
+                )
                 return
 
     async def _merge(
         self, record: RoundRecord, fragment: Fragment, old: Held | None, *, complete: bool
     ) -> Merged | None:
         """Merge the deltas that ``record`` lists; None if one is unusable, or without a backend."""
-        arithmetic, final, deltas = self._arithmetic, True, list[Payload]()
-        for one in record.participants:
-            found = await self._contribution(record, fragment, one, complete=complete)
+        arithmetic = self._arithmetic
+        final = True
+        deltas: list[Payload] = []
+        for participant in record.participants:
+            found = await self._contribution(record, fragment, participant, complete=complete)
             if found is None:
                 if self._only is None:
                     return None
@@ -172,28 +189,35 @@ class Commits:
                 continue
             snapshot, delta = found
             final = final and snapshot.final
-            if arithmetic and (fault := arithmetic.measure(record, one, delta)):
-                self._tell(Violation("commits", record.key, f"the delta of {one.learner} {fault}"))
+            if arithmetic is None:
+                continue
+            fault = arithmetic.measure(record, participant, delta)
+            if fault:
+                text = f"the delta of {participant.learner} {fault}"
+                self._on_violation(Violation("commits", record.key, text))
                 return None
-            deltas += [delta] if arithmetic else []
-        return (
-            arithmetic.merged(record, deltas, old, final=final) if arithmetic and deltas else None
-        )
+            deltas.append(delta)
+        if arithmetic is None or not deltas:
+            return None
+        return arithmetic.merged(record, deltas, old, final=final)
 
     async def _contribution(
-        self, record: RoundRecord, fragment: Fragment, one: Participant, *, complete: bool
+        self, record: RoundRecord, fragment: Fragment, participant: Participant, *, complete: bool
     ) -> tuple[SnapshotRecord, Payload] | None:
-        key = f"{record.key} ({one.learner})"
-        snapshot = await read_snapshot(self._exchange, record.round, one.learner)
-        listed = one.local_step, one.steps, one.tokens
+        key = f"{record.key} ({participant.learner})"
+        snapshot = await read_snapshot(self._exchange, record.round, participant.learner)
+        listed = participant.local_step, participant.steps, participant.tokens
         # The snapshot may be swept, or replaced by a late one from a restarted learner.
         if snapshot is None or (snapshot.local_step, snapshot.steps, snapshot.tokens) != listed:
             if complete:
-                self._tell(Violation("snapshots", key, "the snapshot that it lists is not there"))
+                self._on_violation(
+                    Violation("snapshots", key, "the snapshot that it lists is not there")
+                )
             return None
         verdict = judge(snapshot, digest=self._run.digest, base_version=record.version - 1)
         if verdict is not None:
-            self._tell(Violation("bases", key, f"{verdict[0]}: {verdict[1]}"))
+            reason, detail = verdict
+            self._on_violation(Violation("bases", key, f"{reason}: {detail}"))
         invariant = "snapshots" if complete and not snapshot.kept else None
         delta = await self.payload(snapshot.payload, fragment.delta, invariant)
         return None if delta is None else (snapshot, delta)

@@ -17,7 +17,7 @@ AT_ONCE = 64
 """This many small objects are requested at once, to hide the latency of a distant store."""
 AHEAD = 1024
 """While one read is being retried, up to this many later ones are made."""
-OURS = (
+VERIFIED_PREFIXES = (
     layout.MANIFEST,
     layout.ROUNDS,
     layout.SNAPSHOTS,
@@ -26,7 +26,7 @@ OURS = (
     layout.BLOBS,
 )
 """The prefixes of all keys that are verified."""
-NOT_OURS = (
+UNVERIFIED_PREFIXES = (
     layout.UNITS,
     layout.QUEUE,
     layout.BARRIERS,
@@ -50,7 +50,7 @@ class FrozenMailbox:
         raise TypeError(f"a frozen mailbox is read-only; cannot put {key!r}")
 
     async def get(self, key: str, /) -> Buffer | None:
-        """The object."""
+        """Return the object under ``key``, or None if there is none."""
         return self._objects.get(key)
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
@@ -63,7 +63,7 @@ class FrozenMailbox:
 
 
 def memory(nbytes: int) -> memoryview:
-    """A new buffer."""
+    """Allocate a buffer of ``nbytes`` zeros, outside any pool."""
     return memoryview(bytearray(nbytes))
 
 
@@ -79,10 +79,11 @@ async def each[K, V](
     ahead: deque[tuple[K, asyncio.Future[V]]] = deque()
     slots = asyncio.Semaphore(AT_ONCE)
     try:
-        for one in wanted:
+        for item in wanted:
             await slots.acquire()
-            ahead.append((one, asyncio.ensure_future(read(one))))
-            ahead[-1][1].add_done_callback(lambda _: slots.release())
+            task = asyncio.ensure_future(read(item))
+            task.add_done_callback(lambda _: slots.release())
+            ahead.append((item, task))
             while ahead and (ahead[0][1].done() or len(ahead) == AHEAD):
                 first, task = ahead.popleft()
                 yield first, await task
@@ -101,20 +102,23 @@ async def all_keys(mailbox: Mailbox) -> Sequence[str]:
     A folder may be unreadable. And MinIO lists ``a/`` as empty if there is an object ``a``.
     """
     with suppress(PermissionError):
-        if keys := await mailbox.list(""):
+        keys = await mailbox.list("")
+        if keys:
             return keys
     found = set[str]()
     with suppress(ProtocolError):  # it is too large
         if await get_at_most(mailbox, layout.MANIFEST, MANIFEST_LIMIT) is not None:
             found.add(layout.MANIFEST)
-    return sorted(found.union([key for prefix in OURS for key in await mailbox.list(prefix)]))
+    for prefix in VERIFIED_PREFIXES:
+        found.update(await mailbox.list(prefix))
+    return sorted(found)
 
 
 def is_known(key: str) -> bool:
     """Whether a node of this protocol could have written ``key``."""
     return (
         key == layout.MANIFEST
-        or key.startswith(NOT_OURS)
+        or key.startswith(UNVERIFIED_PREFIXES)
         or layout.parse_round_key(key) is not None
         or layout.parse_snapshot_key(key) is not None
         or layout.parse_claim_key(key) is not None
@@ -128,7 +132,10 @@ def is_known(key: str) -> bool:
 
 
 async def read_round(exchange: Exchange, number: int) -> RoundRecord | None:
-    """Like ``Exchange.round``. A record also counts as damaged if the store fails on it alone."""
+    """Read a round's record; None if it is missing. Raises ``ProtocolError`` if it is damaged.
+
+    A record also counts as damaged if the store fails on it alone.
+    """
     with suppress(Unreadable):
         return await exchange.round(number)
     await exchange.manifest()  # raises in an outage, or waits for its end
@@ -140,7 +147,7 @@ async def read_round(exchange: Exchange, number: int) -> RoundRecord | None:
 
 
 async def sound_round(exchange: Exchange, number: int) -> RoundRecord | None:
-    """Like ``read_round``, but None for a damaged record."""
+    """Read a round's record; None if it is missing, damaged, or the store fails on it alone."""
     try:
         return await read_round(exchange, number)
     except ProtocolError:

@@ -36,8 +36,9 @@ class Violation:
 
     def __str__(self) -> str:
         """One line, without repeating the key if the detail begins with it."""
-        named = self.detail.startswith((f"{self.key}:", f"{self.key} "))
-        return f"{self.invariant}: {self.detail if named else f'{self.key}: {self.detail}'}"
+        if self.detail.startswith((f"{self.key}:", f"{self.key} ")):
+            return f"{self.invariant}: {self.detail}"
+        return f"{self.invariant}: {self.key}: {self.detail}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,15 +46,15 @@ class Report:
     """The objects that were checked, and every violation."""
 
     rounds: int
-    """Records read."""
+    """The number of round records that were read."""
     objects: int
-    """Objects in the listing."""
+    """The number of objects in the mailbox's listing."""
     payloads: int
-    """Payloads fetched, hashed and checked against their layouts."""
+    """The number of payloads that were fetched, hashed and checked against their layouts."""
     recomputed: int
-    """Commits computed again from their deltas, which were still there."""
+    """The number of commits that were computed again from their deltas."""
     consistent: int
-    """Commits that were checked without their deltas, by comparing new and old state."""
+    """The number of commits checked without their deltas, by comparing new and old state."""
     strays: tuple[str, ...]
     """The keys that every node ignores: foreign objects and unreadable snapshots."""
     violations: tuple[Violation, ...]

@@ -25,7 +25,8 @@ def most_leftover_rounds(fragments: int) -> int:
 
 def record_violations(run: Run, number: int, record: RoundRecord) -> Iterator[Violation]:
     """The violations that a round's record shows by itself."""
-    key, schedule = layout.round_key(number), run.schedule
+    key = layout.round_key(number)
+    schedule = run.schedule
     place = (record.round, record.fragment, record.version, record.step)
     expected = (
         number,
@@ -39,7 +40,9 @@ def record_violations(run: Run, number: int, record: RoundRecord) -> Iterator[Vi
         )
     if (record.update is None) != (run.algorithm.commit_dtype is None):
         yield Violation("theta", key, "it must have an update if and only if commit_dtype is set")
-    if record.whole > record.version * ("theta" not in run.storage.stored):
+    is_thin = "theta" not in run.storage.stored
+    highest_whole = record.version if is_thin else 0
+    if record.whole > highest_whole:
         yield Violation("theta", key, f"it names version {record.whole} as stored whole")
     yield from (Violation("participants", key, text) for text in _participant_faults(run, record))
 
@@ -47,19 +50,25 @@ def record_violations(run: Run, number: int, record: RoundRecord) -> Iterator[Vi
 def _participant_faults(run: Run, record: RoundRecord) -> Iterator[str]:
     if not record.participants:
         yield "nobody contributed"
-    for one in record.participants:
-        weight = run.weight(one.tokens, one.steps)
-        if weight <= 0 or one.weight != weight:
-            counts = f"{one.tokens} tokens in {one.steps} steps"
-            yield f"{one.learner} has weight {one.weight!r} for {counts}, expected {weight!r}"
-        if one.scale > 1 or (one.length is None) == run.rules.caps_momentum:
-            yield f"{one.learner} has the length {one.length!r} and the scale {one.scale!r}"
-    names = [one.learner for one in record.participants] + [who for who, _ in record.rejected]
+    for participant in record.participants:
+        learner = participant.learner
+        weight = run.weight(participant.tokens, participant.steps)
+        if weight <= 0 or participant.weight != weight:
+            counts = f"{participant.tokens} tokens in {participant.steps} steps"
+            yield f"{learner} has weight {participant.weight!r} for {counts}, expected {weight!r}"
+        length = participant.length
+        has_length = length is not None
+        if participant.scale > 1 or has_length != run.rules.caps_momentum:
+            yield f"{learner} has the length {length!r} and the scale {participant.scale!r}"
+    names = [participant.learner for participant in record.participants]
+    names += [learner for learner, _reason in record.rejected]
     for learner, times in Counter(names).items():
         if times > 1:
             yield f"{learner} is listed {times} times"
-    cosine, few = record.cosine, sum(one.scale > 0 for one in record.participants) < 2
-    if (cosine is None) != few or (cosine is not None and abs(cosine) > 1):
+    merged = [participant for participant in record.participants if participant.scale > 0]
+    has_pairs = len(merged) >= 2
+    cosine = record.cosine
+    if (cosine is not None) != has_pairs or abs(cosine or 0.0) > 1:
         yield f"cosine {cosine!r} of {len(record.participants)} contributions"
 
 
@@ -69,7 +78,8 @@ def copy_violations(strays: Iterable[str]) -> Iterator[Violation]:
     A program that synchronizes folders leaves such a copy if two nodes have committed one round.
     """
     for key in strays:
-        if found := re.match(rf"{layout.ROUNDS}([0-9]{{10}})(?![0-9])", key):
+        found = re.match(rf"{layout.ROUNDS}([0-9]{{10}})(?![0-9])", key)
+        if found:
             text = f"a second record of round {int(found[1])}, which may have been committed twice"
             yield Violation("records", key, text)
 

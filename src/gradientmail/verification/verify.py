@@ -13,7 +13,7 @@ from gradientmail.exchange.records import RoundRecord, expect_key
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import Run, read_run
 from gradientmail.syncer.retention import Retention
-from gradientmail.verification.commits import Commits
+from gradientmail.verification.commits import CommitChecker
 from gradientmail.verification.reading import (
     FrozenMailbox,
     all_keys,
@@ -103,34 +103,50 @@ class Verification:
     ) -> Report:
         """Make the pass over the listed ``keys``. Call it once."""
         self._strays += [key for key in keys if not is_known(key)]
-        self._violations += (*copy_violations(self._strays), *lease_violations(keys))
+        self._violations += copy_violations(self._strays)
+        self._violations += lease_violations(keys)
         run = await self._run(keys)
-        numbers = [r for key in keys if (r := layout.parse_round_key(key)) is not None]
+        numbers = [number for number in map(layout.parse_round_key, keys) if number is not None]
         last = await self._last_readable(numbers)
-        kept = last - 2 * len(run.fragments) if run is not None and self._swept else -1
-        first = max(min(since, kept + 1 if self._swept else last), 0)
+
+        # The payloads of the rounds from ``first_unswept`` on must still exist.
+        first_unswept = 0
+        if run is not None and self._swept:
+            first_unswept = last - 2 * len(run.fragments) + 1
+        latest_start = first_unswept if self._swept else last
+        first = max(min(since, latest_start), 0)
         listed = numbers[bisect_left(numbers, first) :]
         wanted = await with_unlisted(self._exchange, listed, first, last)
-        split = len(wanted) if run is None else bisect_left(wanted, kept + 1)
-        count = itertools.count(1)
+        split = len(wanted) if run is None else bisect_left(wanted, first_unswept)
+        older_rounds = wanted[:split]
+        newest_rounds = wanted[split:]
+        records_read = itertools.count(1)
 
-        async def read(some: Sequence[int]) -> AsyncGenerator[tuple[int, RoundRecord | None]]:
-            async with aclosing(each(some, self._read_record)) as found:
-                async for one in found:
-                    (on_progress or _ignore)(next(count), len(wanted))
-                    yield one
+        async def read(rounds: Sequence[int]) -> AsyncGenerator[tuple[int, RoundRecord | None]]:
+            async with aclosing(each(rounds, self._read_record)) as records:
+                async for number, record in records:
+                    if on_progress:
+                        on_progress(next(records_read), len(wanted))
+                    yield number, record
 
         # The newest rounds come first: a live run would sweep them while older records are read.
-        newest = {number: one async for number, one in read(wanted[split:]) if one is not None}
-        self.obstacles.update(layout.round_key(one) for one in wanted[split:] if one not in newest)
-        counts = Counter[str]() if run is None else await self._check_run(run, keys, newest, last)
+        newest: dict[int, RoundRecord] = {}
+        async for number, record in read(newest_rounds):
+            if record is None:
+                self.obstacles.add(layout.round_key(number))
+            else:
+                newest[number] = record
+        counts = Counter[str]()
+        if run is not None:
+            counts = await self._check_run(run, keys, newest, last)
+
         self._next_number = first
-        async with aclosing(read(wanted[:split])) as older:
+        async with aclosing(read(older_rounds)) as older:
             async for number, record in older:  # one at a time: a run may have millions
                 self._check_record(run, number, record)
-        for number in wanted[split:]:
+        for number in newest_rounds:
             self._check_record(run, number, newest.get(number))
-        self.suspects.update(one.key for one in self._violations)
+        self.suspects.update(violation.key for violation in self._violations)
         return Report(
             rounds=len(wanted),
             since=first,
@@ -167,8 +183,9 @@ class Verification:
 
     async def _last_readable(self, numbers: Sequence[int]) -> int:
         """The last of these rounds that has a valid record; −1 if none has."""
-        for some in (numbers[-1:], numbers[-2::-1]):  # usually the last one is enough
-            async with aclosing(each(some, self._exchange.readable_round)) as records:
+        backwards = numbers[::-1]
+        for rounds in (backwards[:1], backwards[1:]):  # usually the last one is enough
+            async with aclosing(each(rounds, self._exchange.readable_round)) as records:
                 async for number, record in records:
                     if record is not None and record.round == number:
                         return number
@@ -196,8 +213,10 @@ class Verification:
         """Find the newest round by exponential search, which overtakes a run of any speed."""
         step = 1
         while await self._exchange.readable_round(last + step):
-            last, step = last + step, 2 * step
-        while step := step // 2:
+            last += step
+            step *= 2
+        while step > 1:
+            step //= 2
             if await self._exchange.readable_round(last + step):
                 last += step
         return last
@@ -205,15 +224,16 @@ class Verification:
     async def _check_run(
         self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int
     ) -> Counter[str]:
-        doubtful: list[Violation] = []
-        listed = sum(layout.parse_blob_key(key) is not None for key in keys)
-        commits = Commits(
+        """Check the payloads of the newest ``records``. Return the counts for the report."""
+        doubtful: list[Violation] = []  # a sweep during this pass may explain some of them
+        listed = sum(1 for key in keys if layout.parse_blob_key(key))
+        commits = CommitChecker(
             run,
             self._exchange,
             self._backend,
-            doubtful.append,
-            lambda read: self._on_payload(read, max(listed, read)),
-            self._only,
+            on_violation=doubtful.append,
+            on_fetch=lambda read: self._on_payload(read, max(listed, read)),
+            only=self._only,
         )
         for fragment in run.fragments:
             old = await commits.initial(fragment)
@@ -229,24 +249,26 @@ class Verification:
         await self._check_snapshots(run, commits, keys, last)
         last = await self._newest_from(last)  # nodes may have committed and swept meanwhile
         # Going back after damage leaves the payloads of up to P rounds without a record.
-        newest, spare = layout.newest_commit(keys), len(run.fragments) if last >= 0 else 0
-        if newest > last + 1 + spare and (key := layout.round_key(last + 1)) not in keys:
+        newest = layout.newest_commit(keys)
+        spare = len(run.fragments) if last >= 0 else 0
+        if newest > last + 1 + spare and layout.round_key(last + 1) not in keys:
             text = (
                 f"missing with all later ones, though the parameters of round {newest} are there. "
                 "That is harmless only if a deleted run has left those"
             )
-            self._violations.append(Violation("records", key, text))
+            self._violations.append(Violation("records", layout.round_key(last + 1), text))
         if self._swept:
             retention = Retention(run, last, self._exchange.readable_round)
             stale = await retention.stale(keys)
-            gone = {*stale, *await retention.stale(one.key for one in doubtful)}
-            doubtful = [one for one in doubtful if one.key not in gone]
+            gone = set(stale)
+            gone.update(await retention.stale(violation.key for violation in doubtful))
+            doubtful = [violation for violation in doubtful if violation.key not in gone]
             doubtful += leftover_violations(stale, last, len(run.fragments))
         self._violations += doubtful
         return commits.counts
 
     async def _check_snapshots(
-        self, run: Run, commits: Commits, keys: Sequence[str], last: int
+        self, run: Run, commits: CommitChecker, keys: Sequence[str], last: int
     ) -> None:
         """Check the payloads of the snapshots in open rounds."""
         for number, learner in filter(None, map(layout.parse_snapshot_key, keys)):
