@@ -10,12 +10,11 @@ import pytest
 from tests.syncer.worlds import World, happened
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.data.dealer import Dealer
 from gradientmail.data.hand import PATIENCE_SECONDS, Source
 from gradientmail.data.order import shuffled
 from gradientmail.events import CursorDamaged, TaskFailed, TrainsWithout
 from gradientmail.exchange import layout
-from gradientmail.exchange.cursors import RETAINED
+from gradientmail.exchange.cursors import RETAINED, read_cursor
 from gradientmail.testing.faults import FaultyMailbox
 from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
@@ -41,24 +40,30 @@ class Loop:
             lease_every=60,
             lease_timeout=120,
             connection=connection,
-            wrap=lambda view: FaultyMailbox(view, fleet.count),
+            wrap=lambda view: FaultyMailbox(view, fleet.on_request),
             model={f"w{number}": np.zeros(2, np.float32) for number in range(4)},
             change=move,
         )
         self.view = fleet.world.store.views[-1]
         self.source = Source(data, fleet.length, batch, advice="Name it")
-        self.read, self.ungranted, self.awake = [], 0, asyncio.Event()
+        self.read = []
+        self.ungranted = 0
+        self.is_reading = True
+        """False while the node trains on other data."""
+        self.awake = asyncio.Event()
         self.awake.set()
         self.task = asyncio.ensure_future(self.live())
 
     async def live(self):
         node, batch = self.node, self.source.per_batch
         await node.join()
-        dealer = Dealer(node.node, node.learner, node.handoff, Random(node.seed), lambda f: f())
-        self.dealing, hand = asyncio.ensure_future(dealer.run()), dealer.open(self.source)
+        hand = node.deal(self.source)
         pieces, ready, is_granted = hand.pieces(patience=0), deque(), True
         while not node.learner.outlook().stopping:
             await self.awake.wait()
+            if not self.is_reading:
+                await node.train(1)
+                continue
             while len(ready) < batch:
                 if is_granted:
                     await self.wait_for(hand, len(ready))
@@ -69,10 +74,7 @@ class Loop:
             await node.train(1)
             self.read += [shuffled(one, self.source.length) for one in positions]
             self.ungranted += batch - sum(granted)
-        await node.life.finish(node._wait, node._tell)
-        await dealer.close()
-        self.dealing.cancel()
-        await node.node.leave(patience=30, finish=True)
+        await node.close()
 
     async def wait_for(self, hand, ahead):
         hand.train_on(0, ahead)
@@ -88,7 +90,6 @@ class Loop:
 
     async def kill(self):
         self.task.cancel()
-        self.dealing.cancel()
         await self.node.kill()
 
     async def pause(self, seconds):
@@ -103,9 +104,26 @@ class Fleet:
     def __init__(self, length, seed=0, **options):
         self.world = World(DiLoCo.auto(**{"total_samples": length} | options), seed)
         self.length, self.loops, self.requests = length, [], Counter()
+        self.loses_answers = False
+        self.written = set()
 
-    def count(self, _, key):
-        self.requests[key.startswith(layout.CURSORS)] += 1
+    def on_request(self, operation, key):
+        """Count it. With ``loses_answers``, a cursor's record is created without an answer."""
+        is_cursor = key.startswith(layout.CURSORS)
+        self.requests[is_cursor] += 1
+        is_first_put = operation == "put_if_absent" and key not in self.written
+        if self.loses_answers and is_cursor and is_first_put:
+            self.written.add(key)
+            return "after"
+        return None
+
+    async def unread_by(self, loop, name):
+        """The examples that the newest cursor grants to a loop, and that it has not read yet."""
+        archive = self.world.archive
+        cursor = await read_cursor(archive, archive.now(layout.cursor_prefix(NAME))[-1])
+        (spans,) = (grant.spans for grant in cursor.grants if grant.learner == name)
+        granted = {shuffled(position, self.length) for span in spans for position in range(*span)}
+        return granted - set(loop.read)
 
     def start(self, name, **options):
         self.loops.append(Loop(self, name, **options))
@@ -131,6 +149,7 @@ class Fleet:
 @pytest.mark.one_case
 def test_unequal_nodes_read_each_example_once_though_answers_are_lost(seed):
     async def story():
+        fleet.loses_answers = True
         link = Connection(latency_seconds=0.02, jitter_seconds=0.02, failures=0.01)
         for name, seconds, batch in zip("abcd", (0.4, 0.5, 0.7, 0.9), (4, 7, 3, 8), strict=True):
             fleet.start(name, step_seconds=seconds, batch=batch, connection=link)
@@ -148,13 +167,21 @@ def test_the_rest_of_a_node_is_dealt_again(fate, seed):
     async def story():
         victim = [fleet.start(name) for name in "abc"][seed]
         await asyncio.sleep(Random(seed).uniform(40, 120))
+        rest = await fleet.unread_by(victim, "abc"[seed])
+        assert len(rest) > 8
         if fate == "leaves":
             victim.node.life.hurry(15)
         elif fate != "paused":
             await victim.kill()
         fleet.start("abc"[seed] if fate == "restarted" else "late")
         if fate == "paused":
-            await victim.pause(150)
+            await victim.pause(190)
+        else:
+            await asyncio.sleep(190)
+        # A sleeper has not read on yet, and no second epoch has begun.
+        read = [index for loop in fleet.loops for index in loop.read]
+        assert len(read) < fleet.length
+        assert rest <= set(read)
 
     covered, repeats = (fleet := Fleet(8000, seed)).run(story)
     least = 0.98 if fate == "paused" else 0.99  # a sleeper finishes the grant that it has lost
@@ -175,12 +202,16 @@ def test_the_others_take_over_the_data_of_a_node_that_is_taken_out():
 
 
 def test_a_node_that_leaves_takes_no_data_with_it():
+    """Its last steps are on other data, so the commits do not show the others how far it read."""
+
     async def story():
         leaving, _ = fleet.start("a"), fleet.start("b")
         await asyncio.sleep(30)
+        leaving.is_reading = False
+        await asyncio.sleep(5)
         leaving.node.life.hurry(15)
 
-    covered, _ = (fleet := Fleet(1500)).run(story)
+    covered, _ = (fleet := Fleet(1500, total_samples=1540)).run(story)
     assert covered == 1
     assert not happened(fleet.loops[1].node, TrainsWithout)
 
@@ -239,7 +270,13 @@ def test_what_the_commits_drop_of_a_slow_node_goes_to_the_others():
         slow = fleet.start("slow", step_seconds=1.0)
         await asyncio.sleep(5)
         slow.view.connection = Connection(up=0.01)  # no delta arrives, but its claims do
+        await asyncio.sleep(40)
+        dropped = set(slow.read[40:])
         await asyncio.sleep(100)
+        # While it lives, nobody revokes its grant.
+        a, b, _ = (loop.read for loop in fleet.loops)
+        assert len(dropped) > 100
+        assert dropped <= {*a, *b}
         await slow.kill()
 
     (fleet := Fleet(10**6, total_samples=3000)).run(story)
