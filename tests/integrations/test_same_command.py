@@ -255,9 +255,11 @@ def test_the_progress_of_the_run_can_be_read_in_any_hook():
 
 
 @pytest.mark.parametrize(("total", "told"), [(24, "epoch 4 of 5"), (30, None)])
-def test_a_node_is_told_if_the_run_ends_before_its_last_epoch(total, told, caplog):
+def test_a_node_whose_data_is_not_dealt_is_told_if_the_run_ends_before_its_last_epoch(
+    total, told, caplog
+):
     for _ in range(2):  # the second finds the run finished
-        callback = test_lightning.GradientMailCallback(RUN, **Node(total).options)
+        callback = test_lightning.GradientMailCallback(RUN, deal=False, **Node(total).options)
         test_lightning.fitted(callback, max_epochs=5)
     found = [told in line for line in caplog.messages if "current_epoch" in line]
     assert found == [True] * bool(told)

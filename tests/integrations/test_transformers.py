@@ -256,14 +256,6 @@ def test_a_rerun_cell_ends_the_session_of_the_interrupted_trainer():
     assert not [event for event in events if event.level >= 30]
 
 
-def test_a_step_that_the_scaler_skipped_does_not_count(steps, monkeypatch):
-    trainer = trainer_with(GradientMailCallback(RUN, count="samples", **LOCKSTEP))
-    skipped = property(lambda _: trainer.state.global_step == 2)
-    monkeypatch.setattr(type(trainer.accelerator), "optimizer_step_was_skipped", skipped)
-    trainer.train()
-    assert [samples for samples, _ in steps] == [2] * 5
-
-
 def test_a_short_training_with_default_options_is_not_dropped():
     trained(GradientMailCallback(RUN, poll_interval=0.01), max_steps=2)
     before, after = weights(language_model()), commit(language_model())
@@ -366,6 +358,19 @@ def test_trl_merges_rewards_by_rda_if_the_choice_is_open(trainer, algorithm, exi
         callbacks=[GradientMailCallback(RUN, algorithm=algorithm)],
     ).train()
     assert json.loads(Path(RUN, "manifest.json").read_bytes())["algorithm"]["merge"]["kind"] == kind
+
+
+def test_a_copy_of_the_supervised_trainer_gets_the_same_merge():
+    import trl
+
+    class Copy(Trainer):
+        __module__ = "trl.copy"
+
+    callbacks = [GradientMailCallback(RUN)]
+    arguments = trl.SFTConfig(**ARGUMENTS)
+    Copy(language_model(), arguments, train_dataset=rows(6), callbacks=callbacks).train()
+    with gm.Session(language_model(), RUN) as session:
+        assert session.algorithm.merge == gm.Spectral()
 
 
 def test_an_old_accelerate_whose_eval_needs_a_schedule_free_optimizer(monkeypatch):

@@ -36,6 +36,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.fields import canonical
 from gradientmail.exchange.records import SMALL_LIMIT, Parent, Ref
+from gradientmail.exchange.scale import propose_scale, read_scale
 from gradientmail.exchange.sealing import Sealing
 from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.retrying import RetryingMailbox
@@ -109,6 +110,7 @@ async def run(arguments: argparse.Namespace) -> int:
         try:
             await _copy(commits, old, fragments, target, refs)
             await _copy_finished(source, target, parent.round)
+            await _copy_scale(source, target)
             await _copy_cursors(source, target, old, parent.round)
             manifest = replace(
                 old.manifest,
@@ -173,6 +175,13 @@ async def _copy_finished(source: Exchange, target: Exchange, number: int) -> Non
         await asyncio.gather(*map(copy, keys))
 
 
+async def _copy_scale(source: Exchange, target: Exchange) -> None:
+    """Let trainers count their steps in the fork as they did in its parent."""
+    scale = await read_scale(source.mailbox)
+    if scale is not None:
+        await propose_scale(target.mailbox, scale)
+
+
 async def _copy_cursors(source: Exchange, target: Exchange, old: Run, number: int) -> None:
     """Let dealt data go on after what the commits up to round ``number`` hold."""
 
@@ -219,6 +228,6 @@ async def _remove_unused(target: Exchange, refs: Sequence[Ref]) -> None:
     """Delete the uploads, unless a manifest names them: its creation may have gone unanswered."""
     with suppress(GradientMailError, OSError):
         if (manifest := await target.manifest()) is None:
-            for prefix in (layout.QUEUE_DONE, layout.CURSORS):
+            for prefix in (layout.QUEUE_DONE, layout.CURSORS, layout.STARTS):
                 await target.delete(await target.keys(prefix))
         await target.delete(ref.key for ref in refs if not (manifest and ref in manifest.init))

@@ -7,7 +7,7 @@ from gradientmail.session.reading import note_batch
 from gradientmail.session.session import Session, member_of
 
 BATCHES = 4
-"""The digest covers so many batches."""
+"""Nodes compare a digest of so many first batches."""
 NO_LENGTH = (
     'In a run that GradientMailCallback begins with total_samples="trainer", it deals them out'
 )
@@ -16,14 +16,16 @@ ADVANCED = 0.1
 
 
 class Advice:
-    """Watches one training."""
+    """Watches the first batches and the learning rate of one training."""
 
     def __init__(self, session: Session) -> None:
-        self._session, self._member = session, member_of(session)
+        self._session = session
+        self._member = member_of(session)
         self._member.first_batches.advice = NO_LENGTH
         self._digests: list[str] = []
         self._samples_per_node = session.samples_seen / self._member.outlook.live
         self._first_rate: float | None = None
+        self._has_warned = False
 
     def see_batch(self, batch: object, feed: Feed | None) -> None:
         """Have the first batches compared with those of other nodes, unless they are all equal."""
@@ -37,8 +39,9 @@ class Advice:
         """Note a step of a schedule that began at 0, and that goes by this node's own steps."""
         if self._first_rate is None:
             self._first_rate = rate
-        if rate != self._first_rate and self._samples_per_node > ADVANCED * planned_samples > 0:
-            self._samples_per_node = 0.0
+        is_run_ahead = self._samples_per_node > ADVANCED * planned_samples > 0
+        if rate != self._first_rate and is_run_ahead and not self._has_warned:
+            self._has_warned = True
             logger.warning(
                 "this trainer's learning-rate schedule starts anew in a run that has trained on "
                 "%d samples, which can spoil the model. Resume from a checkpoint, or let the "

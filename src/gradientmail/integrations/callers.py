@@ -21,10 +21,11 @@ def calling_trainer(kind: type) -> tuple[Any, str | None]:
 def is_handling_signal() -> bool:
     """Whether an installed signal handler is among the callers, as in Lightning on Slurm."""
     installed = filter(callable, map(signal.getsignal, signal.valid_signals()))
-    handlers = [getattr(one, "func", one) for one in installed]  # inside a ``partial``
-    codes = [getattr(one, "__code__", None) or _code_of_call(one) for one in handlers]
+    codes = [_code_of(handler) for handler in installed]
     return any(frame.f_code in codes for frame, _ in traceback.walk_stack(inspect.currentframe()))
 
 
-def _code_of_call(function: Any) -> object:
-    return getattr(type(function).__call__, "__code__", None)
+def _code_of(handler: Any) -> object:
+    """The code that a function, a ``partial`` or a callable object runs; None for a builtin."""
+    function = getattr(handler, "func", handler)
+    return getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)

@@ -7,7 +7,8 @@ from torch import Tensor
 
 type Counter = Callable[[Any], int | Tensor]
 type Count = Literal["auto", "samples"] | Callable[[Any], Any]
-"""The function is a ``Counter``. With that type, LightningCLI would refuse most functions."""
+"""A callback's argument ``count``. If it named ``Counter``, LightningCLI would refuse most
+functions."""
 
 IGNORED_LABEL = -100
 """The label that PyTorch's cross entropy leaves out by default: padding and prompts."""
@@ -31,7 +32,8 @@ def tokens_or_samples_in(batch: object) -> int | Tensor:
         labels = batch.get("shift_labels", batch.get("labels"))
         if isinstance(labels, Tensor) and labels.ndim == 2 and not labels.is_floating_point():
             return labels.ne(IGNORED_LABEL).sum()
-        if isinstance(mask := batch.get("completion_mask"), Tensor):
+        mask = batch.get("completion_mask")
+        if isinstance(mask, Tensor):
             return mask.count_nonzero()
     return samples_in(batch)
 

@@ -2,23 +2,31 @@
 
 With ``"trainer"``, the run's length is the creator's steps times its samples in a step. Every node
 then counts a step as the examples that its trainer is set up to read, whatever the batches hold.
-A run stores how its creator counts, and the callbacks that join it count in the same way.
+A run stores how its creator counts, and the callbacks that join it count in the same way. If the
+creator never makes a step, the plan of the first node that does holds: see ``exchange/scale.py``.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import closing
 from dataclasses import replace
+from fractions import Fraction
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import Unit
+from gradientmail.exchange.scale import propose_scale, read_scale
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.blocking import Store
 from gradientmail.run import lengthening
 from gradientmail.session.arguments import check_arguments
 from gradientmail.session.session import Session
 from gradientmail.syncer.creating import Counting
 
 type TotalSamples = Literal["trainer"] | int | None
+type ScaleRequest = Callable[[Mailbox], Coroutine[Any, Any, Fraction | None]]
 
 SHORT = 0.25
 """A run draws a warning if it is shorter than this share of the trainer's plan."""
@@ -35,11 +43,11 @@ class Steps(NamedTuple):
     """The optimizer steps that a trainer would make alone."""
 
     planned: float
-    """−1 or infinity if that is unknown."""
+    """The steps of the whole training; −1 or infinity if they are unknown."""
     done: int
-    """Those that its checkpoint holds."""
+    """The steps in the checkpoint that the trainer resumes from."""
     samples: int
-    """In each step, by the batch size."""
+    """The examples in one step of all ranks, by the batch size."""
 
 
 class TrainerSession(Session):
@@ -60,14 +68,80 @@ class TrainerSession(Session):
         super().__init__(model, mailbox, **options)
         stored = self._terms.unit
         self.count = stored.count if count and stored and stored.count in UNITS else count
-        if self._member.store is not None:  # the first rank speaks for all
-            if count == "trainer":
-                self._compare_length(steps)
-            self._compare_position(steps)
+        self._steps = steps
+        self._offers_plan = count == "trainer"
+        self._own_examples = 0
+        self._scale: Fraction | None = Fraction(1)
+        """The run's samples for each one that the callback counts; None until any node steps."""
+        if stored and stored.count == "trainer":
+            try:
+                self._scale = self._ask_store(read_scale)
+            except BaseException as error:  # the caller gets no session to close
+                self.__exit__(type(error), error, None)
+                raise
+            has_steps = self.samples_seen > steps.done * stored.step_samples
+            if self._scale is None and (has_steps or self.rounds_seen >= 0):
+                self._scale = Fraction(1)  # version 0.5.0 stores none
+        if self._scale is not None:
+            self._compare_length()
+        self._compare_position()
 
-    def _compare_length(self, steps: Steps) -> None:
+    @property
+    def length(self) -> float:
+        """The run's ``total_samples`` as the callback counts; 0 if the run has no length."""
+        total = self.algorithm.total_samples or 0
+        scale = self._scale or 1
+        return total * scale.denominator / scale.numerator
+
+    def count_step(self, samples: int, loss: object) -> None:
+        """Call ``step``, with ``samples`` converted from the callback's count to the run's."""
+        if self._scale is None:
+            own_scale = self._own_scale()
+            self._scale = self._ask_store(partial(propose_scale, scale=own_scale)) or own_scale
+            self._compare_length()
+        if samples and self._scale != 1:
+            counted = math.ceil(self._own_examples * self._scale)
+            self._own_examples += samples
+            samples = max(math.ceil(self._own_examples * self._scale) - counted, 1)
+        self.step(samples=samples, loss=loss)
+
+    def note_weights(self, *, are_commit: bool) -> None:
+        """Say whether the next evaluations of a closed session measure the commit."""
+        self._holds_commit = are_commit
+
+    def _own_scale(self) -> Fraction:
+        """The scale at which this trainer's plan fills the run."""
+        if not (self._offers_plan and has_end(self, self._steps.planned)):
+            return Fraction(1)
+        return Fraction(self.algorithm.total_samples or 0, self._planned_examples())
+
+    def _planned_examples(self) -> int:
+        return int(self._steps.planned) * self._steps.samples
+
+    def _ask_store(self, request: ScaleRequest) -> Fraction | None:
+        """Make a request on the first rank, and return its answer on all ranks."""
+
+        def answers() -> Iterator[str]:
+            if self._member.store is not None:
+                store = Store(self._member.store, "gradientmail-scale")
+                try:
+                    scale = store.call(request(store.mailbox))
+                finally:
+                    store.stop()
+                yield str(scale or 0)
+
+        if self._member.board is None:
+            return Fraction(next(answers())) or None
+        with closing(self._member.board.share(["scale"], answers(), lambda: False)) as shared:
+            return Fraction(next(shared, "0")) or None
+
+    def _compare_length(self) -> None:
         """Warn unless the trainer plans the steps of the run's creator, or the run's samples."""
-        unit, total = self._terms.unit, self.algorithm.total_samples
+        if not self._offers_plan or self._member.store is None:  # the first rank speaks for all
+            return
+        steps = self._steps
+        unit = self._terms.unit
+        total = self.algorithm.total_samples
         if self.count != "trainer":
             logger.warning(
                 'total_samples="trainer" has no effect, since the run exists and counts %s. This '
@@ -77,9 +151,10 @@ class TrainerSession(Session):
                 total,
             )
             return
-        wanted, creator = int(steps.planned) * steps.samples, unit.step_samples if unit else 0
-        slack = 0 if creator == steps.samples else ROUNDING * wanted
-        if total and (total == steps.planned * creator or abs(wanted - total) <= slack):
+        wanted = round(self._planned_examples() * (self._scale or 1))
+        creator_step = unit.step_samples if unit else 0
+        slack = 0 if creator_step == steps.samples and self._scale == 1 else ROUNDING * wanted
+        if total and (total == steps.planned * creator_step or abs(wanted - total) <= slack):
             return
         doubt = (
             ". The run does not name its unit: if other nodes count tokens, this one weighs far "
@@ -95,8 +170,11 @@ class TrainerSession(Session):
             lengthening(wanted),
         )
 
-    def _compare_position(self, steps: Steps) -> None:
+    def _compare_position(self) -> None:
         """Warn if a run that has not begun takes the schedule of a checkpoint back to its start."""
+        if self._member.store is None:
+            return
+        steps = self._steps
         if self.progress == 0 and has_end(self, steps.planned) and steps.done:
             logger.warning(
                 "the checkpoint is at step %d of %d, but the run is at its start, and so is a "
@@ -113,15 +191,15 @@ def with_total(options: Mapping[str, Any], total_samples: TotalSamples) -> dict[
         return dict(options)
     check_arguments(options.get("algorithm"), None)
     algorithm = options.get("algorithm") or DiLoCo.auto()
-    free = algorithm.automatic
+    automatic = algorithm.automatic
     if algorithm.total_samples is not None:
         raise ValueError("total_samples is given twice: leave it out of algorithm=")
     if not isinstance(total_samples, str):
-        free = free and tuple(name for name in free if name != "total_samples")
-        algorithm = replace(algorithm, total_samples=total_samples, automatic=free)
+        automatic = automatic and tuple(name for name in automatic if name != "total_samples")
+        algorithm = replace(algorithm, total_samples=total_samples, automatic=automatic)
     elif total_samples != "trainer":
         raise ValueError(f'total_samples must be "trainer" or a number, not {total_samples!r}')
-    elif "total_samples" not in (free or ()):
+    elif "total_samples" not in (automatic or ()):
         raise ValueError(
             'total_samples="trainer" leaves the length to the run, so the run\'s other options '
             "must go into algorithm=gm.DiLoCo.auto(...), not into a plain DiLoCo"

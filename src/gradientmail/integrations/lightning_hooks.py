@@ -10,14 +10,16 @@ from typing import Any
 
 from torch import Tensor
 
+from gradientmail.data.feed import Feed
 from gradientmail.data.loaders import checked_deal
 from gradientmail.integrations import lightning_internals as internals
 from gradientmail.integrations import lightning_run
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.length import TotalSamples
 from gradientmail.integrations.lightning_data import Loaders, Stream
+from gradientmail.integrations.lightning_epochs import LightningEpochs
 from gradientmail.integrations.membership import Membership
-from gradientmail.integrations.schedules import Following, rate_of
+from gradientmail.integrations.schedules import RunSchedule, rate_of
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 
@@ -33,10 +35,12 @@ class LightningHooks:
 
     _trainer: weakref.ref[Any] | None = None
     """The trainer that has called ``setup`` last."""
-    _schedules: tuple[Following, ...] = ()
+    _schedules: tuple[RunSchedule, ...] = ()
+    _epochs: LightningEpochs | None = None
     _is_fresh = True
+    """Whether the training has begun at step 0."""
     _progress = 0.0
-    """As of the last ``close``."""
+    """The run's progress when the last session closed."""
     _was_finished = False
     """Whether the run had ended before this node joined."""
     _is_validated = False
@@ -81,7 +85,8 @@ class LightningHooks:
                 f"{type(submodule).__name__}; leave it out to exchange the whole module"
             )
         self._member = Membership(mailbox, count, total_samples, options)
-        self._submodule, self._deal = submodule or "", checked_deal(deal)
+        self._submodule = submodule or ""
+        self._deal = checked_deal(deal)
         self._state: dict[str, Any] = {}
         """The session's state while no session is open: before joining, or after an exception."""
         self._losses: list[Any] = []
@@ -94,13 +99,13 @@ class LightningHooks:
         """The ``id`` of each ``ModelCheckpoint`` that saved the last step before the commit."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """A copy takes no part in a training that is under way.
+        """Return the state for a copy, which takes no part in a training that is under way.
 
         A running trainer sends one to each spawned worker of a data module. A worker needs no
         options, so a lambda among them must not keep it from starting.
         """
         idle: dict[str, Any] = dict.fromkeys(("_undo", "_loaders", "_trainer", "_metrics_before"))
-        state = vars(self) | idle | {"_schedules": (), "_losses": []}
+        state = vars(self) | idle | {"_schedules": (), "_epochs": None, "_losses": []}
         trainer = None if self._trainer is None else self._trainer()
         if trainer and trainer.state.status == "running" and get_spawning_popen() is not None:
             state["_member"] = Membership.stripped()
@@ -146,43 +151,76 @@ class LightningHooks:
         if trainer.fast_dev_run:
             return
         self._losses.clear()
-        self._outdated, self._has_trained, self._is_validated = frozenset[int](), False, False
-        self._global_step, self._preempted_at = trainer.global_step, None
-        model, mesh = pl_module.get_submodule(self._submodule), pl_module.device_mesh
+        self._outdated = frozenset[int]()
+        self._has_trained = False
+        self._is_validated = False
+        self._global_step = trainer.global_step
+        self._preempted_at = None
+        model = pl_module.get_submodule(self._submodule)
         if getattr(trainer.strategy, "strategy_name", "") == "deepspeed":
             if self._submodule:
                 raise ValueError("DeepSpeed's engine is exchanged whole: leave submodule out")
             model = trainer.strategy.deepspeed_engine
+        mesh = pl_module.device_mesh
         is_parallel = "tensor_parallel" in (getattr(mesh, "mesh_dim_names", None) or ())
         sharing = mesh["tensor_parallel"].size() if is_parallel else 1
         self._member.join(
             model, lightning_run.plan_of(trainer), ranks=trainer.world_size, sharing=sharing
         )
         self._member.shows_progress = trainer.progress_bar_callback is not None
-        state, self._state = self._state, dict[str, Any]()
+        state = self._state
+        self._state = dict[str, Any]()
         if state:
             self._member.restore(state)
         _put_timer_first_if_needed(trainer)
-        self._undo = undo = ExitStack()
+        undo = ExitStack()
+        self._undo = undo
         # ``global_step`` misses the steps of ``optimizers(use_pl_optimizer=False)``.
         for optimizer in filter(internals.has_step_hooks, trainer.optimizers):
             undo.callback(optimizer.register_step_post_hook(self._note_step).remove)
-        self._is_fresh, self._was_finished = trainer.global_step == 0, self._member.stopping
-        if (session := self.session) is not None and session.progress is not None:
-            self._loaders = Loaders(trainer, session, self._deal)
-            undo.callback(self._loaders.close)
-            self._schedules = tuple(lightning_run.take_schedules(trainer, session, undo))
+        self._is_fresh = trainer.global_step == 0
+        self._was_finished = self._member.stopping
+        self._follow_run(trainer, undo)
+
+    def _follow_run(self, trainer: Any, undo: ExitStack) -> None:
+        """If the run has a length, let it decide the data, the epochs and the learning rate."""
+        session = self.session
+        position = self._member.position
+        if session is None or position is None:
+            return
+        self._loaders = Loaders(trainer, session, self._deal)
+        undo.callback(self._loaders.close)
+        # Data that is not dealt would begin again after a shortened epoch, and its end would never
+        # be read. A stream without a length ends its pass with the run's anyway.
+        is_dealt = all(type(feed) is not Feed for feed in self._loaders.feeds)
+        if is_dealt and math.isfinite(trainer.num_training_batches):
+            self._epochs = LightningEpochs(trainer, position)
+            undo.callback(self._epochs.restore_interval)
+        self._schedules = tuple(lightning_run.take_schedules(trainer, session, position, undo))
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        """Deal this epoch's data."""
-        if self.session is not None and self._loaders is not None:
-            self._loaders.begin_epoch()
+        """Go on to the run's epoch, and deal its data."""
+        if self.session is None or self._loaders is None:
+            return
+        if self._epochs is not None:
+            self._epochs.skip_missed_epochs(self)
+        self._loaders.begin_epoch()
+
+    def on_train_batch_start(
+        self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int
+    ) -> None:
+        """End the epoch with this batch if that completes the run's pass."""
+        if self._epochs is not None:
+            self._epochs.begin_batch(batch_idx)
 
     def _note_step(self, *_: object) -> None:
         self._stepped = True
 
     def _unhook(self) -> None:
-        self._stepped, self._schedules, self._loaders = False, (), None
+        self._stepped = False
+        self._schedules = ()
+        self._epochs = None
+        self._loaders = None
         if self._undo is not None:
             self._undo.close()
 
@@ -206,23 +244,27 @@ class LightningHooks:
         elif isinstance(loss, int | float):
             self._losses.append(loss)
         if self._stepped or trainer.global_step != self._global_step:
-            self._stepped, self._global_step = False, trainer.global_step
+            self._stepped = False
+            self._global_step = trainer.global_step
             self._step(trainer)
             self._save_if_preempted(trainer)
         if internals.is_last_batch(trainer):
             self._close(trainer)  # before the last validation, and before ModelCheckpoint saves
             if self._undo is not None and not self.stop_signal:
                 lightning_run.validate_now(trainer, self._undo)
-                if trainer.is_global_zero and not self._was_finished:
+                if trainer.is_global_zero and self._epochs is None and not self._was_finished:
                     lightning_run.tell_of_epochs(trainer, session)
 
     def _step(self, trainer: Any) -> None:
-        losses, self._losses = self._losses, list[Any]()
+        losses = self._losses
+        self._losses = list[Any]()
         # Lightning has divided each loss by ``accumulate_grad_batches``.
         scale = trainer.accumulate_grad_batches / max(len(losses), 1)
         self._member.step(sum(losses) * scale if losses else None)
+        in_use = [config.scheduler for config in trainer.lr_scheduler_configs]
         for schedule in self._schedules:
-            schedule.follow()
+            if schedule.scheduler in in_use:  # a callback may replace it, as for weight averaging
+                schedule.follow()
         if self._is_fresh and trainer.lr_scheduler_configs and not self._schedules:
             rate = rate_of(trainer.lr_scheduler_configs[0].scheduler.optimizer)
             self._member.see_rate(rate)
@@ -233,8 +275,10 @@ class LightningHooks:
             self._log(trainer)
 
     def _log(self, trainer: Any) -> None:
-        for one in trainer.loggers if trainer.is_global_zero else ():
-            one.log_metrics(self._member.metrics(), step=internals.logging_step(trainer))
+        if not trainer.is_global_zero:
+            return
+        for logger in trainer.loggers:
+            logger.log_metrics(self._member.metrics(), step=internals.logging_step(trainer))
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         """Agree on the batches after which to check for a signal: ranks may have unequal shares."""
@@ -245,6 +289,13 @@ class LightningHooks:
             known = own if math.isfinite(own) else 0
             self._common_batches = -self._member.maximum(-known, pl_module.device)
 
+    def on_validation_batch_start(
+        self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int, dataloader_idx: int = 0
+    ) -> None:
+        """Note whose weights are validated. Other callbacks have swapped theirs in by now."""
+        if batch_idx == 0:
+            self._member.check_evaluated_weights()
+
     def on_validation_batch_end(self, trainer: Any, pl_module: Any, *_: Any, **__: Any) -> None:
         """After a signal, save now. The validation goes on, as other callbacks need its metrics."""
         self._common_batches -= 1
@@ -254,29 +305,36 @@ class LightningHooks:
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         """Pass on what this validation has logged."""
-        before, after = self._metrics_before or {}, trainer.callback_metrics.items()
-        self._member.log_evaluation({name: x for name, x in after if x is not before.get(name)})
+        before = self._metrics_before or {}
+        after = trainer.callback_metrics
+        logged = {name: value for name, value in after.items() if value is not before.get(name)}
+        self._member.log_evaluation(logged)
 
     def _save_if_preempted(self, trainer: Any) -> None:
         if self.stop_signal and self._preempted_at is None:
-            self._preempted_at, trainer.should_stop = trainer.global_step, True
+            self._preempted_at = trainer.global_step
+            trainer.should_stop = True
             for saver in internals.savers(trainer):
                 if not internals.has_saved(trainer, saver):
                     internals.save_now(trainer, saver)
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Save a broken-off epoch before the hooks of its end change anything: they run again."""
+        if self._epochs is not None:
+            self._epochs.end_epoch()
         if self.stop_signal and internals.is_inside_epoch(trainer):  # the epoch is to go on
             self._save(trainer, internals.savers(trainer), resume_at="batch")
             return
         # A saver by epochs that has saved this step did so before the epoch, and will not save now.
         inside = [
-            one
-            for one in internals.savers(trainer)
-            if internals.saves_inside_epochs(trainer, one) or internals.has_saved(trainer, one)
+            saver
+            for saver in internals.savers(trainer)
+            if internals.saves_inside_epochs(trainer, saver) or internals.has_saved(trainer, saver)
         ]
-        measures = any(one.monitor for one in internals.savers(trainer) if one not in inside)
-        if measures and self.session is not None:
+        awaits_metric = any(
+            saver.monitor for saver in internals.savers(trainer) if saver not in inside
+        )
+        if awaits_metric and self.session is not None:
             return  # a file that is chosen by a metric must first get the measured parameters
         if inside and internals.is_inside_epoch(trainer) and not trainer.fast_dev_run:
             self._close(trainer)
@@ -285,7 +343,7 @@ class LightningHooks:
             # The schedulers have counted this epoch, so only the older file can begin it again.
             self._close(trainer)
             self._outdated -= {
-                id(one) for one in inside if not internals.saves_inside_epochs(trainer, one)
+                id(saver) for saver in inside if not internals.saves_inside_epochs(trainer, saver)
             }
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
@@ -297,15 +355,18 @@ class LightningHooks:
         self._member.abandon()  # later validations may be those of any model
         self._log(trainer)
         self._save(trainer, internals.savers(trainer))
-        for saver in internals.savers(trainer) if self._is_validated else ():
-            internals.save_if_best(trainer, saver)
+        if self._is_validated:
+            for saver in internals.savers(trainer):
+                internals.save_if_best(trainer, saver)
 
     def _close(self, trainer: Any) -> None:
         if (session := self.session) is not None:
-            self._member.close()
+            self._member.close(stopped_early=trainer.should_stop)
             self._progress = session.progress or 0.0
             self._outdated = frozenset(
-                id(one) for one in internals.savers(trainer) if internals.has_saved(trainer, one)
+                id(saver)
+                for saver in internals.savers(trainer)
+                if internals.has_saved(trainer, saver)
             )
 
     def _save(self, trainer: Any, savers: list[Any], resume_at: internals.ResumeAt = None) -> None:
@@ -342,11 +403,9 @@ def _put_timer_first_if_needed(trainer: Any) -> None:
     Otherwise it could not close before the epoch's end. The trainer is going through the old list,
     so the timer still starts after the joining.
     """
-    if {internals.saves_inside_epochs(trainer, one) for one in internals.savers(trainer)} == {
-        True,
-        False,
-    }:
-        trainer.callbacks = sorted(trainer.callbacks, key=lambda one: not _is_a(one, "Timer"))
+    inside = [internals.saves_inside_epochs(trainer, saver) for saver in internals.savers(trainer)]
+    if any(inside) and not all(inside):
+        trainer.callbacks = sorted(trainer.callbacks, key=lambda other: not _is_a(other, "Timer"))
 
 
 def _is_a(callback: object, name: str) -> bool:

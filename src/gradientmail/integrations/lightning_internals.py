@@ -1,7 +1,7 @@
 """All that the callback needs of Lightning's private parts.
 
-Lightning has no public way to ask whether a batch is the last, or to have ``ModelCheckpoint`` save
-once more after the commit has arrived.
+Lightning has no public way to ask whether a batch is the last, to shorten or skip an epoch, or to
+have ``ModelCheckpoint`` save once more after the commit has arrived.
 """
 
 from collections.abc import Generator
@@ -26,9 +26,31 @@ def restart_loaders(trainer: Any) -> None:
     iter(trainer.fit_loop._data_fetcher)
 
 
+def make_last_batch(trainer: Any) -> None:
+    """Make the batch that has just begun the last of its epoch, also for a later checkpoint."""
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    _add(batches.current, trainer.num_training_batches - batches.current.ready)
+    batches.is_last_batch = True
+
+
+def skip_epoch(trainer: Any) -> None:
+    """Give the epoch that is beginning the next number."""
+    epochs = trainer.fit_loop.epoch_progress
+    _add(epochs.total, 1)
+    _add(epochs.current, 1)
+
+
+def _add(counts: Any, amount: int) -> None:
+    counts.ready += amount
+    counts.started += amount
+    counts.processed += amount
+    counts.completed += amount
+
+
 def savers(trainer: Any) -> list[Any]:
     """The trainer's ``ModelCheckpoint`` callbacks."""
-    return [one for one in trainer.checkpoint_callbacks if hasattr(one, "_last_global_step_saved")]
+    callbacks = trainer.checkpoint_callbacks
+    return [callback for callback in callbacks if hasattr(callback, "_last_global_step_saved")]
 
 
 def has_saved(trainer: Any, saver: Any) -> bool:
@@ -71,16 +93,18 @@ def saves_inside_epochs(trainer: Any, saver: Any) -> bool:
 
 
 def save_now(trainer: Any, saver: Any) -> None:
-    """Like ``save_last``, from a batch of training or validation. A resume trains the next batch.
+    """Save the latest checkpoints from within a batch, so that a resume trains the next batch.
 
     With Lightning's own counters, it could end the epoch without the validation's metrics.
     """
-    loop, metrics = trainer.fit_loop.epoch_loop, saver._monitor_candidates(trainer)
+    loop = trainer.fit_loop.epoch_loop
+    metrics = saver._monitor_candidates(trainer)
     with _restoring_counters(trainer):
         # Count what Lightning would, up to the end of the epoch.
         if not trainer.validating:
             loop.batch_progress.increment_completed()
-        loop._batches_that_stepped += not loop._should_accumulate()
+        if not loop._should_accumulate():
+            loop._batches_that_stepped += 1
         loop.val_loop.batch_progress.reset()
         trainer.fit_loop.epoch_progress.increment_processed()
         _point_at_next_batch(trainer, is_inside=not loop._num_ready_batches_reached())
@@ -122,13 +146,14 @@ def _save(trainer: Any, saver: Any, metrics: dict[str, Any]) -> None:
 def _restoring_counters(trainer: Any) -> Generator[None]:
     loop = trainer.fit_loop.epoch_loop
     progresses = trainer.fit_loop.epoch_progress, loop.batch_progress, loop.val_loop.batch_progress
-    states, logged = [one.state_dict() for one in progresses], loop._batches_that_stepped
+    states = [progress.state_dict() for progress in progresses]
+    logged = loop._batches_that_stepped
     try:
         yield
     finally:
         loop._batches_that_stepped = logged
-        for one, state in zip(progresses, states, strict=True):
-            one.load_state_dict(state)
+        for progress, state in zip(progresses, states, strict=True):
+            progress.load_state_dict(state)
 
 
 def _point_at_epoch_start(trainer: Any) -> None:
@@ -136,7 +161,10 @@ def _point_at_epoch_start(trainer: Any) -> None:
     epochs = trainer.fit_loop.epoch_progress
     for counts in (epochs.total, epochs.current):
         done = max(counts.processed - 1, 0)
-        counts.ready = counts.started = counts.processed = counts.completed = done
+        counts.ready = done
+        counts.started = done
+        counts.processed = done
+        counts.completed = done
     trainer.fit_loop.epoch_loop.batch_progress.reset_on_run()
 
 
@@ -144,8 +172,12 @@ def _point_at_next_batch(trainer: Any, *, is_inside: bool) -> None:
     """Set the loop's counters so that a resumed ``fit`` begins with the next batch."""
     epochs = trainer.fit_loop.epoch_progress
     for counts in (epochs.total, epochs.current):
-        counts.ready = counts.started = counts.processed  # some resumes leave these too low
-        counts.processed = counts.completed = max(counts.processed - is_inside, 0)
+        begun = counts.processed  # some resumes leave ``ready`` and ``started`` too low
+        done = max(begun - 1, 0) if is_inside else begun
+        counts.ready = begun
+        counts.started = begun
+        counts.processed = done
+        counts.completed = done
     loop = trainer.fit_loop.epoch_loop
     if not is_inside:
         loop.batch_progress.reset_on_run()
@@ -153,4 +185,5 @@ def _point_at_next_batch(trainer: Any, *, is_inside: bool) -> None:
         # Count as ``on_train_batch_end`` does. Otherwise Lightning 2.5 repeats the batch's end.
         loop.batch_progress.total.completed -= 1
         loop.batch_progress.current.completed -= 1
-        loop._batches_that_stepped -= not loop._should_accumulate()
+        if not loop._should_accumulate():
+            loop._batches_that_stepped -= 1

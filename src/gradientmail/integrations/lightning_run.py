@@ -5,13 +5,15 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
+from numbers import Integral
 from typing import Any
 
 from gradientmail.events.reporting import logger
 from gradientmail.integrations import lightning_internals as internals
 from gradientmail.integrations.length import has_end
 from gradientmail.integrations.membership import Plan
-from gradientmail.integrations.schedules import Following, can_follow
+from gradientmail.integrations.position import RunPosition
+from gradientmail.integrations.schedules import RunSchedule, can_follow
 from gradientmail.session.session import Session
 
 
@@ -19,7 +21,8 @@ def validate_now(trainer: Any, undo: ExitStack) -> None:
     """Make the trainer validate after its last batch, whatever its intervals are."""
     undo.callback(setattr, trainer, "should_stop", trainer.should_stop)
     trainer.should_stop = True
-    if (every := trainer.check_val_every_n_epoch) != 1:  # with 1, savers work at an epoch's end
+    every = trainer.check_val_every_n_epoch
+    if every != 1:  # with 1, savers work at an epoch's end
         undo.callback(setattr, trainer, "check_val_every_n_epoch", every)
         trainer.check_val_every_n_epoch = None
 
@@ -28,41 +31,51 @@ def tell_of_epochs(trainer: Any, session: Session) -> None:
     """At the run's end, warn if this node has not come to the trainer's last epoch."""
     if session.progress != 1 or not has_end(session, planned(trainer)):
         return
-    if (own := trainer.current_epoch + 1) < (epochs := planned(trainer, "epoch")):
+    own_epochs = trainer.current_epoch + 1
+    planned_epochs = planned(trainer, "epoch")
+    if own_epochs < planned_epochs:
         logger.warning(
-            "the run has ended in this node's epoch %d of %d: current_epoch counts only its own "
-            "batches. If something is to happen in a later epoch, let it depend on "
-            "callback.progress * %d. To unfreeze a part, raise its learning rate from 0",
-            own,
-            *[math.ceil(epochs)] * 2,
+            "the run has ended in this node's epoch %d of %d. For data that is not dealt or has no "
+            "length, current_epoch counts only the node's own passes; callback.progress follows "
+            "the run",
+            own_epochs,
+            math.ceil(planned_epochs),
         )
 
 
-def take_schedules(trainer: Any, session: Session, undo: ExitStack) -> Iterator[Following]:
+def take_schedules(
+    trainer: Any, session: Session, position: RunPosition, undo: ExitStack
+) -> Iterator[RunSchedule]:
     """The schedules that follow the run from now on. Lightning no longer steps them."""
     module = trainer.lightning_module
-    for config in trainer.lr_scheduler_configs if module.automatic_optimization else ():
+    if not module.automatic_optimization:
+        return
+    for config in trainer.lr_scheduler_configs:
         length = planned(trainer, config.interval) / config.frequency
         if not config.reduce_on_plateau and can_follow(session, config.scheduler, length):
             undo.callback(setattr, config, "frequency", config.frequency)
             config.frequency = sys.maxsize
             advance = partial(module.lr_scheduler_step, config.scheduler, None)
-            yield Following(session, config.scheduler, math.ceil(length), advance)
+            yield RunSchedule(position, config.scheduler, math.ceil(length), advance)
 
 
 def plan_of(trainer: Any) -> Plan:
-    """If the first loader names no batch size, a batch counts as one sample."""
+    """Read the trainer's plan. If its first loader names no batch size, a batch is one sample."""
     loader = internals.train_loaders(trainer)[0]
     parts = loader, getattr(loader, "batch_sampler", None)
     sizes = (getattr(part, "batch_size", None) for part in parts)
-    size = next((one for one in sizes if type(one) is int), 1)
-    done = trainer.global_step // max(len(trainer.optimizers), 1)  # it counts each optimizer
-    return Plan(planned(trainer), size, trainer.accumulate_grad_batches, done)
+    return Plan(
+        steps=planned(trainer),
+        batch_size=next((int(size) for size in sizes if isinstance(size, Integral)), 1),
+        accumulation=int(trainer.accumulate_grad_batches),
+        done=trainer.global_step // max(len(trainer.optimizers), 1),  # it counts each optimizer
+    )
 
 
 def planned(trainer: Any, interval: str = "step") -> float:
     """The steps or epochs that the trainer would make alone; −1 or infinity if that is unknown."""
-    steps, batches = trainer.estimated_stepping_batches, trainer.num_training_batches
+    steps = float(trainer.estimated_stepping_batches)
+    batches = trainer.num_training_batches
     if interval == "step":
         return steps
     if math.isinf(batches):

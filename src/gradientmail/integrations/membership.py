@@ -6,6 +6,7 @@ import threading
 import weakref
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from multiprocessing import parent_process
 from multiprocessing.util import Finalize
 from pathlib import Path
@@ -17,9 +18,9 @@ from torch import Tensor, nn
 
 from gradientmail.algorithm.diloco import DiLoCo, Rda
 from gradientmail.data.feed import Feed
-from gradientmail.events import Event, log_events
+from gradientmail.events import Event, RunUnfinished, log_events
 from gradientmail.events.metrics import ROUND, metrics_of
-from gradientmail.events.reporting import checked, logger
+from gradientmail.events.reporting import Announcer, checked, logger
 from gradientmail.integrations.advice import Advice
 from gradientmail.integrations.callers import is_handling_signal
 from gradientmail.integrations.counting import Count, counter_for
@@ -30,7 +31,9 @@ from gradientmail.integrations.length import (
     warn_if_short,
     with_total,
 )
+from gradientmail.integrations.position import RunPosition
 from gradientmail.integrations.watching import pass_evaluation, show_progress
+from gradientmail.integrations.weights import WeightSample
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import stop_signals, workers
 from gradientmail.session.session import Session
@@ -48,9 +51,9 @@ class Plan(NamedTuple):
     """What a trainer would do alone."""
 
     steps: float
-    """Of the optimizer; −1 or infinity if that is unknown."""
+    """The optimizer's steps; −1 or infinity if they are unknown."""
     batch_size: int
-    """On each rank."""
+    """The examples in a batch of one rank."""
     accumulation: int
     done: int = 0
     """The steps in the checkpoint that it resumes from."""
@@ -65,14 +68,25 @@ class Membership:
     _is_stripped = False
     shows_progress = False
     """Whether to print the run's progress now and then."""
-    _evaluated: Session | None = None
+    _evaluated: TrainerSession | None = None
     """The session that gets the trainer's evaluations. The last one comes after its ``close``."""
     _unit = ""
-    """The session's ``count``."""
+    """How this node counts its batches: the ``count`` of its session."""
     _advice: Advice | None = None
-    _plan = Plan(-1, 1, 1)
+    _plan = Plan(steps=-1, batch_size=1, accumulation=1)
     _step_samples = 0
     """About the samples of all ranks in the last step; 0 before the first."""
+    position: RunPosition | None = None
+    """Where the run is; None if it has no length."""
+    _own_steps = 0
+    _own_samples = 0
+    """The samples of this rank since it joined."""
+    _gathered_at: float | None = None
+    """The session's progress when the ranks last added up their samples."""
+    _model: nn.Module | None = None
+    _commit: WeightSample | None = None
+    """A sample of the weights that ``close`` has left in the model."""
+    _is_stopped_early = False
 
     def __init__(
         self,
@@ -91,7 +105,8 @@ class Membership:
         self._mailbox = mailbox
         self.place = mailbox, options.get("learner_id")
         """The run and the id under which this trainer joins."""
-        self._counter, self._count = counter_for(count), count
+        self._count = count
+        self._counter = counter_for(count)
         self._is_planned = total_samples == "trainer"
         if self._is_planned and callable(count):
             raise ValueError(
@@ -102,21 +117,25 @@ class Membership:
         self._options = with_total({**options, "callbacks": callbacks}, total_samples)
         self._samples: int | Tensor = 0
         self._metrics: dict[str, float] = {}
-        self._ranks, self._readers, self._counts = 1, 1, True
-        self.session: Session | None = None
+        self._ranks = 1
+        self._readers = 1
+        """The number of ranks that get different batches."""
+        self._is_reader = True
+        """Whether this rank counts its batches: of those that share them, only the first does."""
+        self.session: TrainerSession | None = None
         """The open session; None before and after the training."""
         self.stop_signal: int | None = None
         """The signal of ``stop_on`` that ends this training or ended the last, on all ranks."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """A copy has not joined."""
-        idle = {"session": None, "_evaluated": None, "_advice": None, "_samples": 0}
-        return vars(self) | idle | {"_metrics": self._metrics.copy()}
+        """Return the state for a copy, which has not joined."""
+        idle = dict.fromkeys(("session", "position", "_evaluated", "_advice", "_model", "_commit"))
+        return vars(self) | idle | {"_samples": 0, "_metrics": self._metrics.copy()}
 
     @classmethod
     def stripped(cls) -> Self:
-        """One that can always be pickled, because it has no options. It cannot join."""
-        member = cls("", "samples", None, {})
+        """Make a membership without options, which can always be pickled but cannot join."""
+        member = cls(mailbox="", count="samples", total_samples=None, options={})
         member._is_stripped = True
         return member
 
@@ -137,27 +156,48 @@ class Membership:
         """
         if self._is_stripped:
             raise ValueError(STRIPPED)
-        self._samples, self._ranks, self.stop_signal = 0, ranks, None
-        self._plan, self._readers, self._step_samples = plan, ranks // sharing, 0
-        self._counts = sharing == 1 or dist.get_rank() % sharing == 0
-        self._metrics.clear()
-        options = self._options | {"callbacks": (*self._options["callbacks"], self._note)}
-        samples = plan.batch_size * plan.accumulation * self._readers
-        steps = Steps(plan.steps, plan.done, samples)
+        rank = dist.get_rank() if ranks > 1 else 0
+        self._plan = plan
+        self._ranks = ranks
+        self._readers = ranks // sharing
+        self._is_reader = rank % sharing == 0
+        self._forget_last_training()
+        callbacks = self._options["callbacks"]
+        if rank == 0:
+            callbacks = [partial(self._pass_on, Announcer(callbacks))]
+        options = self._options | {"callbacks": (*callbacks, self._note)}
+        step_samples = plan.batch_size * plan.accumulation * self._readers
+        steps = Steps(planned=plan.steps, done=plan.done, samples=step_samples)
         if ranks > 1:
             options.setdefault("group", dist.group.WORLD)
         self._end_predecessor()
         session = TrainerSession(model, self._mailbox, options, self._wanted_unit(), steps)
-        self.session = self._evaluated = session
+        self.session = session
+        self._evaluated = session
+        self._model = model
         self._unit = session.count
+        if session.progress is not None:
+            known_samples = step_samples if self._unit == "trainer" else 0
+            self.position = RunPosition(session, plan.steps, known_samples)
         if not callable(self._count):
             self._counter = counter_for("auto" if self._unit == "auto" else "samples")
         workers.release(self)  # the session has taken over
-        self._advice = Advice(self.session) if ranks == 1 or dist.get_rank() == 0 else None
+        self._advice = Advice(session) if rank == 0 else None
         _joined.last = weakref.ref(self)
         if parent_process() is not None and threading.current_thread() is threading.main_thread():
             # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
             Finalize(self, _leave_at_exit, (weakref.ref(self),), exitpriority=0)
+
+    def _forget_last_training(self) -> None:
+        self.stop_signal = None
+        self.position = None
+        self._samples = 0
+        self._step_samples = 0
+        self._own_steps = 0
+        self._own_samples = 0
+        self._gathered_at = None
+        self._commit = None
+        self._metrics.clear()
 
     def _wanted_unit(self) -> str:
         if callable(self._count):
@@ -197,9 +237,10 @@ class Membership:
 
     def count(self, batch: object, feed: Feed | None = None) -> None:
         """Add a micro-batch to the next step. The sum stays on the batch's device until then."""
-        if self._counts:
-            added = self._plan.batch_size if self._unit == "trainer" else self._counter(batch)
-            self._samples = self._samples + added
+        if self._unit == "trainer":  # on every rank, so that all know the node's count
+            self._samples += self._plan.batch_size
+        elif self._is_reader:
+            self._samples = self._samples + self._counter(batch)
         if self._advice is not None:
             self._advice.see_batch(batch, feed)
 
@@ -208,23 +249,48 @@ class Membership:
         if self._advice is not None:
             self._advice.see_rate(rate, self._plan.steps * self._step_samples)
 
-    def step(self, loss: object, *, skipped: bool = False) -> None:
+    def step(self, loss: object) -> None:
         """End an optimizer step over the batches counted since the last one."""
-        samples, self._samples = self._samples, 0
-        if self.session is not None and not skipped:
-            # Count a step even if its batches had no labels. It still moves the parameters, and all
-            # ranks must count the same steps. In a plan, an epoch's last step counts as a full one.
-            least = (
-                self._plan.batch_size * self._plan.accumulation if self._unit == "trainer" else 1
-            )
-            own = max(int(samples), least) if self._counts else 0
-            self.session.step(samples=own, loss=loss)
-            is_first, self._step_samples = not self._step_samples, own * self._readers
-            if is_first and self._advice is not None and not self._is_planned:
-                unit = "tokens" if isinstance(samples, Tensor) else "samples"
-                unit = "the results of count=" if callable(self._count) else unit
-                warn_if_short(self.session, self._plan.steps, self._step_samples, unit)
-            self.stop_signal = self.stop_signal or self.session.stop_signal
+        counted = self._samples
+        self._samples = 0
+        session = self.session
+        if session is None:
+            return
+        # Count a step even if its batches had no labels. It still moves the parameters, and all
+        # ranks must count the same steps. In a plan, an epoch's last step counts as a full one.
+        least = self._plan.batch_size * self._plan.accumulation if self._unit == "trainer" else 1
+        samples = max(int(counted), least)
+        session.count_step(samples if self._is_reader else 0, loss)
+        self._own_steps += 1
+        self._own_samples += samples
+        self._step_samples = samples * self._readers
+        self._update_position(session)
+        if self._own_steps == 1 and self._advice is not None and not self._is_planned:
+            warn_if_short(session, self._plan.steps, self._step_samples, self._unit_of(counted))
+        self.stop_signal = self.stop_signal or session.stop_signal
+
+    def _update_position(self, session: Session) -> None:
+        if self.position is None:
+            return
+        if self._ranks == 1 or self._unit == "trainer":
+            self.position.update(self._own_steps, self._own_samples * self._readers)
+        elif session.progress != self._gathered_at:  # the ranks have just met in ``step`` anyway
+            self._gathered_at = session.progress
+            group = self._options.get("group")
+            counts = [0] * dist.get_world_size(group)
+            dist.all_gather_object(counts, self._own_samples if self._is_reader else 0, group)
+            self.position.update(self._own_steps, sum(counts))
+
+    def _unit_of(self, counted: int | Tensor) -> str:
+        """Name what the counter has counted, for a message."""
+        if callable(self._count):
+            return "the results of count="
+        return "tokens" if isinstance(counted, Tensor) else "samples"
+
+    def check_evaluated_weights(self) -> None:
+        """Note whether the model holds the commit. Call it at an evaluation's first batch."""
+        if self._evaluated is not None and self._commit is not None:
+            self._evaluated.note_weights(are_commit=self._commit.is_unchanged())
 
     def log_evaluation(self, metrics: Mapping[str, Any]) -> None:
         """Pass on an evaluation from between ``join`` and ``abandon``."""
@@ -232,7 +298,7 @@ class Membership:
 
     @property
     def awaits_signal(self) -> bool:
-        """Whether ``check_signal`` may still find one."""
+        """Whether ``check_signal`` may still find a signal of ``stop_on``."""
         return bool(self.session and self._options.get("stop_on") and not self.stop_signal)
 
     def check_signal(self, device: torch.device) -> None:
@@ -248,25 +314,38 @@ class Membership:
         """The largest ``value`` of all ranks."""
         if self._ranks == 1:
             return value
-        dist.all_reduce(values := torch.tensor(value, device=device), dist.ReduceOp.MAX)
-        return int(values)
+        largest = torch.tensor(value, device=device)
+        dist.all_reduce(largest, dist.ReduceOp.MAX)
+        return int(largest)
 
     @property
     def stopping(self) -> bool:
         """Whether the run's end or a signal of ``stop_on`` ends the training."""
         return self.session is not None and self.session.stopping
 
-    def close(self) -> None:
-        """Leave the run, with the newest commit in the model."""
-        session, self.session = self.session, None
-        if session is not None:
-            session.close()
-            self._metrics[ROUND], self.stop_signal = session.rounds_seen, session.stop_signal
+    def close(self, *, stopped_early: bool) -> None:
+        """Leave the run, with the newest commit in the model.
+
+        A trainer has ``stopped_early`` if a callback has asked it to end before its limit.
+        """
+        session = self.session
+        if session is None or self._model is None:
+            return
+        self.session = None
+        self._is_stopped_early = stopped_early
+        session.close()
+        self._commit = WeightSample(self._model)
+        self._metrics[ROUND] = session.rounds_seen
+        self.stop_signal = session.stop_signal
 
     def abandon(self, error: BaseException | None = None) -> None:
         """Leave the run at once; the model stays as it is. The other ranks report ``error``."""
-        session, self.session = self.session, None
+        session = self.session
+        self.session = None
+        self.position = None
         self._evaluated = None
+        self._model = None
+        self._commit = None
         workers.release(self)
         if session is not None:
             session.__exit__(BaseException, error if isinstance(error, Exception) else None, None)
@@ -277,6 +356,11 @@ class Membership:
         if self.session is not None:
             metrics[ROUND] = self.session.rounds_seen
         return metrics
+
+    def _pass_on(self, announce: Announcer, event: Event) -> None:
+        """Give an event to the user's callbacks, except advice to restart after a wanted stop."""
+        if not (self._is_stopped_early and isinstance(event, RunUnfinished)):
+            announce(event)
 
     def _note(self, event: Event) -> None:
         self._metrics.update(metrics_of(event))

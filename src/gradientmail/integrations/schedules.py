@@ -8,6 +8,7 @@ from typing import Any
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from gradientmail.integrations.length import has_end
+from gradientmail.integrations.position import DIGITS, RunPosition
 from gradientmail.session.session import Session
 
 
@@ -31,16 +32,18 @@ def rate_of(optimizer: Any) -> float:
 
 
 @dataclass
-class Following:
+class RunSchedule:
     """A scheduler of ``length`` positions, which ``advance`` moves on by one.
 
     It can stand in for the scheduler, and then ignores the trainer's calls of ``step``.
     """
 
-    session: Session
+    run: RunPosition
     scheduler: Any
     length: int
     advance: Callable[[], object]
+    skipped_steps: int = 0
+    """The steps for which the trainer has held its schedule back, after an overflow."""
 
     def __post_init__(self) -> None:
         """Catch up with the run, before the optimizer's first step."""
@@ -50,14 +53,15 @@ class Following:
 
     def follow(self) -> None:
         """Go to the run's position. Stay at the last one: some schedulers raise beyond it."""
-        target = min(round((self.session.progress or 0.0) * self.length, 6), self.length - 1)
+        reached = int(round(self.run.progress * self.length, DIGITS))
+        target = max(min(reached - self.skipped_steps, self.length - 1), 0)
         if isinstance(self.scheduler, LambdaLR):  # it needs no history, so it can also go back
-            self.scheduler.last_epoch = int(target) - 1
-        for _ in range(int(target) - _position_of(self.scheduler)):
+            self.scheduler.last_epoch = target - 1
+        for _ in range(target - _position_of(self.scheduler)):
             self.advance()
 
     def step(self) -> None:
-        """Do nothing."""
+        """Ignore the trainer's call: only ``follow`` moves the schedule."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("scheduler"), name)

@@ -6,6 +6,7 @@ trainer that calls it, and wraps six of the trainer's methods during training.
 """
 
 import math
+import operator
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
@@ -36,7 +37,8 @@ from gradientmail.integrations.callers import calling_trainer
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.length import TotalSamples
 from gradientmail.integrations.membership import Membership, Plan
-from gradientmail.integrations.schedules import Following, can_follow, rate_of
+from gradientmail.integrations.schedules import RunSchedule, can_follow, rate_of
+from gradientmail.integrations.transformers_epochs import TransformersEpochs
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.reading import open_feed
 from gradientmail.session.session import Session, member_of
@@ -47,6 +49,7 @@ STATE_FILE = "gradientmail.pt"
 """The file in a checkpoint's folder that holds the session's state."""
 PRINTED = frozenset(PREFIX + name for name in ("round", "learners", "loss"))
 """The run's metrics in the trainer's log line. Its loggers get all."""
+PRINTERS = (PrinterCallback, ProgressCallback)
 NO_RESULTS = ("epoch", "_runtime", "_per_second", "_time", "_tokens", "_tokens_seen")
 """The endings of the entries in an evaluation that say nothing of the model."""
 
@@ -80,6 +83,11 @@ class GradientMailCallback(TrainerCallback):
     _feed: Feed | None = None
     _epoch: tuple[object, Iterator[Any]] | None = None
     """The trainer's iterator over this epoch, and the one that is read in its place."""
+    _run_epochs: TransformersEpochs | None = None
+    _own_epoch = 0.0
+    """The value of ``state.epoch`` by the trainer's own loop."""
+    _has_checked_weights = False
+    """Whether the present evaluation has found out if it measures the commit."""
 
     def __init__(
         self,
@@ -95,8 +103,15 @@ class GradientMailCallback(TrainerCallback):
         self._trainer: Any = None
         self._wrapped = ExitStack()
         self._loss: torch.Tensor | None = None
-        self._uncounted = self._stop_postponed = self._may_break_off = False
-        self._saved_at, self._is_fresh = -1, True
+        self._uncounted = False
+        """Whether the present micro-batch has yet to be counted."""
+        self._stop_postponed = False
+        self._may_break_off = False
+        """Whether an evaluation is under way that a signal may end."""
+        self._saved_at = -1
+        """The step of the newest checkpoint."""
+        self._is_fresh = True
+        """Whether the training has begun at step 0."""
 
     @property
     def session(self) -> Session | None:
@@ -119,10 +134,8 @@ class GradientMailCallback(TrainerCallback):
                 "the trials of a hyperparameter search would all train one run; search without "
                 "GradientMailCallback"
             )
-        size = (state if args.auto_find_batch_size else args).train_batch_size
-        plan = Plan(state.max_steps, size, args.gradient_accumulation_steps, state.global_step)
-        of_trl = {x.__name__ for x in type(trainer).__mro__ if x.__module__.startswith("trl.")}
-        if of_trl and "SFTTrainer" not in of_trl:
+        plan = _plan_of(args, state)
+        if _learns_from_rewards(args):
             self._member.prefer_merge(Rda())  # a flat spectrum slows the few directions of a reward
         model = trainer.model_wrapped if trainer.is_deepspeed_enabled else trainer.model
         self._member.join(model, plan, ranks=args.world_size, sharing=_sharing(trainer))
@@ -134,13 +147,26 @@ class GradientMailCallback(TrainerCallback):
             if broadcast_object_list([saved is not None])[0]:
                 self._member.restore(saved or {})
         self._is_fresh = state.global_step == 0
-        if (session := self.session) is not None and session.progress is not None:
-            self._open_feed(session, kwargs["train_dataloader"], plan)
-            owner = _scheduler_owner(trainer)
-            own = owner.lr_scheduler
-            if can_follow(session, own, state.max_steps):
-                self._wrapped.callback(_restore_scheduler, owner)
-                owner.lr_scheduler = Following(session, own, state.max_steps, own.step)
+        self._follow_run(kwargs["train_dataloader"], plan)
+
+    def _follow_run(self, loader: Any, plan: Plan) -> None:
+        """If the run has a length, let it decide the data, the epochs and the learning rate."""
+        session = self.session
+        position = self._member.position
+        if session is None or position is None:
+            return
+        self._open_feed(session, loader, plan)
+        # A stream's pass ends with the run's anyway. Data that is not dealt would begin again
+        # after a shortened epoch, and its end would never be read.
+        is_dealt = type(self._feed) is not Feed
+        epoch_steps = math.ceil(operator.length_hint(loader) / plan.accumulation)
+        if is_dealt and epoch_steps and not isinstance(self._feed, StreamFeed):
+            self._run_epochs = TransformersEpochs(position, epoch_steps, self._trainer.state)
+        owner = _scheduler_owner(self._trainer)
+        scheduler = owner.lr_scheduler
+        if can_follow(session, scheduler, plan.steps):
+            self._wrapped.callback(_restore_scheduler, owner)
+            owner.lr_scheduler = RunSchedule(position, scheduler, int(plan.steps), scheduler.step)
 
     def _open_feed(self, session: Session, loader: Any, plan: Plan) -> None:
         done = 0 if self._trainer.args.ignore_data_skip else plan.done * plan.accumulation
@@ -155,10 +181,16 @@ class GradientMailCallback(TrainerCallback):
         """Count the optimizer step; after the last one, leave the run."""
         if (session := self.session) is None:
             return
-        loss, self._loss = self._loss, None
-        self._member.step(loss, skipped=self._trainer.accelerator.optimizer_step_was_skipped)
+        was_skipped = self._trainer.accelerator.optimizer_step_was_skipped  # after an overflow
+        self._member.step(None if was_skipped else self._loss)
+        self._loss = None
+        self._own_epoch = state.epoch
+        if self._run_epochs is not None:
+            self._run_epochs.end_step(state, control)
         scheduler = _scheduler_owner(self._trainer).lr_scheduler
-        if isinstance(scheduler, Following):
+        if isinstance(scheduler, RunSchedule):
+            if was_skipped:
+                scheduler.skipped_steps += 1
             scheduler.follow()
         elif self._is_fresh:
             self._member.see_rate(rate_of(self._trainer.optimizer))
@@ -168,24 +200,29 @@ class GradientMailCallback(TrainerCallback):
 
     def _move_bar(self, state: Any, progress: float | None) -> None:
         """Let the bar show the run, or the trainer's own steps if these will end it sooner."""
-        for one in _bars(self._trainer):
-            if progress is not None and one.training_bar is not None:
+        for display in _bars(self._trainer):
+            if progress is not None and display.training_bar is not None:
                 step = max(int(progress * state.max_steps), state.global_step)
-                one.training_bar.update(step - one.training_bar.n)
-                one.current_step = state.global_step  # so that it adds nothing itself
+                display.training_bar.update(step - display.training_bar.n)
+                display.current_step = state.global_step  # so that it adds nothing itself
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Leave the run if training ends here unexpectedly, as when the data runs out."""
-        last = control.should_training_stop or math.ceil(state.epoch or 0) >= state.num_train_epochs
+        epochs = max(math.ceil(self._own_epoch), state.epoch or 0)
+        is_last = control.should_training_stop or epochs >= state.num_train_epochs
         if self.stop_signal:
             self._save_and_leave(args, state, control)
-        elif self.session is not None and last:
+        elif self.session is not None and is_last:
             self._finish(args, state, control)
             if state.global_step == self._saved_at == state.best_global_step:
-                control.should_evaluate = control.should_save = False  # keep the best checkpoint
+                control.should_evaluate = False
+                control.should_save = False  # keep the best checkpoint
 
     def on_prediction_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """After a signal, break off the trainer's evaluation."""
+        """Note whose weights are evaluated. After a signal, break the evaluation off."""
+        if not self._has_checked_weights:
+            self._has_checked_weights = True
+            self._member.check_evaluated_weights()
         if self._may_break_off:
             self._member.check_signal(args.device)
             if self.stop_signal:
@@ -193,8 +230,9 @@ class GradientMailCallback(TrainerCallback):
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Pass the results on to the run."""
-        found = (kwargs.get("metrics") or {}).items()
-        self._member.log_evaluation({name: x for name, x in found if not name.endswith(NO_RESULTS)})
+        metrics = kwargs.get("metrics") or {}
+        results = {name: value for name, value in metrics.items() if not name.endswith(NO_RESULTS)}
+        self._member.log_evaluation(results)
         self.on_save(args, state, control)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -206,7 +244,8 @@ class GradientMailCallback(TrainerCallback):
         if self.stop_signal:
             self._save_and_leave(args, state, control)
         elif self.session is not None and control.should_training_stop:
-            control.should_training_stop, self._stop_postponed = False, True
+            control.should_training_stop = False
+            self._stop_postponed = True
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Shorten the line that is printed next, and go on as after a checkpoint."""
@@ -250,19 +289,26 @@ class GradientMailCallback(TrainerCallback):
         optimizer = getattr(self._trainer.optimizer, "optimizer", self._trainer.optimizer)
         if not hasattr(optimizer, "eval"):
             optimizer = getattr(optimizer, "optimizer", None)
-        getattr(optimizer, "eval", lambda: None)()
-        self._member.close()
+        if optimizer is not None and hasattr(optimizer, "eval"):
+            optimizer.eval()
+        state = self._trainer.state
+        is_asked = self._stop_postponed or self._trainer.control.should_training_stop
+        self._member.close(stopped_early=is_asked and state.global_step < state.max_steps)
 
     # The trainer's methods
 
     def _attach(self, trainer: Any) -> None:
-        self._trainer, self._loss, self._saved_at = trainer, None, -1
-        self._uncounted = self._stop_postponed = False
+        self._trainer = trainer
+        self._loss = None
+        self._saved_at = -1
+        self._own_epoch = 0.0
+        self._uncounted = False
+        self._stop_postponed = False
         # Put this callback after the others, so that it sees their requests to stop, but before
         # those that print. Make a new list, because the trainer is iterating over the old one.
         trainer.callback_handler.callbacks = sorted(
             trainer.callback_handler.callbacks,
-            key=lambda one: (type(one) in (PrinterCallback, ProgressCallback), one is self),
+            key=lambda callback: (type(callback) in PRINTERS, callback is self),
         )
         wrappers: dict[str, Method] = {
             "get_batch_samples": self._get_batch_samples,
@@ -281,7 +327,10 @@ class GradientMailCallback(TrainerCallback):
             setattr(trainer, name, update_wrapper(partial(wrapper, method), method))
 
     def _detach(self) -> None:
-        self._trainer = self._feed = self._epoch = None
+        self._trainer = None
+        self._feed = None
+        self._epoch = None
+        self._run_epochs = None
         self._wrapped.close()
         self._member.abandon()
 
@@ -329,6 +378,7 @@ class GradientMailCallback(TrainerCallback):
 
     def _evaluate(self, method: Method, *a: Any, **kw: Any) -> Any:
         """Evaluate until a signal comes. All metrics are then NaN, which is never the best."""
+        self._has_checked_weights = False
         if self._may_break_off:  # one of several data sets
             return method(*a, **kw)
         self._may_break_off = True
@@ -355,8 +405,30 @@ class GradientMailCallback(TrainerCallback):
         return result
 
 
+def _plan_of(args: Any, state: Any) -> Plan:
+    """Read the trainer's plan. Its numbers may be NumPy's."""
+    batch_size = state.train_batch_size if args.auto_find_batch_size else args.train_batch_size
+    return Plan(
+        steps=int(state.max_steps),
+        batch_size=int(batch_size),
+        accumulation=int(args.gradient_accumulation_steps),
+        done=state.global_step,
+    )
+
+
+def _learns_from_rewards(args: Any) -> bool:
+    """Whether these are the arguments of one of TRL's methods other than supervised fine-tuning.
+
+    The arguments name the method more surely than the trainer's class, which may be a copy.
+    """
+    configs = {kind.__name__ for kind in type(args).__mro__ if kind.__module__.startswith("trl.")}
+    return bool(configs) and "SFTConfig" not in configs
+
+
 def _bars(trainer: Any) -> list[Any]:
-    return [one for one in trainer.callback_handler.callbacks if type(one) is ProgressCallback]
+    """The trainer's callbacks that draw a progress bar in a terminal."""
+    callbacks = trainer.callback_handler.callbacks
+    return [callback for callback in callbacks if type(callback) is ProgressCallback]
 
 
 def _scheduler_owner(trainer: Any) -> Any:
@@ -368,7 +440,7 @@ def _scheduler_owner(trainer: Any) -> Any:
 
 def _restore_scheduler(owner: Any) -> None:
     """Put the original scheduler back, unless a new one was made after an exception."""
-    if isinstance(owner.lr_scheduler, Following):
+    if isinstance(owner.lr_scheduler, RunSchedule):
         owner.lr_scheduler = owner.lr_scheduler.scheduler
 
 

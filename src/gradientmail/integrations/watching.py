@@ -28,7 +28,7 @@ def pass_evaluation(session: Session | None, metrics: Mapping[str, Any]) -> None
 
 
 def show_progress(event: Event) -> None:
-    """A session's callback, for a trainer whose own progress bar cannot follow the run."""
+    """Print the run's progress, for a trainer whose own progress bar cannot follow the run."""
     is_logged = logger.isEnabledFor(logging.INFO)
     if isinstance(event, TrainingProgress) and event.done and not is_logged:
         sys.stderr.write(f"\ngradientmail: {event.done}\n")

@@ -1,0 +1,91 @@
+"""Ends an epoch of Lightning's ``Trainer`` whenever the run has made a pass over the data."""
+
+import math
+import sys
+from contextlib import ExitStack
+from typing import Any
+
+from gradientmail.integrations import lightning_internals as internals
+from gradientmail.integrations.position import RunPosition
+
+
+class LightningEpochs:
+    """Keeps ``current_epoch``, and the validations within an epoch, in step with the run."""
+
+    def __init__(self, trainer: Any, position: RunPosition) -> None:
+        self._trainer = trainer
+        self._position = position
+        self._accumulation = trainer.accumulate_grad_batches
+        """The batches in a step of the plan. A callback may change the trainer's number later."""
+        self._first_step = trainer.current_epoch * self._epoch_steps()
+        """The position at which the present epoch begins."""
+        self._run_batches = 0
+        """The batches of the present epoch that the run has trained on."""
+        self._undo = ExitStack()
+
+    def skip_missed_epochs(self, callback: object) -> None:
+        """Go on to the run's epoch. Call it from the ``on_train_epoch_start`` of ``callback``.
+
+        That hook is called for every missed epoch, since it may unfreeze a part in just that one.
+        The hooks of an epoch's end are not: they expect its batches, and would use up patience.
+        """
+        trainer = self._trainer
+        module = trainer.lightning_module
+        place = trainer.callbacks.index(callback)
+        while self._ends_by(self._position.step):
+            for later in trainer.callbacks[place + 1 :]:
+                later.on_train_epoch_start(trainer, module)
+            module.on_train_epoch_start()
+            self.end_epoch()
+            internals.skip_epoch(trainer)
+            for earlier in trainer.callbacks[:place]:
+                earlier.on_train_epoch_start(trainer, module)
+
+    def begin_batch(self, index: int) -> None:
+        """Decide whether the epoch ends after this batch, and whether a validation follows it.
+
+        This cannot wait for the step: schedulers and ``training_step`` ask for ``is_last_batch``.
+        """
+        trainer = self._trainer
+        before = max(self._run_batches, index)
+        after = max(self._run_batches, index + 1)
+        if (index + 1) % trainer.accumulate_grad_batches == 0:  # else gradients are pending
+            step = self._position.step + 1
+            if self._ends_by(step):
+                internals.make_last_batch(trainer)
+                after = trainer.num_training_batches
+            else:
+                batches = int(step - self._first_step) * self._accumulation
+                after = max(after, min(batches, trainer.num_training_batches - 1))
+        self._run_batches = after
+        self._validate_if_due(before, after)
+
+    def end_epoch(self) -> None:
+        """Count on from the end of the present epoch. The next one may have another length."""
+        self.restore_interval()
+        self._first_step += self._epoch_steps()
+        self._run_batches = 0
+
+    def restore_interval(self) -> None:
+        """Give the trainer its own interval between validations back."""
+        self._undo.close()
+
+    def _epoch_steps(self) -> int:
+        return math.ceil(self._trainer.num_training_batches / self._accumulation)
+
+    def _ends_by(self, step: float) -> bool:
+        """Whether the present epoch is over at ``step``. The last ends only with the training."""
+        end = self._first_step + self._epoch_steps()
+        is_last = self._trainer.current_epoch + 1 == self._trainer.max_epochs
+        return end <= step and end < self._position.last_step and not is_last
+
+    def _validate_if_due(self, batches_before: int, batches_after: int) -> None:
+        """Have the trainer validate if it would do so alone between these places in an epoch."""
+        self.restore_interval()
+        trainer = self._trainer
+        interval = trainer.val_check_batch
+        if interval is None or trainer.check_val_every_n_epoch is None:
+            return  # it validates by time or by its own batches, whatever the epoch
+        is_due = batches_after // interval > batches_before // interval
+        self._undo.callback(setattr, trainer, "val_check_batch", interval)
+        trainer.val_check_batch = 1 if is_due else sys.maxsize

@@ -1,0 +1,52 @@
+"""Where the run is, in a trainer's own terms. The trainer's schedules and epochs follow this."""
+
+import math
+
+from gradientmail.integrations.length import TrainerSession
+
+DIGITS = 6
+"""Positions are rounded to so many digits, so that a float's error cannot delay a step."""
+
+
+class RunPosition:
+    """The position of a run that has ``total_samples``. It is the same on all ranks of a node."""
+
+    def __init__(self, session: TrainerSession, planned_steps: float, step_samples: int) -> None:
+        """``step_samples`` is what a step of this node counts, or 0 if its batches must show it."""
+        self._session = session
+        self._planned_steps = planned_steps if planned_steps > 0 else math.inf
+        self._fixed_step_samples = step_samples
+        self._step_samples: float = step_samples
+        self._progress_at_join = session.progress or 0.0
+        self._own_samples = 0
+
+    def update(self, own_steps: int, own_samples: int) -> None:
+        """Note what this node, with all its ranks, has trained on since it joined."""
+        self._own_samples = own_samples
+        self._step_samples = self._fixed_step_samples or own_samples / own_steps
+
+    @property
+    def progress(self) -> float:
+        """The run's progress, 0 to 1.
+
+        The session's figure lags by the rounds in flight. This one covers at least the node's own
+        steps, so that a node that trains alone has exactly the schedule of its plain script.
+        """
+        alone = self._progress_at_join + self._own_samples / self._session.length
+        return min(max(self._session.progress or 0.0, alone), 1.0)
+
+    @property
+    def step(self) -> float:
+        """The steps that this trainer would have made if it had done all the run's work so far."""
+        return self._step_at(self.progress) if self._step_samples else 0.0
+
+    @property
+    def last_step(self) -> float:
+        """The value of ``step`` at the run's end."""
+        return self._step_at(1.0) if self._step_samples else self._planned_steps
+
+    def _step_at(self, progress: float) -> float:
+        run_steps = self._session.length / self._step_samples
+        # A trainer that plans less than the whole run must keep enough epochs to finish it.
+        shortfall = max(run_steps - self._planned_steps, 0.0)
+        return max(round(progress * run_steps - shortfall, DIGITS), 0.0)

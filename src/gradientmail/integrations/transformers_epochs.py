@@ -1,0 +1,31 @@
+"""Ends an epoch of transformers' ``Trainer`` whenever the run has made a pass over the data."""
+
+import math
+from typing import Any
+
+from gradientmail.integrations.position import RunPosition
+
+
+class TransformersEpochs:
+    """Keeps ``state.epoch`` at the run's epoch during one training."""
+
+    def __init__(self, position: RunPosition, epoch_steps: int, state: Any) -> None:
+        """``epoch_steps`` are the optimizer steps in an epoch of the trainer alone."""
+        self._position = position
+        self._epoch_steps = epoch_steps
+        state.epoch = max(state.epoch or 0, position.step / epoch_steps)
+        self._completed = math.floor(state.epoch)
+        """The epochs that had ended before the present step."""
+
+    def end_step(self, state: Any, control: Any) -> None:
+        """Correct ``state.epoch``, and end the epoch if the run has come to the next one."""
+        # The trainer has just set it from its own loop, which may be ahead after a checkpoint.
+        epoch = max(state.epoch, self._position.step / self._epoch_steps)
+        # The last epoch ends only with the training, so that its evaluation is of the commit.
+        last_epoch = math.ceil(self._position.last_step / self._epoch_steps) - 1
+        completed = min(math.floor(epoch), last_epoch)
+        if completed > self._completed:
+            self._completed = completed
+            control.should_epoch_stop = True
+            epoch = float(math.floor(epoch))
+        state.epoch = epoch
