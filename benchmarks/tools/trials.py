@@ -23,6 +23,7 @@ import torch
 from safetensors.torch import load_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+from transformers.utils.logging import disable_progress_bar
 
 HERE = Path(__file__).absolute().parent
 NODES = ("a", "b")
@@ -30,6 +31,7 @@ PATIENCE_SECONDS = 1800
 SETTINGS = {
     "CUDA_VISIBLE_DEVICES": "",
     "DO_NOT_TRACK": "1",
+    "GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo",
     "GRADIO_ANALYTICS_ENABLED": "False",
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "HF_HUB_OFFLINE": "1",
@@ -65,6 +67,12 @@ class Trial:
 TRIALS = {
     "trl": Trial(f"trl sft {TRL_FLAGS}", TRL),
     "trl-preempted": Trial(f"trl sft {TRL_FLAGS}", TRL, signal.SIGTERM),
+    "trl-torchrun-preempted": Trial(
+        "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 -m trl.scripts.sft "
+        f"{TRL_FLAGS}",
+        TRL,
+        signal.SIGTERM,
+    ),
     "llamafactory": Trial(
         "llamafactory-cli train --model_name_or_path model --stage sft --do_train true "
         "--finetuning_type full --dataset_dir . --dataset pairs --template default "
@@ -79,6 +87,11 @@ TRIALS = {
     ),
     "lightning": Trial(LIGHTNING_CLI, LIGHTNING),
     "lightning-killed": Trial(LIGHTNING_CLI, LIGHTNING, signal.SIGKILL),
+    "lightning-spawn-preempted": Trial(
+        f"{LIGHTNING_CLI} --trainer.devices 2 --trainer.strategy ddp_spawn",
+        LIGHTNING,
+        signal.SIGTERM,
+    ),
 }
 
 
@@ -243,6 +256,7 @@ def main() -> int:
     arguments = parser.parse_args()
     if not set(arguments.trials) <= TRIALS.keys():
         parser.error(f"the trials are: {' '.join(TRIALS)}")
+    disable_progress_bar()
     status = 0
     with tempfile.TemporaryDirectory() as temporary:
         root = Path(arguments.keep or temporary).absolute()

@@ -20,6 +20,7 @@ ELSEWHERE = {
     "fine-tuning.md",
     "frameworks.md",
     "storage.md",
+    "tools.md",
     "trainers.md",
     "troubleshooting.md",
     "tutorial.md",

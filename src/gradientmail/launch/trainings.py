@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable
 
 from gradientmail.errors import GradientMailError
-from gradientmail.events import Event, Joined, log_events
 from gradientmail.events.reporting import logger
 from gradientmail.launch.folder import LaunchFolder
 from gradientmail.mailbox.s3.errors import KEY_VARIABLE
@@ -22,12 +21,7 @@ def make_callback[T](callback_class: Callable[..., T]) -> T:
         arguments["mailbox"] = open_with_key(arguments["mailbox"], customer_key)
     if threading.current_thread() is threading.main_thread():  # no other can catch signals
         arguments["stop_on"] = (signal.SIGTERM, signal.SIGHUP)
-    return callback_class(**arguments, callbacks=(log_events, _show_joining))
-
-
-def _show_joining(event: Event) -> None:
-    if isinstance(event, Joined):
-        sys.stderr.write(f"\ngradientmail: {event}\n")
+    return callback_class(**arguments)
 
 
 def begin() -> None:

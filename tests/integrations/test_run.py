@@ -1,0 +1,189 @@
+"""``gradientmail run`` with real trainers: as a whole, and the part inside a trainer's process."""
+
+import runpy
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import lightning
+import pytest
+import pytorch_lightning
+import torch
+from accelerate import Accelerator
+from accelerate.state import AcceleratorState
+from tests.docs.pages import snippets
+from tests.integrations import kit
+from tests.integrations.modules import QUIET, Module, Steps
+from torch.utils.data import DataLoader
+from transformers import Trainer, TrainingArguments
+
+import gradientmail as gm
+from gradientmail.commands import main
+from gradientmail.integrations import lightning as for_lightning
+from gradientmail.integrations import pytorch_lightning as for_pytorch_lightning
+from gradientmail.integrations import transformers as for_transformers
+from gradientmail.launch import VARIABLE
+from gradientmail.launch.folder import LaunchFolder
+from gradientmail.launch.transformers import add_callback
+
+ROWS = kit.rows(16)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "trl",
+        "lightning-killed",
+        pytest.param("trl-preempted", marks=pytest.mark.full_size),
+    ],
+)
+def test_an_unchanged_command_shares_an_epoch_between_two_nodes(name, tmp_path):
+    trials = runpy.run_path(kit.ROOT / "benchmarks/tools/trials.py")
+    programs = Path(sys.executable).parent
+    outcome = trials["Nodes"](trials["TRIALS"][name], programs, tmp_path, examples=600).train()
+    assert outcome.has_passed, outcome
+
+
+def test_without_the_command_the_entry_points_add_and_import_nothing():
+    code = """if True:
+        import sys
+        from importlib.metadata import entry_points
+        for package in ("lightning.pytorch", "pytorch_lightning"):
+            print(entry_points(group=f"{package}.callbacks_factory")["gradientmail"].load()())
+        print("torch" in sys.modules)
+    """
+    assert subprocess.check_output([sys.executable, "-c", code]).split() == [b"[]", b"[]", b"False"]
+
+
+@pytest.fixture
+def launch(monkeypatch, tmp_path_factory):
+    """Takes flags of ``gradientmail run``, and makes this process its command."""
+
+    async def adopt_this_process(_command, callback_arguments):
+        folder = LaunchFolder(tmp_path_factory.mktemp("launch"))
+        folder.write_arguments(callback_arguments)
+        monkeypatch.setenv(VARIABLE, str(folder.path))
+        return 0
+
+    def launch(*flags):
+        assert main(["run", kit.RUN, *flags, "--", "true"]) == 0
+        return LaunchFolder.inherited()
+
+    monkeypatch.setattr("gradientmail.launch.supervisor.supervise", adopt_this_process)
+    return launch
+
+
+def transformers_trainer(model):
+    arguments = TrainingArguments(
+        "out", num_train_epochs=1, per_device_train_batch_size=2, use_cpu=True, report_to="none"
+    )
+    return Trainer(model, arguments, train_dataset=ROWS)
+
+
+def train_with_transformers(model, own_mailbox=None):
+    trainer = transformers_trainer(model)
+    if own_mailbox:
+        trainer.add_callback(for_transformers.GradientMailCallback(own_mailbox))
+    add_callback(trainer.callback_handler)  # as the import hook does
+    trainer.train()
+
+
+def train_with_lightning(package, integration, model, own_mailbox=None):
+    class Wrapper(Steps, package.LightningModule):
+        def configure_callbacks(self):
+            return [integration.GradientMailCallback(own_mailbox)] if own_mailbox else []
+
+    module = Wrapper()
+    module.model = model
+    package.Trainer(max_epochs=1, default_root_dir="out", **QUIET).fit(module, DataLoader(ROWS, 2))
+
+
+each_trainer = pytest.mark.parametrize(
+    "train",
+    [
+        train_with_transformers,
+        partial(train_with_lightning, lightning, for_lightning),
+        partial(train_with_lightning, pytorch_lightning, for_pytorch_lightning),
+    ],
+    ids=["transformers", "lightning", "pytorch_lightning"],
+)
+
+
+@each_trainer
+def test_a_second_training_is_refused_and_keeps_its_model(train, launch):
+    launch("--node", "named")
+    train(kit.language_model())
+    assert {part["learner"] for part in kit.participants()} == {"named"}
+    second = kit.language_model(seed=1)
+    with pytest.raises(gm.GradientMailError, match="second training"):
+        train(second)
+    assert kit.same(kit.weights(second), kit.weights(kit.language_model(seed=1)))
+
+
+@each_trainer
+def test_a_script_with_the_callback_gets_no_second(train, launch, steps):
+    folder = launch()
+    train(kit.language_model(), own_mailbox="own")
+    assert len(steps) == 8
+    assert Path("own/manifest.json").exists()
+    assert not Path(kit.RUN, "manifest.json").exists()
+    assert folder.has_reached("joined")
+
+
+@each_trainer
+def test_sigterm_saves_publishes_and_ends_the_script(train, launch, steps):
+    def preempt_in_third_step(*_):
+        if len(steps) == 2:
+            signal.raise_signal(signal.SIGTERM)
+
+    launch("--set", "sync_every=100", "sync_warmup=0", "fragments=1")
+    model = kit.language_model()
+    model.register_forward_hook(preempt_in_third_step)
+    with pytest.raises(SystemExit, match="143"):
+        train(model)
+    assert [part["steps"] for part in kit.participants()] == [3]
+    assert [*Path("out").glob("checkpoint-3"), *Path("out").rglob("*step=3.ckpt")]
+
+
+@pytest.mark.parametrize(
+    ("flag", "first_step"), [("--total-samples", 2), ("--total-tokens", kit.labelled(ROWS[:2]))]
+)
+def test_flags_reach_a_trainer_on_another_thread_and_in_another_folder(
+    flag, first_step, launch, steps, monkeypatch, tmp_path
+):
+    launch(flag, "1k", "--no-deal", "--set", "outer_lr=0.5")
+    monkeypatch.chdir("runs")
+    with ThreadPoolExecutor() as threads:
+        threads.submit(train_with_lightning, lightning, None, kit.language_model()).result()
+    assert steps[0][0] == first_step
+    with gm.Session(Module(), tmp_path / kit.RUN) as session:
+        assert session.algorithm.total_samples == 1000
+        assert session.algorithm.outer_lr == 0.5
+
+
+@pytest.mark.parametrize("heading", ["Unsloth", "Diffusers", "Ray Train"])
+def test_a_recipe_trains_without_its_tool(heading):
+    AcceleratorState._reset_state(reset_partial_state=True)
+    model = kit.language_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    names = {
+        "trainer": transformers_trainer(model),
+        "make_trainer": lambda config: transformers_trainer(model),
+        "accelerator": Accelerator(gradient_accumulation_steps=2),
+        "args": SimpleNamespace(max_train_steps=8, train_batch_size=2, learning_rate=0.1),
+        "unet": model,
+        "optimizer": optimizer,
+        "train_dataloader": DataLoader(ROWS, 2),
+        "compute_loss": lambda batch: model(**batch).loss,
+    }
+    (recipe,) = snippets("docs/tools.md")[heading]
+    exec(recipe.replace("s3://my-bucket/run", kit.RUN), names)
+    if heading == "Ray Train":
+        with ThreadPoolExecutor() as threads:
+            threads.submit(names["train_func"], {"node": "a"}).result()
+    assert not kit.same(kit.weights(model), kit.weights(kit.language_model()))
+    assert kit.same(kit.weights(model), kit.commit(kit.language_model()))
