@@ -69,7 +69,7 @@ def write_run(folder: Path, rounds: int) -> None:
         record["closed_at"] += WEEK_SECONDS / rounds
         participant["local_step"] = number + 1
         record["participants"] = [
-            participant | {"learner": node, "metrics": {"loss": random.gauss(loss, 0.3)}}
+            participant | {"learner": node, "metrics": [["loss", random.gauss(loss, 0.3)]]}
             for node in nodes
         ]
         for ref in (record["theta"], record["outer"]):
