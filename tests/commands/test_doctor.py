@@ -12,7 +12,7 @@ from safetensors.numpy import save_file
 from tests.commands.histories import history
 
 import gradientmail as gm
-from gradientmail.commands.runs.bill import Plan, Prices, monthly_dollars, requests_of
+from gradientmail.commands.runs.bill import Prices, Workload, monthly_dollars, requests_of
 from gradientmail.commands.stores import checks
 from gradientmail.commands.stores.examining import Extent, examine
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
@@ -328,10 +328,12 @@ def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
 def test_the_run_at_the_address_is_priced_unless_flags_say_otherwise(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     history(3, learners=lambda number: "abc"[number:], step_seconds=4.0)
-    stored = Plan(3, 6, sync_every=20, fragments=2, step_seconds=4.0, delta_dtype="F16")
-    assert Plan(**cli(f"doctor run --json {QUICK}").json["plan"]) == stored
+    stored = Workload(3, 6, sync_every=20, fragments=2, step_seconds=4.0, delta_dtype="F16")
+    assert Workload(**cli(f"doctor run --json {QUICK}").json["plan"]) == stored
     found = cli(f"doctor run --nodes 2 --sync-every 1 --precision F4 --json {QUICK}").json["plan"]
-    assert Plan(**found) == replace(stored, nodes=2, sync_every=1, fragments=1, delta_dtype="F4")
+    assert Workload(**found) == replace(
+        stored, nodes=2, sync_every=1, fragments=1, delta_dtype="F4"
+    )
 
 
 def test_a_file_is_no_store(cli):
@@ -359,7 +361,7 @@ def test_the_keys_of_the_json(cli):
     [{"sync_every": 400}, {"fragments": 5}, {"poll": 5.0}, {"nodes": 2}, {"delta_dtype": "F4"}],
 )
 def test_what_lowers_the_bill(change):
-    usual = Plan(nodes=4, parameters=350_000_000, fragments=10)
+    usual = Workload(nodes=4, parameters=350_000_000, fragments=10)
     dollars = [
         sum(monthly_dollars(x, Prices()).values()) for x in (replace(usual, **change), usual)
     ]
@@ -421,14 +423,14 @@ def test_a_large_tensor_of_a_file_or_a_run_lengthens_the_period(cli, monkeypatch
 
 
 def test_egress_is_what_the_nodes_read():
-    plan = Plan(nodes=4, parameters=350_000_000, fragments=10)
+    plan = Workload(nodes=4, parameters=350_000_000, fragments=10)
     # 3 followers read 140 MB of commits and the closer 3 deltas of 140 MB, every 10 s.
     dollars = monthly_dollars(plan, Prices(egress=0.09))["egress"]
     assert dollars == pytest.approx(6 * 0.14 * 262_800 * 0.09)
 
 
 def test_large_payloads_are_several_requests():
-    small, large = (requests_of(Plan(2, count, 40, 4)) for count in (4_000_000, 400_000_000))
+    small, large = (requests_of(Workload(2, count, 40, 4)) for count in (4_000_000, 400_000_000))
     # 400 MB go in 16 parts, with one request to begin and one to end.
     assert large.puts - small.puts == 4 * (2 + 16 - 1)
     assert large.gets - small.gets == pytest.approx(2 * (16 - 1))

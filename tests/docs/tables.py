@@ -17,7 +17,7 @@ from types import ModuleType
 
 import gradientmail as gm
 from gradientmail.commands import COMMANDS
-from gradientmail.commands.runs.bill import Plan
+from gradientmail.commands.runs.bill import Workload
 from gradientmail.commands.runs.links import choices
 from gradientmail.events.base import shown_seconds
 from gradientmail.exchange import cursors, records
@@ -149,7 +149,7 @@ def periods() -> str:
     for name, parameters in {"100 M": 10**8, "1 B": 10**9, "7 B": 7 * 10**9}.items():
         for link, speeds in links.items():
             found = choices(
-                Plan(nodes=4, parameters=parameters).with_options(gm.DiLoCo.auto()), *speeds
+                Workload(nodes=4, parameters=parameters).with_options(gm.DiLoCo.auto()), *speeds
             )
             rows.append((name, link, *(shown_seconds(one.seconds) for one in found[::2])))
     return table(("parameters", "Mbit/s", "period", "with `merge`"), rows)

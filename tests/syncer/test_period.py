@@ -13,7 +13,7 @@ from gradientmail import DiLoCo, events
 from gradientmail.backend import NumpyBackend
 from gradientmail.clock import at_once, inline
 from gradientmail.commands.runs import links
-from gradientmail.commands.runs.bill import Plan
+from gradientmail.commands.runs.bill import Workload
 from gradientmail.diagnostics.lost_steps import lost_steps
 from gradientmail.exchange.curves import mean_loss, mean_speed, period_limit, period_steps
 from gradientmail.exchange.records import RoundRecord
@@ -180,7 +180,7 @@ def test_a_run_that_is_known_to_be_short_spends_more_on_copies():
 
 def test_a_slow_link_gets_the_period_that_doctor_predicts():
     found = Fleet(*[link(5, 1)] * 3).run(800)
-    plan = Plan(3, 4 * SIZE, 16, 4, delta_dtype="F4", commit_dtype="F4", full_every=16)
+    plan = Workload(3, 4 * SIZE, 16, 4, delta_dtype="F4", commit_dtype="F4", full_every=16)
     predicted = links.limit_of(plan, 8e-6 * DELTA / 5, 8e-6 * DELTA)
     assert period(found) == pytest.approx(predicted.seconds, rel=0.15)
     assert all(len(one.participants) == 3 for one in found[8:])

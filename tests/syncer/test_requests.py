@@ -16,7 +16,7 @@ import pytest
 from tests.syncer.worlds import Archive, World, happened, train_until
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.commands.runs.bill import Plan, requests_of
+from gradientmail.commands.runs.bill import Workload, requests_of
 from gradientmail.events import Event, RoundSeen, SnapshotPublished
 from gradientmail.mailbox.wrapped import Operation
 from gradientmail.testing.faults import CountingMailbox
@@ -79,7 +79,7 @@ def test_requests_of_a_round(nodes: int, round_seconds: float, steps: int) -> No
     assert total["put_if_absent"] / share <= 5.2
     assert cost(total) / share <= QUARTER
     expected = requests_of(
-        Plan(nodes, 53, sync_every=20, fragments=4, step_seconds=round_seconds / 5, poll=POLL)
+        Workload(nodes, 53, sync_every=20, fragments=4, step_seconds=round_seconds / 5, poll=POLL)
     )
     print(expected)
     assert total["list"] / rounds == pytest.approx(expected.lists, rel=0.25)

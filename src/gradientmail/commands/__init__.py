@@ -27,7 +27,8 @@ COMMANDS = (run, doctor, status, report, export, fork, merge, stop, verify)
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the subcommand in ``argv`` (default: the command line); return its exit status."""
-    sys.stdout, sys.stderr = sys.stdout or io.StringIO(), sys.stderr or io.StringIO()  # if closed
+    sys.stdout = sys.stdout or io.StringIO()  # None if the process was started with it closed
+    sys.stderr = sys.stderr or io.StringIO()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # for names outside the locale
     try:
@@ -72,7 +73,7 @@ def _run(arguments: argparse.Namespace) -> int:
         loop.set_default_executor(Lanes(16, "gradientmail-command"))  # daemon threads
 
         def wake() -> None:
-            """A signal that the system gives to another thread does not wake the loop."""
+            # A signal that the system gives to another thread does not wake the loop.
             loop.call_later(0.2, wake)
 
         wake()

@@ -1,6 +1,7 @@
 """What the subcommands share: exit statuses, types of arguments, opening a run, printing."""
 
 import argparse
+import ast
 import asyncio
 import os
 import signal
@@ -8,9 +9,12 @@ import sys
 import threading
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import fields
 from pathlib import Path
 
 from gradientmail import backend as backends
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.option_codec import CHOICES
 from gradientmail.backend.base import Backend
 from gradientmail.errors import MissingExtra, ProtocolError
 from gradientmail.exchange.exchange import Exchange
@@ -21,10 +25,12 @@ from gradientmail.verification.reading import AT_ONCE, reading_exchange
 
 type Subcommands = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001 - no other
 
-FINE, FAULTY, MISUSED = 0, 1, 2
-"""Exit statuses: all is well; the store or the run has a fault; the command line is wrong."""
-INTERRUPTED, UNREAD = 130, 141
-"""Exit statuses by the shell's convention: after Ctrl-C, and if the output's pipe is closed."""
+# Exit statuses. The last two follow the shell's convention.
+FINE = 0
+FAULTY = 1  # the store or the run has a fault
+MISUSED = 2  # the command line is wrong
+INTERRUPTED = 130
+UNREAD = 141  # the output's pipe was closed
 
 URL_HELP = "s3://bucket/prefix (or gs://, az://), file:///folder, or the path of a folder"
 UNREACHED = "check the address, that the store is up, and what its own log says"
@@ -60,6 +66,21 @@ def local_path(text: str) -> Path:
     return Path(os.path.expanduser(text))  # noqa: PTH111 - pathlib raises for an unknown user
 
 
+def run_option(text: str) -> tuple[str, object]:
+    """The name and the value of an option of ``DiLoCo``, from ``NAME=VALUE``."""
+    name, equals, value = text.partition("=")
+    names = [field.name for field in fields(DiLoCo)]
+    if not equals or name not in names:
+        raise argparse.ArgumentTypeError(f"{text!r} is not NAME=VALUE of: {', '.join(names)}")
+    for choice in CHOICES.get(name, ()):
+        if choice.__name__ == value.removesuffix("()"):
+            return name, choice()
+    literal = value.capitalize() if value.isalpha() else value  # for true, false and none
+    with suppress(ValueError, SyntaxError):
+        return name, ast.literal_eval(literal)
+    return name, value
+
+
 # Opening a run
 
 
@@ -76,7 +97,8 @@ async def open_exchange(url: str) -> Exchange:
 
 async def find_run(exchange: Exchange, url: str) -> Run:
     """The run in a store; ``ProtocolError`` if there is none, or if its manifest is damaged."""
-    if (manifest := await find_manifest(exchange)) is not None:
+    manifest = await find_manifest(exchange)
+    if manifest is not None:
         exchange.run_id = manifest.run_id
         return read_run(manifest)
     _, creator = await exchange.last_claim(None) or (0, None)
@@ -102,7 +124,9 @@ def any_backend() -> Backend:
 @contextmanager
 def cancelled_by_signals() -> Generator[None]:
     """Let SIGTERM and SIGHUP cancel the running task as Ctrl-C does, so that it can clean up."""
-    loop, task, received = asyncio.get_running_loop(), asyncio.current_task(), list[int]()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
+    received: list[int] = []
     if task is None or threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -111,7 +135,8 @@ def cancelled_by_signals() -> Generator[None]:
         received.append(number)
         task.cancel()
 
-    numbers = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) == signal.SIG_DFL]
+    ending = (signal.SIGTERM, signal.SIGHUP)
+    numbers = [number for number in ending if signal.getsignal(number) == signal.SIG_DFL]
     for number in numbers:
         loop.add_signal_handler(number, cancel, number)
     try:

@@ -32,7 +32,8 @@ CASES = {
 }
 SHAPES = {"matrix": (512, 512), "odd": (3,), "row": (1000,), "scalar": (), "wide": (3, 40_001)}
 """In a payload, a 16-bit tensor after one of odd length is not aligned to 4 bytes."""
-ROUNDS, STEPS = 4, 9
+ROUNDS = 4
+STEPS = 9
 """The last step loads the last round's commit."""
 RATE = 2.0**-4
 TOLERANCE = 0.01
@@ -54,15 +55,18 @@ async def examine_device(name: str, seconds: float) -> list[Finding]:
         "NaN": partial(_on_thread, partial(_find_nan, device)),
         **{case: partial(_compare, device, *options) for case, options in CASES.items()},
     }
-    findings, deadline = list[Finding](), asyncio.get_running_loop().time() + seconds
+    findings: list[Finding] = []
+    deadline = asyncio.get_running_loop().time() + seconds
     for check, work in checks.items():
         findings.append(await _finding(check, work, deadline))
-        if findings[0].state != "ok" or findings[-1].state == "skipped":
+        is_reachable = findings[0].state == "ok"
+        is_out_of_time = findings[-1].state == "skipped"
+        if not is_reachable or is_out_of_time:
             break
     return findings
 
 
-class _Fault(Exception):
+class _DeviceFault(Exception):
     """A check has failed; the message says how."""
 
 
@@ -72,7 +76,7 @@ async def _finding(check: str, work: Check, deadline: float) -> Finding:
             return Finding(check, "ok", await work())
     except TimeoutError:
         return Finding(check, "skipped", "time ran out", MORE_TIME)
-    except _Fault as fault:
+    except _DeviceFault as fault:
         return Finding(check, "fault", str(fault))
     except Exception as error:  # a device's errors have no common class
         return Finding(check, "fault", f"{type(error).__name__}: {error}".partition("\n")[0])
@@ -100,25 +104,26 @@ def _find_nan(device: torch.device) -> str:
     model = torch.nn.ParameterDict()
     for name, value in tensors.items():
         model[name] = torch.ones(5000).index_fill(0, torch.tensor(4321), value).to(device)
-    if (found := TorchBackend().bind(model).not_finite()) != ["infinity", "nan"]:
-        raise _Fault(f"of the tensors {list(tensors)}, {found} count as not finite")
+    found = TorchBackend().bind(model).not_finite()
+    if found != ["infinity", "nan"]:
+        raise _DeviceFault(f"of the tensors {list(tensors)}, {found} count as not finite")
     return "NaN and infinity are found"
 
 
 async def _compare(device: torch.device, dtype: torch.dtype, algorithm: DiLoCo) -> str:
-    expected = await _Run(torch.device("cpu"), dtype, algorithm).results()
-    found = await _Run(device, dtype, algorithm).results()
+    expected = await _TwoNodes(torch.device("cpu"), dtype, algorithm).results()
+    found = await _TwoNodes(device, dtype, algorithm).results()
     errors = {
         what: float((found[what] - value).norm() / value.norm().clamp_min(1e-30))
         for what, value in expected.items()
     }
     if bad := [what for what, error in errors.items() if not error <= TOLERANCE]:
-        more = f", and {len(bad) - 1} more of {len(errors)} results differ" * (len(bad) > 1)
-        raise _Fault(f"{bad[0]} differs from the CPU's by {errors[bad[0]]:.1%}{more}")
+        more = f", and {len(bad) - 1} more of {len(errors)} results differ" if len(bad) > 1 else ""
+        raise _DeviceFault(f"{bad[0]} differs from the CPU's by {errors[bad[0]]:.1%}{more}")
     return f"{ROUNDS} rounds with carry, within {max(errors.values()):.2%} of the CPU"
 
 
-def _drawn(seed: int, dtype: torch.dtype) -> dict[str, Tensor]:
+def _random_tensors(seed: int, dtype: torch.dtype) -> dict[str, Tensor]:
     draw = torch.Generator().manual_seed(seed)
     return {name: torch.randn(shape, generator=draw).to(dtype) for name, shape in SHAPES.items()}
 
@@ -151,11 +156,13 @@ class _Node:
         }
 
 
-class _Run:
+class _TwoNodes:
     """Two nodes that take turns on one thread, since some devices allow no second one."""
 
     def __init__(self, device: torch.device, dtype: torch.dtype, algorithm: DiLoCo) -> None:
-        self._device, self._dtype, self._algorithm = device, dtype, algorithm
+        self._device = device
+        self._dtype = dtype
+        self._algorithm = algorithm
         self._mailbox = MemoryMailbox()
         self._nodes: list[_Node] = []
         self._failure = ""
@@ -165,22 +172,27 @@ class _Run:
         try:
             results = await _on_thread(self._train, self._leave)
         except SessionClosed:
-            raise _Fault(self._failure) from None
+            raise _DeviceFault(self._failure) from None
         records = await read_records(reading_exchange(self._mailbox), range(ROUNDS))
-        parts = (x for one in records for x in sorted(one.participants, key=lambda x: x.learner))
-        losses = [dict(part.metrics).get(LOSS) or math.nan for part in parts]
+        losses = [
+            dict(part.metrics).get(LOSS) or math.nan
+            for record in records
+            for part in sorted(record.participants, key=lambda part: part.learner)
+        ]
         return results | {"the recorded loss": torch.tensor(losses)}
 
     def _train(self) -> dict[str, Tensor]:
-        start, results = _drawn(0, self._dtype), dict[str, Tensor]()
+        start = _random_tensors(0, self._dtype)
+        results: dict[str, Tensor] = {}
         with ExitStack() as sessions:
             for seed, name in enumerate("ab", 1):
-                model = torch.nn.ParameterDict(self._moved(_drawn(0, self._dtype)))
-                targets = self._moved(_drawn(seed, self._dtype))
+                model = torch.nn.ParameterDict(self._moved(_random_tensors(0, self._dtype)))
+                targets = self._moved(_random_tensors(seed, self._dtype))
                 session = sessions.enter_context(self._join(model, name))
                 self._nodes.append(_Node(model, targets, session))
-            for node in self._nodes * STEPS:
-                node.step()
+            for _ in range(STEPS):
+                for node in self._nodes:
+                    node.step()
             for node in self._nodes:
                 results |= node.changes(start, "in training")
         for node in self._nodes:

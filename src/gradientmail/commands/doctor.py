@@ -31,8 +31,8 @@ from gradientmail.commands.base import (
 )
 from gradientmail.commands.models.like import weight_files
 from gradientmail.commands.models.safetensors_file import tensors_in
-from gradientmail.commands.runs import bill, links
-from gradientmail.commands.runs.bill import Plan, Prices
+from gradientmail.commands.runs import bill, estimates, links
+from gradientmail.commands.runs.bill import Prices, Workload
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
 from gradientmail.commands.stores.examining import (
     INTERRUPTED_SECONDS,
@@ -40,12 +40,12 @@ from gradientmail.commands.stores.examining import (
     Extent,
     Finding,
     examine,
+    finding_of,
     no_answer,
 )
-from gradientmail.costs import EGRESS, THREADS
+from gradientmail.costs import THREADS
 from gradientmail.errors import GradientMailError
-from gradientmail.events import MemoryPlanned, MemoryShort
-from gradientmail.events.base import counted, shown_bytes
+from gradientmail.events import MemoryPlanned
 from gradientmail.mailbox.base import RESERVED, Mailbox
 from gradientmail.mailbox.cloud import soft_delete
 from gradientmail.mailbox.urls import CLOUD_OPTIONS, cloud_address, open_with_key, path_of
@@ -68,7 +68,7 @@ PRICES = {
     "uploads": "per GB that a node sends, which its own cloud may bill",
 }
 FIELDS = {"params": "parameters", "precision": "delta_dtype", "commit_precision": "commit_dtype"}
-"""The fields of ``Plan`` whose flags have another name."""
+"""The fields of ``Workload`` whose flags have another name."""
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -94,7 +94,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     _add_run_options(parser)
     prices = parser.add_argument_group("prices in dollars (default: AWS S3 Standard, us-east-1)")
     for name, what in PRICES.items():
-        default, text = getattr(Prices(), name), f"{what} (default: %(default)g)"
+        default = getattr(Prices(), name)
+        text = f"{what} (default: %(default)g)"
         prices.add_argument(f"--price-{name}", type=float, default=default, help=text)
     return parser
 
@@ -103,7 +104,8 @@ class _DescribesRun(argparse.Action):
     """Stores an option of the run and notes that it was given, even if it equals the default."""
 
     def __call__(self, _: object, into: argparse.Namespace, value: object, *__: object) -> None:
-        vars(into).update({self.dest: value, "given": (*into.given, self.dest)})
+        setattr(into, self.dest, value)
+        into.given = (*into.given, self.dest)
 
 
 def _add_run_options(parser: argparse.ArgumentParser) -> None:
@@ -112,7 +114,8 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
         "the run whose bill and memory are estimated",
         "As with DiLoCo.auto, the run chooses the options that you leave out.",
     )
-    usual, add = Plan(), partial(group.add_argument, action=_DescribesRun)
+    usual = Workload()
+    add = partial(group.add_argument, action=_DescribesRun)
     for flag, kind, default, what in (
         ("--nodes", amount, usual.nodes, "machines that train"),
         ("--params", amount, usual.parameters, "parameters of the model, such as 350M"),
@@ -125,7 +128,7 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
     add("--sync-every", type=amount, default=usual.sync_every, help="as in DiLoCo.auto")
     for flag in ("--fragments", "--full-every"):
         add(flag, type=amount, help="as in DiLoCo.auto")
-    precisions = [str(one).upper() for one in PAYLOAD_DTYPES]
+    precisions = [str(dtype).upper() for dtype in PAYLOAD_DTYPES]
     for flag, choices, text in (
         ("--dtype", PARAMETER_DTYPES, "dtype of the parameters (default: F32)"),
         ("--precision", precisions, "as delta_dtype"),
@@ -148,7 +151,8 @@ def _dtype(text: str) -> str:
 
 def _positive(text: str) -> float:
     with suppress(ValueError):
-        if 0 < (value := float(text)) < math.inf:
+        value = float(text)
+        if 0 < value < math.inf:
             return value
     raise argparse.ArgumentTypeError(f"{text} is not a number over 0")
 
@@ -157,9 +161,11 @@ async def run(arguments: argparse.Namespace) -> int:
     """Examine the store, if there is one, and print the findings and the estimates."""
     if arguments.device is not None:
         return await _run_on_device(arguments)
-    url, plan = arguments.url, _plan(arguments)
+    url = arguments.url
+    plan = _plan(arguments)
     prices = Prices(**{name: getattr(arguments, f"price_{name}") for name in PRICES})
-    scratch, link = _scratch(arguments.scratch), _link(arguments)
+    scratch = _scratch(arguments.scratch)
+    link = _link(arguments)
     if url is None:
         if not arguments.given:  # a script whose $URL is empty must not report success
             raise ValueError("pass the url of a store, or describe a run, such as --params 7B")
@@ -167,25 +173,37 @@ async def run(arguments: argparse.Namespace) -> int:
         lines += ["", "No store was examined: pass its address for that."]
         print(json.dumps(fields) if arguments.json else "\n".join(lines))
         return FINE
-    extent = Extent(arguments.large * 2**20, arguments.keys, arguments.samples, arguments.seconds)
+
+    extent = Extent(
+        large_bytes=arguments.large * 2**20,
+        keys=arguments.keys,
+        samples=arguments.samples,
+        seconds=arguments.seconds,
+    )
     if not arguments.json:
         print(f"examining the store, for {extent.seconds:g} s at most", file=sys.stderr)
     with cancelled_by_signals():
         found = await _examined(url, extent)
-    if found.usable and (stored := await _stored_plan(url, extent)):
-        plan = _plan(arguments, stored)
-    elif found.usable and arguments.given and (folder := path_of(url)):
-        found.findings += _lack_of_room(Path(folder), plan)
-    if found.usable and url.partition("://")[0].lower() in CLOUD_OPTIONS:
-        found.findings.append(_soft_delete(url, bill.over_a_month(plan), prices))
+    if found.usable:
+        stored = await _stored_plan(url, extent)
+        folder = path_of(url)
+        if stored:
+            plan = _plan(arguments, stored)
+        elif arguments.given and folder:
+            found.findings += _lack_of_room(Path(folder), plan)
+        if url.partition("://")[0].lower() in CLOUD_OPTIONS:
+            found.findings.append(_soft_delete(url, bill.over_a_month(plan), prices))
+
     fields, lines = _estimated(plan, prices, scratch, link)
     if arguments.json:
-        findings = [asdict(one) for one in found.findings]
-        latency = {one.operation: asdict(one) for one in found.latency}
+        findings = [asdict(finding) for finding in found.findings]
+        latency = {timed.operation: asdict(timed) for timed in found.latency}
         verdict = {"url": url, "usable": found.usable, "verdict": found.verdict}
         print(json.dumps({**verdict, "findings": findings, "latency_ms": latency, **fields}))
     else:
-        print(*_lines_of_store(found), *(lines if found.usable else ()), sep="\n")
+        print(*_lines_of_store(found), sep="\n")
+        if found.usable:
+            print(*lines, sep="\n")
         print(f"\n{found.verdict}")
     return FINE if found.usable else FAULTY
 
@@ -196,25 +214,26 @@ async def _run_on_device(arguments: argparse.Namespace) -> int:
     from gradientmail.commands.devices import examine_device
 
     findings = await examine_device(arguments.device, arguments.seconds)
-    states = {one.state for one in findings}
+    states = {finding.state for finding in findings}
     usable = states == {"ok"}
-    verdict = "Training on this device gives the CPU's results."
-    if not usable:
-        verdict = (
-            "This device cannot be used." if "fault" in states else "Not every check has ended."
-        )
+    if usable:
+        verdict = "Training on this device gives the CPU's results."
+    elif "fault" in states:
+        verdict = "This device cannot be used."
+    else:
+        verdict = "Not every check has ended."
     if arguments.json:
         fields = {"device": arguments.device, "usable": usable, "verdict": verdict}
-        print(json.dumps({**fields, "findings": [asdict(one) for one in findings]}))
+        print(json.dumps({**fields, "findings": [asdict(finding) for finding in findings]}))
     else:
         print(*_lines_of_findings(findings), f"\n{verdict}", sep="\n")
     return FINE if usable else FAULTY
 
 
 def _lines_of_findings(findings: list[Finding]) -> Iterator[str]:
-    yield from table([(one.check, one.state, one.detail) for one in findings])
-    for advice in dict.fromkeys(one.advice for one in findings if one.advice):
-        concerned = ", ".join(one.check for one in findings if one.advice == advice)
+    yield from table([(finding.check, finding.state, finding.detail) for finding in findings])
+    for advice in dict.fromkeys(finding.advice for finding in findings if finding.advice):
+        concerned = ", ".join(finding.check for finding in findings if finding.advice == advice)
         yield f"\n{concerned}: {advice}."
 
 
@@ -228,12 +247,13 @@ async def _examined(url: str, extent: Extent) -> Examination:
     def opened() -> tuple[Mailbox, Mailbox]:
         if folder := path_of(url):
             inner = Path(folder).resolve() / RESERVED
-            new.extend(one for one in (inner, *inner.parents) if not os.path.lexists(one))
+            new.extend(path for path in (inner, *inner.parents) if not os.path.lexists(path))
         return open_with_key(url, customer_key()), open_with_key(url, customer_key())
 
     limit = max(extent.seconds, OPEN_SECONDS)
     try:
-        return await examine(*await asyncio.wait_for(asyncio.to_thread(opened), limit), extent)
+        writer, reader = await asyncio.wait_for(asyncio.to_thread(opened), limit)
+        return await examine(writer, reader, extent)
     except TimeoutError:
         return Examination([no_answer("reachable", limit)])
     finally:
@@ -241,7 +261,7 @@ async def _examined(url: str, extent: Extent) -> Examination:
             await asyncio.wait_for(asyncio.to_thread(_remove_if_empty, new), INTERRUPTED_SECONDS)
 
 
-async def _stored_plan(url: str, extent: Extent) -> Plan | None:
+async def _stored_plan(url: str, extent: Extent) -> Workload | None:
     """The plan of the run at ``url``; None if there is none, or if it cannot be read in time."""
     with suppress(GradientMailError, OSError):  # the examination has reported what is wrong
         async with asyncio.timeout(max(extent.seconds, OPEN_SECONDS)):
@@ -258,31 +278,34 @@ def _remove_if_empty(folders: list[Path]) -> None:
             folder.rmdir()
 
 
-def _lack_of_room(folder: Path, plan: Plan) -> Iterator[Finding]:
+def _lack_of_room(folder: Path, plan: Workload) -> Iterator[Finding]:
     """A warning if the disk of ``folder`` cannot hold the planned run."""
-    disk, kept = shutil.disk_usage(_existing(folder)), bill.requests_of(plan).stored_bytes
+    disk = shutil.disk_usage(_existing(folder))
+    kept = bill.requests_of(plan).stored_bytes
     if disk.total and disk.free < kept:  # some mounts report no size
         detail = f"the run will keep {kept / 1e9:.1f} GB, and {disk.free / 1e9:.1f} GB are free"
         yield Finding("room", "warning", detail, "give a new run a larger disk, or a bucket")
 
 
-def _soft_delete(url: str, plan: Plan, prices: Prices) -> Finding:
+def _soft_delete(url: str, plan: Workload, prices: Prices) -> Finding:
     cost = soft_delete.monthly_dollars(
         bill.uploaded_bytes(plan) / plan.round_seconds, prices.storage
     )
-    one = soft_delete.caution(cloud_address(url), f"{cost} a month more than the estimate")
-    return Finding(one.subject, "warning", one.detail, one.advice)
+    caution = soft_delete.caution(cloud_address(url), f"{cost} a month more than the estimate")
+    return finding_of(caution)
 
 
 def _existing(folder: Path) -> Path:
     """``folder`` or its nearest existing ancestor. A session would create it on that disk."""
-    return next(one for one in (folder, *folder.absolute().parents) if os.path.lexists(one))
+    return next(path for path in (folder, *folder.absolute().parents) if os.path.lexists(path))
 
 
 def _lines_of_store(found: Examination) -> Iterator[str]:
     yield from _lines_of_findings(found.findings)
     if found.latency:
-        rows = [(one.operation, f"{one.median:.1f}", f"{one.p95:.1f}") for one in found.latency]
+        rows = [
+            (timed.operation, f"{timed.median:.1f}", f"{timed.p95:.1f}") for timed in found.latency
+        ]
         yield ""
         yield from table([("operation", "median ms", "p95 ms"), *rows])
 
@@ -290,41 +313,54 @@ def _lines_of_store(found: Examination) -> Iterator[str]:
 # The estimates
 
 
-def _plan(arguments: argparse.Namespace, stored: Plan | None = None) -> Plan:
+def _plan(arguments: argparse.Namespace, stored: Workload | None = None) -> Workload:
     """The run that ``DiLoCo.auto`` makes of the flags, or the ``stored`` one changed by them."""
     if stored and not arguments.given:
         return stored
-    flags = {FIELDS.get(name, name): getattr(arguments, name) for name in arguments.given}
-    given: dict[str, Any] = {
-        k: None if x == "NONE" else x for k, x in flags.items() if hasattr(Plan, k)
-    }
-    options = {name: given.pop(name) for name in bill.OPTIONS if name in given}
-    plan = replace(stored or Plan(), **given)
+    options: dict[str, Any] = {}
+    given: dict[str, Any] = {}
+    for flag in arguments.given:
+        name = FIELDS.get(flag, flag)
+        value = getattr(arguments, flag)
+        if name in bill.OPTIONS:
+            options[name] = None if value == "NONE" else value
+        elif hasattr(Workload, name):
+            given[name] = value
+    plan = replace(stored or Workload(), **given)
     if arguments.model and "parameters" in given:
         raise ValueError("pass either --model or --params")
     schema = _schema_in(arguments.model) if arguments.model else plan.schema
     if schema and "parameters" not in given:
-        plan = plan.of_model(tuple(replace(x, dtype=arguments.dtype or x.dtype) for x in schema))
+        cast = (replace(spec, dtype=arguments.dtype or spec.dtype) for spec in schema)
+        plan = plan.of_model(tuple(cast))
     else:
         plan = replace(plan, schema=())
     if stored is None:
         plan = plan.with_options(DiLoCo.auto(**options))
-    else:  # its other options make room for the given ones
-        base = replace(plan.options, adaptive=plan.options.adaptive and "sync_every" not in options)
-        period = options.setdefault("sync_every", max(plan.sync_every, options.get("fragments", 0)))
-        if not base.adaptive:
-            options.setdefault("fragments", min(plan.fragments, period))
-        if not options.get("commit_dtype", plan.commit_dtype):
-            options.setdefault("full_every", None)
-        plan = replace(plan, options=base, **options)
-    return links.adapted(plan, *_link(arguments) or ())
+    else:
+        plan = _with_changed_options(plan, options)
+    link = _link(arguments)
+    return links.adapted(plan, *link) if link else links.adapted(plan)
+
+
+def _with_changed_options(plan: Workload, given: dict[str, Any]) -> Workload:
+    """A stored run's plan with the ``given`` options. Its other options are made to fit them."""
+    is_adaptive = plan.options.adaptive and "sync_every" not in given
+    changes = dict(given)
+    changes.setdefault("sync_every", max(plan.sync_every, given.get("fragments", 0)))
+    if not is_adaptive:
+        changes.setdefault("fragments", min(plan.fragments, changes["sync_every"]))
+    if not given.get("commit_dtype", plan.commit_dtype):
+        changes.setdefault("full_every", None)
+    return replace(plan, options=replace(plan.options, adaptive=is_adaptive), **changes)
 
 
 def _schema_in(path: Path) -> Schema:
     """The tensors that could be trained, of a safetensors file or of a model's folder."""
     files = weight_files(path) if path.is_dir() else [path]
-    found = (one.tensor for file in files for one in tensors_in(file))
-    schema = [TensorSpec(x.name, x.dtype, x.shape) for x in found if x.dtype in PARAMETER_DTYPES]
+    tensors = (saved.tensor for file in files for saved in tensors_in(file))
+    trainable = (tensor for tensor in tensors if tensor.dtype in PARAMETER_DTYPES)
+    schema = [TensorSpec(tensor.name, tensor.dtype, tensor.shape) for tensor in trainable]
     if not schema:
         raise ValueError(f"--model {path} has no safetensors of {', '.join(PARAMETER_DTYPES)}")
     return tuple(schema)
@@ -333,83 +369,42 @@ def _schema_in(path: Path) -> Schema:
 def _scratch(text: str) -> Scratch:
     """The value of ``--scratch``, as a session would have it."""
     where = scratch_of(None if text.lower() == "none" else text)
-    if isinstance(where, Path) and not (disk := _existing(where)).is_dir():
-        raise ValueError(f"--scratch must be a folder, and {disk} is none")
+    if isinstance(where, Path) and not _existing(where).is_dir():
+        raise ValueError(f"--scratch must be a folder, and {_existing(where)} is none")
     return where
 
 
 def _link(arguments: argparse.Namespace) -> Link:
     if arguments.downlink and not arguments.uplink:
         raise ValueError("--downlink needs --uplink")
-    return arguments.uplink and (arguments.uplink, arguments.downlink or arguments.uplink)
+    if not arguments.uplink:
+        return None
+    return arguments.uplink, arguments.downlink or arguments.uplink
 
 
 def _estimated(
-    plan: Plan, prices: Prices, scratch: Scratch, link: Link
+    plan: Workload, prices: Prices, scratch: Scratch, link: Link
 ) -> tuple[dict[str, object], list[str]]:
     """The estimates as the fields of ``--json``, and as text."""
-    costs, memory = bill.monthly_dollars(bill.over_a_month(plan), prices), _memory(plan, scratch)
-    fields, lines = _estimates(plan, costs, memory), list(_lines_of_estimates(plan, costs, memory))
+    dollars = bill.monthly_dollars(bill.over_a_month(plan), prices)
+    memory = _memory(plan, scratch)
+    fields = estimates.as_fields(plan, dollars, memory)
+    lines = list(estimates.as_lines(plan, dollars, memory))
     if link is not None:
-        found = links.choices(plan, *link)
-        fields["choices"] = [asdict(one) for one in found]
-        lines += links.lines_of_advice(found)
+        choices = links.choices(plan, *link)
+        fields["choices"] = [asdict(choice) for choice in choices]
+        lines += links.lines_of_advice(choices)
     return fields, lines
 
 
-def _memory(plan: Plan, scratch: Scratch) -> MemoryPlanned:
+def _memory(plan: Workload, scratch: Scratch) -> MemoryPlanned:
     """The host memory that a node of this run would take on this machine."""
-    budget, available = Budget.of_run(plan.costs, THREADS), available_memory()
+    budget = Budget.of_run(plan.costs, THREADS)
+    available = available_memory()
     folder = default_folder(budget, available) if scratch == "auto" else scratch
     if folder is not None:
-        if file_system(disk := _existing(folder)) not in IN_MEMORY:
+        disk = _existing(folder)
+        if file_system(disk) not in IN_MEMORY:
             return replace(estimate(budget, MappedFiles(disk), available), scratch=str(folder))
         warn(f"{folder} cannot be the scratch folder: it keeps its files in memory")
     return estimate(budget, None, available)
-
-
-def _estimates(plan: Plan, costs: dict[str, float], memory: MemoryPlanned) -> dict[str, object]:
-    per_round = asdict(bill.requests_of(plan))
-    follower, closer = bill.link_megabits(plan)
-    return {
-        "plan": {k: x for k, x in asdict(plan).items() if k not in ("schema", "options")},
-        "stored_bytes": round(per_round.pop("stored_bytes")),
-        "round": {"seconds": plan.round_seconds, **per_round},
-        "link_megabits": {"follower": follower, "closer": closer},
-        "monthly_dollars": costs,
-        "memory": asdict(memory),
-    }
-
-
-def _lines_of_estimates(
-    plan: Plan, costs: dict[str, float], memory: MemoryPlanned
-) -> Iterator[str]:
-    one = bill.requests_of(plan)
-    yield (
-        f"\n{counted(plan.nodes, 'node')}, {plan.parameters:,} parameters, a round every "
-        f"{round(plan.round_seconds, 2):g} s. A round is {one.puts:.0f} PUT, {one.lists:.1f} LIST "
-        f"and {one.gets:.0f} GET, {shown_bytes(round(one.received_bytes))} read; "
-        f"{shown_bytes(round(one.stored_bytes))} are kept."
-    )
-    follower, closer = (max(round(rate), 1) for rate in bill.link_megabits(plan))
-    yield (
-        f"A node's link must carry {follower:,} Mbit/s, and that of the node that closes rounds "
-        f"{closer:,} Mbit/s.\nSlower links (--uplink, --downlink) lengthen the period."
-    )
-    parts = ", ".join(f"{name} {dollars:.2f}" for name, dollars in costs.items())
-    yield f"Estimate for a month of training: ${sum(costs.values()):,.2f} ({parts}),"
-    yield "if the store charges by request and gigabyte, at the prices that --help shows or yours."
-    if (month := bill.over_a_month(plan)) != plan:
-        yield (
-            f"In a bucket the period grows from {plan.sync_every} steps, to save egress. The "
-            f"estimate is for the month's mean, {month.sync_every}."
-        )
-    aws = bill.monthly_dollars(month, Prices(egress=EGRESS["AWS"], uploads=EGRESS["AWS"]))
-    if not costs["egress"]:
-        yield f"A store at AWS would add ${aws['egress']:,.0f} for downloads by nodes outside it."
-    if not costs["uploads"]:
-        yield f"Nodes at AWS would add ${aws['uploads']:,.0f} for uploads to a store outside it."
-    if plan == links.adapted(Plan().with_options(DiLoCo.auto())):
-        yield "This run is an example. Describe yours with --params, --nodes and --step-seconds."
-    where = "warning: on this machine" if isinstance(memory, MemoryShort) else "On this machine"
-    yield f"\n{where}, with {counted(plan.fragments, 'fragment')} of {plan.dtype}: {memory}."

@@ -33,7 +33,7 @@ from gradientmail.commands.models.like import (
     read_like,
 )
 from gradientmail.commands.models.matching import untrained_of
-from gradientmail.commands.models.safetensors_file import Stored, sharded, writing
+from gradientmail.commands.models.safetensors_file import TensorEntry, sharded, writing
 from gradientmail.events.base import counted, shown_names
 from gradientmail.exchange.records import Manifest
 
@@ -65,21 +65,25 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
 
 async def run(arguments: argparse.Namespace) -> int:
     """Write the files. None appears before all are complete."""
-    exchange, out = await open_exchange(arguments.url), arguments.out
+    exchange = await open_exchange(arguments.url)
     found = await find_run(exchange, arguments.url)
-    folder = out.parent if out.suffix == ".safetensors" else out
+    out = arguments.out
+    is_one_file = out.suffix == ".safetensors"
+    folder = out.parent if is_one_file else out
     if arguments.like is None:
         like = _without_like(found.manifest, out, folder)
     else:
         like = read_like(arguments.like, found.manifest)
     target.check_target(out, folder, arguments.like)
-    changes = target.changes_to(folder, like) if out == folder else None
+    changes = None if is_one_file else target.changes_to(folder, like)
+
     commits = Commits(exchange, found, arguments.round)
     await commits.find()
     tensors = [
-        Stored(like.names.get(x.name, x.name), x.dtype, x.shape, x.nbytes) for x in found.schema
+        TensorEntry(like.names.get(spec.name, spec.name), spec.dtype, spec.shape, spec.nbytes)
+        for spec in found.schema
     ]
-    tensors += [one.tensor for one in like.tensors]
+    tensors += [saved.tensor for saved in like.tensors]
     with cancelled_by_signals(), _staging(out, folder) as staging:
         if changes is None:
             tensors += _tied_copies(found.manifest, tensors)
@@ -89,13 +93,14 @@ async def run(arguments: argparse.Namespace) -> int:
         else:
             await _write(sharded(staging, like.stem, tensors), commits, like, found.manifest)
             _complete(staging, folder, like.stem, changes)
+
     for warning in (*like.warnings, *sorted(commits.warnings)):
         warn(warning)
     when = f"as of round {commits.round}" if commits.round >= 0 else "from before the first round"
     copied = f", {len(like.tensors)} of them from {arguments.like}" if like.tensors else ""
     print(f"{out}: {counted(len(tensors), 'tensor')} {when}{copied}")
     has_config = any((out / name).exists() for name in ("config.json", ADAPTER_CONFIG))
-    if out == folder and not has_config and not has_lora(one.name for one in tensors):
+    if not is_one_file and not has_config and not has_lora(tensor.name for tensor in tensors):
         print("from_pretrained also needs a config.json: pass a folder that has one as --like")
     return FINE
 
@@ -113,9 +118,9 @@ def _without_like(manifest: Manifest, out: Path, folder: Path) -> Like:
     return Like(warnings=warnings)
 
 
-def _tied_copies(manifest: Manifest, tensors: list[Stored]) -> list[Stored]:
-    """``load_state_dict`` needs a tied tensor under each name. ``from_pretrained`` does not."""
-    known = {one.name: one for one in tensors}
+def _tied_copies(manifest: Manifest, tensors: list[TensorEntry]) -> list[TensorEntry]:
+    """The tied tensors under their other names, which ``load_state_dict`` needs."""
+    known = {tensor.name: tensor for tensor in tensors}
     return [
         replace(known[first], name=name, copy_of=first)
         for name, first in of_kind(manifest.untrained, ALIAS).items()
@@ -126,10 +131,12 @@ def _tied_copies(manifest: Manifest, tensors: list[Stored]) -> list[Stored]:
 @contextmanager
 def _staging(out: Path, folder: Path) -> Generator[Path]:
     """A hidden folder on the disk of ``folder``, for the unfinished files."""
-    nearest = next(one for one in (folder, *folder.absolute().parents) if one.exists()).resolve()
+    nearest = next(path for path in (folder, *folder.absolute().parents) if path.exists()).resolve()
     prefix = ".gradientmail-export-"
     try:
-        with tempfile.TemporaryDirectory("", prefix, nearest, ignore_cleanup_errors=True) as name:
+        with tempfile.TemporaryDirectory(
+            prefix=prefix, dir=nearest, ignore_cleanup_errors=True
+        ) as name:
             yield Path(name)
     except OSError as error:
         if error.errno and (error.filename is None or prefix in str(error.filename)):
@@ -138,17 +145,20 @@ def _staging(out: Path, folder: Path) -> Generator[Path]:
 
 
 async def _write(
-    files: dict[Path, list[Stored]], commits: Commits, like: Like, manifest: Manifest
+    files: dict[Path, list[TensorEntry]], commits: Commits, like: Like, manifest: Manifest
 ) -> None:
     """Write the run's tensors, and those of ``like``. Warn if these are of another model."""
-    known, own_names = dict(manifest.untrained), {saved: x for x, saved in like.names.items()}
+    fingerprints = dict(manifest.untrained)
+    names_in_run = {exported: name for name, exported in like.names.items()}
     differing: list[str] = []
     with writing(files, {"format": "pt", "gradientmail.round": str(commits.round)}) as write:
         await commits.read(lambda name, data: write(like.names.get(name, name), data))
-        for one in like.tensors:
-            write(one.tensor.name, data := await asyncio.to_thread(one.read))
-            if differs(own_names.get(one.tensor.name, ""), one.tensor, data, known):
-                differing.append(one.tensor.name)
+        for saved in like.tensors:
+            tensor = saved.tensor
+            data = await asyncio.to_thread(saved.read)
+            write(tensor.name, data)
+            if differs(names_in_run.get(tensor.name, ""), tensor, data, fingerprints):
+                differing.append(tensor.name)
     if differing:
         warn(
             f"the untrained {shown_names(sorted(differing))} of --like had other values when the "
@@ -162,7 +172,8 @@ def _complete(staging: Path, folder: Path, stem: str, changes: target.Changes) -
     for name, source in changes.copied.items():
         (staging / name).parent.mkdir(exist_ok=True)
         shutil.copyfile(source, staging / name)
-    if backups := target.move_in(staging, folder, stem, changes):
+    backups = target.move_in(staging, folder, stem, changes)
+    if backups:
         names = shown_names([str(path.relative_to(folder)) for path in backups], 30)
         warn(f"files of {folder} were in the way, and are renamed to {names}")
     if changes.kept:

@@ -49,7 +49,8 @@ async def run(arguments: argparse.Namespace) -> int:
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
     logger.setLevel(logging.INFO)
     logger.info("looking for the run in %s", arguments.url)
-    threads, billed = arguments.threads or cores(), {"yes": True, "no": False}.get(arguments.billed)
+    threads = arguments.threads or cores()
+    billed = {"yes": True, "no": False}.get(arguments.billed)
     with cancelled_by_signals():
         await merge(store, backend, Announcer((log_events,)), threads, billed=billed)
     return FINE

@@ -7,8 +7,14 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.commands.base import URL_HELP, Subcommands, amount, customer_key, open_exchange
-from gradientmail.commands.fork import _option as run_option
+from gradientmail.commands.base import (
+    URL_HELP,
+    Subcommands,
+    amount,
+    customer_key,
+    open_exchange,
+    run_option,
+)
 from gradientmail.data.loaders import checked_deal
 from gradientmail.exchange.layout import check_learner_id
 from gradientmail.mailbox.memory import MemoryMailbox

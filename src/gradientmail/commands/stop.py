@@ -24,9 +24,10 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
 
-NOTICE_ROUNDS, NOTICE_SECONDS = 4, 3.0
-"""Nodes get at least so many rounds and so many seconds to find a request. They look for one every
-second round."""
+NOTICE_ROUNDS = 4
+"""Nodes get at least this many rounds to find a request. They look for one every second round."""
+NOTICE_SECONDS = 3.0
+"""Nodes get at least this long to find a request, however quick the rounds are."""
 TOO_NEAR = (
     ". The change comes so late that some learners may miss it, and end with different models; "
     "gm.align then loads the last commit"
@@ -93,11 +94,12 @@ async def stop(
     record, notice = await _newest_and_notice(exchange, run)
     leases = await exchange.keys(layout.LEASES)
     older = set(filter(None, map(layout.parse_stop_key, leases)))
-    unit, number = request = _request(record, notice, older, at_round, at_samples)
+    request = _request(record, notice, older, at_round, at_samples)
+    unit, number = request
     key = layout.stop_key("round" if unit == "round" else "samples", number)
     text = f"after round {number}" if unit == "round" else f"after {number:,} samples"
     await exchange.mailbox.put_if_absent(key, b"{}")  # first, so that a request always exists
-    await exchange.delete(one for one in leases if one.startswith(layout.STOPS) and one != key)
+    await exchange.delete(old for old in leases if old.startswith(layout.STOPS) and old != key)
     if all(layout.is_merger(who) for who, _ in layout.beats_among(leases)):
         text += ". No learner is in the run now, so this ends the next job; --cancel withdraws it"
     elif record is not None and record.closed_at is None:
@@ -110,11 +112,12 @@ async def stop(
 async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = False) -> str:
     """Take a node out, or let it in again, and say so. ``ValueError`` for an unknown name."""
     leases = await exchange.keys(layout.LEASES)
-    out, holders = layout.out_among(leases), {who for who, _ in layout.beats_among(leases)}
+    out = layout.out_among(leases)
+    holders = {who for who, _ in layout.beats_among(leases)}
     if name not in holders | out:  # it may be between two starts
         recent = range(await newest_round(exchange, run) + 1)[-RECENT:]
         records = await read_records(exchange, recent)
-        known = holders | out | {part.learner for one in records for part in one.participants}
+        known = holders | out | {part.learner for record in records for part in record.participants}
         if name not in known:
             names = shown_learners(sorted(known), 100) or "none"
             raise ValueError(f"the run has no node {name!r}; its nodes are: {names}")
@@ -133,23 +136,28 @@ async def cancel(exchange: Exchange, run: Run) -> str:
     if not keys:
         return "nobody has asked the run to stop"
     await exchange.delete(keys)
-    withdrawn, is_late = set(filter(None, map(layout.parse_stop_key, keys))), False
+    withdrawn = set(filter(None, map(layout.parse_stop_key, keys)))
+    text = "the request is withdrawn"
     with suppress(ProtocolError):  # the request of a damaged run can be withdrawn too
-        is_late = _any_near(run, *await _newest_and_notice(exchange, run), withdrawn)
-    return "the request is withdrawn" + TOO_NEAR * is_late
+        record, notice = await _newest_and_notice(exchange, run)
+        if _any_near(run, record, notice, withdrawn):
+            text += TOO_NEAR
+    return text
 
 
 async def _newest_and_notice(exchange: Exchange, run: Run) -> tuple[RoundRecord | None, int]:
     """The newest record, and how many rounds may follow before all nodes know of a change."""
     newest = await newest_round(exchange, run)
-    if newest < 0 or (record := await exchange.round(newest)) is None:
+    record = await exchange.round(newest) if newest >= 0 else None
+    if record is None:
         return None, run.algorithm.in_flight + NOTICE_ROUNDS
     records = await read_records(exchange, range(newest + 1)[-8:])
-    times = [one.closed_at for one in records if one.closed_at]
+    times = [recent.closed_at for recent in records if recent.closed_at]
     gaps = [end - start for start, end in pairwise(times)]
     stepping = run.schedule.gap(newest + 1) * (record.estimates.step or 0.0)
-    seconds = max(statistics.median(gaps), stepping, 0.05) if gaps else math.inf
-    return record, run.algorithm.in_flight + max(NOTICE_ROUNDS, math.ceil(NOTICE_SECONDS / seconds))
+    round_seconds = max(statistics.median(gaps), stepping, 0.05) if gaps else math.inf
+    notice = max(NOTICE_ROUNDS, math.ceil(NOTICE_SECONDS / round_seconds))
+    return record, run.algorithm.in_flight + notice
 
 
 def _request(
@@ -159,7 +167,8 @@ def _request(
     at_round: int | None,
     at_samples: int | None,
 ) -> Request:
-    newest, samples = (-1, 0) if record is None else (record.round, record.samples)
+    newest = record.round if record else -1
+    samples = record.samples if record else 0
     if at_samples is not None:
         if samples is None:
             raise ValueError("version 0.1.0 closed rounds without counting samples: use --at-round")

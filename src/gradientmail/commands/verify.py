@@ -65,7 +65,7 @@ REMEDIES = {
 }
 """Advice on a violation, by invariant."""
 
-PASSING = {"manifest", "records", "payloads", "snapshots", "leftovers", "leases"}
+TRANSIENT = {"manifest", "records", "payloads", "snapshots", "leftovers", "leases"}
 """A live mailbox may seem to break these invariants for a moment, so a second pass decides."""
 PAUSE_SECONDS = 2.0
 MOST_SHOWN = 10
@@ -77,8 +77,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser = subcommands.add_parser(
         "verify",
         help="check a run's mailbox against every invariant that can be read from it",
-        description="Reads a mailbox, of a live run too, and checks every invariant that can be "
-        "read from it; commits are computed again where their deltas are still there. Writes "
+        description="Check every invariant that can be read from a mailbox, and compute commits "
+        "again where their deltas are still there. The run may be live, since this writes "
         "nothing. Exit status: 0 if all holds, 1 if not, 2 for a wrong command line.",
     )
     parser.add_argument("url", help=URL_HELP)
@@ -101,20 +101,25 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
 
 async def run(arguments: argparse.Namespace) -> int:
     """Check the mailbox, and print the findings."""
-    url, mailbox = arguments.url, (await open_exchange(arguments.url)).mailbox
+    url = arguments.url
+    exchange = await open_exchange(url)
+    mailbox = exchange.mailbox
     name, backend = _choose(arguments.backend)
     with progress_line():
         try:
             report = await check(mailbox, backend, since=arguments.since)
         except MissingExtra as error:
-            if (arguments.backend, error.name) != ("auto", "ml_dtypes"):
+            if arguments.backend != "auto" or error.name != "ml_dtypes":
                 raise
             name, backend = _choose("auto", but=name)  # only NumPy needs that for bfloat16
             if backend is None:
                 raise
             report = await check(mailbox, backend, since=arguments.since)
     if arguments.json:
-        rows = [{**asdict(one), "what_to_do": REMEDIES[one.invariant]} for one in report.violations]
+        rows = [
+            {**asdict(violation), "what_to_do": REMEDIES[violation.invariant]}
+            for violation in report.violations
+        ]
         found = {**asdict(report), "url": url, "backend": name, "holds": report.holds}
         print(json.dumps({**found, "violations": rows}, sort_keys=True))
     else:
@@ -140,7 +145,7 @@ def _choose(wanted: str, *, but: str = "") -> tuple[str, Backend | None]:
 async def check(
     mailbox: Mailbox, backend: Backend | None, *, pause: float | None = None, since: int = 0
 ) -> Report:
-    """Verify the mailbox. If it breaks an invariant in ``PASSING``, wait ``pause`` seconds.
+    """Verify the mailbox. If it breaks an invariant in ``TRANSIENT``, wait ``pause`` seconds.
 
     A second pass then lists the mailbox and reads the suspect objects again. For these invariants,
     only its violations count.
@@ -160,13 +165,16 @@ async def check(
 
     for _ in range(2):
         report, first = await look()
-        lasting = [one for one in report.violations if one.invariant not in PASSING]
+        lasting = [
+            violation for violation in report.violations if violation.invariant not in TRANSIENT
+        ]
         if len(lasting) == len(report.violations):
             break
         await asyncio.sleep(PAUSE_SECONDS if pause is None else pause)
         again, second = await look(first.suspects)
         # If the manifest or a recent record has just become readable, the check starts over.
-        if first.obstacles.isdisjoint(first.suspects - second.suspects):
+        cleared = first.suspects - second.suspects
+        if first.obstacles.isdisjoint(cleared):
             return replace(report, violations=tuple(dict.fromkeys((*lasting, *again.violations))))
     return report
 
@@ -178,9 +186,9 @@ def _was_never_swept(keys: Sequence[str]) -> bool:
     three older rounds, the answer is False. It is also False with more rounds than a sweep may
     leave behind: such a run's nodes cannot delete.
     """
-    rounds = {r for key in keys if (r := layout.parse_round_key(key)) is not None}
-    snapshots = {found[0] for key in keys if (found := layout.parse_snapshot_key(key))}
-    blobs = [blob for key in keys if (blob := layout.parse_blob_key(key)) is not None]
+    rounds = {number for number in map(layout.parse_round_key, keys) if number is not None}
+    snapshots = {number for number, _ in filter(None, map(layout.parse_snapshot_key, keys))}
+    blobs = list(filter(None, map(layout.parse_blob_key, keys)))
     commits = {blob.index for blob in blobs if blob.kind == "round"}
     deltas = {blob.index for blob in blobs if blob.kind == "snapshot"}
     older = rounds - {max(rounds, default=0)}
@@ -206,9 +214,13 @@ def _lines(url: str, backend: str, report: Report) -> Iterator[str]:
     if report.strays:
         shown = shown_names([repr(key) for key in report.strays], 5)
         yield f"objects that every node ignores: {len(report.strays)}: {shown}"
-    for invariant in dict.fromkeys(one.invariant for one in report.violations):
-        wrong = sorted(f"WRONG {one}" for one in report.violations if one.invariant == invariant)
-        if (more := len(wrong) - MOST_SHOWN) > 0:
+    by_invariant: dict[str, list[str]] = {}
+    for violation in report.violations:
+        by_invariant.setdefault(violation.invariant, []).append(f"WRONG {violation}")
+    for invariant, wrong in by_invariant.items():
+        wrong.sort()
+        more = len(wrong) - MOST_SHOWN
+        if more > 0:
             wrong[MOST_SHOWN - 1 : -1] = [f"      ... {more} more; --json lists all"]
         yield from wrong
         yield f"      what to do: {REMEDIES[invariant]}"

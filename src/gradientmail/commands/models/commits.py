@@ -21,7 +21,9 @@ class Commits:
     """The model after the round ``wanted``, or after the newest. Call ``find``, then ``read``."""
 
     def __init__(self, exchange: Exchange, run: Run, wanted: int | None) -> None:
-        self._exchange, self._run, self._wanted = exchange, run, wanted
+        self._exchange = exchange
+        self._run = run
+        self._wanted = wanted
         self._progress = Progress(exchange, len(run.fragments))
         self._chains = Chains(run, exchange, cache(any_backend), inline)
         self.round = -1
@@ -49,9 +51,8 @@ class Commits:
         """After ``find``: choose the newest round up to the wanted one whose model is kept."""
         newest = self._progress.next_round - 1
         if self.round < newest - len(self._run.fragments):
-            self.round = max(
-                one for one in (-1, *self._run.kept_rounds(newest)) if one <= self.round
-            )
+            kept = (-1, *self._run.kept_rounds(newest))
+            self.round = max(number for number in kept if number <= self.round)
 
     async def fragments(self) -> AsyncGenerator[tuple[Fragment, Payload]]:
         """Yield each fragment with its parameters, in the order in which they will be swept.
@@ -65,19 +66,20 @@ class Commits:
     async def read(self, write: Callable[[str, memoryview], None]) -> None:
         """Pass each tensor's name and bytes to ``write``, holding one fragment at a time."""
         names = {spec.name for spec in self._run.schema}
-        units = {name for name in self._run.averaged if is_spectral(name, names)}
+        unit_vectors = {name for name in self._run.averaged if is_spectral(name, names)}
         async for fragment, payload in self.fragments():
             for spec in fragment.specs:
                 data = payload.data(spec.name)
-                write(spec.name, _normalized(data, spec) if spec.name in units else data)
+                write(spec.name, _normalized(data, spec) if spec.name in unit_vectors else data)
                 del data
             del payload  # before the next one is fetched
 
     async def _theta(self, number: int) -> Payload:
         """The parameters that round ``number`` committed, or the initial ones if it is negative."""
         count = len(self._run.fragments)
-        fragment, record = self._run.fragments[number % count], None
-        if number >= 0 and (record := await self._exchange.round(number)) is None:
+        fragment = self._run.fragments[number % count]
+        record = await self._exchange.round(number) if number >= 0 else None
+        if number >= 0 and record is None:
             raise ProtocolError(f"{layout.round_key(number)} is missing. {REPAIR}")
         while True:
             try:
@@ -85,20 +87,19 @@ class Commits:
             except Missing as error:
                 missing = str(error)
             except PayloadCorrupt as error:
-                earlier = f". --round {number - 1} reads the model before it" * (number > 0)
+                earlier = f". --round {number - 1} reads the model before it" if number > 0 else ""
                 raise PayloadCorrupt(f"{error}. {REPAIR}{earlier}") from None
             await self._progress.catch_up()
-            newer, last = self._progress.newest(fragment.index), self._progress.next_round - 1
+            newer = self._progress.newest(fragment.index)
+            last = self._progress.next_round - 1
             kept = self._run.kept_rounds(last)
-            if (
-                newer is None
-                or newer == record
-                or (self._wanted is not None and self.round in (-1, *kept))
-            ):
+            is_newest = newer is None or newer == record
+            is_kept = self._wanted is not None and self.round in (-1, *kept)
+            if is_newest or is_kept:  # so no sweep explains its absence
                 damage = await self._exchange.damage_of(last + 1)
                 raise PayloadCorrupt(f"{missing}. {damage or REPAIR}")
             if self._wanted is not None:
-                older = "".join(f"{one}, " for one in kept[-10:])
+                older = "".join(f"{kept_round}, " for kept_round in kept[-10:])
                 rounds = f"{older}{last - count} to {last}"
                 raise PayloadCorrupt(f"round {self.round} is gone; the kept rounds are {rounds}")
             record = newer
@@ -107,7 +108,8 @@ class Commits:
 
 def _normalized(data: memoryview, spec: TensorSpec) -> memoryview:
     """A mean of unit vectors, scaled to length 1 as ``align`` does. BF16 is the top half of F32."""
-    count, code = spec.count, "e" if spec.dtype == "F16" else "f"
+    count = spec.count
+    code = "e" if spec.dtype == "F16" else "f"
     if spec.dtype == "BF16":
         widened = (bits << 16 for bits in struct.unpack(f"<{count}H", data))
         data = memoryview(struct.pack(f"<{count}I", *widened))

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gradientmail.backend.fingerprints import SKETCH, differing, fingerprints, sampled
-from gradientmail.commands.models.safetensors_file import Stored
+from gradientmail.commands.models.safetensors_file import TensorEntry
 
 FLOATS = {"F64": "float64", "F32": "float32", "F16": "float16", "BF16": "bfloat16"}
 """The floating-point dtypes that are compared, with their names in fingerprints."""
@@ -15,14 +15,16 @@ CODES = dict(F64="d", F16="e", I64="q", I32="i", I16="h", I8="b", U8="B", BOOL="
 """The dtypes' codes in ``struct``."""
 
 
-def differs(name: str, tensor: Stored, data: bytes, known: Mapping[str, str]) -> bool:
+def differs(name: str, tensor: TensorEntry, data: bytes, known: Mapping[str, str]) -> bool:
     """Whether ``data`` differs from the tensor ``name`` in ``known``; False if that is unknown."""
-    dtype, is_float = tensor.dtype, tensor.dtype in FLOATS
-    is_comparable = (is_float or dtype in CODES) and is_float == (name + SKETCH in known)
+    dtype = tensor.dtype
+    is_float = dtype in FLOATS
+    was_float = name + SKETCH in known
+    is_comparable = (is_float or dtype in CODES) and is_float == was_float
     if name not in known or not is_comparable:
         return False
     read = _bfloat16 if is_float else _element
-    values = [read(data, at, dtype) for at in sampled(math.prod(tensor.shape))]
+    values = [read(data, index, dtype) for index in sampled(math.prod(tensor.shape))]
     return bool(differing(fingerprints(name, tensor.shape, values, FLOATS.get(dtype)), known))
 
 
@@ -36,6 +38,7 @@ def _bfloat16(data: bytes, index: int, dtype: str) -> int:
     if dtype == "BF16":
         return struct.unpack_from("<h", data, 2 * index)[0]
     if dtype != "F32":  # an array turns too large a value into infinity
-        data, index = array("f", [_element(data, index, dtype)]).tobytes(), 0
+        data = array("f", [_element(data, index, dtype)]).tobytes()
+        index = 0
     (bits,) = struct.unpack_from("<i", data, 4 * index)
     return (bits + 0x7FFF + (bits >> 16 & 1)) >> 16

@@ -7,8 +7,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from gradientmail.commands.models.matching import STATISTICS, WAY_OUT, Match, match, untrained_of
-from gradientmail.commands.models.safetensors_file import Located, index_of, shards_in, tensors_in
+from gradientmail.commands.models.matching import MOMENTS, WAY_OUT, Match, match, untrained_of
+from gradientmail.commands.models.safetensors_file import (
+    SavedTensor,
+    index_of,
+    shards_in,
+    tensors_in,
+)
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_names
 from gradientmail.exchange import layout
@@ -44,7 +49,7 @@ class Like:
     """The name of the weights' file without its suffix."""
     names: Mapping[str, str] = field(default_factory=dict)
     """The exported name of each tensor of the run."""
-    tensors: Sequence[Located] = ()
+    tensors: Sequence[SavedTensor] = ()
     files: Mapping[Path, Path] = field(default_factory=dict)
     """Configuration, tokenizer and the like, by their paths relative to the folder."""
     warnings: Sequence[str] = ()
@@ -58,9 +63,10 @@ def read_like(folder: Path, manifest: Manifest) -> Like:
     if not folder.is_dir():
         advice = "save_pretrained writes one, or save the model as FOLDER/model.safetensors"
         raise NotADirectoryError(errno.ENOTDIR, f"not a folder: {advice}", str(folder))
-    stem, is_adapter = _stem(folder), (folder / ADAPTER_CONFIG).exists()
-    saved = [one for path in weight_files(folder) for one in tensors_in(path)]
-    names = _adapter_names(folder, manifest, {x.tensor.name for x in saved}) if is_adapter else None
+    is_adapter = (folder / ADAPTER_CONFIG).exists()
+    saved = [tensor for path in weight_files(folder) for tensor in tensors_in(path)]
+    saved_names = {old.tensor.name for old in saved}
+    names = _adapter_names(folder, manifest, saved_names) if is_adapter else None
     found = match(manifest, saved, names)
     # Loading rebuilds tables and masks, but no weights.
     lacking = [name for name in found.absent if name.rpartition(".")[2] == "weight"]
@@ -71,8 +77,11 @@ def read_like(folder: Path, manifest: Manifest) -> Like:
         for path in folder.glob(pattern)
         if path.is_file() and not path.name.endswith(NOT_COPIED) and path.name != layout.MANIFEST
     }
-    tensors = [*found.untrained, *(() if found.new else found.unknown)]
-    return Like(stem, found.names, tensors, files, list(_warnings(folder, found, lacking)))
+    copied = list(found.untrained)
+    if not found.new:  # otherwise the unknown tensors are the new ones under other names
+        copied += found.unknown
+    warnings = list(_warnings(folder, found, lacking))
+    return Like(_stem(folder), found.names, copied, files, warnings)
 
 
 def has_lora(names: Iterable[str]) -> bool:
@@ -92,14 +101,15 @@ def _stem(folder: Path) -> str:
 def weight_files(folder: Path) -> list[Path]:
     """The file or shards that ``from_pretrained`` reads, or else the only safetensors file."""
     stem = _stem(folder)
-    if (whole := folder / f"{stem}.safetensors").exists():
+    whole = folder / f"{stem}.safetensors"
+    if whole.exists():
         return [whole]
     if shards := sorted(shards_in(index_of(folder, stem))):
         if missing := [path.name for path in shards if not path.exists()]:
             raise ProtocolError(f"{folder} lacks {shown_names(missing)}: download or save it again")
         return shards
     paths = list(folder.glob("*.safetensors"))
-    if paths[1:] or any("-of-" in path.name for path in paths):
+    if len(paths) > 1 or any("-of-" in path.name for path in paths):
         raise ProtocolError(f"{folder} lacks the index of its shards: download or save it again")
     return paths
 
@@ -107,7 +117,8 @@ def weight_files(folder: Path) -> list[Path]:
 def _adapter_names(folder: Path, manifest: Manifest, saved: Collection[str]) -> dict[str, str]:
     """The names under which PEFT saves the trained adapter, with any frozen parts of it."""
     trained = [spec.name for spec in manifest.schema]
-    adapters = {x[1] for name in trained if (x := re.search(r"\.lora_\w+\.([^.]+)\.weight$", name))}
+    matches = (re.search(r"\.lora_\w+\.([^.]+)\.weight$", name) for name in trained)
+    adapters = {found[1] for found in matches if found}
     for inner in (folder / adapter for adapter in sorted(adapters)):
         if (inner / ADAPTER_CONFIG).exists():
             raise ValueError(f"the run trains the adapter {inner.name!r}: pass {inner} as --like")
@@ -115,7 +126,9 @@ def _adapter_names(folder: Path, manifest: Manifest, saved: Collection[str]) -> 
     frozen = [name for name in untrained_of(manifest) if name.endswith(halves) or name in saved]
     names = {name: re.sub(ADAPTER_NAME, r"\1", name) for name in trained + frozen}
     for pattern, alias in ADAPTER_ALIASES.items():
-        names |= {key: re.sub(pattern, alias, x) for key, x in names.items() if x not in saved}
+        for name, exported in names.items():
+            if exported not in saved:
+                names[name] = re.sub(pattern, alias, exported)
     return names
 
 
@@ -134,7 +147,7 @@ def _check(folder: Path, found: Match, lacking: Sequence[str], *, is_adapter: bo
     if new and lacking:
         raise ValueError(f"{folder} lacks the run's frozen {shown_names(lacking)}. {SAVE_IT}")
     if new and found.unknown and not found.is_renamed:
-        unknown = shown_names([one.tensor.name for one in found.unknown])
+        unknown = shown_names([saved.tensor.name for saved in found.unknown])
         raise ValueError(
             f"{folder} lacks the run's {shown_names(new)}, and has {unknown} instead. {SAVE_IT}"
         )
@@ -150,9 +163,9 @@ def _warnings(folder: Path, found: Match, lacking: Sequence[str]) -> Iterator[st
     if lacking and not found.unknown:  # else they may be among those, under other names
         yield f"{folder} lacks the untrained {shown_names(lacking)}, so the export does too"
     layers = {old.tensor.name.rpartition(".")[0] for _, old in found.replaced}
-    copied = (one.tensor.name for one in found.untrained)
+    copied = (saved.tensor.name for saved in found.untrained)
     statistics = [
-        x for x in copied if x.endswith(STATISTICS[:2]) and x.rpartition(".")[0] in layers
+        name for name in copied if name.endswith(MOMENTS) and name.rpartition(".")[0] in layers
     ]
     if statistics:
         yield (

@@ -11,11 +11,12 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from gradientmail.backend.fingerprints import ALIAS, of_kind
-from gradientmail.commands.models.safetensors_file import Located
+from gradientmail.commands.models.safetensors_file import SavedTensor
 from gradientmail.exchange.records import Manifest
 from gradientmail.schema import TensorSpec
 
-STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+MOMENTS = ("running_mean", "running_var")
+STATISTICS = (*MOMENTS, "num_batches_tracked")
 """The names of batch norm's buffers end like this. A manifest does not list them as untrained."""
 TIED = ("lm_head.weight", "decoder.weight", "embed_tokens.weight")
 """Under these names, a file may hold a second copy of a tied embedding."""
@@ -30,21 +31,21 @@ class Match:
     """The saved name for each trained or untrained tensor of the run."""
     absent: Sequence[str]
     """The untrained tensors that are not saved, or under other names."""
-    replaced: Sequence[tuple[TensorSpec, Located]]
+    replaced: Sequence[tuple[TensorSpec, SavedTensor]]
     """The trained tensors that are saved too."""
     new: Sequence[TensorSpec]
     """The trained tensors that are not saved, or under other names."""
-    tied: Sequence[Located]
+    tied: Sequence[SavedTensor]
     """Second copies of replaced tensors. A loader ties them again."""
-    untrained: Sequence[Located]
+    untrained: Sequence[SavedTensor]
     """The saved tensors that the run's model has, and that the run does not exchange."""
-    unknown: Sequence[Located]
+    unknown: Sequence[SavedTensor]
     """All other saved tensors."""
 
     @property
     def is_renamed(self) -> bool:
         """Whether the unknown tensors are the new ones: transformers renames and fuses some."""
-        saved = sum(math.prod(one.tensor.shape) for one in self.unknown)
+        saved = sum(math.prod(old.tensor.shape) for old in self.unknown)
         return saved == sum(spec.count for spec in self.new)
 
 
@@ -54,7 +55,7 @@ def untrained_of(manifest: Manifest) -> list[str]:
 
 
 def match(
-    manifest: Manifest, saved: Iterable[Located], names: Mapping[str, str] | None = None
+    manifest: Manifest, saved: Iterable[SavedTensor], names: Mapping[str, str] | None = None
 ) -> Match:
     """Match the run's tensors with the ``saved`` ones, whose names may differ by one prefix.
 
@@ -63,23 +64,35 @@ def match(
     """
     own = (*(spec.name for spec in manifest.schema), *untrained_of(manifest))
     names = names or {name: name for name in own}
-    rest = {_modern(one.tensor.name): one for one in saved}
-    names = _with_prefix(names, [names[spec.name] for spec in manifest.schema], rest)
-    absent = [x for x in untrained_of(manifest) if x in names and names[x] not in rest]
-    new = [spec for spec in manifest.schema if names[spec.name] not in rest]
-    replaced = [(x, rest.pop(names[x.name])) for x in manifest.schema if names[x.name] in rest]
-    known = set(names.values())
-    aliases, trained = of_kind(manifest.untrained, ALIAS), {spec.name for spec, _ in replaced}
-    tied, untrained, unknown = list[Located](), list[Located](), list[Located]()
-    for name, one in rest.items():
-        if aliases.get(name) in trained:
-            tied.append(one)
-        elif name in known or name.endswith(STATISTICS):
-            untrained.append(one)
-        elif name.endswith(TIED) and any(_is_equal(one, old) for _, old in replaced):
-            tied.append(one)
+    unmatched = {_modern(old.tensor.name): old for old in saved}
+    names = _with_prefix(names, [names[spec.name] for spec in manifest.schema], unmatched)
+    expected = [name for name in untrained_of(manifest) if name in names]
+    absent = [name for name in expected if names[name] not in unmatched]
+
+    new: list[TensorSpec] = []
+    replaced: list[tuple[TensorSpec, SavedTensor]] = []
+    for spec in manifest.schema:
+        old = unmatched.pop(names[spec.name], None)
+        if old is None:
+            new.append(spec)
         else:
-            unknown.append(one)
+            replaced.append((spec, old))
+
+    known = set(names.values())
+    aliases = of_kind(manifest.untrained, ALIAS)
+    trained = {spec.name for spec, _ in replaced}
+    tied: list[SavedTensor] = []
+    untrained: list[SavedTensor] = []
+    unknown: list[SavedTensor] = []
+    for name, tensor in unmatched.items():
+        if aliases.get(name) in trained:
+            tied.append(tensor)
+        elif name in known or name.endswith(STATISTICS):
+            untrained.append(tensor)
+        elif name.endswith(TIED) and any(_is_equal(tensor, old) for _, old in replaced):
+            tied.append(tensor)
+        else:
+            unknown.append(tensor)
     return Match(names, absent, replaced, new, tied, untrained, unknown)
 
 
@@ -90,20 +103,24 @@ def _with_prefix(
 
     A model may be trained inside another module, and may be saved with or without its head.
     """
-    of_all, of_trained = _found(names.values(), saved), _found(trained, saved)
-    removed, added = best = max(of_all, key=of_all.__getitem__)
-    found = {key: added + name.removeprefix(removed) for key, name in names.items()}
-    if of_trained[best] < max(of_trained.values()) or len(set(found.values())) < len(found):
+    hits = _hits(names.values(), saved)
+    trained_hits = _hits(trained, saved)
+    removed, added = max(hits, key=lambda prefixes: hits[prefixes])
+    renamed = {key: added + name.removeprefix(removed) for key, name in names.items()}
+    another_fits_better = trained_hits[removed, added] < max(trained_hits.values())
+    has_collisions = len(set(renamed.values())) < len(renamed)
+    if another_fits_better or has_collisions:
         raise ValueError(
             "several parts of the run's model fit the saved one, as a student and its teacher do. "
             f"Export into a new folder without --like. {WAY_OUT}"
         )
-    return found
+    return renamed
 
 
-def _found(names: Collection[str], saved: Collection[str]) -> Counter[tuple[str, str]]:
+def _hits(names: Collection[str], saved: Collection[str]) -> Counter[tuple[str, str]]:
     """By the prefix to remove and the prefix to add, how many ``names`` are then ``saved``."""
-    counts, ours = Counter({("", ""): 0}), set(names)
+    counts = Counter({("", ""): 0})  # first, so that no change wins a tie
+    ours = set(names)
     for name in names:
         counts.update((prefix, "") for prefix, rest in _splits(name) if rest in saved)
     for name in saved:
@@ -122,5 +139,5 @@ def _modern(name: str) -> str:
     return name.replace("LayerNorm.beta", "LayerNorm.bias")
 
 
-def _is_equal(one: Located, other: Located) -> bool:
-    return one.tensor.shape == other.tensor.shape and one.read() == other.read()
+def _is_equal(first: SavedTensor, second: SavedTensor) -> bool:
+    return first.tensor.shape == second.tensor.shape and first.read() == second.read()

@@ -24,8 +24,8 @@ MOST_HEADER = 100_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
-    """One tensor of a file: ``dtype`` is the format's name for it."""
+class TensorEntry:
+    """A tensor's entry in the header of a file. ``dtype`` is spelled as in the format."""
 
     name: str
     dtype: str
@@ -34,12 +34,17 @@ class Stored:
     copy_of: str = ""
     """If set, ``writing`` fills this tensor along with the one of that name."""
 
+    @property
+    def element_bytes(self) -> int:
+        """The size of one element; 0 for an empty tensor."""
+        return self.nbytes // max(math.prod(self.shape), 1)
+
 
 @dataclass(frozen=True, slots=True)
-class Located:
+class SavedTensor:
     """A tensor in an existing file. ``start`` is the offset of its first byte."""
 
-    tensor: Stored
+    tensor: TensorEntry
     path: Path
     start: int
 
@@ -52,7 +57,7 @@ class Located:
             return file.read(self.tensor.nbytes)
 
 
-def tensors_in(path: Path) -> Iterator[Located]:
+def tensors_in(path: Path) -> Iterator[SavedTensor]:
     """The tensors of a file; ``ProtocolError`` if it has another format."""
     try:
         with path.open("rb") as file:
@@ -61,8 +66,8 @@ def tensors_in(path: Path) -> Iterator[Located]:
         entries.pop("__metadata__", None)
         for name, entry in entries.items():
             start, stop = entry["data_offsets"]
-            tensor = Stored(name, entry["dtype"], tuple(entry["shape"]), stop - start)
-            yield Located(tensor, path, 8 + length + start)
+            tensor = TensorEntry(name, entry["dtype"], tuple(entry["shape"]), stop - start)
+            yield SavedTensor(tensor, path, 8 + length + start)
     except (struct.error, ValueError, TypeError, KeyError, AttributeError):
         raise ProtocolError(f"{path} is not a safetensors file: is it fully downloaded?") from None
 
@@ -81,15 +86,18 @@ def shards_in(index: Path) -> set[Path]:
         return set()
 
 
-def sharded(folder: Path, stem: str, tensors: Sequence[Stored]) -> dict[Path, list[Stored]]:
+def sharded(
+    folder: Path, stem: str, tensors: Sequence[TensorEntry]
+) -> dict[Path, list[TensorEntry]]:
     """Split the tensors into files of ``folder``. If there are several, write their index."""
-    shards, size = [list[Stored]()], 0
-    for one in sorted(tensors, key=lambda one: one.name):
-        if shards[-1] and size + one.nbytes > SHARD_BYTES:
+    shards: list[list[TensorEntry]] = [[]]
+    size = 0
+    for tensor in sorted(tensors, key=lambda tensor: tensor.name):
+        if shards[-1] and size + tensor.nbytes > SHARD_BYTES:
             shards.append([])
             size = 0
-        shards[-1].append(one)
-        size += one.nbytes
+        shards[-1].append(tensor)
+        size += tensor.nbytes
     if len(shards) == 1:
         return {folder / f"{stem}.safetensors": shards[0]}
     files = {
@@ -97,8 +105,8 @@ def sharded(folder: Path, stem: str, tensors: Sequence[Stored]) -> dict[Path, li
         for number, shard in enumerate(shards, 1)
     }
     index = {
-        "metadata": {"total_size": sum(one.nbytes for one in tensors)},
-        "weight_map": {one.name: path.name for path, shard in files.items() for one in shard},
+        "metadata": {"total_size": sum(tensor.nbytes for tensor in tensors)},
+        "weight_map": {tensor.name: path.name for path, shard in files.items() for tensor in shard},
     }
     index_of(folder, stem).write_text(json.dumps(index, indent=2))
     return files
@@ -106,7 +114,7 @@ def sharded(folder: Path, stem: str, tensors: Sequence[Stored]) -> dict[Path, li
 
 @contextmanager
 def writing(
-    files: Mapping[Path, Sequence[Stored]], metadata: Mapping[str, str]
+    files: Mapping[Path, Sequence[TensorEntry]], metadata: Mapping[str, str]
 ) -> Generator[Callable[[str, Buffer], None]]:
     """Create the files, and yield ``write(name, data)``. Call it for each tensor, in any order."""
     places: dict[str, list[tuple[BinaryIO, int]]] = {}
@@ -120,8 +128,9 @@ def writing(
         opened = [stack.enter_context(path.open("wb")) for path in files]
         for file, tensors in zip(opened, files.values(), strict=True):
             offsets = _begin(file, tensors, metadata)
-            for one in tensors:
-                places.setdefault(one.copy_of or one.name, []).append((file, offsets[one.name]))
+            for tensor in tensors:
+                source = tensor.copy_of or tensor.name
+                places.setdefault(source, []).append((file, offsets[tensor.name]))
         yield write
         for file in opened:
             file.flush()
@@ -129,16 +138,18 @@ def writing(
 
 
 def _begin(
-    file: BinaryIO, tensors: Sequence[Stored], metadata: Mapping[str, str]
+    file: BinaryIO, tensors: Sequence[TensorEntry], metadata: Mapping[str, str]
 ) -> dict[str, int]:
     """Write the header, and return the offset of each tensor in the file."""
     entries: dict[str, object] = {"__metadata__": dict(metadata)}
-    offsets, end = dict[str, int](), 0
+    offsets: dict[str, int] = {}
+    end = 0
     # The widest dtypes come first, so that every tensor is aligned to its element size.
-    for one in sorted(tensors, key=lambda x: (-(x.nbytes // max(math.prod(x.shape), 1)), x.name)):
-        offsets[one.name], span = end, [end, end + one.nbytes]
-        entries[one.name] = {"dtype": one.dtype, "shape": one.shape, "data_offsets": span}
-        end += one.nbytes
+    for tensor in sorted(tensors, key=lambda tensor: (-tensor.element_bytes, tensor.name)):
+        offsets[tensor.name] = end
+        span = [end, end + tensor.nbytes]
+        entries[tensor.name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": span}
+        end += tensor.nbytes
     header = json.dumps(entries, separators=(",", ":")).encode()
     header += b" " * (-len(header) % 8)
     start = file.write(struct.pack("<Q", len(header)) + header)

@@ -15,7 +15,12 @@ from pathlib import Path
 
 from gradientmail.commands.models.like import ADAPTER_CONFIG, DIFFUSERS, WEIGHTS, Like
 from gradientmail.commands.models.matching import match, untrained_of
-from gradientmail.commands.models.safetensors_file import Located, index_of, shards_in, tensors_in
+from gradientmail.commands.models.safetensors_file import (
+    SavedTensor,
+    index_of,
+    shards_in,
+    tensors_in,
+)
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_names
 from gradientmail.exchange.records import Manifest
@@ -27,6 +32,8 @@ TOKENIZER = re.compile(
     r"|.*\.(model(\.v\d+)?|spm|tiktoken)"
 )
 """Matches the files of tokenizers. A loader mixes all that it finds."""
+NAMES_CODE = re.compile(rb'"auto_map"|"custom_pipe')
+"""Matches a configuration that makes the loader import the folder's Python files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +57,9 @@ def check_target(out: Path, folder: Path, like: Path | None) -> None:
     if like is not None and like.resolve() == folder.resolve():
         raise ValueError(f"the export would overwrite the model in {like}: choose another folder")
     for pattern in (ADAPTER_CONFIG, f"{DIFFUSERS}*.safetensors"):
-        if (old := next(out.glob(pattern), None)) and not (like and any(like.glob(pattern))):
+        old = next(out.glob(pattern), None)
+        is_replaced = like is not None and any(like.glob(pattern))
+        if old and not is_replaced:
             raise ValueError(
                 f"{out} holds {old.name}, so its library would not load just the export. Export "
                 f"into another folder{'' if like else ', and pass this one as --like'}"
@@ -59,23 +68,26 @@ def check_target(out: Path, folder: Path, like: Path | None) -> None:
 
 def check_nothing_is_lost(manifest: Manifest, replaced: Iterable[Path]) -> None:
     """Raise ``ValueError`` if these files hold more of the run's model than the run does."""
-    saved: list[Located] = []
+    saved: list[SavedTensor] = []
     for path in replaced:
         with suppress(ProtocolError, OSError):  # a damaged file may be replaced
             saved += tensors_in(path)
     found = match(manifest, saved)
-    lost = [*found.untrained, *(() if found.is_renamed else found.unknown)]
+    lost = list(found.untrained)
+    if not found.is_renamed:
+        lost += found.unknown
     if lost and (found.replaced or untrained_of(manifest)):  # else the files hold another model
         raise ValueError(
             "the export would delete tensors that the run does not hold: "
-            f"{shown_names(sorted(one.tensor.name for one in lost))}. Export into another folder, "
+            f"{shown_names(sorted(old.tensor.name for old in lost))}. Export into another folder, "
             "and pass this one as --like"
         )
 
 
 def weight_files(folder: Path, stem: str) -> set[Path]:
     """The weights of a model that is in ``folder`` already, and their index."""
-    index, name = index_of(folder, stem), re.compile(rf"{stem}(-\d+-of-\d+)?\.safetensors")
+    index = index_of(folder, stem)
+    name = re.compile(rf"{stem}(-\d+-of-\d+)?\.safetensors")
     listed = {index, *(path for path in shards_in(index) if path.suffix == ".safetensors")}
     return {path for path in folder.glob("*") if path in listed or name.fullmatch(path.name)}
 
@@ -83,10 +95,12 @@ def weight_files(folder: Path, stem: str) -> set[Path]:
 def changes_to(folder: Path, like: Like) -> Changes:
     """Compare the files of ``like`` with the target's. Raises if they cannot replace them."""
     configurations = (path for name, path in like.files.items() if name.match("*config.json"))
-    has_code = any(re.search(rb'"auto_map"|"custom_pipe', x.read_bytes()) for x in configurations)
-    copied, kept = dict[Path, Path](), list[Path]()
+    has_code = any(NAMES_CODE.search(path.read_bytes()) for path in configurations)
+    copied: dict[Path, Path] = {}
+    kept: list[Path] = []
     for name, source in sorted(like.files.items()):
-        if (old := folder / name).is_dir():
+        old = folder / name
+        if old.is_dir():
             raise IsADirectoryError(errno.EISDIR, "a folder is in the way of a file", str(old))
         if old.exists() and filecmp.cmp(source, old, shallow=False):
             continue
@@ -96,7 +110,8 @@ def changes_to(folder: Path, like: Like) -> Changes:
         else:
             copied[name] = source
     held = (path.relative_to(folder) for path in (*folder.glob("*.*"), *folder.glob("*/*.jinja")))
-    mixed = sorted(str(x) for x in held if x not in like.files and TOKENIZER.fullmatch(str(x)))
+    staying = (str(name) for name in held if name not in like.files)
+    mixed = sorted(filter(TOKENIZER.fullmatch, staying))
     if mixed and any(TOKENIZER.fullmatch(str(name)) for name in copied):
         raise ValueError(
             f"{folder} holds {shown_names(mixed)}, which a loader would mix with the tokenizer of "
@@ -107,12 +122,16 @@ def changes_to(folder: Path, like: Like) -> Changes:
 
 def move_in(staging: Path, folder: Path, stem: str, changes: Changes) -> list[Path]:
     """Move all files of ``staging`` into ``folder``; return the new names of those in the way."""
-    old_weights, backups = weight_files(folder, stem), list[Path]()
+    old_weights = weight_files(folder, stem)
+    backups: list[Path] = []
     for source in sorted(path for path in staging.rglob("*") if path.is_file()):
-        target = folder / (name := source.relative_to(staging))
+        name = source.relative_to(staging)
+        target = folder / name
         target.parent.mkdir(parents=True, exist_ok=True)
         if name in changes.copied and os.path.lexists(target):
-            backups.append(target.replace(_backup_of(target)))
+            backup = _backup_of(target)
+            target.replace(backup)
+            backups.append(backup)
         source.replace(target)
         old_weights.discard(target)
     for path in old_weights:
@@ -125,4 +144,4 @@ def _backup_of(path: Path) -> Path:
     # transformers takes any name that contains "tokenizer.model" for that file.
     name = path.name.replace(".", "_", 1) if TOKENIZER.fullmatch(path.name) else path.name
     names = (path.with_name(f"{name}.~{number}~") for number in count(1))
-    return next(one for one in names if not os.path.lexists(one))
+    return next(backup for backup in names if not os.path.lexists(backup))

@@ -5,6 +5,7 @@ formulas assume a healthy run: nodes step evenly, and the same node closes every
 totals over all nodes.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, field, replace
 from functools import cached_property
@@ -21,13 +22,29 @@ from gradientmail.run import Run, costs_of, planned
 from gradientmail.schema import BITS, Schema, TensorSpec
 from gradientmail.timing import period
 
-MONTH_SECONDS = 730 * 3600.0
+MONTH_HOURS = 730
+MONTH_SECONDS = MONTH_HOURS * 3600.0
 OPTIONS = ("sync_every", "fragments", "delta_dtype", "commit_dtype", "full_every", "keep_every")
-"""The fields that ``Plan`` shares with ``DiLoCo``."""
+"""The fields that ``Workload`` shares with ``DiLoCo``."""
+
+OLDER_VERSIONS = 3
+"""A run keeps this many older versions by default. With ``keep_every`` they grow without end."""
+SNAPSHOT_POLLS = 4.0
+"""A follower polls this many times per round for others' snapshots, once a commit is due."""
+CLAIM_POLLS = 2
+"""A follower polls this many times per round for claims."""
+CLOSER_POLLS = 3.0
+"""A closer polls this many times per round for the record that it will create itself."""
+SOONER_POLLS = 2
+"""Polls are sparse until this many intervals before a commit is due."""
+LONGEST_PAUSE_SECONDS = 30.0
+"""Sparse polls are at most this far apart."""
+HURRIED_POLLS = 4.0
+"""Between its snapshot and the commit, a node polls this many times, ``poll / 4`` apart."""
 
 
 @dataclass(frozen=True)
-class Plan:
+class Workload:
     """A planned run. The fields that are compared are the keys of ``doctor --json``."""
 
     nodes: int = 2
@@ -54,65 +71,70 @@ class Plan:
 
     @cached_property
     def costs(self) -> Costs:
-        """Raises ``ValueError`` if options contradict each other."""
+        """The sizes and traffic of the run; ``ValueError`` if options contradict each other."""
         own = {name: getattr(self, name) for name in OPTIONS}
-        own |= {"sync_every": self.options.sync_every} if self.options.adaptive else {}
+        if self.options.adaptive:
+            own["sync_every"] = self.options.sync_every
         options = replace(
             self.options, in_flight=min(self.options.in_flight, self.fragments), **own
         )
-        shape = (-(-self.parameters // self.fragments),)
+        shape = (math.ceil(self.parameters / self.fragments),)
         equal = (TensorSpec(str(index), self.dtype, shape) for index in range(self.fragments))
         return costs_of(planned(self.schema or tuple(equal), options), options)
 
-    def of_model(self, schema: Schema) -> "Plan":
+    def of_model(self, schema: Schema) -> "Workload":
         """This plan for these tensors."""
         dtype = max(schema, key=lambda spec: spec.count).dtype
-        return replace(self, schema=schema, parameters=sum(x.count for x in schema), dtype=dtype)
+        parameters = sum(spec.count for spec in schema)
+        return replace(self, schema=schema, parameters=parameters, dtype=dtype)
 
-    def with_options(self, options: DiLoCo) -> "Plan":
+    def with_options(self, options: DiLoCo) -> "Workload":
         """This plan with the options that a new run would make of ``options``."""
         if self.schema:
             options = for_schema(options, self.schema)
         else:
-            count, nbytes = self.parameters, self.parameters * BITS[self.dtype] / 8
-            options = for_size(options, nbytes=nbytes, tensors=count)
+            nbytes = self.parameters * BITS[self.dtype] / 8
+            options = for_size(options, nbytes=nbytes, tensors=self.parameters)
         own: dict[str, Any] = {name: getattr(options, name) for name in OPTIONS}
         own["sync_every"] = shortest_period(options) or period.FEWEST_STEPS
         own["fragments"] = min(options.fragments, len(self.schema) or self.parameters)
         return replace(self, options=options, **own)
 
 
-def plan_of(run: Run, records: Sequence[RoundRecord]) -> Plan:
+def plan_of(run: Run, records: Sequence[RoundRecord]) -> Workload:
     """The plan of an existing run, with the most learners and the last step time of ``records``.
 
     What the records do not show keeps its default.
     """
-    usual, steps = Plan(), [one.estimates.step for one in records if one.estimates.step]
+    usual = Workload()
+    step_times = [record.estimates.step for record in records if record.estimates.step]
     real = period_steps(records, len(run.fragments)) if run.schedule.adaptive else None
-    schema = tuple(spec for one in run.fragments for spec in one.specs)
+    schema = tuple(spec for fragment in run.fragments for spec in fragment.specs)
     return replace(
         usual.of_model(schema).with_options(run.algorithm),
-        nodes=max((len(one.participants) for one in records), default=0) or usual.nodes,
+        nodes=max((len(record.participants) for record in records), default=0) or usual.nodes,
         sync_every=max(shortest_period(run.algorithm) or period.FEWEST_STEPS, real or 0),
-        step_seconds=steps[-1] if steps else usual.step_seconds,
+        step_seconds=step_times[-1] if step_times else usual.step_seconds,
     )
 
 
-def over_a_month(plan: Plan) -> Plan:
+def over_a_month(plan: Workload) -> Workload:
     """``plan`` with the mean period of its first month in a bucket, where egress lengthens it.
 
     Copies may lengthen it further. They depend on the device, so the bill does not count on them.
     """
     if not plan.options.adaptive:
         return plan
-    traffic, node = plan.costs.traffic, {"": period.Capacity(step=plan.step_seconds)}
-    hours = (round(x / plan.step_seconds) for x in range(1800, int(MONTH_SECONDS), 3600))
-    shortest, first = shortest_period(plan.options), plan.sync_every * plan.step_seconds
-    choices = (
-        period.choose(traffic, node, (), shortest=shortest, steps=steps, is_billed=True)
-        for steps in hours
-    )
-    seconds = harmonic_mean([max(one.limit.seconds, first) for one in choices])
+    traffic = plan.costs.traffic
+    nodes = {"": period.Capacity(step=plan.step_seconds)}
+    shortest = shortest_period(plan.options)
+    first_period = plan.sync_every * plan.step_seconds
+    periods = []
+    for hour in range(MONTH_HOURS):
+        steps = round((hour + 0.5) * 3600 / plan.step_seconds)
+        choice = period.choose(traffic, nodes, (), shortest=shortest, steps=steps, is_billed=True)
+        periods.append(max(choice.limit.seconds, first_period))
+    seconds = harmonic_mean(periods)
     return replace(plan, sync_every=round(seconds / plan.step_seconds))
 
 
@@ -150,94 +172,99 @@ class Requests:
     stored_bytes: float = 0.0
 
 
-def requests_of(plan: Plan) -> Requests:
+def requests_of(plan: Workload) -> Requests:
     """The requests and bytes of the mean round."""
     rounds = (astuple(_requests(plan, part)) for part in plan.costs.parts)
     return Requests(*map(fmean, zip(*rounds, strict=True)))
 
 
-def _requests(plan: Plan, part: Sizes) -> Requests:
-    others, seconds, costs = plan.nodes - 1, plan.round_seconds, plan.costs
-    delta, theta, update = part.delta, part.theta, part.update
-    beats = plan.nodes * seconds / plan.lease_every
-    payload_puts = (plan.nodes - costs.is_thin) * _puts(delta)
-    payload_puts += sum(_puts(nbytes) * share for nbytes, share in costs.payloads(part))
-    # Records: one snapshot per node, the commit, and the claim on the next round.
-    puts = payload_puts + plan.nodes + 2 + beats
-    # Listings: one before each round closes, three for the thorough sweep every 4·P rounds,
-    # and the listings of leases.
-    leases = beats + (plan.nodes / 2 if 2 * seconds < plan.lease_every else 0)
-    lists = 1 + 3 / (4 * plan.fragments) + leases
-    looks = polls_of_round(plan)
-    gets = (
-        # Each follower polls for the next record, for snapshots, and twice for claims. It then
-        # fetches the commit.
-        others * (looks + SEEKS + 2 + _gets(part.read))
-        # The closer polls for its own record and for a third of the snapshots. It then reads all
-        # snapshots and their deltas.
-        + (CLOSER_RECORDS + looks * -(-others // 3) + 2 * others + others * _gets(delta))
-    )
-    # A version of a thin run takes a whole one, and half of the updates until the next.
-    version = theta + update * (plan.full_every or 0) / 2
-    newest = version + update if plan.full_every else 2 * (theta + update)
-    outer = part.outer * (0 if plan.full_every else 2)
-    older = 0 if plan.keep_every == 0 else OLDER_VERSIONS * version
-    kept = (theta + older + newest + outer) * plan.fragments
+def _requests(plan: Workload, part: Sizes) -> Requests:
+    """The requests and bytes of a round whose fragment has the sizes ``part``."""
+    beats = plan.nodes * plan.round_seconds / plan.lease_every
+    _, received_bytes = plan.costs.moved(part, plan.nodes)
     return Requests(
-        puts=puts,
-        lists=lists,
-        # A node that renews its lease also reads its previous beat.
-        gets=(gets if others else CLOSER_RECORDS) + beats,
-        received_bytes=costs.moved(part, plan.nodes)[1],
-        stored_bytes=kept + 2 * plan.nodes * delta,
+        puts=_round_puts(plan, part) + beats,
+        lists=_round_lists(plan) + beats,
+        gets=_round_gets(plan, part) + beats,  # to renew its lease, a node reads its previous beat
+        received_bytes=received_bytes,
+        stored_bytes=_stored_bytes(plan, part),
     )
 
 
-OLDER_VERSIONS = 3
-"""A run keeps so many by default. With ``keep_every`` they grow without end."""
-SEEKS = 4.0
-"""A follower polls this many times per round for others' snapshots, once a commit is due."""
-CLOSER_RECORDS = 3.0
-"""A closer polls this many times per round for the record that it will create itself."""
-SOONER_POLLS, LONGEST_PAUSE_SECONDS = 2, 30.0
-"""Polls are sparse, up to 30 s apart, until two intervals before a commit is due."""
-HURRIED = 4.0
-"""Between its snapshot and the commit, a node polls this many times, ``poll / 4`` apart."""
+def _round_puts(plan: Workload, part: Sizes) -> float:
+    deltas = plan.nodes - 1 if plan.costs.is_thin else plan.nodes  # a thin closer keeps its own
+    commit = sum(_puts(nbytes) * share for nbytes, share in plan.costs.payloads(part))
+    records = plan.nodes + 2  # the snapshots, the commit, and the claim on the next round
+    return deltas * _puts(part.delta) + commit + records
 
 
-def polls_of_round(plan: Plan) -> float:
+def _round_lists(plan: Workload) -> float:
+    before_closing = 1
+    sweeps = 3 / (4 * plan.fragments)  # a thorough sweep lists three times in four periods
+    leases = plan.nodes / 2 if 2 * plan.round_seconds < plan.lease_every else 0
+    return before_closing + sweeps + leases
+
+
+def _round_gets(plan: Workload, part: Sizes) -> float:
+    followers = plan.nodes - 1
+    polls = polls_of_round(plan)
+    per_follower = polls + SNAPSHOT_POLLS + CLAIM_POLLS + _gets(part.read)
+    # The closer polls for a third of the snapshots. It then reads all of them, and their deltas.
+    closer_polls = CLOSER_POLLS + polls * math.ceil(followers / 3)
+    closer_reads = followers * (2 + _gets(part.delta))
+    return followers * per_follower + closer_polls + closer_reads
+
+
+def _stored_bytes(plan: Workload, part: Sizes) -> float:
+    if plan.full_every:
+        # A version of a thin run takes a whole one, and half of the updates until the next.
+        version = part.theta + part.update * plan.full_every / 2
+        newest = version + part.update
+    else:
+        version = part.theta
+        newest = 2 * (part.theta + part.update + part.outer)
+    initial = part.theta
+    older = 0 if plan.keep_every == 0 else OLDER_VERSIONS * version
+    return (initial + older + newest) * plan.fragments + 2 * plan.nodes * part.delta
+
+
+def polls_of_round(plan: Workload) -> float:
     """A follower's polls per round for the next record."""
-    seconds, poll = plan.round_seconds, plan.poll
+    seconds = plan.round_seconds
+    poll = plan.poll
     pause = max(poll, min(seconds / 8, LONGEST_PAUSE_SECONDS))
     sparse = max(seconds - SOONER_POLLS * poll, 0.0) / pause
-    return sparse + min(SOONER_POLLS, seconds / poll) + HURRIED
+    return sparse + min(SOONER_POLLS, seconds / poll) + HURRIED_POLLS
 
 
-def uploaded_bytes(plan: Plan) -> float:
+def uploaded_bytes(plan: Workload) -> float:
     """What a round uploads, which in the long run is what it deletes."""
     return fmean(plan.costs.moved(part, plan.nodes)[0] for part in plan.costs.parts)
 
 
-def link_megabits(plan: Plan) -> tuple[float, float]:
+def link_megabits(plan: Workload) -> tuple[float, float]:
     """The Mbit/s that a follower and the closer need to keep up with the rounds.
 
     Each figure is for the busier direction, upload or download.
     """
-    one, rate = plan.costs.traffic, 8e-6 / (plan.sync_every * plan.step_seconds)
-    closer = max(one.stored + one.deltas * (not one.keeps_delta), (plan.nodes - 1) * one.deltas)
-    return rate * max(one.deltas, one.read), rate * closer
+    traffic = plan.costs.traffic
+    follower = max(traffic.deltas, traffic.read)
+    closer_up = traffic.stored if traffic.keeps_delta else traffic.stored + traffic.deltas
+    closer_down = (plan.nodes - 1) * traffic.deltas
+    to_megabits = 8e-6 / (plan.sync_every * plan.step_seconds)  # from bytes per period
+    return to_megabits * follower, to_megabits * max(closer_up, closer_down)
 
 
-def monthly_dollars(plan: Plan, prices: Prices) -> dict[str, float]:
+def monthly_dollars(plan: Workload, prices: Prices) -> dict[str, float]:
     """Dollars for 730 hours of training, by billing item."""
-    round_ = requests_of(plan)
+    per_round = requests_of(plan)
     rounds = MONTH_SECONDS / plan.round_seconds
     return {
-        "PUT": round_.puts * rounds * prices.writes / 1e6,
-        "LIST": round_.lists * rounds * prices.writes / 1e6,
-        "GET": round_.gets * rounds * prices.reads / 1e6,
-        "storage": round_.stored_bytes / GB * prices.storage,
-        "egress": round_.received_bytes * rounds / GB * prices.egress,
+        "PUT": per_round.puts * rounds * prices.writes / 1e6,
+        "LIST": per_round.lists * rounds * prices.writes / 1e6,
+        "GET": per_round.gets * rounds * prices.reads / 1e6,
+        "storage": per_round.stored_bytes / GB * prices.storage,
+        "egress": per_round.received_bytes * rounds / GB * prices.egress,
         "uploads": uploaded_bytes(plan) * rounds / GB * prices.uploads,
     }
 

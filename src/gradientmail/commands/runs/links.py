@@ -5,13 +5,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from gradientmail.algorithm.auto import THIN
-from gradientmail.commands.runs.bill import Plan
+from gradientmail.commands.runs.bill import Workload
 from gradientmail.events.base import shown_seconds
 from gradientmail.timing import period
 
+MEGABIT_BYTES = 125e3
+
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class Alternative:
     """A way to run, its period in seconds and in steps, and what limits that, if anything."""
 
     name: str
@@ -20,20 +22,20 @@ class Choice:
     limit: str
 
 
-def limit_of(plan: Plan, up: float, down: float, *, merger: bool = False) -> period.Limit:
+def limit_of(plan: Workload, up: float, down: float, *, merger: bool = False) -> period.Limit:
     """The period at the run's start. ``up`` and ``down`` are a node's Mbit/s."""
-    node = period.Capacity(125e3 * up, 125e3 * down, plan.poll, plan.step_seconds)
+    node = period.Capacity(MEGABIT_BYTES * up, MEGABIT_BYTES * down, plan.poll, plan.step_seconds)
     return plan.costs.limit(node, plan.nodes, has_merger=merger)
 
 
-def adapted(plan: Plan, up: float = math.inf, down: float = math.inf) -> Plan:
+def adapted(plan: Workload, up: float = math.inf, down: float = math.inf) -> Workload:
     """``plan`` with the longer period that its run would choose, if it is adaptive."""
     steps = round(limit_of(plan, up, down).seconds / plan.step_seconds)
     return replace(plan, sync_every=max(plan.sync_every, steps)) if plan.options.adaptive else plan
 
 
-def choices(plan: Plan, up: float, down: float) -> list[Choice]:
-    """From the simplest way to the quickest. The first two are equal for a thin run."""
+def choices(plan: Workload, up: float, down: float) -> list[Alternative]:
+    """Three ways to run, from simplest to quickest. The first two are equal for a thin run."""
     thin = replace(plan, **THIN)
     found = {
         "defaults": limit_of(plan, up, down),
@@ -41,12 +43,12 @@ def choices(plan: Plan, up: float, down: float) -> list[Choice]:
         "thin with merge": limit_of(thin, up, down, merger=True),
     }
     return [
-        Choice(name, one.seconds, round(one.seconds / plan.step_seconds), one.cause)
-        for name, one in found.items()
+        Alternative(name, limit.seconds, round(limit.seconds / plan.step_seconds), limit.cause)
+        for name, limit in found.items()
     ]
 
 
-def lines_of_advice(found: list[Choice]) -> Iterator[str]:
+def lines_of_advice(found: list[Alternative]) -> Iterator[str]:
     """The period, and what would shorten it."""
     usual, thin, merged = found
     limit = f", limited by {usual.limit}" if usual.limit else ""

@@ -1,4 +1,4 @@
-"""The checks of a store. Each returns what it saw, or raises ``Fault``."""
+"""The checks of a store. Each returns what it saw, or raises ``BrokenGuarantee``."""
 
 import asyncio
 import hashlib
@@ -8,12 +8,13 @@ from collections.abc import Sequence
 from gradientmail.commands.stores.trial import Trial
 from gradientmail.events.base import shown_rate
 
-RACES, RACERS = 6, 16
-"""So many times, so many writers race to create one object."""
+RACES = 6
+RACERS = 16
+"""In each race, this many writers try to create one object."""
 AT_ONCE = 16
 
 
-class Fault(Exception):
+class BrokenGuarantee(Exception):
     """The store has broken a guarantee of ``Mailbox``."""
 
     def __init__(
@@ -29,7 +30,7 @@ class Fault(Exception):
 async def reachable(store: Trial) -> str:
     """The store answers."""
     if await store.get("nothing") is not None:
-        raise Fault("an object with a name drawn at random is there already")
+        raise BrokenGuarantee("an object with a name drawn at random is there already")
     return "it answers"
 
 
@@ -37,10 +38,12 @@ async def read_and_write(store: Trial) -> str:
     """The credentials allow put, get, list and delete."""
     for data in (b"{}", b""):
         name = f"write-{len(data)}"
-        if not await store.put(name, data):
-            raise Fault(f"creating a new object of {len(data)} bytes was refused")
-        if (found := await store.get(name)) != data:
-            raise Fault(f"an object of {len(data)} bytes came back as {_shown(found)}")
+        is_created = await store.put(name, data)
+        if not is_created:
+            raise BrokenGuarantee(f"creating a new object of {len(data)} bytes was refused")
+        found = await store.get(name)
+        if found != data:
+            raise BrokenGuarantee(f"an object of {len(data)} bytes came back as {_shown(found)}")
         await store.list("write-")
         await store.delete([name])
     return "put, get, list and delete are allowed"
@@ -49,11 +52,13 @@ async def read_and_write(store: Trial) -> str:
 async def create_once(store: Trial) -> str:
     """An object is created only once, by writers in sequence and by racing ones."""
     await store.put("once", b"first")
-    if await store.put("once", b"second", store.reader) or await store.get("once") != b"first":
-        raise Fault("an object that existed was written again")
+    is_created_again = await store.put("once", b"second", store.reader)
+    if is_created_again or await store.get("once") != b"first":
+        raise BrokenGuarantee("an object that existed was written again")
     writers = (store.writer, store.reader)
     for race in range(RACES):
-        name, failures = f"race/{race}", len(store.failures)
+        name = f"race/{race}"
+        failures = len(store.failures)
         bodies = [b"%d by %d " % (race, racer) * 40 for racer in range(RACERS)]
         created = await asyncio.gather(
             *(store.put(name, body, writers[racer % 2]) for racer, body in enumerate(bodies))
@@ -61,21 +66,27 @@ async def create_once(store: Trial) -> str:
         winners = [body for body, won in zip(bodies, created, strict=True) if won]
         # A failed attempt may have created the object, and then nobody is told.
         if len(winners) > 1 or (not winners and len(store.failures) == failures):
-            raise Fault(f"{len(winners)} of {RACERS} racing writers were told that they had won")
+            raise BrokenGuarantee(
+                f"{len(winners)} of {RACERS} racing writers were told that they had won"
+            )
         if await store.get(name) not in (winners or bodies):
-            raise Fault("the object does not hold the bytes of the writer that created it")
+            raise BrokenGuarantee(
+                "the object does not hold the bytes of the writer that created it"
+            )
     return f"{RACES} races of {RACERS}, one winner each"
 
 
 async def read_after_write(store: Trial) -> str:
     """Another reader sees a new object at once, even if it has just found the key missing."""
     for number in range(10):
-        name, data = f"read/{number:03d}", os.urandom(100)
+        name = f"read/{number:03d}"
+        data = os.urandom(100)
         if await store.get(name) is not None:
-            raise Fault("the store returned an object that nobody wrote")
+            raise BrokenGuarantee("the store returned an object that nobody wrote")
         await store.put(name, data)
-        if (found := await store.get(name)) != data:
-            raise Fault(
+        found = await store.get(name)
+        if found != data:
+            raise BrokenGuarantee(
                 f"another reader got {_shown(found)} instead of the {len(data)} bytes just written",
                 "nodes would wait for objects that already exist. Turn off caches between the "
                 "nodes and the store (a CDN, NFS attribute caches: mount with lookupcache=none), "
@@ -90,10 +101,11 @@ async def list_after_write(store: Trial) -> str:
     for number in range(10):
         expected.append(f"list/{number:03d}")
         await store.put(expected[-1], b"x")
-        _same(sorted(await store.list("list/")), expected, "after a write")
+        _expect_keys(sorted(await store.list("list/")), expected, "after a write")
     while expected:
-        await store.delete([expected.pop(len(expected) // 2)])
-        _same(sorted(await store.list("list/")), expected, "after a deletion")
+        middle = expected.pop(len(expected) // 2)
+        await store.delete([middle])
+        _expect_keys(sorted(await store.list("list/")), expected, "after a deletion")
     return "listings follow writes and deletions at once"
 
 
@@ -105,7 +117,7 @@ async def ordered(store: Trial) -> str:
         await store.put(name, b"x")
     for start in ("", *names, "order/a", "order/b/2", "order/", "order/z"):
         expected = sorted(name for name in names if name > start)
-        _same(await store.list("order/", after=start), expected, f"after {start!r}")
+        _expect_keys(await store.list("order/", after=start), expected, f"after {start!r}")
     return "complete, in byte order, starts after a given key"
 
 
@@ -119,18 +131,21 @@ async def many_keys(store: Trial, count: int) -> str:
             await store.put(name, b"")
 
     await asyncio.gather(*(write() for _ in range(AT_ONCE)))
-    _same(await store.list("many/"), names, f"of {count} keys")
-    _same(await store.list("many/", after=names[count // 2]), names[count // 2 + 1 :], "of half")
+    _expect_keys(await store.list("many/"), names, f"of {count} keys")
+    _expect_keys(
+        await store.list("many/", after=names[count // 2]), names[count // 2 + 1 :], "of half"
+    )
     await store.delete([*names, "many/that was never there"])
-    _same(await store.list("many/"), [], "after they were deleted")
+    _expect_keys(await store.list("many/"), [], "after they were deleted")
     if await store.get(names[0]) is not None:
-        raise Fault("a deleted object can still be read")
+        raise BrokenGuarantee("a deleted object can still be read")
     return f"{count} keys listed and deleted"
 
 
 async def large_object(store: Trial, nbytes: int) -> str:
     """A payload comes back unchanged."""
-    data, clock = os.urandom(nbytes), asyncio.get_running_loop().time
+    data = os.urandom(nbytes)
+    clock = asyncio.get_running_loop().time
     name = f"blobs/{hashlib.sha256(data).hexdigest()}.safetensors"
     began = clock()
     await store.put(name, data)
@@ -138,21 +153,22 @@ async def large_object(store: Trial, nbytes: int) -> str:
     found = await store.get(name)
     read = clock()
     if found != data:
-        raise Fault(f"a payload of {nbytes} bytes came back as {_shown(found)}")
+        raise BrokenGuarantee(f"a payload of {nbytes} bytes came back as {_shown(found)}")
     await store.delete([name])
-    up, down = (nbytes / 1e6 / max(span, 1e-9) for span in (written - began, read - written))
+    up = nbytes / 1e6 / max(written - began, 1e-9)
+    down = nbytes / 1e6 / max(read - written, 1e-9)
     return f"{nbytes / 2**20:g} MiB: {shown_rate(up)} MB/s up, {shown_rate(down)} MB/s down"
 
 
-def _same(found: Sequence[str], expected: Sequence[str], when: str) -> None:
-    """Raise ``Fault`` unless a listing has exactly the expected keys, in order."""
+def _expect_keys(found: Sequence[str], expected: Sequence[str], when: str) -> None:
+    """Raise ``BrokenGuarantee`` unless a listing has exactly the expected keys, in order."""
     if missing := set(expected) - set(found):
         lacks = f"lacks {len(missing)} of {len(expected)} keys"
-        raise Fault(f"a listing {when} {lacks}, such as {min(missing)!r}")
+        raise BrokenGuarantee(f"a listing {when} {lacks}, such as {min(missing)!r}")
     if extra := set(found) - set(expected):
-        raise Fault(f"a listing {when} has {min(extra)!r}, which does not belong there")
+        raise BrokenGuarantee(f"a listing {when} has {min(extra)!r}, which does not belong there")
     if list(found) != list(expected):
-        raise Fault(f"a listing {when} is not in byte order, or has keys twice")
+        raise BrokenGuarantee(f"a listing {when} is not in byte order, or has keys twice")
 
 
 def _shown(found: memoryview | None) -> str:

@@ -9,10 +9,10 @@ from typing import Literal
 
 from gradientmail.commands.base import UNREACHED
 from gradientmail.commands.stores import checks
-from gradientmail.commands.stores.checks import Fault
+from gradientmail.commands.stores.checks import BrokenGuarantee
 from gradientmail.commands.stores.trial import Trial
 from gradientmail.errors import GradientMailError, ProtocolError
-from gradientmail.mailbox.base import Cautious, Mailbox
+from gradientmail.mailbox.base import Caution, Cautious, Mailbox
 from gradientmail.syncer.joining import find_manifest
 from gradientmail.verification.reading import reading_exchange
 
@@ -75,7 +75,8 @@ class Examination:
     def usable(self) -> bool:
         """Whether all essential checks passed and no check found a fault."""
         states = {finding.check: finding.state for finding in self.findings}
-        return "fault" not in states.values() and all(states.get(x) == "ok" for x in ESSENTIAL)
+        essentials_passed = all(states.get(check) == "ok" for check in ESSENTIAL)
+        return essentials_passed and "fault" not in states.values()
 
     @property
     def verdict(self) -> str:
@@ -87,7 +88,9 @@ class Examination:
             return "Time ran out before it was clear whether this store can be used."
         if "skipped" in states:
             return "No fault found, but not everything was tried. See above."
-        return "This store can be used." + " See the warnings above." * ("warning" in states)
+        if "warning" in states:
+            return "This store can be used. See the warnings above."
+        return "This store can be used."
 
 
 async def examine(writer: Mailbox, reader: Mailbox, extent: Extent) -> Examination:
@@ -107,13 +110,15 @@ async def _checked(store: Trial, extent: Extent) -> Examination:
     plan = ESSENTIAL | {
         "many keys": partial(checks.many_keys, count=extent.keys),
         "large object": partial(checks.large_object, nbytes=extent.large_bytes),
-        "run": _run,
+        "run": _look_for_run,
     }
-    found, clock = Examination(), asyncio.get_running_loop().time
+    found = Examination()
+    clock = asyncio.get_running_loop().time
     ends = clock() + extent.seconds
     for name, check in plan.items():
         limit = min(extent.seconds, SILENT_SECONDS) if name == "reachable" else ends - clock()
-        found.findings.append(finding := await _tried(store, name, check, limit))
+        finding = await _tried(store, name, check, limit)
+        found.findings.append(finding)
         if finding.state == "fault" and name in ("reachable", "read and write"):
             return found
     with suppress(GradientMailError, OSError):  # ``TimeoutError`` is an ``OSError``
@@ -132,7 +137,7 @@ async def _tried(store: Trial, name: str, check: Check, limit: float) -> Finding
         return Finding(name, "skipped", "no time was left", MORE_TIME)
     try:
         return Finding(name, "ok", await asyncio.wait_for(check(store), limit))
-    except Fault as fault:
+    except BrokenGuarantee as fault:
         return Finding(name, "fault", str(fault), fault.advice)
     except TimeoutError:
         if store.failing_seconds >= min(limit, SILENT_SECONDS) / 2:  # else it is just slow
@@ -146,20 +151,22 @@ async def _tried(store: Trial, name: str, check: Check, limit: float) -> Finding
 
 
 def no_answer(check: str, seconds: float) -> Finding:
-    """The fault of a store that was silent for so long."""
+    """The fault of a store that was silent for ``seconds``."""
     return Finding(check, "fault", f"no answer within {seconds:.0f} s", UNREACHED)
 
 
-async def _run(store: Trial) -> str:
-    if await store.persist(partial(find_manifest, reading_exchange(store.reader))):
+async def _look_for_run(store: Trial) -> str:
+    if await store.until_answered(partial(find_manifest, reading_exchange(store.reader))):
         return "one is here already: sessions with this address join it"
     return "none is here yet: the first session makes it"
 
 
 async def _latencies(store: Trial, samples: int) -> list[Latency]:
     """Time each operation ``samples`` times, one call at a time."""
-    clock, spans = asyncio.get_running_loop().time, dict[str, list[float]]()
-    for name in (f"latency/{number:04d}" for number in range(samples)):
+    clock = asyncio.get_running_loop().time
+    milliseconds: dict[str, list[float]] = {}
+    for number in range(samples):
+        name = f"latency/{number:04d}"
         for operation, call in (
             ("put", partial(store.put, name, b"{}" * 100)),
             ("get", partial(store.get, name)),
@@ -168,9 +175,12 @@ async def _latencies(store: Trial, samples: int) -> list[Latency]:
         ):
             began = clock()
             await call()
-            spans.setdefault(operation, []).append((clock() - began) * 1e3)
-    ordered = {operation: sorted(values) for operation, values in spans.items()}
-    return [Latency(name, x[samples // 2], x[int(0.95 * samples)]) for name, x in ordered.items()]
+            milliseconds.setdefault(operation, []).append((clock() - began) * 1e3)
+    ordered = {operation: sorted(values) for operation, values in milliseconds.items()}
+    return [
+        Latency(operation, median=values[samples // 2], p95=values[int(0.95 * samples)])
+        for operation, values in ordered.items()
+    ]
 
 
 async def _cautions(box: Mailbox) -> list[Finding]:
@@ -181,17 +191,23 @@ async def _cautions(box: Mailbox) -> list[Finding]:
         cautions = await asyncio.wait_for(box.cautions(), SILENT_SECONDS)
     except (GradientMailError, OSError) as error:
         return [Finding("settings", "skipped", f"not read: {str(error) or 'no answer'}")]
-    return [
-        Finding(one.subject, "fault" if one.blocks_run else "warning", one.detail, one.advice)
-        for one in cautions
-    ]
+    return [finding_of(caution) for caution in cautions]
+
+
+def finding_of(caution: Caution) -> Finding:
+    """A store's caution as a warning, or as a fault if it blocks the run."""
+    state = "fault" if caution.blocks_run else "warning"
+    return Finding(caution.subject, state, caution.detail, caution.advice)
 
 
 async def _cleaned(store: Trial, patience: float) -> list[Finding]:
     """Remove the checks' objects. There are findings if any may remain."""
     left = Finding("tidy", "warning", f"objects below {store.folder} may be left", "remove them")
+    if not store.has_written:
+        return []
     try:
-        return [] if not store.has_written or await store.clean(patience) else [left]
+        is_clean = await store.clean(patience)
+        return [] if is_clean else [left]
     except TimeoutError:
         return [no_answer("still reachable", patience), left]
     except (GradientMailError, OSError):

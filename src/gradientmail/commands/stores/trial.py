@@ -22,7 +22,8 @@ class Trial:
     """
 
     def __init__(self, writer: Mailbox, reader: Mailbox) -> None:
-        self.writer, self.reader = writer, reader
+        self.writer = writer
+        self.reader = reader
         self.folder = f"doctor-{secrets.token_hex(6)}/"
         self.has_written = False
         self.failures: list[str] = []
@@ -39,36 +40,41 @@ class Trial:
 
         That retry could fail as well: some stores take only one write a second to a key.
         """
-        box, key, self.has_written = by or self.writer, self.folder + name, True
+        box = by or self.writer
+        key = self.folder + name
+        self.has_written = True
 
         async def attempt() -> bool:
             try:
                 return await box.put_if_absent(key, data)
             except MailboxUnavailable as error:
-                if (found := await box.get(key)) is None:
+                found = await box.get(key)
+                if found is None:
                     raise
                 self.failures.append(str(error))
                 return memoryview(found) == data
 
-        return await self.persist(attempt)
+        return await self.until_answered(attempt)
 
     async def get(self, name: str) -> memoryview | None:
         """Read ``name``."""
-        found = await self.persist(lambda: self.reader.get(self.folder + name))
+        found = await self.until_answered(lambda: self.reader.get(self.folder + name))
         return None if found is None else memoryview(found)
 
     async def list(self, prefix: str = "", *, after: str = "") -> Sequence[str]:
         """The names that begin with ``prefix`` and sort after ``after``."""
         start = self.folder + after if after else ""
-        keys = await self.persist(lambda: self.reader.list(self.folder + prefix, after=start))
+        keys = await self.until_answered(
+            lambda: self.reader.list(self.folder + prefix, after=start)
+        )
         return [key.removeprefix(self.folder) for key in keys]
 
     async def delete(self, names: Iterable[str]) -> None:
         """Delete these names."""
         keys = [self.folder + name for name in names]
-        await self.persist(lambda: self.writer.delete(keys))
+        await self.until_answered(lambda: self.writer.delete(keys))
 
-    async def persist[T](self, call: Callable[[], Awaitable[T]]) -> T:
+    async def until_answered[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Retry a call until the store answers. A call outlives a cancelled caller."""
         while True:
             running = asyncio.ensure_future(call())
@@ -76,7 +82,8 @@ class Trial:
             running.add_done_callback(self._ended)
             try:
                 result = await asyncio.shield(running)
-                self._answered_at, self.failing_seconds = self._clock(), 0.0
+                self._answered_at = self._clock()
+                self.failing_seconds = 0.0
                 return result
             except MailboxUnavailable as error:
                 self.failing_seconds = self._clock() - self._answered_at
@@ -96,8 +103,10 @@ class Trial:
         if self.running:  # their objects would appear after the cleanup
             await asyncio.wait(self.running, timeout=patience)
         before = math.inf
-        while 0 < len(left := await asyncio.wait_for(self.list(), patience)) < before:
+        left = await asyncio.wait_for(self.list(), patience)
+        while 0 < len(left) < before:
             before = len(left)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.delete(left), patience)
+            left = await asyncio.wait_for(self.list(), patience)
         return not left and not self.running
