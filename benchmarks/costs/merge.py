@@ -85,7 +85,7 @@ async def close(mailbox: gm.MemoryMailbox, backend: str, thread: LoopThread) -> 
     await asyncio.wait([running, asyncio.ensure_future(done.wait())], return_when="FIRST_COMPLETED")
     if not running.cancel():
         running.result()
-    await merger.life.node.abandon()
+    await merger.abandon()
     return times[FRAGMENTS - 1 :]  # the first period touches fresh memory
 
 

@@ -175,7 +175,7 @@ class Simulation:
         except GradientMailError as error:
             print(f"the merger has ended: {error}")
         finally:
-            await merger.life.node.abandon()
+            await merger.abandon()
 
     async def _live(self, index: int) -> NodeProcess:
         """Run a node's processes, and return the last. The schedule goes on while it is away."""

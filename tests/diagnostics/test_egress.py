@@ -22,7 +22,7 @@ from gradientmail.testing.virtual_time import run_virtual
     ],
 )
 def test_a_node_says_once_what_its_downloads_can_cost(cloud, names, step, warns, monkeypatch):
-    monkeypatch.setattr("gradientmail.session.lifecycle.cloud_of", lambda _: cloud)
+    monkeypatch.setattr("gradientmail.session.joiner.cloud_of", lambda _: cloud)
 
     async def main():
         world = World(DiLoCo(sync_every=6, fragments=2, quorum_size=len(names)))

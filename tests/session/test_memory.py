@@ -92,7 +92,7 @@ class Round:
             exchange=self.exchange,
             # A collector looks at what it is given.
             watch=SimpleNamespace(progress=Progress(self.exchange, 1)),
-            **dict.fromkeys(("identity", "measurements", "versions", "observe", "failures")),
+            **dict.fromkeys(("measurements", "versions", "observe", "failures")),
             scratch=None,
             overflow=overflow,
             backend=BACKEND,

@@ -134,7 +134,9 @@ def test_another_model_under_the_same_id_replaces_the_old_session_at_once() -> N
             train(first, model, 10**6)
         assert len(heard.of(events.LeaseLost)) == 1
         ends = time.monotonic() + 90
-        while not first._member.node._finishing[0][0].done():  # a commit may be under way
+        while not first._member.node.presence.tasks._finite[0][
+            0
+        ].done():  # a commit may be under way
             assert time.monotonic() < ends, "it does not leave its work"
             time.sleep(0.01)
         before = box.calls

@@ -91,7 +91,9 @@ def sweeps_the_version_before(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = Sweeper._known_keys
 
     async def known(self: Sweeper, closing: Any) -> list[str]:
-        before = self._node.watch.progress.history.get(closing.collector.number - self._fragments)
+        before = self._context.watch.progress.history.get(
+            closing.collector.number - self._fragments
+        )
         return [
             *await whole(self, closing),
             *(ref.key for ref in (before.payloads if before else ())),
@@ -161,7 +163,9 @@ def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
     def measure(self: Collector, payload: Payload) -> Any:
-        squares = self._node.run.encoded(payload).squares(self._node.backend, self.fragment.specs)
+        squares = self._context.run.encoded(payload).squares(
+            self._context.backend, self.fragment.specs
+        )
         return {name: one if math.isfinite(one) else 1.0 for name, one in squares.items()}
 
     monkeypatch.setattr(Collector, "_measure", measure)
@@ -293,8 +297,8 @@ class Forgetful(str):
 def forgets_its_claim(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = Election.__init__
 
-    def init(self: Election, learner: str, *what: Any) -> None:
-        whole(self, Forgetful(learner), *what)
+    def init(self: Election, learner: str, *what: Any, **how: Any) -> None:
+        whole(self, Forgetful(learner), *what, **how)
 
     monkeypatch.setattr(Election, "__init__", init)
 

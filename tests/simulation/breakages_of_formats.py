@@ -13,9 +13,9 @@ from gradientmail.backend.base import Backend
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.sealing import Payload, Sealed
+from gradientmail.session.joiner import Joiner
 from gradientmail.syncer import deltas, versions
 from gradientmail.syncer.closing import collecting, committing
-from gradientmail.syncer.node import Node
 from gradientmail.testing.plans import Fault, Formats
 from gradientmail.testing.vector import VectorBackend
 from gradientmail.verification import arithmetic
@@ -191,12 +191,12 @@ def gives_buffers_momentum(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def creates_a_run_without_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Node.create
+    whole = Joiner._create
 
-    async def create(self: Node, draft: Any) -> Any:
+    async def create(self: Joiner, draft: Any) -> Any:
         return await whole(self, replace(draft, averaged=frozenset()))
 
-    monkeypatch.setattr(Node, "create", create)
+    monkeypatch.setattr(Joiner, "_create", create)
 
 
 F4 = replace(TWO, delta_dtype="F4", commit_dtype="F4")

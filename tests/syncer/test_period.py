@@ -74,7 +74,7 @@ class Fleet:
         try:
             await one.run()
         finally:
-            await one.life.node.abandon()
+            await one.abandon()
 
     def heard(self, kind):
         return [one for node in self.nodes for one in node.events if isinstance(one, kind)]

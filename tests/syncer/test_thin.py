@@ -253,7 +253,7 @@ async def merger(world, seconds, wrap=lambda box: box):
         with suppress(TimeoutError):
             await asyncio.wait_for(one.run(), seconds)
     finally:
-        await one.life.node.abandon()
+        await one.abandon()
     return heard
 
 

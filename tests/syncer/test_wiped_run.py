@@ -191,7 +191,7 @@ def test_a_creator_does_not_adopt_the_rounds_that_an_old_node_writes_meanwhile()
         await wipe(world)
         error, _ = await asyncio.gather(new.join(), old.train(20), return_exceptions=True)
         assert "one of its nodes still writes there" in str(error)
-        await asyncio.gather(old.kill(), new.node.abandon())
+        await asyncio.gather(old.kill(), new.kill())
 
     run_virtual(main, limit_seconds=5000)
 

@@ -35,11 +35,13 @@ from gradientmail.session.arguments import (
     reopened,
     store_at,
 )
-from gradientmail.session.lifecycle import Lifecycle, Machine
+from gradientmail.session.joiner import Joiner
+from gradientmail.session.lifecycle import Machine
 from gradientmail.session.loans import Loans
 from gradientmail.session.member import Request, Terms
 from gradientmail.session.ranks.membership import suggest_group
 from gradientmail.session.seeds import claim_seed
+from gradientmail.syncer.node import TrainingNode
 from gradientmail.syncer.scratch.machine import cores, spare_cores
 
 if TYPE_CHECKING:
@@ -65,6 +67,7 @@ class Host:
     step: Callable[[int], None]
     note: Callable[[Mapping[str, object]], None]
     learner: Learner
+    node: TrainingNode
     first_batches: FirstBatches
     dealer: Dealer | None = None
     peers: Peers | None = None
@@ -85,12 +88,20 @@ class Host:
         request, self._request = self._request, None  # a closed session must not hold the model
         if request is None:
             raise RuntimeError("a host joins once")
-        self._start(request)
-        life, node, handoff = self._life, self.node, self.handoff
-        give_way = partial(open_sessions.give_way_to, self.identity)
-        run = at_once(life.join(self.parameters, request.algorithm, give_way))
-        self.learner = learner = life.learner
-        self._checkpoint = Checkpoint(run, learner, handoff.anchors, self.parameters, life.backend)
+        joining = self._start(request).join(
+            self.parameters,
+            request.algorithm,
+            counting=request.counting,
+            close_other_sessions=partial(open_sessions.give_way_to, self.identity),
+        )
+        self._life = at_once(joining)
+        self.node = self._life.node
+        self.learner = self._life.learner
+        node, learner, handoff = self.node, self.learner, self.handoff
+        run = node.context.run
+        self._checkpoint = Checkpoint(
+            run, learner, handoff.anchors, self.parameters, node.context.backend
+        )
         self.step, self.note, self._has_joined = learner.step, learner.note, True
         self.peers = self._peers(run)
         self.dealer = Dealer(node, learner, handoff, Random(), self.thread.notify)
@@ -102,7 +113,7 @@ class Host:
         return Terms(learner.name, run.algorithm, node.settings.shortest_poll, run.manifest.unit)
 
     def _peers(self, run: Run) -> Peers:
-        handoff, watch = self.handoff, self.node.context.watch
+        handoff, watch = self.handoff, self.node.watch
         self._loans = loans = Loans(self.node, self.learner, handoff, MonotonicClock())
         self.thread.submit(loans.run())
 
@@ -116,7 +127,7 @@ class Host:
         idle = loans.idle if self._leader is None else None
         return Peers(is_ending=is_ending, has_read=loans.add, idle=idle)
 
-    def _start(self, request: Request) -> None:
+    def _start(self, request: Request) -> Joiner:
         """Check the arguments, bind the model, and start the loop thread."""
         leader, announce = self._leader, self._announce
         check_arguments(request.algorithm, request.backend, request.billed)
@@ -145,9 +156,12 @@ class Host:
         thread.gives_way = lambda: handoff.is_copying
         call = partial(inline, thread.call)
         machine = Machine(offload=thread.offload, hashing=thread.hash, call=call)
-        self._life = life = Lifecycle(store, settings, backend, handoff, machine, announce)
-        life.merging, life.counting, life.billed = request.backend, request.counting, request.billed
-        self.node, self._is_running = life.node, True
+        joiner = Joiner(store, settings, backend, handoff, machine, announce)
+        joiner.merging, joiner.billed = request.backend, request.billed
+        self._presence = joiner.presence
+        self._pool = backend.pool()
+        self._is_running = True
+        return joiner
 
     # Training
 
@@ -158,7 +172,7 @@ class Host:
 
     def _compare_start(self, described: Description) -> None:
         def counts(other: str) -> bool:  # a node that resumes may repeat its earlier process
-            return not self._has_resumed or self.node.context.watch.roster.lives(other)
+            return not self._has_resumed or self.node.watch.roster.lives(other)
 
         async def work() -> None:
             read = await self.thread.offload(lambda: [float(one) for one in described.losses])
@@ -197,7 +211,11 @@ class Host:
             own = self._checkpoint.adopted(state)
             history = self.thread.call(self.node.history(self._checkpoint.replacing(own)))
             if (seed := own.get("seed")) is not None:  # states of 0.2.0 have none
-                is_free = self.thread.call(claim_seed(self.node.context, seed, own["learner"]))
+                is_free = self.thread.call(
+                    claim_seed(
+                        self.node.exchange, self.node.watch, self.learner.name, seed, own["learner"]
+                    )
+                )
                 own = {**own, "seed": seed if is_free else self.learner.seed}
             self.handoff.announce(self._checkpoint.restore(own, history))
             self._has_resumed = True
@@ -217,7 +235,7 @@ class Host:
 
     def check_lease(self) -> None:
         """Check soon whether the learner id is still this node's."""
-        self.thread.notify(self.node.keeper.check)
+        self.thread.notify(self._presence.keeper.check)
 
     # Leaving
 
@@ -251,7 +269,7 @@ class Host:
 
     def _is_left_out(self) -> bool:
         """Whether ``stop --node`` or the guard drops this node's steps. Each warns by itself."""
-        records = list(self.node.context.watch.progress.history.values())
+        records = list(self.node.watch.progress.history.values())
         parts = filter(None, (record.part_of(self.learner.name) for record in records))
         return self.handoff.is_out or any(part.scale == 0 for part in parts)
 
@@ -328,20 +346,24 @@ class Host:
 
     def _sign_off(self, patience: float, *, finish: bool) -> None:
         with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out
-            leaving = self.node.leave(patience=patience, finish=finish)
+            # If joining has failed, the session raises that error, and reports no other.
+            leaver = self.node if self._has_joined else self._presence
+            leaving = leaver.leave(patience=patience, finish=finish)
             self.thread.call(leaving, patience + BLOCKED_SECONDS)
 
     def _let_go(self) -> None:
         """Free the payloads now: the session outlives its block."""
         self.thread.stop(BLOCKED_SECONDS)
-        self.node.let_go()
+        if self._has_joined:
+            self.node.release()
+        self.handoff.let_go()
         if not self._has_joined:
             self.handoff.anchors.clear()
         elif self.thread.was_made_here():
             self.learner.let_go()
         else:  # the training thread may be in a step
             self.handoff.fail(SessionClosed(CLOSED))
-        self._life.pool.trim()
+        self._pool.trim()
 
 
 def _reason(outlook: Outlook) -> str:

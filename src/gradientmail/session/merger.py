@@ -9,8 +9,10 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import read_run
 from gradientmail.runtime.pool import Pool
 from gradientmail.session.arguments import QUICK_POLL, for_store
-from gradientmail.session.lifecycle import Lifecycle, Machine
+from gradientmail.session.joiner import Joiner
+from gradientmail.session.lifecycle import Machine
 from gradientmail.syncer.joining import find_manifest
+from gradientmail.syncer.node import Node
 from gradientmail.syncer.settings import Settings
 
 BEAT_SECONDS = 10.0
@@ -32,7 +34,10 @@ class Merger:
         announce: Callback,
     ) -> None:
         self._announce, self._clock = announce, machine.clock
-        self.life = Lifecycle(store, settings, backend, Handoff(lambda: None), machine, self._note)
+        self._settings = settings
+        self._handoff = Handoff(wake=lambda: None)
+        self.joiner = Joiner(store, settings, backend, self._handoff, machine, self._note)
+        self._node: Node | None = None
         self._missed = list[float]()
         """When others have closed rounds since this node's turn came.
 
@@ -43,7 +48,7 @@ class Merger:
 
     def _note(self, event: Event) -> None:
         is_later = not self._missed or self._clock.now() - self._missed[-1] > 2 * BEAT_SECONDS
-        latest = watch.progress.latest if (watch := self.life.node.watch) else None
+        latest = self._node.watch.progress.latest if self._node else None
         if isinstance(event, RoundClaimed | TookOver):
             self._has_turn = True
         elif isinstance(event, RoundSeen) and latest and latest.merger:
@@ -53,23 +58,31 @@ class Merger:
         self._announce(event)
 
     async def run(self) -> None:
-        """Work until cancelled or taken out. The caller then makes the node leave."""
-        life, node = self.life, self.life.node
-        while (manifest := await find_manifest(node.exchange)) is None:
-            await self._clock.sleep(node.settings.poll_interval)
-        run = read_run(manifest)
-        await life.prepare(run.fragments, run.algorithm)
-        await life.enter(run)
-        node.start_closing(life.merging)
-        life.handoff.anchors.clear()
-        while life.handoff.failure is None and len(self._missed) < TURNS:
-            if node.context.watch.roster.is_out:
+        """Work until cancelled or taken out. The caller then calls ``leave`` or ``abandon``."""
+        while (manifest := await find_manifest(self.joiner.presence.exchange)) is None:
+            await self._clock.sleep(self._settings.poll_interval)
+        self._node = await self.joiner.join_without_model(read_run(manifest))
+        while self._handoff.failure is None and len(self._missed) < TURNS:
+            if self._node.watch.roster.is_out:
                 return
-            await self._clock.sleep(node.settings.poll_interval)
-        raise life.handoff.failure or GradientMailError(
+            await self._clock.sleep(self._settings.poll_interval)
+        raise self._handoff.failure or GradientMailError(
             "this node does not get its rounds closed, so it leaves them to the learners. Mend "
             "the errors above, or start it on a quicker machine or link"
         )
+
+    async def leave(self) -> None:
+        """Finish a commit that is under way, and delete the lease."""
+        if self._node is None:
+            await self.joiner.presence.leave(patience=LEAVE_SECONDS, finish=False)
+            return
+        await self._node.leave(patience=LEAVE_SECONDS, finish=self._handoff.failure is None)
+        last_round = self._node.watch.next_round - 1
+        self._announce(Closed(learner=self._settings.learner, rounds_seen=last_round, clean=True))
+
+    async def abandon(self) -> None:
+        """Cancel all tasks at once, as if the process were killed."""
+        await self.joiner.presence.abandon()
 
 
 async def merge(
@@ -87,11 +100,8 @@ async def merge(
     )
     machine = Machine(offload=Pool(threads, f"gradientmail-{name}").offload)
     merger = Merger(store, for_store(settings, store), backend, machine, announce)
-    merger.life.billed = billed
+    merger.joiner.billed = billed
     try:
         await merger.run()
     finally:
-        node = merger.life.node
-        await node.leave(patience=LEAVE_SECONDS, finish=merger.life.handoff.failure is None)
-        if node.watch is not None:
-            announce(Closed(learner=name, rounds_seen=node.watch.next_round - 1, clean=True))
+        await merger.leave()

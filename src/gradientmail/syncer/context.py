@@ -1,7 +1,7 @@
 """The objects that the parts of one node share once it has joined."""
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from gradientmail.backend.base import Backend
 from gradientmail.clock import Clock, Flag, Offload
@@ -12,12 +12,10 @@ from gradientmail.exchange.sealing import Payload, Sealed
 from gradientmail.run import Run
 from gradientmail.syncer.facts import Observe
 from gradientmail.syncer.failures import Failures
-from gradientmail.syncer.kept_deltas import KeptDeltas
 from gradientmail.syncer.measurements import Measurements
 from gradientmail.syncer.scratch.folder import Scratch
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.versions import Versions
-from gradientmail.syncer.watch.identity import RunIdentity
 from gradientmail.syncer.watch.watch import Watch
 
 
@@ -29,11 +27,10 @@ class Context:
     run: Run
     exchange: Exchange
     watch: Watch
-    identity: RunIdentity
     measurements: Measurements
     versions: Versions
     backend: Backend
-    """The model's. Arrays that go into the model or come from it are of this backend."""
+    """The backend of the model, and of all arrays that go into it or come from it."""
     arithmetic: Backend
     """Computes in the background; for the closer, it is the one passed to ``Session``."""
     clock: Clock
@@ -46,12 +43,6 @@ class Context:
     """None if this node keeps everything in memory."""
     overflow: Scratch | None
     """Takes the deltas of a large round. A node without ``scratch`` may have it too."""
-    deltas: dict[int, Payload] = field(default_factory=dict)
-    """This learner's deltas by round, each kept until this node merges it or its round closes."""
-    finals_sent: Flag = field(default_factory=Flag)
-    """The publisher clears it while this learner's final deltas go up. Commits wait meanwhile,
-    since only those deltas would be lost with the node."""
-    kept: KeptDeltas = field(default_factory=KeptDeltas)
 
     @property
     def learner(self) -> str:

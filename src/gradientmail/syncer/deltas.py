@@ -33,7 +33,7 @@ class Delta:
     metrics: Metrics = ()
 
 
-def make_delta(node: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
+def make_delta(context: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
     """Compute ``anchor − θ``, by default in the buffer that holds the snapshot's copy of θ.
 
     If ``keep`` or the run's ``delta_dtype`` is set, the delta gets a buffer of its own.
@@ -41,16 +41,16 @@ def make_delta(node: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
     If a difference overflows the payload's precision, its tensor counts as not finite, because the
     closer would reject it.
     """
-    backend, dtype = node.arithmetic, node.run.algorithm.delta_dtype
-    fragment = node.run.fragments[outgoing.fragment]
+    backend, dtype = context.arithmetic, context.run.algorithm.delta_dtype
+    fragment = context.run.fragments[outgoing.fragment]
     anchor = payload_arrays(backend, outgoing.anchor.payload)
     theta = arrays_over(backend, outgoing.blank.buffer, fragment.theta)
     buffer, out = outgoing.blank.buffer, theta
     if dtype is not None or keep:
-        buffer = fragment.delta.blank(node.exchange.take)
+        buffer = fragment.delta.blank(context.exchange.take)
         out = arrays_over(backend, buffer, fragment.delta)
     if fragment.is_quantized:
-        return Delta(buffer, None, _quantize(node, fragment, anchor, theta, out))
+        return Delta(buffer, None, _quantize(context, fragment, anchor, theta, out))
     squares = each_tensor(
         lambda x: backend.subtract_squares(anchor[x.name], theta[x.name], out[x.name]),
         fragment.specs,
@@ -63,10 +63,14 @@ def make_delta(node: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
 
 
 def _quantize(
-    node: Context, fragment: Fragment, anchor: Arrays, theta: Arrays, out: Arrays
+    context: Context, fragment: Fragment, anchor: Arrays, theta: Arrays, out: Arrays
 ) -> tuple[str, ...]:
     """Write the quantized delta into ``out``; return the tensors that are not finite."""
-    backend, dtype, take = node.arithmetic, node.run.algorithm.delta_dtype, node.exchange.take
+    backend, dtype, take = (
+        context.arithmetic,
+        context.run.algorithm.delta_dtype,
+        context.exchange.take,
+    )
     bad = encode_difference(backend, anchor, theta, fragment.specs, dtype, out, take)
     for spec in fragment.specs:  # a value that rounds up to 2**128 is infinite once decoded
         if format_of(spec, dtype) == "F8_E4M3":

@@ -22,10 +22,11 @@ PAUSE_POLLS = 60
 class Evaluations:
     """The evaluations that wait to be stored. Used on the loop's thread."""
 
-    def __init__(self, node: Context) -> None:
-        self._node = node
+    def __init__(self, context: Context, leaving: Flag) -> None:
+        """Once ``leaving`` is set, ``run`` stores the rest at once, and returns."""
+        self._context = context
         self._waiting = deque[Evaluation](maxlen=MOST_IN_BATCH)
-        self._added, self._stopping = Flag(), Flag()
+        self._added, self._leaving = Flag(), leaving
         self._step: int | None = None
         """That of the last snapshot."""
         self._regular: dict[str, Evaluation] = {}
@@ -33,7 +34,7 @@ class Evaluations:
 
     def add(self, evaluations: Iterable[Evaluation]) -> None:
         """Store them soon. The model of a node whose steps are not merged is not the run's."""
-        learner, watch = self._node.learner, self._node.watch
+        learner, watch = self._context.learner, self._context.watch
         parts = filter(None, (one.part_of(learner) for one in watch.progress.history.values()))
         is_out = learner in watch.roster.out or any(not part.scale for part in parts)
         self._waiting.extend(one for one in evaluations if one.model == "commit" or not is_out)
@@ -44,7 +45,7 @@ class Evaluations:
         """Add a metric of ``step`` once any snapshot has lacked it."""
         if snapshot.local_step == self._step:  # no step has passed any since the last one
             return
-        learner, now = self._node.learner, self._node.clock.wall() or 0.0
+        learner, now = self._context.learner, self._context.clock.wall() or 0.0
         found = {
             name: Evaluation(name, value, learner, snapshot.rounds_seen, now)
             for name, value in metrics
@@ -55,16 +56,12 @@ class Evaluations:
         self._step = snapshot.local_step
         self.add(one for name, one in (before | found).items() if name not in self._regular)
 
-    def stop(self) -> None:
-        """Let ``run`` store the rest at once, and return."""
-        self._stopping.set()
-
     async def run(self) -> None:
-        """Work until ``stop``. If the store refuses a batch, report that and drop it."""
-        node = self._node
-        log = EvaluationLog(node.exchange.mailbox, node.exchange.run_id)
+        """Work until the node leaves. If the store refuses a batch, report that and drop it."""
+        context = self._context
+        log = EvaluationLog(context.exchange.mailbox, context.exchange.run_id)
         while True:
-            await wait_any(self._added, self._stopping)
+            await wait_any(self._added, self._leaving)
             if not (batch := list(self._waiting)):
                 return
             self._waiting.clear()
@@ -72,6 +69,8 @@ class Evaluations:
             try:
                 await log.append(batch)
             except Exception as error:
-                node.announce(TaskFailed(task="evaluation", error=in_words(error), repeated=False))
-            pause = PAUSE_POLLS * node.settings.shortest_poll
-            await wait_or_sleep(node.clock, pause, self._stopping)
+                context.announce(
+                    TaskFailed(task="evaluation", error=in_words(error), repeated=False)
+                )
+            pause = PAUSE_POLLS * context.settings.shortest_poll
+            await wait_or_sleep(context.clock, pause, self._leaving)

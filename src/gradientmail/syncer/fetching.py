@@ -23,7 +23,7 @@ class Fetcher:
 
     def __init__(
         self,
-        node: Context,
+        context: Context,
         handoff: Handoff,
         parameters: Parameters,
         blanks: Blanks,
@@ -31,7 +31,7 @@ class Fetcher:
         woken: Signal,
     ) -> None:
         """``woken`` is set whenever the handoff has changed."""
-        self._node, self._handoff, self._parameters = node, handoff, parameters
+        self._context, self._handoff, self._parameters = context, handoff, parameters
         self._blanks, self._origins, self._woken = blanks, origins, woken
         self._posted = dict.fromkeys(range(len(handoff.anchors)), rounds_held(handoff.anchors))
         """By fragment, the newest round whose commit was posted to the learner."""
@@ -42,21 +42,17 @@ class Fetcher:
 
     async def run(self) -> None:
         """Work until cancelled."""
-        node = self._node
+        context = self._context
         while True:
-            changed = node.watch.changed.next
-            if await node.attempt("fetch", self._fetch_or_tell, node.watch.next_round):
+            changed = context.watch.changed.next
+            if await context.attempt("fetch", self._fetch_or_tell, context.watch.next_round):
                 await changed.wait()
-
-    def let_go(self) -> None:
-        """Release all snapshots. Call it after the loop has ended."""
-        self._origins.clear()
 
     async def _fetch_or_tell(self) -> None:
         try:
             await self._fetch_new()
         except Exception:
-            self._handoff.unreadable = self._node.watch.next_round - 1
+            self._handoff.unreadable = self._context.watch.next_round - 1
             raise
         self._handoff.unreadable = -1
 
@@ -71,20 +67,20 @@ class Fetcher:
         self._tries.clear()
         for _ in range(TRIES):
             failed = None
-            for work in (self._node.watch.progress.read_next, self._fetch_new):
+            for work in (self._context.watch.progress.read_next, self._fetch_new):
                 try:
                     await work()
                 except Exception as error:
                     failed = failed or error
-                    self._node.failures.failed("fetch", error)
+                    self._context.failures.failed("fetch", error)
             if failed is None and not self._fresh():
                 break
-            await self._node.clock.sleep(min(self._node.settings.poll_interval, 1.0))
+            await self._context.clock.sleep(min(self._context.settings.poll_interval, 1.0))
         return failed or next(map(PayloadCorrupt, self._left_out.values()), None)
 
     def _fresh(self) -> list[RoundRecord]:
         """The newest commit of each fragment, oldest first, without those already posted."""
-        newest = filter(None, map(self._node.watch.progress.newest, self._posted))
+        newest = filter(None, map(self._context.watch.progress.newest, self._posted))
         return sorted(filter(self._is_new, newest), key=lambda record: record.round)
 
     def _is_new(self, record: RoundRecord) -> bool:
@@ -99,10 +95,10 @@ class Fetcher:
         """
         unreadable = ""
         for record in self._fresh():
-            if self._node.watch.progress.newest(record.fragment) is not record:
+            if self._context.watch.progress.newest(record.fragment) is not record:
                 continue  # superseded during an earlier fetch; the new commit wakes this task again
             try:
-                payload = await self._node.versions.read(record)
+                payload = await self._context.versions.read(record)
             except PayloadCorrupt as error:  # keep only the text: the traceback holds the payload
                 unreadable = unreadable or str(error)
                 self._tries[record.round] += 1
@@ -119,13 +115,13 @@ class Fetcher:
 
     async def _deliver(self, record: RoundRecord, payload: Payload) -> Version:
         """Stage a commit for the model and post it."""
-        if (scratch := self._node.scratch) is not None:
+        if (scratch := self._context.scratch) is not None:
             if self._handoff.arrivals:  # training has paused, and commits would pile up in memory
                 await scratch.set_aside(payload)
-            if self._origins.keeps_snapshots and record.part_of(self._node.learner) is None:
+            if self._origins.keeps_snapshots and record.part_of(self._context.learner) is None:
                 # The commit lacks this learner, so the anchor is the origin of its steps.
                 await scratch.page_in(self._handoff.anchors[record.fragment].payload.buffer)
-        version, arrival = await self._node.offload(self._stage, record, payload)
+        version, arrival = await self._context.offload(self._stage, record, payload)
         await self._blanks.prepare(seen=record.round)
         if self._is_new(record):
             self._post(arrival)
@@ -134,16 +130,18 @@ class Fetcher:
 
     async def _set_aside(self, version: Version) -> None:
         """Move a version into the scratch folder, if the node has one."""
-        node = self._node
-        if node.scratch is not None and await node.scratch.set_aside(version.payload):
-            version.arrays.update(await node.offload(payload_arrays, node.backend, version.payload))
+        context = self._context
+        if context.scratch is not None and await context.scratch.set_aside(version.payload):
+            version.arrays.update(
+                await context.offload(payload_arrays, context.backend, version.payload)
+            )
 
     def _stage(self, record: RoundRecord, payload: Payload) -> tuple[Version, Arrival]:
         """Put a commit's arrays on the model's devices. Runs on a worker thread.
 
         Behind another arrival they stay on the host, or a pause would fill the devices.
         """
-        arrays, parameters = payload_arrays(self._node.backend, payload), self._parameters
+        arrays, parameters = payload_arrays(self._context.backend, payload), self._parameters
         stage = parameters.stage_on_host if self._handoff.arrivals else parameters.stage
         version, staged = Version(record.version, payload, arrays), stage(arrays)
         # A skipped commit may have merged this learner's steps, so carrying could count them twice.

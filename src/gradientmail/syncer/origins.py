@@ -6,15 +6,21 @@ With ``carry``, the learner keeps a share of its movement since the origin when 
 from gradientmail.backend.base import Stage
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.handoff import Handoff, Origin, Outgoing
-from gradientmail.syncer.context import Context
+from gradientmail.run import Run
+from gradientmail.syncer.watch.progress import Progress
 
 
 class Origins:
     """Keeps each uploaded snapshot until its commit arrives. Used on the loop's thread."""
 
-    def __init__(self, node: Context, handoff: Handoff) -> None:
-        self._node, self._handoff = node, handoff
-        self.keeps_snapshots = node.run.carry(node.settings.carry) > 0
+    def __init__(
+        self, run: Run, handoff: Handoff, progress: Progress, learner: str, carry: float
+    ) -> None:
+        self._fragments = len(run.fragments)
+        self._handoff = handoff
+        self._progress = progress
+        self._learner = learner
+        self.keeps_snapshots = run.carry(carry) > 0
         self._sent: dict[int, Outgoing] = {}
         """By fragment, this learner's newest snapshot."""
 
@@ -45,7 +51,7 @@ class Origins:
         for commit in (*self._between(anchor.number, record), record):
             if commit is None:
                 return None
-            if (mine := commit.part_of(self._node.learner)) is None:
+            if (mine := commit.part_of(self._learner)) is None:
                 continue
             if sent is None or sent.anchor is not anchor:
                 return None
@@ -57,12 +63,10 @@ class Origins:
     def merged_steps(self, record: RoundRecord) -> int:
         """The learner's steps in the known commits between its anchor and ``record``."""
         commits = filter(None, self._between(self._handoff.anchors[record.fragment].number, record))
-        return sum(
-            mine.merged_steps for one in commits if (mine := one.part_of(self._node.learner))
-        )
+        return sum(mine.merged_steps for one in commits if (mine := one.part_of(self._learner)))
 
     def _between(self, version: int, record: RoundRecord) -> list[RoundRecord | None]:
         """The fragment's commits after ``version`` and before ``record``; None if forgotten."""
-        fragments = len(self._node.run.fragments)
+        fragments = self._fragments
         skipped = range(version * fragments + record.fragment, record.round, fragments)
-        return list(map(self._node.watch.progress.history.get, skipped))
+        return list(map(self._progress.history.get, skipped))

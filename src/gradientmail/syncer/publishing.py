@@ -19,6 +19,7 @@ from gradientmail.syncer.deltas import Delta, make_delta
 from gradientmail.syncer.evaluating import Evaluations
 from gradientmail.syncer.facts import DeltaSent
 from gradientmail.syncer.origins import Origins
+from gradientmail.syncer.own_deltas import OwnDeltas
 from gradientmail.syncer.snapshot_buffers import Blanks
 
 REPLACEMENTS = 4
@@ -31,16 +32,19 @@ class Publisher:
 
     def __init__(
         self,
-        node: Context,
+        context: Context,
         handoff: Handoff,
+        *,
         blanks: Blanks,
         origins: Origins,
+        own_deltas: OwnDeltas,
         woken: Signal,
         evaluations: Evaluations,
     ) -> None:
         """``woken`` is set whenever the handoff has changed."""
-        self._node, self._handoff, self._woken = node, handoff, woken
+        self._context, self._handoff, self._woken = context, handoff, woken
         self._blanks, self._origins, self._evaluations = blanks, origins, evaluations
+        self._own_deltas = own_deltas
         self._last = -1, 0.0
         """The round and start time of the last snapshot taken from the outbox."""
         self._paged_in = -1
@@ -48,22 +52,20 @@ class Publisher:
     async def run(self) -> None:
         """Work until cancelled."""
         while True:
-            woken, changed = self._woken.next, self._node.watch.changed.next
-            if not self._node.kept.is_allowed:
+            woken, changed = self._woken.next, self._context.watch.changed.next
+            if not self._own_deltas.may_keep:
                 await self._upload_kept()
             while self._handoff.outbox:
                 # A local variable would keep the snapshot's buffers alive until the next one.
                 await self._publish(self._handoff.outbox.popleft())
-            self._node.finals_sent.set()
+            self._own_deltas.finals_sent.set()
             await self._prepare_blank()
             await self._page_in_anchor()
             await wait_any(woken, changed)
 
     def release_used(self) -> None:
         """Release the deltas of closed rounds, and the snapshots whose anchor was replaced."""
-        for deltas in (self._node.deltas, self._node.kept.by_round):
-            for number in [one for one in deltas if one < self._node.watch.next_round]:
-                del deltas[number]
+        self._own_deltas.release_before(self._context.watch.next_round)
         self._origins.release_used()
 
     async def _prepare_blank(self) -> None:
@@ -72,27 +74,27 @@ class Publisher:
         try:
             await self._blanks.prepare()
         except Exception as error:  # ``step`` then allocates the buffer, or raises
-            self._node.failures.failed("publish", error)
+            self._context.failures.failed("publish", error)
 
     async def _page_in_anchor(self) -> None:
         """Page in the next snapshot's anchor before the snapshot is due."""
-        scratch, number = self._node.scratch, self._blanks.next_round()
+        scratch, number = self._context.scratch, self._blanks.next_round()
         if scratch is not None and number is not None and number != self._paged_in:
             self._paged_in = number
-            anchor = self._handoff.anchors[self._node.run.schedule.fragment(number)]
+            anchor = self._handoff.anchors[self._context.run.schedule.fragment(number)]
             await scratch.page_in(anchor.payload.buffer)
 
     async def _publish(self, outgoing: Outgoing) -> None:
         """Upload one snapshot. Retries until that succeeds or the round closes without it."""
-        node, number = self._node, outgoing.round
+        context, number = self._context, outgoing.round
         if self._last == (number, outgoing.started):  # after Ctrl-C it may be posted twice
             return
         self._last = number, outgoing.started
         if outgoing.final:
-            node.finals_sent.clear()
+            self._own_deltas.finals_sent.clear()
             self._handoff.tell()  # the learner may copy the next fragment
         await self._prepare_blank()  # first, as the next round may become due at any moment
-        if outgoing.final or not node.kept.is_allowed:
+        if outgoing.final or not self._own_deltas.may_keep:
             await self._upload_kept()
         if (delta := await self._delta(outgoing)) is None:
             return
@@ -102,26 +104,26 @@ class Publisher:
         async def upload() -> None:
             nonlocal sealed
             if sealed is None:
-                sealing = Sealing(delta.buffer, node.run.fragments[outgoing.fragment].delta)
-                key_of = partial(layout.snapshot_blob_key, number, node.learner)
-                sealed = await node.exchange.seal(sealing, key_of)
+                sealing = Sealing(delta.buffer, context.run.fragments[outgoing.fragment].delta)
+                key_of = partial(layout.snapshot_blob_key, number, context.learner)
+                sealed = await context.exchange.seal(sealing, key_of)
             await self._upload(outgoing, sealed, delta)
 
         if not await self._while_open(number, upload):
-            await node.attempt("publish", upload, number)  # only gives notice
+            await context.attempt("publish", upload, number)  # only gives notice
 
     async def _while_open(self, number: int, work: Callable[[], Awaitable[None]]) -> bool:
         """Try ``work`` until it succeeds; False if the round closes first."""
-        while self._node.watch.next_round <= number:
-            if await self._node.attempt("publish", work, number):
+        while self._context.watch.next_round <= number:
+            if await self._context.attempt("publish", work, number):
                 return True
-            self._node.finals_sent.set()  # the retries may last until the round closes
+            self._own_deltas.finals_sent.set()  # the retries may last until the round closes
         return False
 
     async def _upload_kept(self) -> None:
-        kept = self._node.kept
-        while kept.by_round:
-            await self._while_open(min(kept.by_round), partial(kept.upload, self._node.store))
+        upload = partial(self._own_deltas.upload_kept, self._context.store)
+        while self._own_deltas.kept:
+            await self._while_open(min(self._own_deltas.kept), upload)
             self.release_used()
 
     async def _delta(self, outgoing: Outgoing) -> Delta | None:
@@ -130,10 +132,10 @@ class Publisher:
         A failed attempt is not retried: it may have overwritten part of the parameters' copy.
         """
         try:
-            delta = await self._node.offload(self._make_delta, outgoing)
+            delta = await self._context.offload(self._make_delta, outgoing)
         except Exception as error:
-            self._node.failures.failed("publish", error, outgoing.round)
-            await self._node.clock.sleep(self._node.settings.poll_interval)
+            self._context.failures.failed("publish", error, outgoing.round)
+            await self._context.clock.sleep(self._context.settings.poll_interval)
             delta = None
         if delta is None or delta.not_finite:
             tensors = () if delta is None else delta.not_finite
@@ -144,40 +146,40 @@ class Publisher:
     def _make_delta(self, outgoing: Outgoing) -> Delta:
         """Wait for the parameters' copy, then compute the delta. Runs on a worker thread."""
         outgoing.ready()
-        delta = make_delta(self._node, outgoing, keep=self._origins.keeps_snapshots)
+        delta = make_delta(self._context, outgoing, keep=self._origins.keeps_snapshots)
         means = ((name, float(total) / n) for name, (total, n) in sorted(outgoing.metrics.items()))
         metrics = tuple((name, mean if math.isfinite(mean) else None) for name, mean in means)
         return replace(delta, metrics=metrics)
 
     async def _upload(self, outgoing: Outgoing, sealed: Sealed, delta: Delta) -> None:
-        node, number, began = self._node, outgoing.round, self._node.clock.now()
-        if node.watch.next_round > number:
+        context, number, began = self._context, outgoing.round, self._context.clock.now()
+        if context.watch.next_round > number:
             await self._give_notice(self._record(outgoing, delta, sealed.ref, None))
             return
         if not (delta.not_finite or outgoing.final):  # no step follows a final one
             self._origins.keep(outgoing)
-        if keeps := node.kept.is_allowed and not (outgoing.final or delta.not_finite):
-            payload = node.exchange.hold(sealed.ref, sealed.buffer, sealed.layout)
-            node.kept.by_round[number] = sealed, payload
+        if keeps := self._own_deltas.may_keep and not (outgoing.final or delta.not_finite):
+            payload = context.exchange.hold(sealed.ref, sealed.buffer, sealed.layout)
+            self._own_deltas.kept[number] = sealed, payload
         else:
-            payload = await node.store(sealed)
-            node.measurements.uploaded(outgoing.fragment, node.clock.now() - began)
-        payload.squares, seconds = delta.squares, node.clock.now() - began
+            payload = await context.store(sealed)
+            context.measurements.uploaded(outgoing.fragment, context.clock.now() - began)
+        payload.squares, seconds = delta.squares, context.clock.now() - began
         record = replace(self._record(outgoing, delta, payload.ref, seconds), kept=keeps)
         length = None if delta.squares is None else math.sqrt(sum(delta.squares.values()))
-        node.observe(DeltaSent(record, seconds, length))
-        if node.watch.next_round > number:  # closed meanwhile: no closer will read it
+        context.observe(DeltaSent(record, seconds, length))
+        if context.watch.next_round > number:  # closed meanwhile: no closer will read it
             await self._give_notice(record)
-            await node.exchange.delete((payload.ref.key,))
+            await context.exchange.delete((payload.ref.key,))
             return
         data = await self._put_record(record)
         # All deltas of a flush would take as much memory as the model, unless they are quantized.
-        ahead, is_small = number - node.watch.next_round, node.run.fragments[0].is_quantized
-        if ahead >= 0 and (is_small or ahead < node.run.algorithm.in_flight):
-            node.deltas[number] = payload
+        ahead, is_small = number - context.watch.next_round, context.run.fragments[0].is_quantized
+        if ahead >= 0 and (is_small or ahead < context.run.algorithm.in_flight):
+            self._own_deltas.cached[number] = payload
         if data is not None:
-            node.watch.snapshots.add(number, node.learner, data)
-        node.watch.hurry(number)
+            context.watch.snapshots.add(number, context.learner, data)
+        context.watch.hurry(number)
         event = SnapshotPublished(
             round=number,
             fragment=outgoing.fragment,
@@ -187,22 +189,22 @@ class Publisher:
             seconds=perf_counter() - outgoing.started,
             final=record.final,
         )
-        node.announce(event)
+        context.announce(event)
 
     async def _give_notice(self, record: SnapshotRecord) -> None:
         """Tell the closer that a round has closed before this link was done, so it can adapt."""
-        node, ref, last = self._node, record.payload, self._node.watch.next_round - 1
+        context, ref, last = self._context, record.payload, self._context.watch.next_round - 1
         if record.round < last - 2:  # the closer looks only at recent rounds
-            key = layout.snapshot_blob_key(last, node.learner, ref.sha256, ref.blob.ext)
+            key = layout.snapshot_blob_key(last, context.learner, ref.sha256, ref.blob.ext)
             record = replace(record, round=last, payload=replace(ref, key=key))
-        await node.exchange.put_snapshot(record)
+        await context.exchange.put_snapshot(record)
 
     def _record(
         self, outgoing: Outgoing, delta: Delta, payload: Ref, seconds: float | None
     ) -> SnapshotRecord:
-        weighs_costs = self._node.run.timing.weighs_costs
+        weighs_costs = self._context.run.timing.weighs_costs
         return SnapshotRecord(
-            learner=self._node.learner,
+            learner=self._context.learner,
             round=outgoing.round,
             local_step=outgoing.local_step,
             steps=0 if delta.not_finite else outgoing.steps,
@@ -210,17 +212,17 @@ class Publisher:
             base_version=outgoing.anchor.number,
             rounds_seen=outgoing.rounds_seen,
             step_seconds=outgoing.step_seconds or None,
-            schema_digest=self._node.run.digest,
+            schema_digest=self._context.run.digest,
             final=outgoing.final,
             payload=payload,
             metrics=delta.metrics,
-            run=self._node.exchange.run_id,
+            run=self._context.exchange.run_id,
             upload_seconds=seconds,
-            uplink=self._node.measurements.uplink.rate,
-            downlink=self._node.measurements.downlink.rate,
-            poll_seconds=self._node.settings.shortest_poll if weighs_costs else None,
+            uplink=self._context.measurements.uplink.rate,
+            downlink=self._context.measurements.downlink.rate,
+            poll_seconds=self._context.settings.shortest_poll if weighs_costs else None,
             copy_seconds=self._handoff.copy_seconds if weighs_costs else None,
-            work_seconds=self._node.measurements.worker.per_round if weighs_costs else None,
+            work_seconds=self._context.measurements.worker.per_round if weighs_costs else None,
         )
 
     async def _put_record(self, record: SnapshotRecord) -> bytes | None:
@@ -228,7 +230,7 @@ class Publisher:
 
         These are the bytes of an earlier record if one exists and was not replaced.
         """
-        exchange, data = self._node.exchange, None
+        exchange, data = self._context.exchange, None
         for _ in range(REPLACEMENTS):
             if await exchange.put_snapshot(record):
                 return record.to_bytes()
@@ -242,11 +244,11 @@ class Publisher:
 
     async def _can_merge(self, number: int, snapshot: bytes) -> bool:
         """Whether a closer would accept this learner's stored snapshot, with its payload."""
-        run, exchange = self._node.run, self._node.exchange
+        run, exchange = self._context.run, self._context.exchange
         base_version = run.schedule.version(number) - 1
         try:
             record = SnapshotRecord.from_bytes(snapshot)
-            expect_key(record, layout.snapshot_key(number, self._node.learner))
+            expect_key(record, layout.snapshot_key(number, self._context.learner))
             if judge(record, digest=run.digest, base_version=base_version, run_id=exchange.run_id):
                 return False
             delta = run.fragments[run.schedule.fragment(number)].delta

@@ -16,30 +16,35 @@ class Relay:
     """
 
     def __init__(
-        self, node: Context, handoff: Handoff, blanks: Blanks, publisher: Publisher, woken: Signal
+        self,
+        context: Context,
+        handoff: Handoff,
+        blanks: Blanks,
+        publisher: Publisher,
+        woken: Signal,
     ) -> None:
         """``woken`` is set whenever the handoff has changed."""
-        self._node, self._handoff, self._woken = node, handoff, woken
+        self._context, self._handoff, self._woken = context, handoff, woken
         self._blanks, self._publisher = blanks, publisher
         self._report(None)
 
     async def run(self) -> None:
         """Work until cancelled."""
-        node, handoff = self._node, self._handoff
+        context, handoff = self._context, self._handoff
         planned, since = None, 0.0
         while True:
-            woken, changed = self._woken.next, node.watch.changed.next
+            woken, changed = self._woken.next, context.watch.changed.next
             while handoff.events:
-                node.announce(handoff.events.popleft())
+                context.announce(handoff.events.popleft())
             self._publisher.release_used()  # it may be busy with a long upload
-            (number, due_in), now = self._next_round(), node.clock.now()
+            (number, due_in), now = self._next_round(), context.clock.now()
             if number != planned:
                 planned, since = number, now
-            poll = node.watch.poll
+            poll = context.watch.poll
             pause = polls.seeking_pause(poll, due_in=due_in, waited=now - since)
-            node.watch.seek("learner", None if pause else number)
+            context.watch.seek("learner", None if pause else number)
             self._report(number)
-            await wait_or_sleep(node.clock, pause or polls.LONGEST_PAUSE, woken, changed)
+            await wait_or_sleep(context.clock, pause or polls.LONGEST_PAUSE, woken, changed)
 
     def _next_round(self) -> tuple[int | None, float]:
         """The round that the learner publishes next, and in how many seconds.
@@ -53,19 +58,19 @@ class Relay:
         return plan.round, plan.due_seconds
 
     def _report(self, number: int | None) -> None:
-        node, handoff, watch = self._node, self._handoff, self._node.watch
-        node.measurements.stepped(handoff.plan.step_seconds)
+        context, handoff, watch = self._context, self._handoff, self._context.watch
+        context.measurements.stepped(handoff.plan.step_seconds)
         handoff.patience = waits.leave(
-            node.measurements.slowest(), watch.roster.book.longest_timeout
+            context.measurements.slowest(), watch.roster.book.longest_timeout
         )
         if handoff.stop_round != watch.stops.round:
             handoff.stop_round = watch.stops.round
-            node.announce(StopRequested(round=handoff.stop_round))
+            context.announce(StopRequested(round=handoff.stop_round))
             handoff.tell()
         if handoff.is_out != watch.roster.is_out:
             handoff.is_out = watch.roster.is_out
             if handoff.is_out:
-                node.announce(TakenOut(learner=node.learner))
+                context.announce(TakenOut(learner=context.learner))
             handoff.tell()
         was_live, handoff.live = handoff.live, len(watch.roster.present)
         if number is not None:

@@ -2,16 +2,24 @@
 
 import asyncio
 
+from gradientmail.backend.base import Backend
+from gradientmail.clock import Offload
 from gradientmail.learner.handoff import Blank, Handoff, rounds_held
-from gradientmail.syncer.context import Context
+from gradientmail.run import Run
+from gradientmail.runtime.buffers import Take
 from gradientmail.timing.due import publishable
 
 
 class Blanks:
     """Puts a blank into the handoff before the learner needs it. Used on the loop's thread."""
 
-    def __init__(self, node: Context, handoff: Handoff) -> None:
-        self._node = node
+    def __init__(
+        self, run: Run, handoff: Handoff, backend: Backend, take: Take, offload: Offload
+    ) -> None:
+        self._run = run
+        self._backend = backend
+        self._take = take
+        self._offload = offload
         self._handoff = handoff
         self._preparing = asyncio.Lock()
         self.seen = rounds_held(handoff.anchors)
@@ -22,16 +30,16 @@ class Blanks:
 
         None if the learner needs another commit first.
         """
-        return publishable(self._handoff.publishing, max(seen, self.seen), self._node.run.in_flight)
+        return publishable(self._handoff.publishing, max(seen, self.seen), self._run.in_flight)
 
     async def prepare(self, seen: int = -1) -> None:
         """Prepare the buffer for ``next_round(seen)``."""
-        node, blanks = self._node, self._handoff.blanks
+        blanks = self._handoff.blanks
         if (number := self.next_round(seen)) is None:
             return
-        fragment = node.run.fragments[node.run.schedule.fragment(number)]
+        fragment = self._run.fragments[self._run.schedule.fragment(number)]
         async with self._preparing:
             if fragment.index not in blanks:
                 blanks.clear()  # a round went by that the learner did not publish
-                blank = await node.offload(Blank.of, fragment, node.backend, node.exchange.take)
+                blank = await self._offload(Blank.of, fragment, self._backend, self._take)
                 blanks[fragment.index] = blank

@@ -272,8 +272,7 @@ class Life:
             if process == self._processes:
                 self.healthy_since = None
                 self.node = None
-            if hasattr(node, "node"):
-                await node.kill()
+            await node.kill()
 
     async def _take_part(self, node: SimulatedNode, work: StrikingWork, process: int) -> None:
         if process == self._processes:

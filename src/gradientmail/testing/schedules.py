@@ -174,7 +174,7 @@ class Simulation:
                 merger = Merger(view, settings, VectorBackend(), machine, self._check_merger)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(merger.run(), fault.seconds)
-                await merger.life.node.abandon()
+                await merger.abandon()
 
     # Checks
 

@@ -27,8 +27,10 @@ from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.arguments import bound
 from gradientmail.session.host import LEAVE_SECONDS
+from gradientmail.session.joiner import Joiner
 from gradientmail.session.lifecycle import Lifecycle, Machine
-from gradientmail.syncer.node import Node
+from gradientmail.syncer.node import TrainingNode
+from gradientmail.syncer.presence import Presence
 from gradientmail.syncer.settings import Settings
 from gradientmail.testing.vector import Vector, VectorBackend
 from gradientmail.testing.virtual_time import VirtualClock
@@ -95,9 +97,10 @@ class SimulatedNode:
     busy: float = 0.0
     """The seconds that the present call of ``step`` has taken. A backend may add to them."""
     life: Lifecycle = field(init=False)
-    node: Node = field(init=False)
+    node: TrainingNode = field(init=False)
     handoff: Handoff = field(init=False)
     learner: Learner = field(init=False)
+    _presence: Presence | None = None
     _news: Signal = field(default_factory=Signal)
     _stepped_at: float = 0.0
     _dealer: Dealer | None = None
@@ -117,11 +120,14 @@ class SimulatedNode:
         handoff.posted = self.posted
         self.handoff = handoff
         machine = Machine(self.clock, Random(self.seed), self.offload, hashing, has_disk=False)
-        self.life = Lifecycle(self.mailbox, self.settings, backend, handoff, machine, self._tell)
-        self.node = self.life.node
+        joiner = Joiner(self.mailbox, self.settings, backend, handoff, machine, self._tell)
+        self._presence = joiner.presence
         # A learner that blocks would stop the only thread, so ``train`` waits instead.
         learner = partial(Learner, now=lambda: self._stepped_at + self.busy, blocks=False)
-        await self.life.join(bound(backend, model, buffers), self.algorithm, make_learner=learner)
+        self.life = await joiner.join(
+            bound(backend, model, buffers), self.algorithm, make_learner=learner
+        )
+        self.node = self.life.node
         self.learner = self.life.learner
 
     def deal(self, source: Source) -> Hand:
@@ -201,7 +207,8 @@ class SimulatedNode:
     async def kill(self) -> None:
         """End as SIGKILL does: every task stops where it is and nothing is written."""
         self._stop_dealing()
-        await self.node.abandon()
+        if self._presence is not None:
+            await self._presence.abandon()
 
     def _stop_dealing(self) -> None:
         if self._dealing is not None:

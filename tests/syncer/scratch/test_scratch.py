@@ -17,7 +17,7 @@ import pytest
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.runtime.buffers import BufferPool
-from gradientmail.syncer.node import Node
+from gradientmail.session.joiner import Joiner
 from gradientmail.syncer.scratch import budget, mapped_files
 from gradientmail.syncer.scratch import folder as scratch
 from gradientmail.syncer.scratch.mapped_files import MappedFiles, is_mapped
@@ -138,7 +138,7 @@ def test_a_file_lives_as_long_as_any_view(tmp_path):
 
 def test_worlds_hold_with_folders_that_fail(tmp_path, monkeypatch, request, sized):
     """Random schedules of faults, in which calls of the disk also fail, lag and hang."""
-    enter, drawn, random = Node.enter, Counter(), Random()
+    enter, drawn, random = Joiner._download, Counter(), Random()
 
     async def disk(work):
         (fate,) = random.choices(("works", "fails", "lags", "hangs"), (80, 12, 7, 1))
@@ -148,14 +148,15 @@ def test_worlds_hold_with_folders_that_fail(tmp_path, monkeypatch, request, size
             raise OSError(errno.EIO, "injected")
         return work()
 
-    def enter_with_scratch(node, survey, backend, arithmetic, *_):
+    def enter_with_scratch(joiner, *arguments):
         files = MappedFiles(tmp_path)
         files.writable &= random.random() < 0.7
-        parts = {"memory": node.exchange.take, "clock": node._clock, "announce": node._announce}
+        parts = {"memory": joiner._pool.take, "clock": joiner._clock, "announce": joiner._announce}
         folder = scratch.Scratch(files, offload=disk, **parts)
-        return enter(node, survey, backend, arithmetic, folder, folder)
+        joiner._scratch = joiner._overflow = folder
+        return enter(joiner, *arguments)
 
-    monkeypatch.setattr(Node, "enter", enter_with_scratch)
+    monkeypatch.setattr(Joiner, "_download", enter_with_scratch)
     monkeypatch.setattr(scratch, "PATIENCE_SECONDS", 0.3)
     monkeypatch.setattr(scratch, "SMALL", 1)
     monkeypatch.setattr(

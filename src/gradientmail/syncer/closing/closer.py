@@ -12,6 +12,8 @@ from gradientmail.syncer.closing.sweeping import Sweeper
 from gradientmail.syncer.closing.term import Claim, Term, Tools
 from gradientmail.syncer.closing.wholes import Wholes
 from gradientmail.syncer.context import Context
+from gradientmail.syncer.own_deltas import OwnDeltas
+from gradientmail.syncer.watch.identity import RunIdentity
 
 TASK = "close round"
 
@@ -19,19 +21,32 @@ TASK = "close round"
 class Closer:
     """Closes rounds when it is this node's turn. Used on the loop's thread."""
 
-    def __init__(self, node: Context) -> None:
-        """The backend of ``node`` does the merging."""
-        self._node, self._watch, self._stopping = node, node.watch, Flag()
-        node.finals_sent.set()
-        access = node.exchange, node.watch, node.measurements, node.clock, node.announce
-        loses_momentum = "outer" not in node.run.storage.stored
+    def __init__(
+        self, context: Context, own_deltas: OwnDeltas, identity: RunIdentity, stopping: Flag
+    ) -> None:
+        """``stopping`` abandons a round that is collecting, but finishes one that is committing."""
+        self._context = context
+        self._watch = context.watch
+        self._stopping = stopping
+        election = Election(
+            context.learner,
+            context.exchange,
+            context.watch,
+            context.measurements,
+            context.clock,
+            context.announce,
+            stopping,
+            loses_momentum="outer" not in context.run.storage.stored,
+        )
         self._tools = Tools(
-            election=Election(node.learner, *access, self._stopping, loses_momentum),
-            holding=Holding(node),
-            sweeper=Sweeper(node),
-            wholes=Wholes(node),
+            election=election,
+            own_deltas=own_deltas,
+            identity=identity,
+            holding=Holding(context),
+            sweeper=Sweeper(context, identity),
+            wholes=Wholes(context),
             stopping=self._stopping,
-            first_round=node.watch.next_round,
+            first_round=context.watch.next_round,
         )
         self._term: Term | None = None
 
@@ -40,20 +55,16 @@ class Closer:
         """This node's newest claim; None while it follows."""
         return self._term.claim if self._term else None
 
-    def stop(self) -> None:
-        """Stop soon: abandon a round that is collecting, but finish one that is committing."""
-        self._stopping.set()
-
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Release all payloads."""
         self._tools.holding.clear()
 
     async def run(self) -> None:
-        """Close rounds until ``stop``."""
+        """Close rounds until ``stopping`` is set."""
         try:
             while not self._stopping.is_set():
                 if (failed := await self._attend()) is not None:
-                    await self._node.back_off(TASK, failed, self._stopping)
+                    await self._context.back_off(TASK, failed, self._stopping)
             self._tools.wholes.cancel()
             await self._tools.sweeper.wait()
         finally:
@@ -62,7 +73,7 @@ class Closer:
 
     async def _attend(self) -> int | None:
         """Follow a round, or serve a term. Report a failure, and return the number of its round."""
-        number, failures = self._watch.next_round, self._node.failures
+        number, failures = self._watch.next_round, self._context.failures
         try:
             if (term := await self._await_turn(number)) is not None:
                 async with term:
@@ -83,7 +94,7 @@ class Closer:
             return self._term
         self._term = None
         if (attempt := await self._tools.election.wait(number)) is not None:
-            self._term = Term(self._node, self._tools, Claim(number, attempt))
+            self._term = Term(self._context, self._tools, Claim(number, attempt))
             self._tools.sweeper.take_over(number)
         elif not self._stopping.is_set():
             self._tools.holding.clear()  # a follower holds no tensors for closing

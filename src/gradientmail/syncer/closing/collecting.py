@@ -45,9 +45,9 @@ def judge(
 class Collector:
     """The contributions to one round. Used on the loop's thread, one call at a time."""
 
-    def __init__(self, node: Context, number: int) -> None:
+    def __init__(self, context: Context, number: int) -> None:
         """An empty collection for round ``number``."""
-        run = node.run
+        run = context.run
         self.number = number
         self.fragment: Fragment = run.fragments[run.schedule.fragment(number)]
         self.base_version = run.schedule.version(number) - 1
@@ -64,7 +64,7 @@ class Collector:
         """The guard's factor for each long delta, and what the record keeps of it."""
         self.usual: Usual | None = None
         """The fragment's reference delta after this round."""
-        self._node = node
+        self._context = context
         fp32 = 4 * sum(spec.count for spec in self.fragment.specs)
         self._in_memory, at_once = deltas_in_memory(self.fragment.delta.nbytes, fp32)
         self._downloads = asyncio.Semaphore(at_once)
@@ -81,7 +81,7 @@ class Collector:
 
     def participants(self) -> tuple[Participant, ...]:
         """The accepted contributions, sorted by learner."""
-        run, found = self._node.run, list[Participant]()
+        run, found = self._context.run, list[Participant]()
         for learner, record in sorted(self.accepted.items()):
             scale, direction = self._verdicts.get(learner, (1.0, None))
             weight = run.weight(record.tokens, record.steps)
@@ -96,9 +96,9 @@ class Collector:
         """Judge the snapshots that the watch has newly found; return whether there were any."""
         fresh = [
             (learner, raw)
-            for learner, raw in sorted(self._node.watch.snapshots.of(self.number).items())
+            for learner, raw in sorted(self._context.watch.snapshots.of(self.number).items())
             if learner not in self.accepted and self._judged.get(learner) != raw
-            if learner not in self._node.watch.roster.out
+            if learner not in self._context.watch.roster.out
         ]
         await all_ended(self.take(learner, raw) for learner, raw in fresh)
         return bool(fresh)
@@ -113,7 +113,7 @@ class Collector:
             self._reject(learner, "corrupt", str(error))
             return
         self.payload_keys.add(record.payload.key)
-        digest, run_id = self._node.run.digest, self._node.exchange.run_id
+        digest, run_id = self._context.run.digest, self._context.exchange.run_id
         verdict = judge(record, digest=digest, base_version=self.base_version, run_id=run_id)
         if verdict is None:
             async with self._downloads:
@@ -123,15 +123,17 @@ class Collector:
             self.accepted[learner] = record
         elif record.kept and verdict[0] == "missing":  # a former closer may yet upload it
             del self._judged[learner]
-            self._node.watch.snapshots.forget(self.number, learner)
+            self._context.watch.snapshots.forget(self.number, learner)
         # If another node has committed the round, its sweep explains a missing payload.
-        elif verdict[0] != "missing" or not await self._node.exchange.readable_round(self.number):
+        elif verdict[0] != "missing" or not await self._context.exchange.readable_round(
+            self.number
+        ):
             self._reject(learner, *verdict)
 
     async def _hold(self, record: SnapshotRecord) -> tuple[str, str] | None:
-        node, measure = self._node, partial(self._node.offload, self._measure)
+        context, measure = self._context, partial(self._context.offload, self._measure)
         try:
-            found = await node.exchange.examine(record.payload, self.fragment.delta, measure)
+            found = await context.exchange.examine(record.payload, self.fragment.delta, measure)
         except PayloadCorrupt as error:
             return "corrupt", str(error)
         if found is None:
@@ -140,39 +142,40 @@ class Collector:
         if not all(map(math.isfinite, squares.values())):
             return "corrupt", f"{record.payload.key} holds values that are not finite"
         payload.squares, self.payloads[record.learner] = squares, payload
-        self._lengths[record.learner] = node.run.length(self.fragment, squares)
-        if len(self.payloads) > self._in_memory and node.overflow is not None:
-            await node.overflow.set_aside(payload)
+        self._lengths[record.learner] = context.run.length(self.fragment, squares)
+        if len(self.payloads) > self._in_memory and context.overflow is not None:
+            await context.overflow.set_aside(payload)
         return None
 
     def _measure(self, payload: Payload) -> Mapping[str, float]:
-        backend, tensors = self._node.arithmetic, self._node.run.encoded(payload)
+        backend, tensors = self._context.arithmetic, self._context.run.encoded(payload)
         return payload.squares or tensors.squares(backend, self.fragment.specs)
 
     async def settle(self) -> None:
         """End the collection, and let the guard compare the deltas."""
-        node, run = self._node, self._node.run
+        context, run = self._context, self._context.run
         if not run.rules.guard:
             return
         moves = {
             who: guard.Move(self._lengths[who], one.steps, one.tokens, one.local_step)
             for who, one in self.accepted.items()
         }
-        judging = Guard(run, self.fragment, node.watch.progress.history.values(), moves)
+        judging = Guard(run, self.fragment, context.watch.progress.history.values(), moves)
         self.usual = judging.reference
         for learner in judging.long:
-            whole = partial(run.encoded(self.payloads[learner]).whole, take=node.take_for_round)
-            tensors = ((whole(node.arithmetic, x), x.count) for x in run.trained(self.fragment))
-            sketch = await node.offload(guard.sketch, node.arithmetic, tensors, moves[learner].norm)
+            whole = partial(run.encoded(self.payloads[learner]).whole, take=context.take_for_round)
+            tensors = ((whole(context.arithmetic, x), x.count) for x in run.trained(self.fragment))
+            sketch = await context.offload(
+                guard.sketch, context.arithmetic, tensors, moves[learner].norm
+            )
             self._verdicts[learner] = judging.judge(learner, sketch)
 
     def release(self) -> None:
         """Release the merged deltas; their records stay."""
         self.payloads.clear()
-        self._node.deltas.pop(self.number, None)
 
     def _reject(self, learner: str, reason: str, detail: str) -> None:
         self.rejected[learner] = reason
-        self._node.announce(
+        self._context.announce(
             SnapshotRejected(round=self.number, learner=learner, reason=reason, detail=detail)
         )

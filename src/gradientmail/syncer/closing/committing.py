@@ -52,15 +52,17 @@ class Step:
 
 
 async def make_commit(
-    node: Context, closing: Closing, step: Step, wholes: Wholes
+    context: Context, closing: Closing, step: Step, wholes: Wholes
 ) -> tuple[RoundRecord, Held]:
     """Store the payloads of an outer step; return the record and the new state."""
-    collector, number, schedule = closing.collector, closing.collector.number, node.run.schedule
-    payloads, update = await _send(node, number, step.payloads), None
+    collector, number, schedule = closing.collector, closing.collector.number, context.run.schedule
+    payloads, update = await _send(context, number, step.payloads), None
     if "update" in payloads:
-        update = Update(payloads["update"].ref, await node.exchange.plain_sha256(payloads["theta"]))
+        update = Update(
+            payloads["update"].ref, await context.exchange.plain_sha256(payloads["theta"])
+        )
     whole = wholes.newest(schedule.fragment(number))
-    if step.clamped and "theta" not in node.run.storage.stored:  # no update shows a clamp
+    if step.clamped and "theta" not in context.run.storage.stored:  # no update shows a clamp
         await wholes.store(schedule.fragment(number), payloads["theta"])
         whole = schedule.version(number)
     record = RoundRecord(
@@ -76,40 +78,42 @@ async def make_commit(
         update=update,
         quorum_seconds=closing.quorum_seconds,
         grace_seconds=closing.grace_seconds,
-        estimates=node.measurements.estimates(closing.timing.step_seconds, closing.quorum_seconds),
-        closed_at=node.clock.wall(),
-        samples=_samples(node, collector),
-        run=node.exchange.run_id,
+        estimates=context.measurements.estimates(
+            closing.timing.step_seconds, closing.quorum_seconds
+        ),
+        closed_at=context.clock.wall(),
+        samples=_samples(context, collector),
+        run=context.exchange.run_id,
         momentum=step.momentum,
         usual=collector.usual,
         awaited=closing.timing.awaited,
         period=closing.timing.period,
-        merger=node.learner if layout.is_merger(node.learner) else "",
+        merger=context.learner if layout.is_merger(context.learner) else "",
         whole=whole,
         without_momentum=step.without_momentum,
         mean=step.mean,
-        bounded=node.run.manifest.bounded,
+        bounded=context.run.manifest.bounded,
     )
     if step.clamped:
-        node.announce(ParametersOutOfRange(round=number, tensors=step.clamped))
+        context.announce(ParametersOutOfRange(round=number, tensors=step.clamped))
     return record, Held(record.version, payloads["theta"], payloads["outer"])
 
 
-def takes_mean(node: Context, collector: Collector) -> bool:
+def takes_mean(context: Context, collector: Collector) -> bool:
     """Apply ``rules.takes_mean`` to a complete round. If half its learners leave, the run ends."""
-    found, total = collector.accepted.values(), node.run.algorithm.total_samples
-    if not node.run.rules.ends_with_mean or len(found) < 2:
+    found, total = collector.accepted.values(), context.run.algorithm.total_samples
+    if not context.run.rules.ends_with_mean or len(found) < 2:
         return False
     samples, steps = sum(one.tokens for one in found), max(one.steps for one in found)
-    done = _samples(node, collector) or 0
+    done = _samples(context, collector) or 0
     is_ending = 2 * sum(one.final for one in found) >= len(found)
     return is_ending or rules.takes_mean(samples, steps, done=done, total=total)
 
 
-def compute(node: Context, collector: Collector, state: Held, mean: bool) -> Step:
+def compute(context: Context, collector: Collector, state: Held, mean: bool) -> Step:
     """Merge each tensor and take its outer step, straight into the new payloads. On a worker."""
-    run, backend, take = node.run, node.arithmetic, node.take_for_round
-    payloads, parts = _buffers(node, collector, state), collector.participants()
+    run, backend, take = context.run, context.arithmetic, context.take_for_round
+    payloads, parts = _buffers(context, collector, state), collector.participants()
     out = {name: arrays_over(backend, one.buffer, one.layout) for name, one in payloads.items()}
     old, new = state.arrays(backend), FragmentState(out["theta"], out["outer"])
     beta = run.momentum(backend, collector.number, old, parts)
@@ -134,27 +138,29 @@ def compute(node: Context, collector: Collector, state: Held, mean: bool) -> Ste
     return Step(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum, mean)
 
 
-def _buffers(node: Context, collector: Collector, state: Held) -> dict[str, Sealing]:
+def _buffers(context: Context, collector: Collector, state: Held) -> dict[str, Sealing]:
     """The new payloads. The outer state overwrites the old one, if nothing else reads that."""
     fragment, old, over = collector.fragment, state.outer, {"outer": state.spare}
     if old and old.sole and old.slots == fragment.outer.slots and not collector.all_final:
-        node.exchange.forget(old)
+        context.exchange.forget(old)
         over["outer"] = old.buffer
     layouts = {"outer": fragment.outer, "theta": fragment.theta, "update": fragment.update}
     return {
-        name: Sealing(over.get(name) or form.blank(node.take_for_round), form)
+        name: Sealing(over.get(name) or form.blank(context.take_for_round), form)
         for name, form in layouts.items()
         if form is not None
     }
 
 
-async def _send(node: Context, number: int, payloads: Mapping[str, Sealing]) -> dict[str, Payload]:
+async def _send(
+    context: Context, number: int, payloads: Mapping[str, Sealing]
+) -> dict[str, Payload]:
     """Upload the payloads that the run stores, and hold the others."""
-    exchange, key_of = node.exchange, partial(layout.round_blob_key, number)
+    exchange, key_of = context.exchange, partial(layout.round_blob_key, number)
 
     async def store(name: str) -> dict[str, Payload]:
-        sealed = await exchange.seal(payloads[name], key_of, node.take_for_round)
-        return {name: await node.store(sealed)}
+        sealed = await exchange.seal(payloads[name], key_of, context.take_for_round)
+        return {name: await context.store(sealed)}
 
     async def keep() -> dict[str, Payload]:
         digest = await exchange.sha256(payloads["theta"].buffer)
@@ -162,12 +168,12 @@ async def _send(node: Context, number: int, payloads: Mapping[str, Sealing]) -> 
         digests = {"theta": digest, "outer": sha256_hex(digest.encode())}
         return {name: exchange.keep(payloads[name], key_of, one) for name, one in digests.items()}
 
-    stored = [store(name) for name in payloads if name in node.run.storage.stored]
+    stored = [store(name) for name in payloads if name in context.run.storage.stored]
     sent = await all_ended(stored if len(stored) == len(payloads) else [*stored, keep()])
     return {name: payload for some in sent for name, payload in some.items()}
 
 
-def _samples(node: Context, collector: Collector) -> int | None:
+def _samples(context: Context, collector: Collector) -> int | None:
     """The run's total of samples, including this round; None if the last record has no total.
 
     For each contributor, the total grows by the steps since its previous contribution, multiplied
@@ -177,14 +183,14 @@ def _samples(node: Context, collector: Collector) -> int | None:
     Only merged steps count. So a delta that the guard leaves out adds nothing. A learner that is
     too slow to be waited for misses most fragments, and adds only this fragment's share.
     """
-    progress = node.watch.progress
-    total = node.run.manifest.samples if progress.latest is None else progress.latest.samples
+    progress = context.watch.progress
+    total = context.run.manifest.samples if progress.latest is None else progress.latest.samples
     if total is None:
         return None
     left = {one.learner: one for one in collector.participants() if one.scale}
     period = progress.latest.period if progress.latest else None
     for learner in left.keys() & (period.too_slow if period else ()):
-        total += left.pop(learner).tokens // len(node.run.fragments)
+        total += left.pop(learner).tokens // len(context.run.fragments)
     for number in sorted(progress.history, reverse=True):
         for earlier in progress.history[number].participants if left else ():
             if (now := left.pop(earlier.learner, None)) is not None:

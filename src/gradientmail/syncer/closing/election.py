@@ -9,8 +9,6 @@ own clock.
 Claims only avoid duplicate work: if two nodes close one round, the first record created counts.
 """
 
-from dataclasses import dataclass
-
 from gradientmail.clock import Clock, Flag, wait_any, wait_or_sleep
 from gradientmail.events import Callback, HandedOver, RoundClaimed, TookOver
 from gradientmail.exchange.exchange import Exchange
@@ -19,23 +17,35 @@ from gradientmail.syncer.watch.watch import Watch
 from gradientmail.timing import waits
 
 
-@dataclass(eq=False)
 class Election:
     """This node's part in the election. Used on the loop's thread."""
 
-    _learner: str
-    _exchange: Exchange
-    _watch: Watch
-    _measurements: Measurements
-    _clock: Clock
-    _announce: Callback
-    _stopping: Flag
-    _loses_momentum: bool
-    """Whether a takeover does. A pause in training must then not cause one."""
-    _fresh: bool = True
-    """Whether this node has just joined and has not read any claims yet."""
-    _closer: str | None = None
-    """The learner that this node expects to close rounds; None while unknown."""
+    def __init__(
+        self,
+        learner: str,
+        exchange: Exchange,
+        watch: Watch,
+        measurements: Measurements,
+        clock: Clock,
+        announce: Callback,
+        stopping: Flag,
+        *,
+        loses_momentum: bool,
+    ) -> None:
+        self._learner = learner
+        self._exchange = exchange
+        self._watch = watch
+        self._measurements = measurements
+        self._clock = clock
+        self._announce = announce
+        self._stopping = stopping
+        self._loses_momentum = loses_momentum
+        """True in thin runs, where a takeover resets the momentum. Its timer then runs only
+        while the round has a snapshot, so that a pause in training does not trigger it."""
+        self._fresh = True
+        """Whether this node has just joined and has not read any claims yet."""
+        self._closer: str | None = None
+        """The learner that this node expects to close rounds; None while unknown."""
 
     async def claim_next(self, number: int, successor: str | None = None) -> bool:
         """Claim the round after this node's own commit, for itself or for a ``successor``.

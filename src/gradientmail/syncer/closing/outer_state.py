@@ -40,8 +40,8 @@ class Held:
 class Holding:
     """The outer state that the newest records refer to. Used on the loop's thread."""
 
-    def __init__(self, node: Context) -> None:
-        self._node, self._is_sole = node, "outer" not in node.run.storage.stored
+    def __init__(self, context: Context) -> None:
+        self._context, self._is_sole = context, "outer" not in context.run.storage.stored
         self._outers: dict[int, Payload] = {}
         """By fragment, the outer state of this node's last commit."""
         self._ready: Held | None = None
@@ -51,7 +51,7 @@ class Holding:
 
     def put(self, record: RoundRecord, held: Held) -> None:
         """Hold what this node has committed."""
-        self._node.versions.put(record, held.theta)
+        self._context.versions.put(record, held.theta)
         if held.outer is not None:
             self._outers[record.fragment] = held.outer
 
@@ -67,31 +67,33 @@ class Holding:
         """Release everything."""
         self._outers.clear()
         self._ready = None
-        if self._node.scratch is not None:
-            self._node.scratch.trim()
+        if self._context.scratch is not None:
+            self._context.scratch.trim()
 
     async def read(self, number: int) -> bool:
         """Load the state for round ``number``, from the scratch folder or the mailbox if needed.
 
         Returns False if the round is committed already, so that a sweep may have deleted the state.
         """
-        node = self._node
-        fragment = node.run.fragments[node.run.schedule.fragment(number)]
-        record, self._ready = node.watch.progress.newest(fragment.index), None
-        if node.scratch is not None:
-            await self._turn_to(fragment, node.scratch)
+        context = self._context
+        fragment = context.run.fragments[context.run.schedule.fragment(number)]
+        record, self._ready = context.watch.progress.newest(fragment.index), None
+        if context.scratch is not None:
+            await self._turn_to(fragment, context.scratch)
         try:
             theta = (
-                await node.versions.read(record) if record else node.versions.held(fragment.index)
+                await context.versions.read(record)
+                if record
+                else context.versions.held(fragment.index)
             )
             outer = await self._outer(record, fragment) if record and theta else None
         except PayloadCorrupt:
-            await node.watch.progress.read_next()
-            if node.watch.next_round == number:
+            await context.watch.progress.read_next()
+            if context.watch.next_round == number:
                 raise
             return False
         if theta is None:
-            await node.watch.progress.read_next()
+            await context.watch.progress.read_next()
             return False
         spare = None if outer and outer.sole else await self._spare(fragment)
         self._ready = Held(record.version if record else 0, theta, outer, spare)
@@ -99,28 +101,30 @@ class Holding:
 
     async def _outer(self, record: RoundRecord, fragment: Fragment) -> Payload | None:
         """A commit's outer state. If it cannot be read twice, the run goes on without it."""
-        node = self._node
+        context = self._context
         try:
-            download = Download(None if node.scratch is None else node.scratch.take)
-            if (outer := await node.exchange.fetch(record.outer, fragment.outer, download)) is None:
+            download = Download(None if context.scratch is None else context.scratch.take)
+            if (
+                outer := await context.exchange.fetch(record.outer, fragment.outer, download)
+            ) is None:
                 if self._is_sole:
-                    if node.watch.next_round >= self._reported_until:  # once for all fragments
-                        self._reported_until = node.watch.next_round + len(node.run.fragments)
-                        node.announce(MomentumReset(round=node.watch.next_round))
+                    if context.watch.next_round >= self._reported_until:  # once for all fragments
+                        self._reported_until = context.watch.next_round + len(context.run.fragments)
+                        context.announce(MomentumReset(round=context.watch.next_round))
                     return None
                 raise PayloadCorrupt(f"{record.outer.key} is missing from the mailbox. {REPAIR}")
         except PayloadCorrupt as error:
             if record.round not in self._damaged:
                 self._damaged.add(record.round)
                 raise
-            number = record.round + len(node.run.fragments)
-            node.announce(MomentumLost(round=number, fragment=fragment.index, error=str(error)))
+            number = record.round + len(context.run.fragments)
+            context.announce(MomentumLost(round=number, fragment=fragment.index, error=str(error)))
             return None
         return outer
 
     async def _spare(self, fragment: Fragment) -> memoryview | None:
         """A buffer for the next outer state in the scratch folder, if there is one with room."""
-        scratch = self._node.scratch
+        scratch = self._context.scratch
         file = None if scratch is None else await scratch.blank(fragment.outer.nbytes + CACHE_LINE)
         return None if file is None else fragment.outer.blank(lambda nbytes: file[:nbytes])
 
@@ -136,5 +140,5 @@ class Holding:
             else:
                 kept = await scratch.set_aside(outer) or self._is_sole
             if not kept:
-                self._node.exchange.forget(outer)
+                self._context.exchange.forget(outer)
                 del self._outers[index]

@@ -13,6 +13,7 @@ from gradientmail.exchange.lease import sweep_beats
 from gradientmail.syncer.closing.committing import Closing
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.retention import Retention
+from gradientmail.syncer.watch.identity import RunIdentity
 
 RACERS = 4
 """A sweep also deletes this many claims on the previous round, without listing them first."""
@@ -21,8 +22,9 @@ RACERS = 4
 class Sweeper:
     """Sweeps beside the closer's next round. Used on the loop's thread."""
 
-    def __init__(self, node: Context) -> None:
-        self._node, self._fragments = node, len(node.run.fragments)
+    def __init__(self, context: Context, identity: RunIdentity) -> None:
+        self._identity = identity
+        self._context, self._fragments = context, len(context.run.fragments)
         self._task: asyncio.Future[bool] | None = None
         self._catching_up: asyncio.Future[bool] | None = None
         """The sweep after a takeover. No commit waits for it: it may list a folder per round."""
@@ -33,7 +35,9 @@ class Sweeper:
         """Begin the sweeps before round ``number`` that a dead closer has missed."""
         self._listed = None
         if number > 0 and not self._is_catching_up():
-            sweep = self._node.attempt("sweep", lambda: self._sweep_thoroughly(number - 1), number)
+            sweep = self._context.attempt(
+                "sweep", lambda: self._sweep_thoroughly(number - 1), number
+            )
             self._catching_up = asyncio.ensure_future(sweep)
 
     def _is_catching_up(self) -> bool:
@@ -44,7 +48,7 @@ class Sweeper:
         if self._task is not None:
             await self._task
         number = closing.collector.number
-        sweep = self._node.attempt("sweep", lambda: self._sweep(closing), number)
+        sweep = self._context.attempt("sweep", lambda: self._sweep(closing), number)
         self._task = asyncio.ensure_future(sweep)
 
     async def wait(self) -> None:
@@ -59,18 +63,18 @@ class Sweeper:
 
     async def _sweep(self, closing: Closing) -> None:
         """If this fails, a later thorough sweep deletes what is left."""
-        node, number = self._node, closing.collector.number
+        context, number = self._context, closing.collector.number
         try:
-            await node.exchange.delete(await self._known_keys(closing))
+            await context.exchange.delete(await self._known_keys(closing))
         except Exception:
             self._listed = None  # so that the next one lists all
             raise
         is_due = number - (self._listed or 0) >= 4 * self._fragments
-        if (is_due or node.watch.snapshots.were_late) and not self._is_catching_up():
+        if (is_due or context.watch.snapshots.were_late) and not self._is_catching_up():
             await self._sweep_thoroughly(number)
-        if beats := node.watch.roster.silent_beats():
-            await sweep_beats(node.exchange.mailbox, beats)
-            await node.watch.refresh_leases()
+        if beats := context.watch.roster.silent_beats():
+            await sweep_beats(context.exchange.mailbox, beats)
+            await context.watch.refresh_leases()
 
     async def _known_keys(self, closing: Closing) -> list[str]:
         """The round's inputs, and the payloads that its commit has made stale."""
@@ -80,17 +84,17 @@ class Sweeper:
         # A node that loses a race may create its claim late.
         keys += [layout.claim_key(number, attempt) for attempt in range(1, closing.claim + 2)]
         keys += [layout.claim_key(number - 1, n) for n in range(1, RACERS + 1) if number > 0]
-        retention = Retention(self._node.run, number, self._node.record)
+        retention = Retention(self._context.run, number, self._context.record)
         return [*await retention.stale(keys), *await retention.expired()]
 
     async def _sweep_thoroughly(self, number: int) -> None:
         """Delete all stale keys. Only a closer's first such sweep lists from round 0 on."""
-        node, exchange = self._node, self._node.exchange
-        if not await node.identity.confirm(node.watch.progress.history.get(number - 1)):
+        context, exchange = self._context, self._context.exchange
+        if not await self._identity.confirm(context.watch.progress.history.get(number - 1)):
             return
         since = (self._listed or 0) - 2 * self._fragments - LISTED_ROUNDS
         blobs = (layout.BLOBS_ROUNDS, layout.BLOBS_SNAPSHOTS) if since > 0 else (layout.BLOBS,)
-        retention = Retention(node.run, number, node.record)
+        retention = Retention(context.run, number, context.record)
         for prefix in (layout.SNAPSHOTS, *blobs, layout.CLAIMS):
             keys = await exchange.keys(prefix, since)
             await exchange.delete(await retention.stale(keys))

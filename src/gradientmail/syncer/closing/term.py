@@ -21,6 +21,8 @@ from gradientmail.syncer.closing.sweeping import Sweeper
 from gradientmail.syncer.closing.waiting import Waiting
 from gradientmail.syncer.closing.wholes import Wholes
 from gradientmail.syncer.context import Context
+from gradientmail.syncer.own_deltas import OwnDeltas
+from gradientmail.syncer.watch.identity import RunIdentity
 from gradientmail.timing.controller import PeriodController
 from gradientmail.timing.period import Capacity
 from gradientmail.timing.policy import RoundPlan
@@ -47,6 +49,8 @@ class Tools(NamedTuple):
     """What all terms of a node share."""
 
     election: Election
+    own_deltas: OwnDeltas
+    identity: RunIdentity
     holding: Holding
     sweeper: Sweeper
     wholes: Wholes
@@ -58,17 +62,25 @@ class Tools(NamedTuple):
 class Term:
     """Used on the loop's thread. After a failure it may be entered again, while it ``lasts``."""
 
-    def __init__(self, node: Context, tools: Tools, claim: Claim) -> None:
-        self._node, self._watch, self._tools = node, node.watch, tools
+    def __init__(self, context: Context, tools: Tools, claim: Claim) -> None:
+        self._context, self._watch, self._tools = context, context.watch, tools
+        self._own_deltas = tools.own_deltas
         self.claim = claim
-        latest = node.watch.progress.latest
+        latest = context.watch.progress.latest
         predecessor = latest.merger if latest and claim.attempt == 1 else ""
-        self._succession = Succession(node.run, node.learner, node.watch.roster, predecessor)
+        self._succession = Succession(
+            context.run, context.learner, context.watch.roster, predecessor
+        )
         self._controller = PeriodController(
-            node.run.timing, node.learner, latest, is_billed=node.settings.is_billed
+            context.run.timing, context.learner, latest, is_billed=context.settings.is_billed
         )
         self._waiting = Waiting(
-            node, self._controller, tools.wholes, tools.stopping, tools.first_round
+            context,
+            self._controller,
+            tools.wholes,
+            finals_sent=tools.own_deltas.finals_sent,
+            stopping=tools.stopping,
+            first_round=tools.first_round,
         )
         self._ahead: asyncio.Future[_Merged | None] | None = None
         """Collects and merges the next round while a commit is uploaded."""
@@ -88,8 +100,8 @@ class Term:
         """Drop the work on the next round, and let the publisher upload the deltas that it kept."""
         self._watch.seek("closer", None)
         self._watch.seek("next round", None)
-        if self._node.kept.is_allowed:
-            self._node.kept.is_allowed = False
+        if self._own_deltas.may_keep:
+            self._own_deltas.may_keep = False
             self._watch.changed.set()
         ahead, self._ahead = self._ahead, None
         if ahead is not None:
@@ -108,7 +120,7 @@ class Term:
         merged = await (self._ahead or self._merge(number))
         self._ahead = None
         if self._watch.next_round != number:
-            self._node.announce(RoundSuperseded(round=number))
+            self._context.announce(RoundSuperseded(round=number))
         elif merged is not None:
             await self._commit(merged, attempt)
 
@@ -116,13 +128,15 @@ class Term:
         """After the term, claim the next round for the successor, if there is one."""
         if self._handover is not None:
             successor, closing = self._handover
-            await self._node.kept.upload(self._node.store)  # an older version would not wait
+            await self._own_deltas.upload_kept(
+                self._context.store
+            )  # an older version would not wait
             await self._tools.election.claim_next(self.claim.round + 1, successor)
             await self._tools.sweeper.begin(closing)
 
     async def _merge(self, number: int) -> _Merged | None:
         """Collect and merge a round; None if another node has committed it, or this one stops."""
-        node, collector = self._node, Collector(self._node, number)
+        context, collector = self._context, Collector(self._context, number)
         state = asyncio.ensure_future(self._tools.holding.read(number))
         try:
             if (waits := await self._waiting.collect(collector)) is None or not await state:
@@ -131,15 +145,18 @@ class Term:
             state.cancel()
             await asyncio.gather(state, return_exceptions=True)
             del state  # break the cycle from its error to this frame, which keeps deltas alive
-        began, fragment = node.clock.now(), collector.fragment.index
-        mean = takes_mean(node, collector)
+        began, fragment = context.clock.now(), collector.fragment.index
+        mean = takes_mean(context, collector)
         # This attempt consumes the old state, even if it fails.
-        step = await node.offload(compute, node, collector, self._tools.holding.pop(fragment), mean)
+        step = await context.offload(
+            compute, context, collector, self._tools.holding.pop(fragment), mean
+        )
         collector.release()
-        return _Merged(collector, step, *waits, node.clock.now() - began)
+        self._own_deltas.cached.pop(number, None)
+        return _Merged(collector, step, *waits, context.clock.now() - began)
 
     def _plan(self, collector: Collector) -> RoundPlan:
-        run = self._node.run
+        run = self._context.run
         previous = self._watch.progress.history.get(collector.number - 1)
         samples = previous.samples_so_far if previous else run.manifest.samples
         return self._controller.plan(
@@ -148,40 +165,40 @@ class Term:
             late=self._watch.snapshots.take_late(),
             live=self._watch.roster.live,
             own_capacity=self._capacity(),
-            durations=self._node.measurements.durations(),
+            durations=self._context.measurements.durations(),
             samples_left=(run.algorithm.total_samples or math.inf) - samples,
         )
 
     def _capacity(self) -> Capacity:
-        measurements, poll = self._node.measurements, self._node.settings.shortest_poll
+        measurements, poll = self._context.measurements, self._context.settings.shortest_poll
         up, down = measurements.uplink.rate or math.inf, measurements.downlink.rate or math.inf
         return Capacity(up, down, poll, arithmetic=measurements.worker.per_round)
 
     async def _commit(self, merged: _Merged, attempt: int) -> None:
         """Upload, create the record; then claim the next round and sweep."""
-        node, began = self._node, self._node.clock.now() - merged.merge_seconds
+        context, began = self._context, self._context.clock.now() - merged.merge_seconds
         number, waits = merged.collector.number, (merged.quorum_seconds, merged.grace_seconds)
         closing = Closing(merged.collector, attempt, *waits, self._plan(merged.collector))
-        if len(node.run.fragments) > 1:  # else the next round starts from this commit
+        if len(context.run.fragments) > 1:  # else the next round starts from this commit
             self._watch.seek("next round", number + 1)
             self._ahead = asyncio.ensure_future(self._merge(number + 1))
-        record, held = await make_commit(node, closing, merged.step, self._tools.wholes)
-        if not await node.identity.confirm(self._watch.progress.history.get(number - 1)):
+        record, held = await make_commit(context, closing, merged.step, self._tools.wholes)
+        if not await self._tools.identity.confirm(self._watch.progress.history.get(number - 1)):
             return
-        stored = await node.exchange.commit(record)
+        stored = await context.exchange.commit(record)
         if self._watch.next_round == number:
             self._watch.progress.advance(stored)
         if unused := _payload_keys(record) - _payload_keys(stored):
-            node.announce(RoundSuperseded(round=number))
-            await node.exchange.delete(sorted(unused))
+            context.announce(RoundSuperseded(round=number))
+            await context.exchange.delete(sorted(unused))
             return
-        node.kept.by_round.pop(number, None)
-        sync_seconds = node.clock.now() - began
-        node.measurements.committed(sync_seconds)
+        self._own_deltas.kept.pop(number, None)
+        sync_seconds = context.clock.now() - began
+        context.measurements.committed(sync_seconds)
         self._tools.holding.put(stored, held)
         # Report the stored record. It may be another closer's, with the same payloads as ours but
         # more snapshots.
-        node.announce(_committed(stored, sync_seconds))
+        context.announce(_committed(stored, sync_seconds))
         successor = self._succession.choose(stored, closing.collector.accepted, self._capacity())
         if successor is not None:
             self._tools.wholes.cancel()
@@ -191,7 +208,7 @@ class Term:
         self._tools.wholes.begin_if_due(stored, held.theta, is_ending=is_ending)
         if await self._tools.election.claim_next(number + 1):
             self.claim = Claim(number + 1, 1)
-            node.kept.is_allowed = node.run.traffic.keeps_delta
+            self._own_deltas.may_keep = context.run.traffic.keeps_delta
         await self._tools.sweeper.begin(closing)
 
 

@@ -23,39 +23,42 @@ class Waiting:
 
     def __init__(
         self,
-        node: Context,
+        context: Context,
         controller: PeriodController,
         wholes: Wholes,
+        *,
+        finals_sent: Flag,
         stopping: Flag,
         first_round: int,
     ) -> None:
         """``first_round`` was open when this node joined."""
-        self._node, self._watch, self._controller = node, node.watch, controller
+        self._context, self._watch, self._controller = context, context.watch, controller
         self._wholes, self._stopping, self._first_round = wholes, stopping, first_round
-        self._quorum_size = node.run.algorithm.quorum_size
+        self._finals_sent = finals_sent
+        self._quorum_size = context.run.algorithm.quorum_size
 
     async def collect(self, collector: Collector) -> tuple[float, float] | None:
         """Collect until the round may close. Return the seconds before and after its quorum."""
         watch, number = self._watch, collector.number
-        began, quorum_at = self._node.clock.now(), None
+        began, quorum_at = self._context.clock.now(), None
         while not (self._stopping.is_set() or watch.roster.is_out) and watch.next_round <= number:
             changed = watch.changed.next
             if await collector.take_new():
                 continue
-            everyone, now = watch.roster.live <= collector.reported, self._node.clock.now()
+            everyone, now = watch.roster.live <= collector.reported, self._context.clock.now()
             if watch.next_round < number and (self._is_new(number) or self._missing(collector)):
                 # A learner may need the commit that is under way, so no time counts against it.
                 await wait_any(changed, self._stopping)
-                began, quorum_at = self._node.clock.now(), None
+                began, quorum_at = self._context.clock.now(), None
                 continue
             if not may_close(len(collector.accepted), self._quorum_size, everyone=everyone):
                 if everyone:
                     watch.snapshots.forget_others(number)
                 self._tell_what_lacks(collector)
                 quorum_at, pause = None, watch.poll
-            elif not self._node.finals_sent.is_set():
+            elif not self._finals_sent.is_set():
                 self._wholes.cancel()  # it would share the uplink with the final deltas
-                await wait_any(changed, self._node.finals_sent, self._stopping)
+                await wait_any(changed, self._finals_sent, self._stopping)
                 continue
             elif quorum_at is None:
                 quorum_at = now
@@ -67,17 +70,17 @@ class Waiting:
                     await collector.take_new()
                 await collector.settle()
                 return quorum_at - began, now - quorum_at
-            await wait_or_sleep(self._node.clock, pause, changed, self._stopping)
+            await wait_or_sleep(self._context.clock, pause, changed, self._stopping)
         return None
 
     def _tell_what_lacks(self, collector: Collector) -> None:
-        durations = self._node.measurements.slowest(mean_step(collector.accepted.values()))
+        durations = self._context.measurements.slowest(mean_step(collector.accepted.values()))
         live = self._watch.roster.live
         accepted, rejected = collector.accepted.keys(), collector.rejected.keys()
         fact = QuorumLacking(
             collector.number, accepted, rejected, live, durations.gap * durations.step
         )
-        self._node.observe(fact)
+        self._context.observe(fact)
 
     async def _look_around(self, collector: Collector) -> None:
         """Before closing, find other snapshots of the round, and learners that have just joined."""
@@ -97,12 +100,12 @@ class Waiting:
         return self._controller.expected(self._watch.roster.live - collector.reported)
 
     def _grace(self, collector: Collector) -> float:
-        number, options, found = collector.number, self._node.run.algorithm, collector.accepted
+        number, options, found = collector.number, self._context.run.algorithm, collector.accepted
         is_new, history = self._is_new(number), self._watch.progress.history
         # With these two options, every step counts for more than time does.
         is_in_step = options.flush_on_close and options.overlap_steps == 0
         return waits.stays_open(
-            self._node.measurements.durations(mean_step(found.values()) if is_new else None),
+            self._context.measurements.durations(mean_step(found.values()) if is_new else None),
             self._missing(collector),
             [history[one] for one in (number - 1, number - 2) if one in history],
             is_new=is_new,

@@ -16,15 +16,15 @@ from gradientmail.syncer.context import Context
 class Wholes:
     """Uploads one whole version at a time. Used on the loop's thread."""
 
-    def __init__(self, node: Context) -> None:
-        self._node = node
+    def __init__(self, context: Context) -> None:
+        self._context = context
         self._stored: dict[int, int] = {}
         """By fragment, the newest version that this node has stored."""
         self._task: asyncio.Future[bool] | None = None
 
     def newest(self, fragment: int) -> int:
         """The fragment's newest version that is known to be stored whole."""
-        last = self._node.watch.progress.newest(fragment)
+        last = self._context.watch.progress.newest(fragment)
         return max(self._stored.get(fragment, 0), 0 if last is None else last.whole)
 
     def begin_if_due(self, record: RoundRecord, theta: Payload, *, is_ending: bool) -> None:
@@ -32,15 +32,15 @@ class Wholes:
 
         While a learner waits for its last rounds, the turn comes two periods later.
         """
-        due = self._node.run.storage.last_due(record.version - 2 * is_ending, record.fragment)
+        due = self._context.run.storage.last_due(record.version - 2 * is_ending, record.fragment)
         if due > self.newest(record.fragment) and (self._task is None or self._task.done()):
             work = partial(self._store_committed, record, theta)
-            self._task = asyncio.ensure_future(self._node.attempt("store", work, record.round))
+            self._task = asyncio.ensure_future(self._context.attempt("store", work, record.round))
 
     async def store(self, fragment: int, theta: Payload) -> None:
         """Store a version of the fragment."""
-        form = self._node.run.fragments[fragment].theta
-        await self._node.store(Sealed(theta.ref, theta.buffer, theta.buffer, form))
+        form = self._context.run.fragments[fragment].theta
+        await self._context.store(Sealed(theta.ref, theta.buffer, theta.buffer, form))
 
     async def _store_committed(self, record: RoundRecord, theta: Payload) -> None:
         await self.store(record.fragment, theta)

@@ -1,0 +1,401 @@
+"""How a node joins a run, or creates it: for sessions, the merger and the simulator.
+
+``join`` runs on the training thread, and waits only through ``Machine.call``. In a session that
+blocks the thread, so that it needs no event loop.
+"""
+
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from gradientmail import diagnostics
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.backend.base import Backend, Parameters
+from gradientmail.backend.fingerprints import STATISTIC
+from gradientmail.backend.statistics import local_statistics
+from gradientmail.clock import inline
+from gradientmail.diagnostics.costs import cloud_of, cost_warnings
+from gradientmail.diagnostics.resuming import resumed_state
+from gradientmail.events import (
+    Event,
+    MailboxCaution,
+    RunCreated,
+    RunResumed,
+)
+from gradientmail.events.reporting import called
+from gradientmail.exchange import layout
+from gradientmail.exchange.nearby import other_runs
+from gradientmail.exchange.records import Manifest, Wanted
+from gradientmail.exchange.sealing import Payload, Sealing
+from gradientmail.learner.checkpoint import differs
+from gradientmail.learner.handoff import Blank, Handoff, rounds_held
+from gradientmail.learner.learner import Learner
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.billing import is_private
+from gradientmail.mailbox.filesystem.store import folder_of
+from gradientmail.run import Fragment, Run, arrays_over, costs_of, matching_run, planned
+from gradientmail.session.arguments import (
+    arithmetic_for,
+    check_finite,
+    check_formats,
+    in_the_runs_names,
+    options_for,
+)
+from gradientmail.session.lifecycle import Lifecycle, Machine
+from gradientmail.syncer.chains import Chains
+from gradientmail.syncer.context import Context
+from gradientmail.syncer.creating import Counting, Draft, Search, create_run, find_run, seal_initial
+from gradientmail.syncer.facts import Observe
+from gradientmail.syncer.first_upload import FirstUpload
+from gradientmail.syncer.joining import download_versions, useful_keys
+from gradientmail.syncer.measurements import Measurements
+from gradientmail.syncer.node import Node, TrainingNode
+from gradientmail.syncer.presence import Presence
+from gradientmail.syncer.scratch.budget import Budget
+from gradientmail.syncer.scratch.folder import Scratch, open_scratch
+from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.versions import Versions
+from gradientmail.syncer.watch.watch import Listeners, Watch
+
+
+def _do_nothing() -> None:
+    pass
+
+
+class Joiner:
+    """Makes one node. If that fails or is cancelled, ``presence.leave`` cleans up."""
+
+    def __init__(
+        self,
+        store: Mailbox,
+        settings: Settings,
+        backend: Backend,
+        handoff: Handoff,
+        machine: Machine,
+        announce: Callable[[Event], None],
+    ) -> None:
+        """``backend`` is that of the model. Nothing is read or written yet."""
+        self._store = store
+        self._settings = settings
+        self._backend = backend
+        self._pool = backend.pool()
+        self._handoff = handoff
+        self._machine = machine
+        self._clock = machine.clock
+        self._announce = announce
+        self.merging: Backend | None = None
+        self.billed: bool | None = None
+        self.presence = Presence(
+            store,
+            settings,
+            handoff,
+            clock=machine.clock,
+            random=machine.random,
+            hashing=machine.hashing,
+            take=self._pool.take,
+            announce=announce,
+        )
+        self._exchange = self.presence.exchange
+        self._scratch: Scratch | None = None
+        self._overflow: Scratch | None = None
+        self._at_hand: dict[int, Payload] = {}
+        """By fragment, parameters that this node need not download. The exchange finds a payload
+        only while something refers to it."""
+
+    async def join(
+        self,
+        parameters: Parameters,
+        wanted: DiLoCo | None,
+        *,
+        counting: Counting | None = None,
+        close_other_sessions: Callable[[], object] = _do_nothing,
+        make_learner: Callable[..., Learner] = Learner,
+    ) -> Lifecycle:
+        """Create the run, or load its newest commits into the model. Return the running node.
+
+        An existing run is checked before any write, and before the model's other sessions are
+        closed. So a node that cannot join replaces no running one.
+        """
+
+        def matching(manifest: Manifest) -> Run:
+            return in_the_runs_names(
+                parameters,
+                lambda: matching_run(manifest, parameters.schema, wanted, parameters.averaged),
+            )
+
+        existing = await self._on_loop(self._exchange.manifest())
+        if existing is not None:
+            run = matching(existing)
+            await self._prepare(run.fragments, run.algorithm)
+        else:
+            algorithm = options_for(parameters, wanted)
+            fragments = planned(parameters.schema, algorithm)
+            await self._prepare(fragments, algorithm)
+            close_other_sessions()
+            manifest = await self._await_creator(parameters, fragments)
+            if manifest is not None:
+                run = matching(manifest)
+            else:
+                draft = self._draft(parameters, algorithm, counting or Counting())
+                run = matching(await self._on_loop(self._create(await draft)))
+                for warning in cost_warnings(self._store, run):
+                    self._announce(warning)
+
+        context = await self._read_run(run, parameters)
+        close_other_sessions()
+        await self._on_loop(self.presence.hold_lease())
+        if existing is not None:
+            self._tell_if_resumed(parameters, context)
+        for version in self._handoff.anchors:
+            parameters.apply(parameters.stage(version.arrays))
+        starting = inline(
+            TrainingNode, self.presence, context, self._handoff, self.merging, parameters
+        )
+        node = await self._on_loop(starting)
+        learner = make_learner(
+            parameters,
+            run,
+            self._handoff,
+            name=self._settings.learner,
+            make_blank=partial(Blank.of, backend=self._backend, take=self._pool.take),
+            carry=self._settings.carry,
+            poll_interval=self._settings.shortest_poll,
+        )
+        return Lifecycle(node, learner, self._handoff, self._machine)
+
+    async def join_without_model(self, run: Run) -> Node:
+        """Join an existing run only to close its rounds. Return the running node."""
+        await self._prepare(run.fragments, run.algorithm)
+        context = await self._read_run(run, None)
+        await self._on_loop(self.presence.hold_lease())
+        node = await self._on_loop(
+            inline(Node, self.presence, context, self._handoff, self.merging)
+        )
+        self._handoff.anchors.clear()  # no learner would ever replace them
+        return node
+
+    def _on_loop[T](self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        return self._machine.call(work, None)
+
+    # Before the first write
+
+    async def _prepare(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
+        """Check that this node can take part in such a run, and choose its scratch folder."""
+        self._check_formats(fragments, algorithm)
+        if not self._machine.has_disk:
+            return
+        threads = self._settings.threads or 1
+        opening = open_scratch(
+            Budget.of_run(costs_of(fragments, algorithm), threads, self._pool.footprint),
+            self._settings.scratch,
+            memory=self._pool.take,
+            gives_way=lambda: self._handoff.is_copying,
+            announce=self._announce,
+        )
+        self._scratch, self._overflow = await self._on_loop(opening)
+
+    def _check_formats(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
+        schema = tuple(spec for fragment in fragments for spec in fragment.specs)
+        for backend in {self._backend, self.merging or self._backend}:
+            check_formats(backend, schema, algorithm)
+
+    # While there is no run
+
+    async def _await_creator(
+        self, parameters: Parameters, fragments: Sequence[Fragment]
+    ) -> Manifest | None:
+        """Wait for the run, and upload or get its initial parameters; None to create it."""
+        search = Search(max(fragment.theta.nbytes for fragment in fragments))
+        upload = None
+        await self._on_loop(self.presence.hold_lease())
+        while True:
+            finding = find_run(self._exchange, self._clock, self._settings, search, self._announce)
+            found = await self._on_loop(finding)
+            if isinstance(found, Wanted):
+                poll = self._settings.poll_interval
+                upload = FirstUpload(self._exchange, found.init, self._clock, poll, self._announce)
+                for fragment in fragments:
+                    if await self._contribute(upload, parameters, fragment):
+                        search.seen.add(self._at_hand[fragment.index].ref.key)
+            elif isinstance(found, str):
+                await self._prefetch(found, parameters, fragments)
+            else:
+                break
+        if upload is not None:  # a claim may have come after the creator deleted them
+            await self._on_loop(upload.clear())
+        return found
+
+    async def _contribute(
+        self, upload: FirstUpload, parameters: Parameters, fragment: Fragment
+    ) -> bool:
+        """Help to upload a fragment; return whether the model has the creator's parameters."""
+        sealing = seal_initial(self._exchange, fragment.index, self._copy(parameters, fragment))
+        return await self._keep(fragment, upload.contribute(await self._on_loop(sealing)))
+
+    async def _prefetch(
+        self, key: str, parameters: Parameters, fragments: Sequence[Fragment]
+    ) -> None:
+        """Get an initial payload that the creator has uploaded, from the model if it has it."""
+        blob = layout.parse_blob_key(key)
+        if blob is None or blob.index >= len(fragments):
+            return
+        fragment = fragments[blob.index]
+        if not await self._take_from_model(parameters, fragment, [key]):
+            await self._keep(fragment, self._exchange.prefetch(key, blob.sha256, fragment.theta))
+
+    async def _draft(self, parameters: Parameters, algorithm: DiLoCo, counting: Counting) -> Draft:
+        """Check and copy the model's parameters, for a new run."""
+        self._at_hand.clear()
+        check_finite(parameters)
+        folder = folder_of(self._store)
+        nearby = other_runs(folder) if folder else ""
+        if nearby:
+            detail = f"this session creates a new run in {folder}, although {nearby}"
+            advice = "pass the address of the run that you mean, or an empty folder for a new one"
+            self._announce(MailboxCaution(subject="address", detail=detail, advice=advice))
+        buffers: list[memoryview] = []
+        for fragment in planned(parameters.schema, algorithm):
+            buffer = self._copy(parameters, fragment).buffer
+            if self._scratch is not None:
+                buffer = await self._on_loop(self._scratch.copy(buffer))
+            buffers.append(buffer)
+        untrained = {name + STATISTIC: "" for name in local_statistics(parameters)}
+        untrained |= parameters.fingerprints()
+        return Draft(
+            parameters.schema, algorithm, buffers, parameters.averaged, untrained, counting
+        )
+
+    async def _create(self, draft: Draft) -> Manifest:
+        """Create the run, on the loop. Return its manifest, which may be that of a faster node."""
+        stored, payloads = await create_run(
+            self._exchange, draft, self._settings, self._clock, self._announce
+        )
+        self._at_hand = dict(enumerate(payloads))
+        # The id alone would not tell, since a restart shares it.
+        has_own_parameters = stored.init == tuple(payload.ref for payload in payloads)
+        if has_own_parameters and stored.created_by == self._settings.learner:
+            made = len(stored.plan)
+            asked = draft.algorithm.fragments
+            event = RunCreated(
+                fragments=made,
+                parameters=sum(spec.count for spec in stored.schema),
+                asked=asked if asked > made else 0,
+                mailbox=called(self._store),
+            )
+            self._announce(event)
+        return stored
+
+    # Once there is a run
+
+    async def _read_run(self, run: Run, parameters: Parameters | None) -> Context:
+        """Get the run's newest records and parameters, from the model if it has them."""
+        self._check_formats(run.fragments, run.algorithm)
+        arithmetic = arithmetic_for(self._backend, run.schema, run.algorithm)
+        is_billed = self.billed
+        if is_billed is None:  # only a store that has answered knows its address
+            is_billed = self._settings.is_billed and not is_private(self._store)
+        self._settings = replace(self._settings, is_billed=is_billed)
+        observe = diagnostics.observer(
+            run,
+            self._settings,
+            self._clock,
+            self._announce,
+            mailbox=called(self._store),
+            cloud=cloud_of(self._store) if self._settings.is_billed else "",
+            handoff=self._handoff,
+        )
+        watch = await self._on_loop(self._read_records(run, observe))
+        for fragment in run.fragments:
+            initial = run.manifest.init[fragment.index]
+            if parameters is not None and not self._exchange.held(initial):
+                keys = useful_keys(run, watch.progress, fragment.index)
+                await self._take_from_model(parameters, fragment, keys)
+        context = await self._on_loop(self._download(run, watch, arithmetic, observe))
+        self._at_hand.clear()  # the anchors keep them alive from here on
+        return context
+
+    async def _read_records(self, run: Run, observe: Observe) -> Watch:
+        """Find the run's newest records, on the loop."""
+        self._exchange.run_id = run.manifest.run_id
+        listeners = Listeners(self._announce, observe, self.presence.keeper.look_for_own)
+        identity = self.presence.identity
+        watch = Watch(self._exchange, self._clock, run, self._settings, identity, listeners)
+        await watch.progress.find_end()
+        return watch
+
+    async def _download(
+        self, run: Run, watch: Watch, arithmetic: Backend, observe: Observe
+    ) -> Context:
+        """Download the run's newest parameters into the handoff's anchors, on the loop."""
+        chains = Chains(run, self._exchange, lambda: arithmetic, self._machine.offload)
+        anchors = await download_versions(
+            chains,
+            watch.progress,
+            self._backend,
+            scratch=self._scratch,
+            clock=self._clock,
+            announce=self._announce,
+        )
+        self._handoff.anchors = anchors
+        self.presence.watch = watch
+        held = watch.progress.history.get(rounds_held(anchors)) or watch.progress.latest
+        self._handoff.samples = run.manifest.samples if held is None else held.samples_so_far
+
+        measurements = Measurements(run, watch, self._settings.poll_interval, self._clock.now)
+        self._exchange.timed = measurements.downlink.timed
+        offload = measurements.worker.timing(self._machine.offload)
+        newest = [(anchor.number, anchor.payload) for anchor in anchors]
+        return Context(
+            settings=self._settings,
+            run=run,
+            exchange=self._exchange,
+            watch=watch,
+            measurements=measurements,
+            versions=Versions(replace(chains, offload=offload), newest, self._announce),
+            backend=self._backend,
+            arithmetic=arithmetic,
+            clock=self._clock,
+            offload=offload,
+            announce=self._announce,
+            observe=observe,
+            failures=self.presence.failures,
+            scratch=self._scratch,
+            overflow=self._overflow,
+        )
+
+    def _tell_if_resumed(self, parameters: Parameters, context: Context) -> None:
+        run = context.run
+        anchors = self._handoff.anchors
+        model_differs = partial(differs, parameters, self._backend, run, anchors)
+        state = resumed_state(
+            run, context.watch, context.learner, self._clock.wall(), model_differs
+        )
+        if state:
+            where = called(self._store)
+            self._announce(RunResumed(mailbox=where, round=rounds_held(anchors), state=state))
+
+    # Parameters that need no download
+
+    def _copy(self, parameters: Parameters, fragment: Fragment) -> Sealing:
+        buffer = fragment.theta.blank(self._pool.take)
+        wait_for_copy = parameters.capture(arrays_over(self._backend, buffer, fragment.theta))
+        wait_for_copy()
+        return Sealing(buffer, fragment.theta)
+
+    async def _take_from_model(
+        self, parameters: Parameters, fragment: Fragment, keys: list[str]
+    ) -> bool:
+        """Keep a copy of the model's fragment if one of ``keys`` names it; return whether so."""
+        recognizing = self._exchange.recognize(self._copy(parameters, fragment), keys)
+        return await self._keep(fragment, recognizing)
+
+    async def _keep(self, fragment: Fragment, getting: Coroutine[Any, Any, Payload | None]) -> bool:
+        """Hold the payload that ``getting`` returns; return whether there is one."""
+        payload = await self._on_loop(getting)
+        if payload is None:
+            return False
+        self._at_hand[fragment.index] = payload
+        if self._scratch is not None:
+            await self._on_loop(self._scratch.set_aside(payload))
+        return True

@@ -1,0 +1,191 @@
+"""A process's presence in a mailbox: its retried access, its lease, and its tasks.
+
+It is there before the process has found a run, since a creator needs a lease too. So ``leave``
+cleans up at any stage, also after joining has failed.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from random import Random
+
+from gradientmail.clock import Clock, Flag, Offload
+from gradientmail.errors import (
+    LearnerReplaced,
+    MailboxUnavailable,
+    ProtocolError,
+)
+from gradientmail.events import (
+    Event,
+    LeaseLost,
+    LeaseRenewed,
+    StoreAvailable,
+    StoreOverdue,
+    StoreUnavailable,
+)
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.lease import Lease
+from gradientmail.learner.handoff import Handoff
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.overdue import OverdueMailbox
+from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.syncer.failures import Failures
+from gradientmail.syncer.keeping import LeaseKeeper
+from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.tasks import Tasks
+from gradientmail.syncer.watch.identity import REPLACED, RunIdentity
+from gradientmail.syncer.watch.watch import Watch
+
+
+class Presence:
+    """Holds a learner id in a mailbox. Used on the loop's thread, one call at a time."""
+
+    def __init__(
+        self,
+        mailbox: Mailbox,
+        settings: Settings,
+        handoff: Handoff,
+        *,
+        clock: Clock,
+        random: Random,
+        hashing: Offload,
+        take: Callable[[int], memoryview],
+        announce: Callable[[Event], None],
+    ) -> None:
+        """Nothing is written yet. ``hashing`` hashes and compresses payloads."""
+        self.mailbox = mailbox
+        self._learner = settings.learner
+        self._handoff = handoff
+        self._clock = clock
+        self._announce = announce
+        self._retrying = self._guarded(mailbox, random)
+        self.exchange = Exchange(
+            self._retrying, offload=hashing, take=take, compressed=settings.compressed
+        )
+        self.failures = Failures(announce)
+        self.identity = RunIdentity(self.exchange, announce, self._on_replaced)
+        self.token = f"{random.getrandbits(64):016x}"
+        """Tells this process from others with the same learner id."""
+        self._lease = Lease(
+            self._retrying,
+            settings.learner,
+            self.token,
+            self._observe_leases,
+            now=clock.now,
+            wall=clock.wall,
+            every=settings.lease_every,
+            processes=settings.processes,
+            timeout=settings.lease_timeout,
+        )
+        self.keeper = LeaseKeeper(self._lease, clock, settings, self.failures)
+        self._holds_lease = False
+        self._renewal = Tasks(handoff.fail)
+        """Renews the lease. It outlasts ``tasks``."""
+        self.tasks = Tasks(handoff.fail)
+        """If one of these fails, the next ``step`` raises its error."""
+        self.stop_closing = Flag()
+        """Set when the node leaves cleanly, or has lost its id or its run."""
+        self.leaving = Flag()
+        """Set when the node leaves cleanly."""
+        self.watch: Watch | None = None
+        """The node's view of its run; None until it holds the run's parameters."""
+
+    def _guarded(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
+        """Wrap the mailbox, so that failing calls are retried, and hanging ones are reported."""
+        clock = self._clock
+        announce = self._announce
+        watched = OverdueMailbox(
+            mailbox,
+            clock=clock,
+            slow_prefixes=(layout.BLOBS,),
+            on_overdue=lambda call, wait: announce(StoreOverdue(operation=call, seconds=wait)),
+        )
+        return RetryingMailbox(
+            watched,
+            clock=clock,
+            random=random,
+            on_unavailable=self._on_unavailable,
+            on_available=lambda call, wait: announce(StoreAvailable(operation=call, seconds=wait)),
+        )
+
+    def _on_unavailable(self, operation: str, error: MailboxUnavailable, delay: float) -> None:
+        answered = self._retrying.answered
+        event = StoreUnavailable(
+            operation=operation, error=str(error), retry_seconds=delay, answered=answered
+        )
+        self._announce(event)
+
+    async def hold_lease(self) -> None:
+        """Take the lease unless it is held, and keep it. An older session with this id stops."""
+        if not self._holds_lease:
+            self._holds_lease = True  # set first: a cancelled ``acquire`` may leave a beat
+            await self._lease.acquire()
+            self._renewal.start_endless(self.keeper.run(self._after_renewal))
+        if self.watch is not None:
+            await self.watch.refresh_leases()
+
+    async def leave(self, *, patience: float, finish: bool) -> str | None:
+        """Stop all tasks and delete the lease, within ``patience`` seconds.
+
+        If ``finish`` is set, a commit under way and its sweep are completed first. Returns why the
+        lease could not be deleted, or None.
+        """
+        try:
+            async with asyncio.timeout(patience):
+                if finish:
+                    self.stop_closing.set()
+                    self.leaving.set()
+                    await self.tasks.finish(patience / 2)
+                await self.tasks.cancel()
+                if self._holds_lease:
+                    await self._lease.release()
+        except Exception as error:
+            return str(error) or f"the mailbox has not answered for {patience:g} s"
+        finally:
+            await self.abandon()
+        return None
+
+    async def abandon(self) -> None:
+        """Cancel all tasks at once, and write nothing."""
+        self._renewal.cancel_endless()
+        await self.tasks.cancel()
+        await self._renewal.cancel()
+
+    def _observe_leases(self, keys: Sequence[str]) -> None:
+        if self.watch is not None:
+            self.watch.observe_leases(keys)
+
+    async def _after_renewal(self, is_held: bool) -> bool:
+        """Return whether this node still has its run and its id."""
+        learner = self._learner
+        watch = self.watch
+        is_doubted = self._lease.had_vanished or not is_held or self._handoff.failure is not None
+        if watch is not None and is_doubted and not await self.identity.confirm():
+            # Remove what the new run would take for its own.
+            rounds = range(watch.next_round, self._handoff.publishing + 1)
+            await self.exchange.delete(layout.snapshot_key(number, learner) for number in rounds)
+            await self._lease.release()
+            return False
+        if is_held:
+            live = () if watch is None else tuple(sorted(watch.roster.live))
+            self._announce(LeaseRenewed(beat=self._lease.beat, live=live))
+            return True
+        self._announce(LeaseLost(learner=learner))
+        error = LearnerReplaced(
+            f"a newer session has joined this run with the learner id {learner!r}, so this one "
+            "publishes nothing more. Stop it, or give every session a learner_id of its own (the "
+            "sessions of one process share the default)"
+        )
+        self._fall_silent(error)
+        return False
+
+    def _on_replaced(self) -> None:
+        """The mailbox holds another run. The next renewal of the lease cleans up."""
+        self._fall_silent(ProtocolError(REPLACED))
+        self.keeper.check()
+
+    def _fall_silent(self, error: Exception) -> None:
+        """Write nothing more, even if ``close`` is never called, and have ``step`` raise."""
+        self.stop_closing.set()
+        self.tasks.cancel_endless()
+        self._handoff.fail(error)
