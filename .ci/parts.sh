@@ -1,0 +1,120 @@
+# shellcheck shell=bash disable=SC2034,SC2154
+# The checks of .ci/run. The part "oldest-torch" is the function `part_oldest_torch`.
+
+CHANGE=(lint types docs tests trainers)
+# Each of these keeps about one core busy, so two run at a time. The long ones come first.
+ONE_CORE=(
+    frameworks oldest-trainers transformers-4.57 deepspeed python-3.13 oldest-frameworks
+    oldest-torch oldest-extras wheel
+)
+RELEASE=(full-size "${ONE_CORE[@]}")
+
+# The stage "change"
+
+part_lint() {
+    uv run ruff check
+    uv run ruff format --check
+    uv run lint-imports
+}
+
+part_types() {
+    use_pinned --group trainers
+    pyrefly check --python-interpreter-path "$VIRTUAL_ENV/bin/python"
+}
+
+part_docs() {
+    use_pinned --group docs
+    # Strict mode lets the warnings of griffe, which reads the docstrings, pass.
+    zensical build --strict --clean 2>&1 | awk '1; /^griffe:/ { bad = 1 } END { exit bad }'
+}
+
+part_tests() {
+    install_programs
+    uv run pytest
+}
+
+part_trainers() {
+    use_pinned --group trainers
+    pytest -n 2 --dist loadfile tests/integrations
+}
+
+# The stage "release". Another version repeats only the tests that it can affect.
+
+part_full_size() {
+    install_programs
+    uv run pytest --full-size -m reduced
+}
+
+# Runs the given tests with Keras on JAX, and then those of Keras on its other backends.
+test_frameworks() {
+    local backend status=0
+    KERAS_BACKEND=jax pytest -n 0 "$@" || status=1
+    for backend in tensorflow torch; do
+        KERAS_BACKEND=$backend pytest -n 0 tests/frameworks/test_keras*.py || status=1
+    done
+    return $status
+}
+
+part_frameworks() {
+    use_pinned --group frameworks
+    test_frameworks tests/frameworks
+}
+
+part_oldest_frameworks() {
+    use_versions -r .ci/oldest-frameworks.txt
+    test_frameworks tests/frameworks/test_{jax,keras*}.py
+}
+
+part_oldest_trainers() {
+    use_versions -r .ci/oldest-trainers.txt
+    # transformers 4.51 does not load an export that adds a head to a base model without one.
+    pytest -n 0 tests/integrations \
+        --deselect "tests/integrations/test_export_like.py::test_a_new_head[BertModel]"
+}
+
+part_transformers_4_57() {
+    use_versions -r .ci/transformers-4.57.txt
+    pytest -n 0 tests/integrations -k "not lightning"
+}
+
+part_deepspeed() {
+    use_pinned --group trainers
+    pytest -n 0 tests/zero
+}
+
+# The other tests use no more of PyTorch, or shard models in ways that it lacks.
+part_oldest_torch() {
+    use_versions -r .ci/oldest-torch.txt
+    pytest -n 0 tests/backend tests/commands/test_doctor_device.py -k "not mlx"
+}
+
+part_oldest_extras() {
+    use_versions -r .ci/oldest-extras.txt
+    pytest -n 0 tests/algorithm/test_recorded_runs.py tests/exchange/test_compression.py \
+        tests/backend/test_{mlx,numpy}_sessions.py tests/session/test_agreement.py \
+        tests/mailbox/s3/test_training.py -m "not soak"
+}
+
+# What differs between Pythons: asyncio, threads, signals, exit, buffers, pickles and argparse.
+part_python_3_13() {
+    if ! uv python find 3.13 >/dev/null 2>&1 && has micromamba; then
+        from_conda_forge python3.13 python=3.13  # otherwise uv downloads it
+    fi
+    export UV_PYTHON=3.13
+    use_pinned
+    pytest @tests/quick.txt -n 0 tests/runtime tests/promises tests/testing/test_virtual_time.py \
+        tests/commands/test_{command,signals}.py tests/mailbox/test_filesystem.py \
+        tests/session/test_{broken_interrupts,exit,notebooks,stop_on,workers_and_signals}.py
+}
+
+# The JAX example trains from a wheel, and without PyTorch.
+part_wheel() {
+    local wheels
+    use_empty_environment
+    uv build --quiet --out-dir "$scratch/dist"
+    wheels=("$scratch"/dist/*.whl)
+    uv pip install --quiet "${wheels[0]}[jax]" optax
+    python -c "from importlib.util import find_spec; assert not find_spec('torch')"
+    JAX_PLATFORMS=cpu python examples/jax_learner.py "$scratch/run" --rounds 10 |
+        awk '1; /bits per byte/ { trained = $3 < 7 } END { exit !trained }'
+}
