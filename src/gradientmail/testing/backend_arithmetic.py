@@ -26,13 +26,13 @@ DTYPES = ("F32", "F16", "BF16")
 SHAPES = [(), (0,), (1,), (3, 0, 2), (33,), (5, 7, 11), (31744,), (3, 10923)]
 every_shape = pytest.mark.parametrize("shape", SHAPES, ids=str)
 every_dtype = pytest.mark.parametrize("dtype", DTYPES)
-terms = pytest.mark.parametrize("terms", [0, 1, 2])
+every_term_count = pytest.mark.parametrize("terms", [0, 1, 2])
 COEFFICIENTS = (0.3, -1.7)
 
 
-def wide(x: Numbers) -> Doubles:
-    """``x`` in float64."""
-    return x.astype(np.float64)
+def wide(values: Numbers) -> Doubles:
+    """Convert ``values`` to float64, in which the tests compute what they expect."""
+    return values.astype(np.float64)
 
 
 def equal(found: Floats, expected: Numbers) -> bool:
@@ -72,16 +72,19 @@ class BackendArithmetic(OverArrays):
         """Inputs of any dtype are added or subtracted in fp32, then rounded to ``out``'s dtype."""
         sign = np.float32(1.0 if operation == "add" else -1.0)
         for dtypes in itertools.product(DTYPES, repeat=3):
-            x, y = draw(shape, 1, dtypes[0]), draw(shape, 2, dtypes[1])
-            out = self.blank(shape, dtypes[2])
+            x_dtype, y_dtype, out_dtype = dtypes
+            x = draw(shape, seed=1, dtype=x_dtype)
+            y = draw(shape, seed=2, dtype=y_dtype)
+            out = self.blank(shape, out_dtype)
             call = getattr(self.make_backend(), operation)
-            call(self.put(x, dtypes[0]).array, self.put(y, dtypes[1]).array, out.array)
-            assert equal(out.values(), rounded(wide(x + sign * y), dtypes[2])), dtypes
+            call(self.put(x, x_dtype).array, self.put(y, y_dtype).array, out.array)
+            assert equal(out.values(), rounded(wide(x + sign * y), out_dtype)), dtypes
 
     @every_dtype
     def test_difference_over_its_right_operand(self, dtype: str) -> None:
-        """``out`` may be ``right``."""
-        x, y = draw((40_000,), 3, dtype), draw((40_000,), 4, dtype)
+        """``subtract`` and ``subtract_squares`` may write over their right operand."""
+        x = draw((40_000,), seed=3, dtype=dtype)
+        y = draw((40_000,), seed=4, dtype=dtype)
         expected = rounded(wide(x - y), dtype)
         for operation in ("subtract", "subtract_squares"):
             right = self.put(y, dtype)
@@ -97,7 +100,8 @@ class BackendArithmetic(OverArrays):
         self, shape: tuple[int, ...], dtype: str, keep: float, scale: float
     ) -> None:
         """Coefficients, products and the sum are rounded to fp32. ``keep=0`` ignores ``out``."""
-        x, start = draw(shape, 10, dtype), draw(shape, 11)
+        x = draw(shape, seed=10, dtype=dtype)
+        start = draw(shape, seed=11)
         out = self.blank(shape) if keep == 0.0 else self.put(start)
         self.make_backend().accumulate(out.array, self.put(x, dtype).array, keep=keep, scale=scale)
         kept = np.zeros_like(start) if keep == 0.0 else start * np.float32(keep)
@@ -106,8 +110,9 @@ class BackendArithmetic(OverArrays):
     @every_shape
     @pytest.mark.parametrize("scale", [0.0, 1.0, -0.3, 1e-60])
     def test_accumulate_where_it_lies(self, shape: tuple[int, ...], scale: float) -> None:
-        """With ``keep=0``, ``out`` may be ``x``, and the result is the same."""
-        x, other = self.put(draw(shape, 10)), self.blank(shape)
+        """With ``keep=0``, ``accumulate`` gives the same result if ``out`` is ``x``."""
+        x = self.put(draw(shape, seed=10))
+        other = self.blank(shape)
         backend = self.make_backend()
         backend.accumulate(other.array, x.array, keep=0.0, scale=scale)
         backend.accumulate(x.array, x.array, keep=0.0, scale=scale)
@@ -119,15 +124,20 @@ class BackendArithmetic(OverArrays):
     )
     def test_coefficients_outside_fp32(self, value: float, scale: float) -> None:
         """A coefficient may lie outside the range of fp32, as long as the result lies inside it."""
-        backend, x = self.make_backend(), np.full(100, value, np.float32)
-        expected, placed = wide(x) * scale, self.put(x)
-        outs = [self.blank((100,)), self.put(np.zeros(100, np.float32)), *[self.blank((100,))] * 1]
-        backend.accumulate(outs[0].array, placed.array, keep=0.0, scale=scale)
-        backend.accumulate(outs[1].array, placed.array, keep=1.0, scale=scale)
-        backend.combine([(scale, placed.array)], outs[2].array)
-        for out in outs:
+        backend = self.make_backend()
+        x = np.full(100, value, np.float32)
+        expected = wide(x) * scale
+        placed = self.put(x)
+        overwritten = self.blank((100,))
+        added_to_zero = self.put(np.zeros(100, np.float32))
+        combined = self.blank((100,))
+        backend.accumulate(overwritten.array, placed.array, keep=0.0, scale=scale)
+        backend.accumulate(added_to_zero.array, placed.array, keep=1.0, scale=scale)
+        backend.combine([(scale, placed.array)], combined.array)
+        for out in (overwritten, added_to_zero, combined):
             assert_near(out.values(), expected, rtol=3e-7, atol=1e-45)
-        momentum, master = self.blank((100,)), self.blank((100,))
+        momentum = self.blank((100,))
+        master = self.blank((100,))
         backend.nesterov(
             [(scale, placed.array)],
             None,
@@ -143,9 +153,13 @@ class BackendArithmetic(OverArrays):
     @pytest.mark.parametrize("scale", [1e-30, 0.3, 1.0, 1e30])
     def test_exact_opposites_cancel(self, scale: float) -> None:
         """Adding a term to its exact opposite gives exactly zero, without a rounding error."""
-        x = draw((5000,), 12) * np.float32(1e5)
-        backend, plus, minus = self.make_backend(), self.put(x), self.put(-x)
-        out, both, momentum = (self.blank((5000,)) for _ in range(3))
+        x = draw((5000,), seed=12) * np.float32(1e5)
+        backend = self.make_backend()
+        plus = self.put(x)
+        minus = self.put(-x)
+        out = self.blank(x.shape)
+        both = self.blank(x.shape)
+        momentum = self.blank(x.shape)
         backend.accumulate(out.array, plus.array, keep=0.0, scale=scale)
         backend.accumulate(out.array, minus.array, keep=1.0, scale=scale)
         terms = [(scale, plus.array), (scale, minus.array)]
@@ -165,42 +179,45 @@ class BackendArithmetic(OverArrays):
 
     @every_shape
     @every_dtype
-    @terms
+    @every_term_count
     def test_combine(self, shape: tuple[int, ...], dtype: str, terms: int) -> None:
         """Coefficients, products and the sum are rounded to fp32. An empty sum is zero."""
-        xs = [draw(shape, 12 + i, dtype) for i in range(terms)]
-        out, delta = self.blank(shape), zip(COEFFICIENTS, xs, strict=False)
-        self.make_backend().combine([(c, self.put(x, dtype).array) for c, x in delta], out.array)
+        delta = []
         expected = np.zeros(shape, np.float32)
-        for c, x in zip(COEFFICIENTS, xs, strict=False):
-            expected = expected + x * np.float32(c)
+        for seed, coefficient in enumerate(COEFFICIENTS[:terms], start=12):
+            values = draw(shape, seed, dtype)
+            delta.append((coefficient, self.put(values, dtype).array))
+            expected = expected + values * np.float32(coefficient)
+        out = self.blank(shape)
+        self.make_backend().combine(delta, out.array)
         assert equal(out.values(), expected)
 
     @every_shape
     @every_dtype
-    @terms
+    @every_term_count
     @pytest.mark.parametrize("with_momentum", [False, True])
     def test_nesterov(
         self, shape: tuple[int, ...], dtype: str, terms: int, with_momentum: bool
     ) -> None:
-        """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``."""
+        """``nesterov`` writes ``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``."""
         delta, total = self._delta(shape, terms)
-        master = draw(shape, 30, dtype)
-        m = draw(shape, 31) if with_momentum else np.zeros(shape, np.float32)
-        new_m, new = self.blank(shape), self.blank(shape)
+        master = draw(shape, seed=30, dtype=dtype)
+        old_momentum = draw(shape, seed=31) if with_momentum else np.zeros(shape, np.float32)
+        new_momentum = self.blank(shape)
+        new_master = self.blank(shape)
         self.make_backend().nesterov(
-            [(c, x.array) for c, x in delta],
-            self.put(m).array if with_momentum else None,
+            [(coefficient, term.array) for coefficient, term in delta],
+            self.put(old_momentum).array if with_momentum else None,
             self.put(master, dtype).array,
             beta=0.9,
             lr=0.7,
-            new_momentum=new_m.array,
-            new_master=new.array,
+            new_momentum=new_momentum.array,
+            new_master=new_master.array,
         )
-        momentum = 0.9 * wide(m) + total
+        momentum = 0.9 * wide(old_momentum) + total
         expected = wide(master) - 0.7 * (total + 0.9 * momentum)
-        assert_near(new_m.values(), momentum, rtol=3e-7, atol=1e-6)
-        assert_near(new.values(), expected, rtol=3e-7, atol=2e-6)
+        assert_near(new_momentum.values(), momentum, rtol=3e-7, atol=1e-6)
+        assert_near(new_master.values(), expected, rtol=3e-7, atol=2e-6)
 
     @pytest.mark.parametrize("over", ["master", "first", "second", "twice"])
     def test_nesterov_over_what_it_uses_up(self, over: str) -> None:
@@ -211,22 +228,25 @@ class BackendArithmetic(OverArrays):
         shape: tuple[int, ...] = (70_001,)
         found: list[tuple[bytes, bytes]] = []
         for in_place in (False, True):
-            delta, _ = self._delta(shape, 2)
-            delta.append((0.6, delta[0][1] if over == "twice" else self.put(draw(shape, 29))))
-            m, master = self.put(draw(shape, 31)), self.put(draw(shape, 30))
-            terms = {"first": delta[0][1], "second": delta[1][1], "twice": delta[0][1]}
-            old = {"master": master, **terms}
-            new_m, new = (m, old[over]) if in_place else (self.blank(shape), self.blank(shape))
+            delta, _ = self._delta(shape, terms=2)
+            (_, first), (_, second) = delta
+            third = first if over == "twice" else self.put(draw(shape, seed=29))
+            delta.append((0.6, third))
+            old_momentum = self.put(draw(shape, seed=31))
+            master = self.put(draw(shape, seed=30))
+            inputs = {"master": master, "first": first, "second": second, "twice": first}
+            new_momentum = old_momentum if in_place else self.blank(shape)
+            new_master = inputs[over] if in_place else self.blank(shape)
             self.make_backend().nesterov(
-                [(c, x.array) for c, x in delta],
-                m.array,
+                [(coefficient, term.array) for coefficient, term in delta],
+                old_momentum.array,
                 master.array,
                 beta=0.9,
                 lr=0.7,
-                new_momentum=new_m.array,
-                new_master=new.array,
+                new_momentum=new_momentum.array,
+                new_master=new_master.array,
             )
-            found.append((new_m.bytes(), new.bytes()))
+            found.append((new_momentum.bytes(), new_master.bytes()))
         same = found[0] == found[1]
         assert same
 
@@ -234,33 +254,42 @@ class BackendArithmetic(OverArrays):
         self, shape: tuple[int, ...], terms: int
     ) -> tuple[list[tuple[float, Placed]], Doubles]:
         """A combination of ``terms`` random arrays, and its value."""
-        xs = [draw(shape, 20 + i) for i in range(terms)]
-        pairs = list(zip(COEFFICIENTS, xs, strict=False))
-        total = sum((c * wide(x) for c, x in pairs), np.zeros(shape))
-        return [(c, self.put(x)) for c, x in pairs], total
+        delta: list[tuple[float, Placed]] = []
+        total = np.zeros(shape)
+        for seed, coefficient in enumerate(COEFFICIENTS[:terms], start=20):
+            values = draw(shape, seed)
+            delta.append((coefficient, self.put(values)))
+            total += coefficient * wide(values)
+        return delta, total
 
     @every_dtype
     def test_part(self, dtype: str) -> None:
         """``part`` returns a flat view, whether the array is writable or read-only."""
-        backend, values = self.make_backend(), draw((5, 7), 50, dtype)
+        backend = self.make_backend()
+        values = draw((5, 7), seed=50, dtype=dtype)
         placed = self.put(values, dtype)
-        fixed = put_bytes(backend, raw(values, dtype), dtype, (5, 7))
+        read_only = put_bytes(backend, raw(values, dtype), dtype, (5, 7))
+        start = 4
+        stop = 15
         backend.subtract(
-            backend.part(placed.array, 4, 15),
-            backend.part(fixed.array, 4, 15),
-            backend.part(placed.array, 4, 15),
+            backend.part(placed.array, start, stop),
+            backend.part(read_only.array, start, stop),
+            backend.part(placed.array, start, stop),
         )
         expected = values.reshape(-1).copy()
-        expected[4:15] = 0
+        expected[start:stop] = 0
         assert equal(placed.values().reshape(-1), expected)
-        assert backend.sum_of_squares(backend.part(placed.array, 35, 35)) == 0.0
+        assert backend.sum_of_squares(backend.part(placed.array, values.size, values.size)) == 0.0
 
     def test_read_only_inputs(self) -> None:
         """Inputs may lie in memory that cannot be written, and are not changed."""
-        backend, shape = self.make_backend(), (500,)
+        backend = self.make_backend()
+        shape = (500,)
         data = [raw(draw(shape, seed), "F32") for seed in (40, 41)]
-        x, y = (put_bytes(backend, each, "F32", shape) for each in data)
-        out, other = self.blank(shape), self.blank(shape)
+        x = put_bytes(backend, data[0], "F32", shape)
+        y = put_bytes(backend, data[1], "F32", shape)
+        out = self.blank(shape)
+        other = self.blank(shape)
         backend.sum_of_squares(x.array)
         backend.dot(x.array, y.array)
         backend.add(x.array, y.array, out.array)
@@ -280,7 +309,7 @@ class BackendArithmetic(OverArrays):
 
     def test_equal_inputs_give_equal_bytes_wherever_they_lie(self) -> None:
         """Results depend neither on an array's alignment in memory nor on the calling thread."""
-        results = [self._results(by) for by in range(5)]
+        results = [self._results(shift) for shift in range(5)]
         worker = threading.Thread(target=lambda: results.append(self._results(0)))
         worker.start()
         worker.join()
@@ -288,13 +317,16 @@ class BackendArithmetic(OverArrays):
         assert len(set(results)) == 1
 
     def _results(self, shift: int) -> tuple[float, float, bytes]:
-        backend, shape = self.make_backend(), (70_001,)
+        backend = self.make_backend()
+        shape = (70_001,)
 
         def shifted(values: Floats) -> Placed:
             data = bytearray(shift * 4) + bytearray(raw(values, "F32"))
             memory = memoryview(data)[shift * 4 :]
             return Placed(backend.array(memory, "F32", shape), memory, self.put(values).spec)
 
-        x, y, out = (shifted(draw(shape, seed)) for seed in (50, 51, 50))
+        x = shifted(draw(shape, seed=50))
+        y = shifted(draw(shape, seed=51))
+        out = shifted(draw(shape, seed=50))
         backend.combine([(0.3, x.array), (0.7, y.array)], out.array)
         return backend.sum_of_squares(x.array), backend.dot(x.array, y.array), out.bytes()

@@ -14,7 +14,7 @@ models::
             return model
 
         def read_model(self, model):
-            return {name: to_numpy_fp32(x) for name, x in model.items()}
+            return {name: to_numpy_fp32(array) for name, array in model.items()}
 
 A test may call ``make_backend`` many times. The method may return the same instance each time.
 Encoded and decoded bytes are compared with reference tables of the formats, so all backends that

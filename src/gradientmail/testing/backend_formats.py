@@ -1,5 +1,6 @@
 """The backend contract's format tests, which compare every bit with reference tables."""
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any
@@ -30,25 +31,26 @@ every_format = pytest.mark.parametrize("dtype", FORMATS)
 quantized = pytest.mark.parametrize("dtype", ["F8_E4M3", "F4"])
 
 
-def _wide(count: int, seed: int) -> Floats:
+def _all_exponents(count: int, seed: int) -> Floats:
     """Random values that span all of fp32's exponents, so that the scales of blocks differ."""
     rng = np.random.default_rng(seed)
-    x = np.ldexp(rng.standard_normal(count), rng.integers(-150, 125, count))
-    return rounded(x, "F32")
+    values = np.ldexp(rng.standard_normal(count), rng.integers(-150, 125, count))
+    return rounded(values, "F32")
 
 
 def _bit_patterns(count: int, seed: int) -> Floats:
     """Random fp32 values with uniformly drawn bits. Non-finite ones are replaced by 1."""
     bits = np.random.default_rng(seed).integers(0, 2**32, count, dtype=np.uint32)
-    x = bits.view(np.float32)
-    return np.where(np.isfinite(x), x, np.float32(1.0))
+    values = bits.view(np.float32)
+    return np.where(np.isfinite(values), values, np.float32(1.0))
 
 
 def _block_by_block(seed: int) -> Floats:
     """Blocks of 32 values. The blocks differ widely in magnitude, and one is all zeros."""
-    x = draw((20, BLOCK), seed).astype(np.float64) * 10.0 ** np.arange(-38, 22, 3)[:, None]
-    x[7] = 0.0
-    return rounded(x.reshape(-1), "F32")
+    magnitudes = 10.0 ** np.arange(-38, 22, step=3)
+    blocks = draw((len(magnitudes), BLOCK), seed).astype(np.float64) * magnitudes[:, None]
+    blocks[7] = 0.0
+    return rounded(blocks.reshape(-1), "F32")
 
 
 def _listed(*values: float) -> Callable[[], Floats]:
@@ -70,25 +72,25 @@ INPUTS: dict[str, Callable[[], Floats]] = {
     "smallest normal": _listed(2.0**-126, -(2.0**-126), 2.0**-127),
     "subnormal": _listed(1e-40, -3e-42, 2.0**-149, 0.0),
     "subnormal beside zeros": _listed(*[0.0] * 31, 2.0**-149),
-    "many subnormal": lambda: draw((300,), 1) * np.float32(1e-41),
-    "huge": lambda: draw((300,), 2) * np.float32(5e37),
+    "many subnormal": lambda: draw((300,), seed=1) * np.float32(1e-41),
+    "huge": lambda: draw((300,), seed=2) * np.float32(5e37),
     "a block of zeros": _listed(*[1.0] * 32, *[0.0] * 32, *[1e-9] * 3),
-    "blocks": lambda: _block_by_block(3),
-    "small integers": lambda: np.round(draw((500,), 4) * 4).astype(np.float32),
-    "31": lambda: draw((31,), 5),
-    "33": lambda: draw((33,), 6),
-    "65 in rows": lambda: draw((13, 5), 7),
-    "three axes": lambda: draw((5, 7, 11), 8),
-    "bit patterns": lambda: _bit_patterns(20_000, 9),
-    "all exponents": lambda: _wide(20_000, 10),
+    "blocks": lambda: _block_by_block(seed=3),
+    "small integers": lambda: np.round(draw((500,), seed=4) * 4).astype(np.float32),
+    "31": lambda: draw((31,), seed=5),
+    "33": lambda: draw((33,), seed=6),
+    "65 in rows": lambda: draw((13, 5), seed=7),
+    "three axes": lambda: draw((5, 7, 11), seed=8),
+    "bit patterns": lambda: _bit_patterns(count=20_000, seed=9),
+    "all exponents": lambda: _all_exponents(count=20_000, seed=10),
     # These are near the sizes at which a backend may cut a tensor into chunks.
-    "31744": lambda: draw((31744,), 11),
-    "31745": lambda: draw((31745,), 12),
-    "32768": lambda: draw((32768,), 13),
-    "32769": lambda: draw((32769,), 14),
-    "65567": lambda: draw((3, 21845), 15),
-    "70001": lambda: _wide(70_001, 16),
-    "131103": lambda: draw((131_103,), 17),
+    "31744": lambda: draw((31744,), seed=11),
+    "31745": lambda: draw((31745,), seed=12),
+    "32768": lambda: draw((32768,), seed=13),
+    "32769": lambda: draw((32769,), seed=14),
+    "65567": lambda: draw((3, 21845), seed=15),
+    "70001": lambda: _all_exponents(count=70_001, seed=16),
+    "131103": lambda: draw((131_103,), seed=17),
 }
 every_input = pytest.mark.parametrize("values", INPUTS.values(), ids=INPUTS)
 
@@ -96,7 +98,8 @@ every_input = pytest.mark.parametrize("values", INPUTS.values(), ids=INPUTS)
 def ties(dtype: str) -> list[float]:
     """A format's values, and the midpoints between them."""
     table = TABLES[dtype]
-    return [*((table[1:] + table[:-1]) / 2.0).tolist(), *table.tolist()]
+    midpoints = (table[1:] + table[:-1]) / 2.0
+    return [*midpoints.tolist(), *table.tolist()]
 
 
 class BackendFormats(ABC):
@@ -108,11 +111,13 @@ class BackendFormats(ABC):
 
     def encode(self, x: Placed, dtype: str) -> tuple[Placed, Placed | None]:
         """Encode the F32 array ``x`` with the backend. Return the data and the scales, if any."""
-        backend, scale = self.make_backend(), None
+        backend = self.make_backend()
+        scale = None
         shape = x.spec.shape
         if dtype == "F4":
-            blocks = -(-x.spec.count // BLOCK)
-            shape, scale = (blocks * BLOCK,), blank(backend, "F8_E8M0", (blocks,))
+            blocks = math.ceil(x.spec.count / BLOCK)
+            shape = (blocks * BLOCK,)
+            scale = blank(backend, "F8_E8M0", (blocks,))
         elif dtype == "F8_E4M3":
             scale = blank(backend, "F32", ())
         data = blank(backend, dtype, shape)
@@ -136,7 +141,7 @@ class BackendFormats(ABC):
         assert scales == expected_scales
         same = data.bytes() == expected
         assert same, _first_difference(values, data.bytes(), expected)
-        assert source.bytes() == put(self.make_backend(), values).bytes()  # only read
+        assert source.bytes() == put(self.make_backend(), values).bytes()  # the input is unchanged
         if dtype in ("F16", "BF16") and not np.isfinite(data.values()).all():
             return
         found = self.decode(data, dtype, scale, values.shape)
@@ -160,7 +165,8 @@ class BackendFormats(ABC):
         values = around([x * 2.0**k for x in [*ties("F4"), 5.9, 6.5, 7.0, 7.9]])
         near = values[np.abs(values).astype(np.float64) < 8.0 * 2.0**k]
         blocks = np.zeros((near.size, BLOCK), np.float32)
-        blocks[:, 3], blocks[:, 20] = near, 4.0 * 2.0**k
+        blocks[:, 3] = near
+        blocks[:, 20] = 4.0 * 2.0**k  # gives every block the scale 2**k
         self.check(blocks.reshape(-1), "F4")
         self.check(near, "F4")
 
@@ -177,13 +183,14 @@ class BackendFormats(ABC):
     @pytest.mark.parametrize("dtype", ["F16", "BF16"])
     def test_half_formats_round_every_tie_to_even(self, dtype: str) -> None:
         """Checks every value of the format, their midpoints, and the fp32 neighbours of both."""
-        values = around([x for x in ties(dtype) if x <= LARGEST])
+        values = around([tie for tie in ties(dtype) if tie <= LARGEST])
         self.check(values[np.isfinite(values)], dtype)
 
     @pytest.mark.parametrize("scale", [0, 1, 2, 127, 200, 252])
     def test_f4_decodes_every_byte(self, scale: int) -> None:
         """Every F4 byte decodes exactly, including those that give subnormals or minus zero."""
-        data, scales = bytes(range(256)), bytes([scale] * 16)
+        data = bytes(range(256))
+        scales = bytes([scale] * 16)
         placed = put_bytes(self.make_backend(), data, "F4", (512,))
         factors = put_bytes(self.make_backend(), scales, "F8_E8M0", (16,))
         found = self.decode(placed, "F4", factors, (512,))
@@ -213,16 +220,17 @@ class BackendFormats(ABC):
     def test_what_was_encoded_once_stays(self, dtype: str) -> None:
         """Encoding and decoding a second time changes no value. The input may be read-only."""
         for seed, shape in enumerate([(), (31,), (5, 13), (40_001,)]):
-            first = self.encode(put(self.make_backend(), draw(shape, seed)), dtype)
-            found = self.decode(first[0], dtype, first[1], shape)
-            fixed = put_bytes(self.make_backend(), found.bytes(), "F32", shape)
-            again = self.decode(*_swap(self.encode(fixed, dtype), dtype), shape)
+            data, scale = self.encode(put(self.make_backend(), draw(shape, seed)), dtype)
+            found = self.decode(data, dtype, scale, shape)
+            read_only = put_bytes(self.make_backend(), found.bytes(), "F32", shape)
+            data, scale = self.encode(read_only, dtype)
+            again = self.decode(data, dtype, scale, shape)
             assert (again.values() == found.values()).all()
 
     @quantized
     def test_error_is_bounded(self, dtype: str) -> None:
         """The error is small relative to the largest value of the tensor (E4M3) or block (F4)."""
-        x = draw((33_000,), 21)
+        x = draw((33_000,), seed=21)
         data, scale = self.encode(put(self.make_backend(), x), dtype)
         found = self.decode(data, dtype, scale, x.shape).values()
         block = BLOCK if dtype == "F4" else x.size
@@ -240,10 +248,8 @@ class BackendFormats(ABC):
     ) -> None:
         """``encode_difference`` and ``add_decoded`` match the separate calls, for all dtypes."""
         backend = self.make_backend()
-        x, y = (
-            put(backend, draw(shape, 31, left), left),
-            put(backend, draw(shape, 32, right), right),
-        )
+        x = put(backend, draw(shape, seed=31, dtype=left), left)
+        y = put(backend, draw(shape, seed=32, dtype=right), right)
         difference = blank(backend, "F32", shape)
         backend.subtract(x.array, y.array, difference.array)
         expected, scales = self.encode(difference, dtype)
@@ -258,11 +264,11 @@ class BackendFormats(ABC):
         assert found is True
         assert data.bytes() == expected.bytes()
         assert scale.bytes() == scales.bytes()
-        whole, out = blank(backend, right, shape), blank(backend, right, shape)
-        decoded = self.decode(data, dtype, scale, shape)
-        backend.add(x.array, decoded.array, whole.array)
-        backend.add_decoded(x.array, data.array, dtype, scale.array, out.array, memory)
-        assert out.bytes() == whole.bytes()
+        separate = blank(backend, right, shape)
+        fused = blank(backend, right, shape)
+        backend.add(x.array, self.decode(data, dtype, scale, shape).array, separate.array)
+        backend.add_decoded(x.array, data.array, dtype, scale.array, fused.array, memory)
+        assert fused.bytes() == separate.bytes()
 
     @quantized
     @pytest.mark.parametrize("count", [1, 50_000])
@@ -279,9 +285,11 @@ class BackendFormats(ABC):
         backend = self.make_backend()
         data, scale = self.encode(put(backend, np.zeros(count, np.float32)), dtype)
         assert scale is not None
-        for place in {0, count // 2, count - 1}:
-            left, right = draw((count,), 33).copy(), draw((count,), 34).copy()
-            left[place], right[place] = x, y
+        for index in {0, count // 2, count - 1}:
+            left = draw((count,), seed=33).copy()
+            right = draw((count,), seed=34).copy()
+            left[index] = x
+            right[index] = y
             found = backend.encode_difference(
                 put(backend, left).array,
                 put(backend, right).array,
@@ -296,8 +304,11 @@ class BackendFormats(ABC):
     @pytest.mark.parametrize("size", [1.0, 1e-42, 1e37])
     def test_decoded_squares_are_those_of_the_values(self, dtype: str, size: float) -> None:
         """``decoded_squares`` matches ``sum_of_squares`` of the decoded values."""
-        backend, shape = self.make_backend(), (1001,)
-        data, scale = self.encode(put(backend, draw(shape, 33, "F32", size)), dtype)
+        backend = self.make_backend()
+        shape = (1001,)
+        data, scale = self.encode(
+            put(backend, draw(shape, seed=33, dtype="F32", scale=size)), dtype
+        )
         assert scale is not None
         out = self.decode(data, dtype, scale, shape).array
         expected = backend.sum_of_squares(out)
@@ -310,7 +321,7 @@ class BackendFormats(ABC):
     def test_decoded_squares_show_what_is_not_finite(
         self, code: int, scale: int, is_finite: bool
     ) -> None:
-        """They are finite only if every F4 element is finite in fp32."""
+        """``decoded_squares`` is finite only if every F4 element is finite in fp32."""
         backend = self.make_backend()
         data = put_bytes(backend, bytes([code] * 32), "F4", (64,)).array
         scales = put_bytes(backend, bytes([127, scale]), "F8_E8M0", (2,)).array
@@ -322,21 +333,18 @@ class BackendFormats(ABC):
     def test_unknown_formats_are_errors(self) -> None:
         """An unknown format raises ``KeyError`` or ``ValueError``."""
         backend = self.make_backend()
-        x, out = put(backend, draw((2,), 22)), blank(backend, "F32", (2,))
+        x = put(backend, draw((2,), seed=22))
+        out = blank(backend, "F32", (2,))
         with pytest.raises((KeyError, ValueError)):
             backend.encode(x.array, "F64", out.array, None)
         with pytest.raises((KeyError, ValueError)):
             backend.decode(x.array, "I8", None, out.array)
 
 
-def _swap(parts: tuple[Placed, Placed | None], dtype: str) -> tuple[Placed, str, Placed | None]:
-    return parts[0], dtype, parts[1]
-
-
 def _first_difference(values: Floats, found: bytes, expected: bytes) -> str:
     if len(found) != len(expected):
         return f"{len(found)} bytes instead of {len(expected)}"
-    place = next(i for i, (a, b) in enumerate(zip(found, expected, strict=True)) if a != b)
-    element = place * values.size // max(len(expected), 1)
+    index = next(index for index, byte in enumerate(found) if byte != expected[index])
+    element = index * values.size // max(len(expected), 1)
     near = values.reshape(-1)[max(element - 1, 0) : element + 2].tolist()
-    return f"byte {place} is {found[place]:#x}, not {expected[place]:#x}, for values near {near}"
+    return f"byte {index} is {found[index]:#x}, not {expected[index]:#x}, for values near {near}"

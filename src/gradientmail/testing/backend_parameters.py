@@ -32,12 +32,21 @@ SPECS = (
     TensorSpec("short", "F16", (4,)),
 )
 ROUNDING = {"F32": 1e-6, "F16": 1e-3, "BF16": 8e-3}
-mixings = pytest.mark.parametrize("mixing", [0.0, 0.25, 0.5, 0.75])
+every_mixing = pytest.mark.parametrize("mixing", [0.0, 0.25, 0.5, 0.75])
 
 
 def drawn(seed: int) -> dict[str, tuple[str, Floats]]:
     """Random values for all of ``SPECS``. The names are deliberately not in sorted order."""
-    return {s.name: (s.dtype, draw(s.shape, seed, s.dtype)) for s in reversed(SPECS)}
+    return {spec.name: (spec.dtype, draw(spec.shape, seed, spec.dtype)) for spec in reversed(SPECS)}
+
+
+def _arrays(placed: Mapping[str, Placed]) -> dict[str, Any]:
+    return {name: tensor.array for name, tensor in placed.items()}
+
+
+def _check_bytes(placed: Mapping[str, Placed], tensors: Tensors) -> None:
+    for name, (dtype, values) in tensors.items():
+        assert placed[name].bytes() == raw(values, dtype), name
 
 
 class BackendParameters(ABC):
@@ -56,17 +65,18 @@ class BackendParameters(ABC):
         """A copy of the values of ``model``'s parameters, by name, as fp32."""
 
     def bound(self, tensors: Tensors) -> tuple[Any, Parameters]:
-        """A model and its parameters."""
+        """Make a model of ``tensors``, and return it with its bound parameters."""
         model = self.make_model(tensors)
         return model, self.make_backend().bind(model)
 
     def placed(self, tensors: Tensors) -> dict[str, Placed]:
-        """These tensors as arrays of the backend."""
-        return {n: put(self.make_backend(), values, d) for n, (d, values) in tensors.items()}
+        """Copy ``tensors`` into arrays of the backend."""
+        backend = self.make_backend()
+        return {name: put(backend, values, dtype) for name, (dtype, values) in tensors.items()}
 
     def blanks(self) -> dict[str, Placed]:
         """Output arrays for all parameters, filled with NaN."""
-        return {s.name: blank(self.make_backend(), s.dtype, s.shape) for s in SPECS}
+        return {spec.name: blank(self.make_backend(), spec.dtype, spec.shape) for spec in SPECS}
 
     def check_model(self, model: Any, tensors: Tensors) -> None:
         """Assert that the model's parameters have exactly the values in ``tensors``."""
@@ -78,22 +88,24 @@ class BackendParameters(ABC):
 
     def test_schema_is_sorted_by_name(self) -> None:
         """The schema has dtypes and shapes, and includes 0-d and empty parameters."""
-        _, parameters = self.bound(drawn(1))
+        _, parameters = self.bound(drawn(seed=1))
         assert parameters.schema == SPECS
 
     def test_capture_copies(self) -> None:
         """``capture`` copies only the requested parameters: all, some or none."""
-        tensors = drawn(2)
+        tensors = drawn(seed=2)
         model, parameters = self.bound(tensors)
         out = self.blanks()
-        parameters.capture({name: each.array for name, each in out.items()})()
-        for name, (dtype, values) in tensors.items():
-            assert out[name].bytes() == raw(values, dtype), name
+        wait = parameters.capture(_arrays(out))
+        wait()
+        _check_bytes(out, tensors)
         some = self.blanks()
-        parameters.capture({"short": some["short"].array})()
+        wait = parameters.capture({"short": some["short"].array})
+        wait()
         assert some["short"].bytes() == raw(tensors["short"][1], "F16")
         assert some["plain"].bytes() == b"\xff" * len(some["plain"].bytes())
-        parameters.capture({})()
+        wait = parameters.capture({})
+        wait()
         self.check_model(model, tensors)
 
     def test_capture_is_of_that_moment(self) -> None:
@@ -102,31 +114,32 @@ class BackendParameters(ABC):
         Another thread may wait for the copy later. An ``apply`` in between must not change the
         copy.
         """
-        before, after = drawn(3), drawn(4)
+        before = drawn(seed=3)
+        after = drawn(seed=4)
         model, parameters = self.bound(before)
         out = self.blanks()
-        wait = parameters.capture({name: each.array for name, each in out.items()})
+        wait = parameters.capture(_arrays(out))
         self._apply(parameters, after)
         on_another_thread(wait)
         wait()
-        for name, (dtype, values) in before.items():
-            assert out[name].bytes() == raw(values, dtype), name
+        _check_bytes(out, before)
         self.check_model(model, after)
 
     def test_apply_sets_the_parameters(self) -> None:
         """``apply`` writes the given parameters, and leaves the others unchanged."""
-        first, second = drawn(5), drawn(6)
-        model, parameters = self.bound(drawn(7))
+        first = drawn(seed=5)
+        second = drawn(seed=6)
+        model, parameters = self.bound(drawn(seed=7))
         self._apply(parameters, first)
         self.check_model(model, first)
         self._apply(parameters, {"brain": second["brain"], "empty": second["empty"]})
         self.check_model(model, {**first, "brain": second["brain"]})
 
     def test_staged_on_another_thread(self) -> None:
-        """``stage`` works on another thread, which is how the courier calls it."""
-        tensors = drawn(8)
-        model, parameters = self.bound(drawn(9))
-        arrays = {name: each.array for name, each in self.placed(tensors).items()}
+        """``stage`` works on another thread, which is how a node calls it."""
+        tensors = drawn(seed=8)
+        model, parameters = self.bound(drawn(seed=9))
+        arrays = _arrays(self.placed(tensors))
         parameters.apply(on_another_thread(lambda: parameters.stage(arrays)))
         self.check_model(model, tensors)
 
@@ -136,36 +149,39 @@ class BackendParameters(ABC):
 
         It does not change the arrays of Θ or of the origin.
         """
-        now, origin, target = drawn(12), drawn(13), drawn(14)
+        now = drawn(seed=12)
+        origin = drawn(seed=13)
+        target = drawn(seed=14)
         model, parameters = self.bound(now)
-        arrays = [self.placed(tensors) for tensors in (target, origin)]
-        staged = [parameters.stage({n: x.array for n, x in one.items()}) for one in arrays]
-        assert parameters.carry_over(staged[0], staged[1], share)
+        placed_target = self.placed(target)
+        placed_origin = self.placed(origin)
+        staged_target = parameters.stage(_arrays(placed_target))
+        staged_origin = parameters.stage(_arrays(placed_origin))
+        assert parameters.carry_over(staged_target, staged_origin, share)
         found = self.read_model(model)
         for name, (dtype, values) in now.items():
             way = wide(values) - wide(origin[name][1])
             bound = 3 * ROUNDING[dtype]
             expected = wide(target[name][1]) + share * way
             assert_near(found[name], expected, rtol=bound, atol=bound)
-        for placed, tensors in zip(arrays, (target, origin), strict=True):
-            for name, (dtype, values) in tensors.items():
-                assert placed[name].bytes() == raw(values, dtype), name
+        _check_bytes(placed_target, target)
+        _check_bytes(placed_origin, origin)
 
     def test_carry_over_of_no_step_is_the_commit(self) -> None:
-        """If θ equals the origin, the result is exactly Θ."""
-        now, target = drawn(15), drawn(16)
+        """If θ equals the origin, ``carry_over`` writes exactly Θ."""
+        now = drawn(seed=15)
+        target = drawn(seed=16)
         model, parameters = self.bound(now)
-        origin, staged = (
-            parameters.stage({n: x.array for n, x in self.placed(tensors).items()})
-            for tensors in (now, target)
-        )
+        origin = parameters.stage(_arrays(self.placed(now)))
+        staged = parameters.stage(_arrays(self.placed(target)))
         assert parameters.carry_over(staged, origin, 0.7)
         self.check_model(model, target)
 
-    @mixings
+    @every_mixing
     def test_apply_mixes(self, mixing: float) -> None:
         """``apply`` writes ``mixing·θ + (1−mixing)·Θ`` in every dtype."""
-        before, target = drawn(10), drawn(11)
+        before = drawn(seed=10)
+        target = drawn(seed=11)
         model, parameters = self.bound(before)
         self._apply(parameters, target, mixing=mixing)
         found = self.read_model(model)
@@ -174,11 +190,11 @@ class BackendParameters(ABC):
             bound = ROUNDING[dtype]
             assert_near(found[name], expected, rtol=bound, atol=bound)
 
-    @mixings
+    @every_mixing
     def test_the_largest_values_mix_to_themselves(self, mixing: float) -> None:
-        """No intermediate result overflows."""
+        """When ``apply`` mixes a dtype's largest values, no intermediate result overflows."""
         most = {"F32": np.finfo(np.float32).max, "F16": 65504.0, "BF16": 2.0**127 * (2 - 2.0**-7)}
-        tensors = {d.lower(): (d, np.full(70, most[d], np.float32)) for d in DTYPES}
+        tensors = {dtype.lower(): (dtype, np.full(70, most[dtype], np.float32)) for dtype in DTYPES}
         model, parameters = self.bound(tensors)
         self._apply(parameters, tensors, mixing=mixing)
         assert parameters.not_finite() == []
@@ -186,10 +202,11 @@ class BackendParameters(ABC):
             expected = wide(tensors[name][1])
             assert_near(values, expected, rtol=ROUNDING[name.upper()], atol=0.0)
 
-    @mixings
+    @every_mixing
     def test_read_only_arrays_can_be_applied(self, mixing: float) -> None:
         """``stage`` and ``apply`` accept read-only arrays, since a fetched payload is read-only."""
-        before, target = drawn(12), drawn(13)
+        before = drawn(seed=12)
+        target = drawn(seed=13)
         model, parameters = self.bound(before)
         arrays = {
             name: put_bytes(self.make_backend(), raw(values, dtype), dtype, values.shape).array
@@ -199,32 +216,37 @@ class BackendParameters(ABC):
         if mixing == 0.0:
             self.check_model(model, target)
 
-    @mixings
+    @every_mixing
     def test_buffers_are_the_callers_again(self, mixing: float) -> None:
         """Writing into the arrays after a capture or an apply never changes the model."""
-        before, target = drawn(14), drawn(15)
+        before = drawn(seed=14)
+        target = drawn(seed=15)
         model, parameters = self.bound(before)
-        out, placed = self.blanks(), self.placed(target)
-        parameters.capture({name: each.array for name, each in out.items()})()
-        staged = parameters.stage({name: each.array for name, each in placed.items()})
+        out = self.blanks()
+        placed = self.placed(target)
+        wait = parameters.capture(_arrays(out))
+        wait()
+        staged = parameters.stage(_arrays(placed))
         parameters.apply(staged, mixing=mixing)
         self.read_model(model)  # forces lazy evaluation
-        expected = {n: (target[n][0], x) for n, x in self.read_model(model).items()}
-        for each in (*out.values(), *placed.values()):
-            each.memory[:] = b"\x42" * each.memory.nbytes
+        mixed = self.read_model(model)
+        expected = {name: (dtype, mixed[name]) for name, (dtype, _) in target.items()}
+        for tensor in (*out.values(), *placed.values()):
+            tensor.memory[:] = b"\x42" * tensor.memory.nbytes
         self.check_model(model, expected)
         again = self.blanks()
-        parameters.capture({name: each.array for name, each in again.items()})()
-        for name, (dtype, values) in expected.items():
-            assert again[name].bytes() == raw(values, dtype), name
+        wait = parameters.capture(_arrays(again))
+        wait()
+        _check_bytes(again, expected)
 
     @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
     def test_not_finite_names_the_parameters(self, bad: float) -> None:
         """``not_finite`` returns sorted names, and none once finite values have been applied."""
-        clean = drawn(16)
+        clean = drawn(seed=16)
         spoiled = {name: (dtype, values.copy()) for name, (dtype, values) in clean.items()}
         for name in ("scalar", "short", "brain"):
-            spoiled[name][1].reshape(-1)[-1] = bad
+            _, values = spoiled[name]
+            values.flat[-1] = bad
         model, parameters = self.bound(spoiled)
         assert parameters.not_finite() == ["brain", "scalar", "short"]
         self._apply(parameters, clean)
@@ -233,7 +255,7 @@ class BackendParameters(ABC):
 
     @pytest.mark.parametrize("thing", [None, 3, "model", object(), [1.0], 2.5])
     def test_what_is_no_model_is_a_type_error(self, thing: object) -> None:
-        """The message says what a model is."""
+        """``bind`` refuses other objects with a ``TypeError`` that says what a model is."""
         with pytest.raises(TypeError, match=r"a model is .*, not a"):
             self.make_backend().bind(thing)
 
@@ -243,7 +265,7 @@ class BackendParameters(ABC):
         for dtype in ("F32", "F16", "BF16", "F8_E4M3", "F8_E8M0", "F4"):
             for shape in ((64,), (2, 32), (0,), (0, 64)):
                 assert blank(backend, dtype, shape).array is not None
-        zeros = {d: put(backend, np.zeros((3, 5), np.float32), d) for d in DTYPES}
+        zeros = {dtype: put(backend, np.zeros((3, 5), np.float32), dtype) for dtype in DTYPES}
         for dtype in DTYPES:
             out = blank(backend, dtype, (3, 5))
             backend.add(zeros[dtype].array, zeros["F32"].array, out.array)
@@ -260,7 +282,7 @@ class BackendParameters(ABC):
         assert (memory.nbytes, memory.format, memory.readonly) == (nbytes, "B", False)
 
     def _apply(self, parameters: Parameters, tensors: Tensors, mixing: float = 0.0) -> None:
-        arrays = {name: each.array for name, each in self.placed(tensors).items()}
+        arrays = _arrays(self.placed(tensors))
         parameters.apply(parameters.stage(arrays), mixing=mixing)
 
 

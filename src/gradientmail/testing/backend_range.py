@@ -7,7 +7,7 @@ import pytest
 
 from gradientmail.algorithm.precision import LARGEST
 from gradientmail.backend.base import Backend
-from gradientmail.testing.backend_values import draw, put
+from gradientmail.testing.backend_values import Floats, draw, put
 
 NOT_FINITE = (np.nan, np.inf, -np.inf)
 every_dtype = pytest.mark.parametrize("dtype", LARGEST)
@@ -31,13 +31,14 @@ class BackendRange(ABC):
         Two infinities of opposite sign must not hide each other.
         """
         backend = self.make_backend()
-        values = np.array(draw((count,), 1, dtype))
+        values = np.array(draw((count,), seed=1, dtype=dtype))
         assert backend.is_finite(put(backend, values, dtype).array)
         for value in NOT_FINITE:
-            for place in {0, count // 2, count - 1}:
+            for index in {0, count // 2, count - 1}:
                 spoilt = values.copy()
-                spoilt[place] = value
-                spoilt[-1] = -value if place == 0 < count - 1 else spoilt[-1]
+                spoilt[index] = value
+                if index == 0 and count > 1:
+                    spoilt[-1] = -value
                 assert not backend.is_finite(put(backend, spoilt, dtype).array)
 
     @every_dtype
@@ -51,18 +52,19 @@ class BackendRange(ABC):
     @every_count
     def test_the_outer_step_tells_whether_it_came_out_finite(self, count: int) -> None:
         """``nesterov`` returns False if any master value is not finite, and True for large ones."""
-        assert self._stepped(np.full(count, LARGEST["F32"], np.float32))
-        for place in {0, count // 2, count - 1}:
+        assert self._outer_step_is_finite(np.full(count, LARGEST["F32"], np.float32))
+        for index in {0, count // 2, count - 1}:
             for value in NOT_FINITE:
-                master = np.array(draw((count,), 3))
-                master[place] = value
-                assert not self._stepped(master)
+                master = np.array(draw((count,), seed=3))
+                master[index] = value
+                assert not self._outer_step_is_finite(master)
 
-    def _stepped(self, master: "np.ndarray[tuple[int], np.dtype[np.float32]]") -> bool:
+    def _outer_step_is_finite(self, master: Floats) -> bool:
         backend = self.make_backend()
-        zero, new_momentum, new_master = (
-            put(backend, np.zeros(master.shape, np.float32)).array for _ in range(3)
-        )
+        zeros = np.zeros_like(master)
+        zero = put(backend, zeros).array
+        new_momentum = put(backend, zeros).array
+        new_master = put(backend, zeros).array
         return backend.nesterov(
             [(1.0, zero)],
             zero,
@@ -78,7 +80,7 @@ class BackendRange(ABC):
     def test_clamp_brings_everything_within_the_limit(self, dtype: str, count: int) -> None:
         """``clamp`` works in place, brings all values within the limit, and turns NaN into 0."""
         backend = self.make_backend()
-        values = np.array(draw((count,), 2, dtype))
+        values = np.array(draw((count,), seed=2, dtype=dtype))
         limit = 0.5
         values[: len(NOT_FINITE)] = NOT_FINITE[:count]
         placed = put(backend, values, dtype)
@@ -89,7 +91,8 @@ class BackendRange(ABC):
     @every_dtype
     def test_the_largest_values_are_their_own_limit(self, dtype: str) -> None:
         """If the limit is the dtype's largest finite value, ``clamp`` changes only infinities."""
-        backend, limit = self.make_backend(), LARGEST[dtype]
+        backend = self.make_backend()
+        limit = LARGEST[dtype]
         values = np.array([np.inf, -np.inf, limit, -limit, 1.5, -0.25], np.float32)
         placed = put(backend, values, dtype)
         backend.clamp(placed.array, limit)

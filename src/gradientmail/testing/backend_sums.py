@@ -11,9 +11,12 @@ from gradientmail.testing.backend_arithmetic import (
     every_shape,
     wide,
 )
-from gradientmail.testing.backend_values import LARGEST, draw, put_bytes, raw
+from gradientmail.testing.backend_values import LARGEST, Floats, draw, put_bytes, raw
 
-counts = pytest.mark.parametrize("count", [5, 40_000, 2**20 + 5])
+
+def _exact_dot(x: Floats, y: Floats) -> float:
+    products = wide(x) * wide(y)
+    return float(products.sum())
 
 
 class BackendSums(OverArrays):
@@ -23,15 +26,16 @@ class BackendSums(OverArrays):
     @every_dtype
     def test_sums_are_float64(self, shape: tuple[int, ...], dtype: str) -> None:
         """For tensors of ordinary size, sums are accurate to twelve digits."""
-        x, y = draw(shape, 5, dtype), draw(shape, 6, dtype)
+        x = draw(shape, seed=5, dtype=dtype)
+        y = draw(shape, seed=6, dtype=dtype)
         backend = self.make_backend()
         squares = backend.sum_of_squares(self.put(x, dtype).array)
         assert type(squares) is float
-        assert squares == pytest.approx(float((wide(x) ** 2).sum()), rel=1e-12)
+        assert squares == pytest.approx(_exact_dot(x, x), rel=1e-12)
         dot = backend.dot(self.put(x, dtype).array, self.put(y, dtype).array)
         assert type(dot) is float
-        length = math.sqrt(float((wide(x) ** 2).sum()) * float((wide(y) ** 2).sum()))
-        assert dot == pytest.approx(float((wide(x) * wide(y)).sum()), abs=1e-12 * length)
+        length = math.sqrt(_exact_dot(x, x) * _exact_dot(y, y))
+        assert dot == pytest.approx(_exact_dot(x, y), abs=1e-12 * length)
 
     @every_dtype
     @pytest.mark.parametrize("count", [2**20, 2**20 + 5])
@@ -40,23 +44,26 @@ class BackendSums(OverArrays):
 
         It is widest for 16-bit inputs, whose rounding errors in fp32 can be biased.
         """
-        x, y = draw((count,), 1, dtype), draw((count,), 2, dtype)
+        x = draw((count,), seed=1, dtype=dtype)
+        y = draw((count,), seed=2, dtype=dtype)
         bound = 1e-9 if dtype == "F32" else 1e-7
-        backend, length = self.make_backend(), float(count)
+        backend = self.make_backend()
+        length = float(count)
         squares = backend.sum_of_squares(self.put(x, dtype).array)
-        assert squares == pytest.approx(float((wide(x) ** 2).sum()), rel=bound)
+        assert squares == pytest.approx(_exact_dot(x, x), rel=bound)
         dot = backend.dot(self.put(x, dtype).array, self.put(y, dtype).array)
-        assert dot == pytest.approx(float((wide(x) * wide(y)).sum()), abs=bound * length)
+        assert dot == pytest.approx(_exact_dot(x, y), abs=bound * length)
 
-    @counts
+    @pytest.mark.parametrize("count", [5, 40_000, 2**20 + 5])
     @pytest.mark.parametrize("scale", [LARGEST, 1e25, 1e19, 1e-19, 1e-25, 1e-38, 1e-45])
     def test_sums_neither_overflow_nor_underflow(self, count: int, scale: float) -> None:
         """Sums stay accurate even if the square of each value overflows or underflows in fp32."""
         x = np.full(count, scale, np.float32)
         x[::2] *= np.float32(0.5)
-        expected = float((wide(x) ** 2).sum())
+        expected = _exact_dot(x, x)
         assert expected > 0.0
-        backend, placed = self.make_backend(), self.put(x)
+        backend = self.make_backend()
+        placed = self.put(x)
         squares = backend.sum_of_squares(placed.array)
         assert squares == pytest.approx(expected, rel=1e-7, abs=0.0)
         dot = backend.dot(placed.array, self.put(-x).array)
@@ -64,23 +71,25 @@ class BackendSums(OverArrays):
 
     @pytest.mark.parametrize("count", [3000, 2**20 + 5])
     def test_one_large_value_among_small_ones_is_not_lost(self, count: int) -> None:
-        """Both sums stay accurate if an array has one huge value among tiny ones."""
+        """``sum_of_squares`` and ``dot`` stay accurate with one huge value among tiny ones."""
         x = np.full(count, 1e-30, np.float32)
         x[1234] = 1e30
-        placed, backend = self.put(x), self.make_backend()
+        placed = self.put(x)
+        backend = self.make_backend()
         assert backend.sum_of_squares(placed.array) == pytest.approx(float(wide(x)[1234]) ** 2)
         y = np.full(count, 1e-30, np.float32)
-        expected = float((wide(x) * wide(y)).sum())
+        expected = _exact_dot(x, y)
         dot = backend.dot(placed.array, self.put(y).array)
         assert dot == pytest.approx(expected, rel=1e-7, abs=0.0)
 
     def test_products_outside_fp32_of_both_signs(self) -> None:
         """The dot product is accurate even if, in fp32, some products are inf and the rest -inf."""
-        first, second = 700_000, 400_000
-        x = np.full(first + second, 1e20, np.float32)
+        positive_count = 700_000
+        negative_count = 400_000
+        x = np.full(positive_count + negative_count, 1e20, np.float32)
         y = x.copy()
-        y[first:] *= np.float32(-1.0)
-        expected = float(wide(x[:1])[0]) ** 2 * (first - second)
+        y[positive_count:] *= np.float32(-1.0)
+        expected = float(wide(x[:1])[0]) ** 2 * (positive_count - negative_count)
         dot = self.make_backend().dot(self.put(x).array, self.put(y).array)
         assert dot == pytest.approx(expected, rel=1e-9, abs=0.0)
 
@@ -89,12 +98,15 @@ class BackendSums(OverArrays):
     def test_fused_calls_are_their_parts(self, dtype: str, count: int) -> None:
         """``subtract_squares`` and ``dot_squares`` match the separate calls."""
         backend = self.make_backend()
-        for scale in (1.0, 1e-4 if dtype == "F16" else 1e-25):
-            x, y = (self.put(draw((count,), seed, dtype, scale), dtype) for seed in (1, 2))
+        tiny = 1e-4 if dtype == "F16" else 1e-25
+        for scale in (1.0, tiny):
+            x = self.put(draw((count,), seed=1, dtype=dtype, scale=scale), dtype)
+            y = self.put(draw((count,), seed=2, dtype=dtype, scale=scale), dtype)
             dot, squares = backend.dot_squares(x.array, y.array)
             assert squares == pytest.approx(backend.sum_of_squares(y.array), rel=1e-12, abs=0.0)
             assert dot == pytest.approx(backend.dot(x.array, y.array), rel=1e-12, abs=0.0)
-            out, expected = self.blank((count,), dtype), self.blank((count,), dtype)
+            out = self.blank((count,), dtype)
+            expected = self.blank((count,), dtype)
             squares = backend.subtract_squares(x.array, y.array, out.array)
             backend.subtract(x.array, y.array, expected.array)
             assert out.bytes() == expected.bytes()
@@ -108,13 +120,17 @@ class BackendSums(OverArrays):
 
         The same holds for ``dot_squares`` and ``subtract_squares``. None of the calls may warn.
         """
-        backend, x = self.make_backend(), draw((count,), 1, dtype)
-        left = self.put(x, dtype)
-        for place in {0, count // 2, count - 1}:
-            y, element = bytearray(left.memory), raw(np.array([bad], np.float32), dtype)
-            y[place * len(element) : (place + 1) * len(element)] = element
-            right, out = put_bytes(backend, y, dtype, (count,)), self.blank((count,), dtype)
+        backend = self.make_backend()
+        left = self.put(draw((count,), seed=1, dtype=dtype), dtype)
+        element = raw(np.array([bad], np.float32), dtype)
+        for index in {0, count // 2, count - 1}:
+            spoilt = bytearray(left.memory)
+            offset = index * len(element)
+            spoilt[offset : offset + len(element)] = element
+            right = put_bytes(backend, spoilt, dtype, (count,))
+            out = self.blank((count,), dtype)
             assert not math.isfinite(backend.sum_of_squares(right.array))
-            assert not math.isfinite(backend.dot_squares(left.array, right.array)[1])
+            _, squares = backend.dot_squares(left.array, right.array)
+            assert not math.isfinite(squares)
             squares = backend.subtract_squares(left.array, right.array, out.array)
             assert not math.isfinite(squares)

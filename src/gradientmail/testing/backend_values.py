@@ -32,7 +32,7 @@ BLOCK = 32
 def _magnitudes(mantissa_bits: int, bias: int, count: int) -> Doubles:
     """The values of the codes 0 to ``count − 1`` of a binary format, without the sign."""
     code = np.arange(count)
-    exponent, mantissa = code >> mantissa_bits, code & ((1 << mantissa_bits) - 1)
+    exponent, mantissa = np.divmod(code, 1 << mantissa_bits)
     leading = np.where(exponent > 0, 1 << mantissa_bits, 0)
     scale = np.maximum(exponent, 1) - bias - mantissa_bits
     return np.ldexp((leading + mantissa).astype(np.float64), scale)
@@ -40,10 +40,10 @@ def _magnitudes(mantissa_bits: int, bias: int, count: int) -> Doubles:
 
 TABLES: dict[str, Doubles] = {
     # F16 and BF16 include the code of infinity, as the next value after the largest.
-    "F16": _magnitudes(10, 15, 0x7C00 + 1),
-    "BF16": _magnitudes(7, 127, 0x7F80 + 1),
-    "F8_E4M3": _magnitudes(3, 7, 0x7E + 1),
-    "F4": _magnitudes(1, 1, 8),
+    "F16": _magnitudes(mantissa_bits=10, bias=15, count=0x7C00 + 1),
+    "BF16": _magnitudes(mantissa_bits=7, bias=127, count=0x7F80 + 1),
+    "F8_E4M3": _magnitudes(mantissa_bits=3, bias=7, count=0x7E + 1),
+    "F4": _magnitudes(mantissa_bits=1, bias=1, count=8),
 }
 """For each format, its non-negative values, indexed by their code."""
 
@@ -53,7 +53,7 @@ def nearest(x: Doubles, table: Doubles) -> Codes:
     middle = (table[1:] + table[:-1]) / 2.0
     code = np.searchsorted(middle, x, side="left")
     tie = np.append(middle, np.inf)[code] == x
-    return code + (tie & (code % 2 == 1))
+    return np.where(tie, code + code % 2, code)
 
 
 def rounded(x: Doubles, dtype: str) -> Floats:
@@ -62,8 +62,10 @@ def rounded(x: Doubles, dtype: str) -> Floats:
         with np.errstate(over="ignore"):
             return x.astype(np.float32)
     # The same as searching the table, but quicker: round to a multiple of the spacing around x.
-    table, digits = TABLES[dtype], {"F16": 11, "BF16": 8}[dtype]
-    spacing = np.maximum(np.ldexp(1.0, np.frexp(x)[1] - digits), table[1])
+    table = TABLES[dtype]
+    digits = {"F16": 11, "BF16": 8}[dtype]
+    _, exponent = np.frexp(x)
+    spacing = np.maximum(np.ldexp(1.0, exponent - digits), table[1])
     size = np.rint(np.abs(x) / spacing) * spacing
     return np.copysign(np.where(size < table[-1], size, np.inf), x).astype(np.float32)
 
@@ -83,13 +85,14 @@ def encoded(values: Floats, dtype: str) -> tuple[bytes, bytes]:
     if dtype == "F32":
         return values.tobytes(), b""
     if dtype in ("F16", "BF16"):
-        return (nearest(np.abs(x), TABLES[dtype]) | _sign(x, 15)).astype("<u2").tobytes(), b""
+        codes = nearest(np.abs(x), TABLES[dtype]) | _sign(x, sign_bit=15)
+        return codes.astype("<u2").tobytes(), b""
     if dtype == "F8_E4M3":
-        k = exponents(np.max(np.abs(x), initial=0.0), 7)
-        codes = nearest(np.ldexp(np.abs(x), -k), TABLES[dtype]) | _sign(x, 7)
+        k = exponents(np.max(np.abs(x), initial=0.0), below=7)
+        codes = nearest(np.ldexp(np.abs(x), -k), TABLES[dtype]) | _sign(x, sign_bit=7)
         return codes.astype(np.uint8).tobytes(), np.ldexp(1.0, k).astype("<f4").tobytes()
     blocks = np.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
-    k = exponents(np.max(np.abs(blocks), axis=1, initial=0.0), 2)
+    k = exponents(np.max(np.abs(blocks), axis=1, initial=0.0), below=2)
     scaled = np.minimum(np.ldexp(np.abs(blocks), -k[:, None]), 6.0)
     codes = (nearest(scaled, TABLES["F4"]) | np.where(blocks < 0.0, 8, 0)).reshape(-1)
     packed = codes[::2] | codes[1::2] << 4
@@ -108,23 +111,24 @@ def decoded(data: bytes, dtype: str, scale: bytes, shape: tuple[int, ...]) -> Fl
         pairs = np.frombuffer(data, np.uint8).astype(np.int64)
         codes = np.stack([pairs & 15, pairs >> 4], axis=1).reshape(-1)
         k = np.frombuffer(scale, np.uint8).astype(np.int64).repeat(BLOCK) - 127
-        found = np.ldexp(_signed(TABLES["F4"], codes, 3), k)[: int(np.prod(shape))]
+        found = np.ldexp(_signed(TABLES["F4"], codes, sign_bit=3), k)[: int(np.prod(shape))]
     elif dtype == "F8_E4M3":
         codes = np.frombuffer(data, np.uint8).astype(np.int64)
-        found = _signed(TABLES[dtype], codes, 7) * float(np.frombuffer(scale, "<f4")[0])
+        found = _signed(TABLES[dtype], codes, sign_bit=7) * float(np.frombuffer(scale, "<f4")[0])
     else:
-        found = _signed(TABLES[dtype], np.frombuffer(data, "<u2").astype(np.int64), 15)
+        codes = np.frombuffer(data, "<u2").astype(np.int64)
+        found = _signed(TABLES[dtype], codes, sign_bit=15)
     with np.errstate(over="ignore"):
         return found.astype(np.float32).reshape(shape)
 
 
-def _sign(x: Doubles, bit: int) -> Codes:
-    return np.signbit(x).astype(np.int64) << bit
+def _sign(x: Doubles, sign_bit: int) -> Codes:
+    return np.where(np.signbit(x), 1 << sign_bit, 0)
 
 
-def _signed(table: Doubles, codes: Codes, bit: int) -> Doubles:
-    magnitude = table[codes & ((1 << bit) - 1)]
-    return np.where(codes >> bit, -magnitude, magnitude)
+def _signed(table: Doubles, codes: Codes, sign_bit: int) -> Doubles:
+    magnitude = table[codes & ((1 << sign_bit) - 1)]
+    return np.where(codes >> sign_bit, -magnitude, magnitude)
 
 
 @dataclass(frozen=True)
@@ -136,7 +140,7 @@ class Placed:
     spec: TensorSpec
 
     def bytes(self) -> bytes:
-        """The current bytes."""
+        """A copy of the bytes that the array holds now."""
         return bytes(self.memory)
 
     def values(self) -> Floats:
@@ -192,9 +196,9 @@ def draw(shape: tuple[int, ...], seed: int, dtype: str = "F32", scale: float = 1
 
 def around(values: Sequence[float]) -> Floats:
     """Each value, its fp32 neighbours, and the negatives of all these."""
-    x = np.array(values, np.float32)
+    exact = np.array(values, np.float32)
     with np.errstate(over="ignore"):
-        near = np.concatenate(
-            [x, np.nextafter(x, np.float32(np.inf)), np.nextafter(x, np.float32(-np.inf))]
-        )
+        above = np.nextafter(exact, np.float32(np.inf))
+        below = np.nextafter(exact, np.float32(-np.inf))
+    near = np.concatenate([exact, above, below])
     return np.concatenate([near, -near])

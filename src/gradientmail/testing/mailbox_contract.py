@@ -77,11 +77,12 @@ class MailboxContract(MailboxRaces):
         """A second put, from any handle, changes nothing and returns False."""
 
         async def main() -> None:
-            one, two = open_mailbox(), open_mailbox()
-            assert await one.put_if_absent("a/key", b"first") is True
-            assert await one.put_if_absent("a/key", b"second") is False
-            assert await two.put_if_absent("a/key", b"first") is False
-            assert content(await one.get("a/key")) == b"first"
+            mailbox = open_mailbox()
+            other_handle = open_mailbox()
+            assert await mailbox.put_if_absent("a/key", b"first") is True
+            assert await mailbox.put_if_absent("a/key", b"second") is False
+            assert await other_handle.put_if_absent("a/key", b"first") is False
+            assert content(await mailbox.get("a/key")) == b"first"
 
         asyncio.run(main())
 
@@ -108,18 +109,18 @@ class MailboxContract(MailboxRaces):
 
     def test_large_object(self, open_mailbox: OpenMailbox) -> None:
         """Large objects are read back unchanged, even while an earlier result is still held."""
-        one = bytes(range(251)) * (self.large_bytes // 251)
-        other = bytes(reversed(one))
+        forward = bytes(range(251)) * (self.large_bytes // 251)
+        backward = bytes(reversed(forward))
 
         async def main() -> None:
             mailbox = open_mailbox()
-            assert await mailbox.put_if_absent("large/one", memoryview(one))
-            assert await mailbox.put_if_absent("large/other", other)
-            held = await mailbox.get("large/one")
-            assert holds(await mailbox.get("large/other"), other)
-            assert holds(held, one)
+            assert await mailbox.put_if_absent("large/forward", memoryview(forward))
+            assert await mailbox.put_if_absent("large/backward", backward)
+            held = await mailbox.get("large/forward")
+            assert holds(await mailbox.get("large/backward"), backward)
+            assert holds(held, forward)
             del held
-            assert holds(await mailbox.get("large/one"), one)
+            assert holds(await mailbox.get("large/forward"), forward)
 
         asyncio.run(main())
 
@@ -142,16 +143,17 @@ class MailboxContract(MailboxRaces):
         """Every handle sees a put and a delete as soon as they have returned."""
 
         async def main() -> None:
-            one, two = open_mailbox(), open_mailbox()
+            mailbox = open_mailbox()
+            other_handle = open_mailbox()
             for number in range(5):
                 key = f"seen/{number % 2}/key"
-                assert await two.get(key) is None
-                assert await one.put_if_absent(key, b"%d" % number)
-                assert content(await two.get(key)) == b"%d" % number
-                assert list(await two.list("seen/")) == [key]
-                await two.delete([key])
-                assert await one.get(key) is None
-                assert list(await one.list("seen/")) == []
+                assert await other_handle.get(key) is None
+                assert await mailbox.put_if_absent(key, b"%d" % number)
+                assert content(await other_handle.get(key)) == b"%d" % number
+                assert list(await other_handle.list("seen/")) == [key]
+                await other_handle.delete([key])
+                assert await mailbox.get(key) is None
+                assert list(await mailbox.list("seen/")) == []
 
         asyncio.run(main())
 

@@ -27,40 +27,43 @@ _OPERATIONS = st.one_of(
 
 
 async def replay(
-    mailbox: Mailbox, space: str, model: dict[str, bytes], history: Sequence[tuple[Any, ...]]
+    mailbox: Mailbox, root: str, model: dict[str, bytes], history: Sequence[tuple[Any, ...]]
 ) -> None:
     """Apply ``history`` to the mailbox and to the dict ``model``, and compare every result.
 
-    In the mailbox, every key gets the prefix ``space``.
+    In the mailbox, every key gets the prefix ``root``.
     """
     for operation, *arguments in history:
         if operation == "put":
             key, data = arguments
             expected = key not in model
             model.setdefault(key, data)
-            assert await mailbox.put_if_absent(space + key, data) is expected
+            assert await mailbox.put_if_absent(root + key, data) is expected
         elif operation == "get":
-            found = await mailbox.get(space + arguments[0])
-            assert (None if found is None else content(found)) == model.get(arguments[0])
+            (key,) = arguments
+            found = await mailbox.get(root + key)
+            stored = None if found is None else content(found)
+            assert stored == model.get(key)
         elif operation == "list":
             prefix, after = arguments
-            keys = sorted(filter(lambda key: key.startswith(prefix), model), key=str.encode)
-            expected = [space + key for key in keys if key.encode() > after.encode()]
-            assert list(await mailbox.list(space + prefix, after=space + after)) == expected
+            keys = sorted((key for key in model if key.startswith(prefix)), key=str.encode)
+            expected = [root + key for key in keys if key.encode() > after.encode()]
+            assert list(await mailbox.list(root + prefix, after=root + after)) == expected
         else:
-            for key in arguments[0]:
+            (keys,) = arguments
+            for key in keys:
                 model.pop(key, None)
-            await mailbox.delete([space + key for key in arguments[0]])
-    assert list(await mailbox.list(space)) == sorted((space + key for key in model), key=str.encode)
+            await mailbox.delete([root + key for key in keys])
+    assert list(await mailbox.list(root)) == sorted((root + key for key in model), key=str.encode)
 
 
 def check_histories(mailbox: Mailbox, examples: int) -> None:
     """Replay ``examples`` random histories, each below a prefix of its own."""
-    spaces = (f"history{number}/" for number in itertools.count())
+    roots = (f"history{number}/" for number in itertools.count())
 
     @settings(max_examples=examples, deadline=None, database=None)
     @given(st.lists(_OPERATIONS, min_size=3, max_size=20))
     def check(history: list[tuple[Any, ...]]) -> None:
-        asyncio.run(replay(mailbox, next(spaces), {}, history))
+        asyncio.run(replay(mailbox, next(roots), {}, history))
 
     check()

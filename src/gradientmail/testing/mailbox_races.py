@@ -44,20 +44,19 @@ class MailboxRaces:
         """Exactly one of many concurrent puts of a key returns True, and its bytes are stored."""
 
         async def main() -> None:
-            boxes = [open_mailbox(), open_mailbox()]
+            handles = [open_mailbox(), open_mailbox()]
             for key in ("race/0", "race/1", "race/2"):
-                won = await asyncio.gather(
-                    *(boxes[n % 2].put_if_absent(key, b"%d" % n) for n in range(32))
-                )
-                assert sum(won) == 1
-                assert content(await boxes[0].get(key)) == b"%d" % won.index(True)
+                puts = [handles[task % 2].put_if_absent(key, b"%d" % task) for task in range(32)]
+                won = await asyncio.gather(*puts)
+                assert won.count(True) == 1
+                assert content(await handles[0].get(key)) == b"%d" % won.index(True)
 
         asyncio.run(main())
 
     def test_one_of_several_threads_wins(self, open_mailbox: OpenMailbox) -> None:
         """Exactly one put wins when eight threads, each with its own loop, share one mailbox."""
         mailbox = open_mailbox()
-        keys = [f"threads/{n}" for n in range(10)]
+        keys = [f"threads/{number}" for number in range(10)]
         wins: dict[str, list[int]] = {key: [] for key in keys}
         start = threading.Barrier(8)
 
@@ -71,7 +70,7 @@ class MailboxRaces:
             start.wait()
             asyncio.run(race(number))
 
-        run_threads(thread, 8)
+        run_threads(thread, count=8)
         assert [len(numbers) for numbers in wins.values()] == [1] * len(keys)
         for key in keys:
             assert content(asyncio.run(_get(mailbox, key))) == b"%d" % wins[key][0]
@@ -85,7 +84,8 @@ class MailboxRaces:
         async def main() -> None:
             mailbox = open_mailbox()
             for number in range(8):
-                key, data = f"cancelled/{number}", bytearray(self.large_bytes)
+                key = f"cancelled/{number}"
+                data = bytearray(self.large_bytes)
                 put = asyncio.ensure_future(mailbox.put_if_absent(key, memoryview(data)))
                 await asyncio.sleep(0.001 * number)
                 put.cancel()
@@ -100,7 +100,8 @@ class MailboxRaces:
 
     def test_readers_see_whole_objects(self, open_mailbox: OpenMailbox) -> None:
         """While an object is being written, a reader in another thread gets all of it or None."""
-        writer, reader = open_mailbox(), open_mailbox()
+        writer = open_mailbox()
+        reader = open_mailbox()
         keys = [f"whole/{number}" for number in range(6)]
         value = b"\x01" * 2**20
         failures: list[str] = []
@@ -121,26 +122,27 @@ class MailboxRaces:
 
         def thread(number: int) -> None:
             try:
-                asyncio.run([write, watch][number]())
+                asyncio.run(write() if number == 0 else watch())
             finally:
                 done.set()
 
-        run_threads(thread, 2)
+        run_threads(thread, count=2)
         assert failures == []
 
     def test_puts_race_with_deletes(self, open_mailbox: OpenMailbox) -> None:
         """Deleting the last object below a prefix does not disturb a concurrent put below it."""
 
         async def main() -> None:
-            one, two = open_mailbox(), open_mailbox()
-            await fill(one, ["deep/er/0"])
+            deleter = open_mailbox()
+            writer = open_mailbox()
+            await fill(deleter, ["deep/er/0"])
             for number in range(30):
                 _, created = await asyncio.gather(
-                    one.delete([f"deep/er/{number}"]),
-                    two.put_if_absent(f"deep/er/{number + 1}", b"x"),
+                    deleter.delete([f"deep/er/{number}"]),
+                    writer.put_if_absent(f"deep/er/{number + 1}", b"x"),
                 )
                 assert created
-                assert list(await one.list("deep/")) == [f"deep/er/{number + 1}"]
+                assert list(await deleter.list("deep/")) == [f"deep/er/{number + 1}"]
 
         asyncio.run(main())
 

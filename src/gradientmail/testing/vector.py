@@ -35,7 +35,7 @@ def put(row: Row, values: Iterable[float]) -> None:
 
 
 class Vector:
-    """Parameters by name, each a row of numbers."""
+    """A model for simulations, whose parameters are named rows of numbers."""
 
     def __init__(
         self,
@@ -75,10 +75,10 @@ class VectorParameters(Parameters):
 
     def __init__(self, model: Vector, *, averaged: frozenset[str] = frozenset()) -> None:
         """Bind the parameters of ``model``, and those of its buffers that ``averaged`` names."""
-        left = model.buffers - averaged
-        self._values = {name: row for name, row in model.values.items() if name not in left}
+        local = model.buffers - averaged
+        self._values = {name: row for name, row in model.values.items() if name not in local}
         self.averaged = averaged
-        self.local_buffers = tuple(sorted(left))
+        self.local_buffers = tuple(sorted(local))
         self.schema: Schema = tuple(
             TensorSpec(name, model.dtypes[name], (len(row),))
             for name, row in sorted(self._values.items())
@@ -91,7 +91,7 @@ class VectorParameters(Parameters):
                 out.put(self._values[name])
             else:
                 out[:] = self._values[name]
-        return _nothing
+        return _already_copied
 
     @override
     def stage(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
@@ -113,7 +113,7 @@ class VectorParameters(Parameters):
 
 
 class VectorBackend(Backend):
-    """Arithmetic over rows, one number after the other."""
+    """The backend of ``Vector`` models, which computes one number after the other."""
 
     name = "vector"
 
@@ -154,8 +154,8 @@ class VectorBackend(Backend):
 
     @override
     def clamp(self, x: Array, limit: float) -> None:
-        kept = [0.0 if math.isnan(value) else min(max(value, -limit), limit) for value in x]
-        put(x, kept)
+        numbers = [0.0 if math.isnan(value) else value for value in x]
+        put(x, [min(max(value, -limit), limit) for value in numbers])
 
     @override
     def dot(self, x: Array, y: Array) -> float:
@@ -188,13 +188,13 @@ class VectorBackend(Backend):
         new_master: Array,
     ) -> bool:
         merged = _sum(delta, len(master))
-        kept = [0.0] * len(master) if momentum is None else momentum.tolist()
         # Copy the inputs first: both outputs may share memory with them.
-        places = master.tolist()
-        for index, (place, change) in enumerate(zip(places, merged, strict=True)):
-            force = beta * kept[index] + change
-            new_momentum[index] = force
-            new_master[index] = place - lr * (change + beta * force)
+        old_momentum = [0.0] * len(master) if momentum is None else momentum.tolist()
+        old_master = master.tolist()
+        for index, change in enumerate(merged):
+            velocity = beta * old_momentum[index] + change
+            new_momentum[index] = velocity
+            new_master[index] = old_master[index] - lr * (change + beta * velocity)
         return all(map(math.isfinite, new_master))
 
     @override
@@ -234,11 +234,11 @@ def _scaled(scale: float, x: Array) -> "array[float]":
 def _sum(delta: Combination, count: int) -> "array[float]":
     if not delta:
         return array("f", bytes(4 * count))
-    first, *others = (_scaled(scale, x) for scale, x in delta)
-    for other in others:
-        first = array("f", [x + y for x, y in zip(first, other, strict=True)])
-    return first
+    total, *terms = (_scaled(scale, row) for scale, row in delta)
+    for term in terms:
+        total = array("f", [x + y for x, y in zip(total, term, strict=True)])
+    return total
 
 
-def _nothing() -> None:
+def _already_copied() -> None:
     """There is nothing to wait for: ``capture`` finishes its copy before it returns."""

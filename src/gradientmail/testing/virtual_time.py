@@ -36,7 +36,7 @@ type _Timer = asyncio.TimerHandle | asyncio.Future[None]
 """A callback to run, or a future to complete, when its time comes."""
 
 
-class _Instant(selectors.BaseSelector):
+class _JumpingSelector(selectors.BaseSelector):
     """The loop's selector. Where a real selector would block, it advances time to the next timer.
 
     Timers are most of a simulation's work. For speed, the selector keeps them itself, grouped by
@@ -65,21 +65,23 @@ class _Instant(selectors.BaseSelector):
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         began = self.now
         if timeout is None:
-            self._move_on()
+            self._advance()
         self._spins = self._spins + 1 if self.now == began else 0
         if self._spins > SPIN_LIMIT:
             self._spins = 0  # so that the tasks can still be cancelled
             raise VirtualTimeError(f"the program spins at {self.now:g} virtual seconds")
         if self._moments and self._moments[0] <= self.now:
             # Fire one batch only: timers could keep setting new ones for the same moment.
-            for timer in self._timers.pop(heappop(self._moments)):
-                _ring(timer)
+            moment = heappop(self._moments)
+            for timer in self._timers.pop(moment):
+                _fire(timer)
         return []
 
-    def _move_on(self) -> None:
+    def _advance(self) -> None:
         """Advance the time to the next timer."""
         while self._moments and all(map(_is_over, self._timers[self._moments[0]])):
-            del self._timers[heappop(self._moments)]
+            moment = heappop(self._moments)
+            del self._timers[moment]
         when = self._moments[0] if self._moments else math.inf
         if when == math.inf:
             raise Deadlock(
@@ -112,7 +114,7 @@ def _is_over(timer: _Timer) -> bool:
     return timer._cancelled if isinstance(timer, asyncio.TimerHandle) else timer.done()
 
 
-def _ring(timer: _Timer) -> None:
+def _fire(timer: _Timer) -> None:
     if isinstance(timer, asyncio.TimerHandle):
         if not timer._cancelled:
             timer._run()  # the callback's errors go to the loop's exception handler
@@ -133,14 +135,14 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     def __init__(self, *, limit_seconds: float = math.inf) -> None:
         """The loop raises ``TimeLimitReached`` instead of advancing past ``limit_seconds``."""
-        self._instant = _Instant(limit_seconds)
+        self._timeline = _JumpingSelector(limit_seconds)
         self._thread = threading.get_ident()
-        super().__init__(self._instant)
+        super().__init__(self._timeline)
 
     @override
     def time(self) -> float:
         """Virtual seconds since the loop was made."""
-        return self._instant.now
+        return self._timeline.now
 
     @override
     def set_debug(self, enabled: bool) -> None:
@@ -153,7 +155,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     def _run_once(self) -> None:
         ready = self._ready
-        self._instant.select(0 if ready or self._stopping else None)
+        self._timeline.select(0 if ready or self._stopping else None)
         for _ in range(len(ready)):
             handle = ready.popleft()
             if not handle._cancelled:
@@ -182,13 +184,13 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         if self._closed:
             raise RuntimeError("the event loop is closed")
         timer = asyncio.TimerHandle(when, callback, args, self, context)
-        self._instant.add(when, timer)
+        self._timeline.add(when, timer)
         return timer
 
     def passing(self, seconds: float) -> asyncio.Future[None]:
         """A future that is done in ``seconds``; cheaper than ``asyncio.sleep``."""
         waiting = self.create_future()
-        self._instant.add(self._instant.now + seconds, waiting)
+        self._timeline.add(self._timeline.now + seconds, waiting)
         return waiting
 
     @override
@@ -200,7 +202,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     @override
     def run_in_executor(self, executor: object, func: object, *args: object) -> Never:
-        """Refuse, since a thread's work has no virtual duration."""
+        """Raise ``VirtualTimeError``, since a thread's work has no virtual duration."""
         raise VirtualTimeError(
             "threads cannot run under virtual time; pass gradientmail.clock.inline as offload"
         )
@@ -215,7 +217,7 @@ class VirtualClock:
             raise ValueError(f"a clock's rate must be positive and finite, got {rate!r}")
         self.rate = rate
         self._paused = False
-        self._over: list[_ClockTimer] = []
+        self._deferred: list[_ClockTimer] = []
 
     def now(self) -> float:
         """Seconds on this clock; 0 when the loop was made."""
@@ -232,14 +234,19 @@ class VirtualClock:
     def resume(self) -> None:
         """Fire the timers that expired during the pause."""
         self._paused = False
-        for timer in self._over:
-            asyncio.get_running_loop().call_soon(timer.ring)
-        self._over.clear()
+        for timer in self._deferred:
+            asyncio.get_running_loop().call_soon(timer.fire)
+        self._deferred.clear()
 
     async def sleep(self, seconds: float) -> None:
         """Return after ``seconds`` on this clock."""
         waiting = asyncio.get_running_loop().create_future()
-        cancel = self.call_later(seconds, lambda: waiting.done() or waiting.set_result(None))
+
+        def wake() -> None:
+            if not waiting.done():
+                waiting.set_result(None)
+
+        cancel = self.call_later(seconds, wake)
         try:
             await waiting
         finally:
@@ -249,7 +256,7 @@ class VirtualClock:
         """Call ``callback`` in ``seconds`` on this clock; return a function that cancels it."""
         timer = _ClockTimer(self, callback)
         loop = asyncio.get_running_loop()
-        timer.handle = loop.call_at(loop.time() + seconds / self.rate, timer.ring)
+        timer.handle = loop.call_at(loop.time() + seconds / self.rate, timer.fire)
         return timer.cancel
 
 
@@ -264,11 +271,12 @@ class _ClockTimer:
         self._clock = clock
         self._callback: Callable[[], object] | None = callback
 
-    def ring(self) -> None:
+    def fire(self) -> None:
         if self._clock._paused:
-            self._clock._over.append(self)
+            self._clock._deferred.append(self)
         elif self._callback is not None:
-            callback, self._callback = self._callback, None
+            callback = self._callback
+            self._callback = None
             del self.handle  # breaks a cycle: worlds run without the garbage collector
             callback()
 
