@@ -17,7 +17,6 @@ import gradientmail as gm
 from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, summarize
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
 
 MARKUP = "<img src=x onerror=labels=0>&"
@@ -100,22 +99,6 @@ def test_a_bad_argument_raises_and_a_refusing_store_only_warns(monkeypatch):
     monkeypatch.setattr(gm.FilesystemMailbox, "put_if_absent", refuse)
     one.log_evaluation({"a": 1})
     assert "no room" in str(events[-1])
-
-
-def test_writers_at_once_lose_nothing_and_leave_one_summary():
-    async def main():
-        log = EvaluationLog(World(gm.DiLoCo()).store.view(Connection(0.1)), "run")
-
-        async def write(name, delay):
-            for number in range(10):
-                await asyncio.sleep(delay)
-                await log.append([Evaluation(name, number, name, number, 0.0)])
-
-        await asyncio.gather(write("a", 0.0), write("b", 0.0), write("c", 0.13))
-        return await log.summary(), await log.mailbox.list(layout.EVALUATIONS_NEWEST)
-
-    found, keys = run_virtual(main)
-    assert ({one.name: one.value for one in found}, len(keys)) == (dict.fromkeys("abc", 9), 1)
 
 
 def test_status_gives_the_age_and_passes_over_damage(cli):

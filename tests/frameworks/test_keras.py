@@ -1,4 +1,4 @@
-"""Keras models in sessions. ``.ci/run`` runs this file on each of Keras's backends."""
+"""Keras models in sessions. ``.ci/run frameworks`` runs this on each of Keras's backends."""
 
 import gc
 import tracemalloc

@@ -1,4 +1,4 @@
-"""The callback in ``fit``. ``.ci/run`` runs this file on each of Keras's backends."""
+"""The callback in ``fit``. ``.ci/run frameworks`` runs this on each of Keras's backends."""
 
 import pickle
 import signal

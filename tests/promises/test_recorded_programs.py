@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.promises.interface import GOLDEN
+from tests.promises.interface import GOLDEN, RELEASES
 from tests.promises.programs import PROGRAMS, as_node, one_learner, take_units
 
 from gradientmail.commands import main
@@ -53,7 +53,7 @@ def test_it_goes_on_as_it_did(way, recorded, run):
         assert found == pytest.approx(expected[tensor], rel=1e-2, abs=1e-3), tensor
 
 
-@pytest.mark.parametrize("release", ["0.2.0", "0.3.0", "0.4.0", "0.5.0"])
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.2.0") :])
 @pytest.mark.parametrize("name", ["node-0", "another"])
 def test_a_queue_gives_out_what_the_release_left_unfinished(release, name, tmp_path):
     folder = Path(shutil.copytree(GOLDEN / f"version-{release}" / "queue", tmp_path / "queue"))
