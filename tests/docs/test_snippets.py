@@ -31,8 +31,32 @@ SECTIONS = [
     for page in PAGES
     if page.name not in ELSEWHERE
     for heading in snippets(f"docs/{page.name}")
+    if heading != "Setup"
 ]
 LOOP = "training-loop.md"
+
+
+def set_up():
+    """The names of the manual's setup, with batch norm in the model, and a run of one epoch."""
+    names = {}
+    exec(SETUP.replace("nn.Tanh()", "nn.BatchNorm1d(8), nn.Tanh()"), names)
+    names["run"] = gm.DiLoCo(10, 2, overlap_steps=0, total_samples=960)
+    return names
+
+
+def new_model():
+    return set_up()["model"]
+
+
+def train(session, names):
+    for inputs, targets in names["loader"]:
+        names["train_step"](names["model"], names["optimizer"], inputs, targets)
+        session.step(samples=len(inputs))
+
+
+def spoil_batch(names, index, value):
+    names["loader"] = list(names["loader"])
+    names["loader"][index][0].fill_(value)
 
 
 @pytest.fixture
@@ -47,9 +71,8 @@ def names(tmp_path, monkeypatch):
     torchrun = {"RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
     for name, value in torchrun.items():
         monkeypatch.setenv(name, str(value))
-    found, handler = {}, signal.getsignal(signal.SIGTERM)
-    exec(SETUP, found)
-    yield found
+    handler = signal.getsignal(signal.SIGTERM)
+    yield set_up()
     signal.signal(signal.SIGTERM, handler)
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
@@ -57,7 +80,7 @@ def names(tmp_path, monkeypatch):
 
 def run(page, heading, names):
     for block in snippets(f"docs/{page}")[heading]:
-        exec(block.replace("100_000", "2_000"), names)
+        exec(block.replace("100_000", "2_000").replace("parties=2", "parties=1"), names)
 
 
 def same(one, other):
@@ -65,7 +88,7 @@ def same(one, other):
 
 
 def newest_commit(names, **options):
-    model = names["new_model"]()
+    model = new_model()
     assert gm.align(model, names["mailbox"], **options) == names["session"].rounds_seen >= 0
     return model
 
@@ -73,13 +96,10 @@ def newest_commit(names, **options):
 @pytest.mark.parametrize(("page", "heading"), SECTIONS)
 def test_the_model_ends_with_a_trained_commit(page, heading, names):
     if heading == "Evaluation":
-        run(page, "", names)
-    if heading == "Before a preemption":  # it takes the run's options, and so its length
-        gm.Session(names["model"], names["mailbox"], algorithm=names["run"]).close()
-        inspect.unwrap(gm.Session.__init__).__kwdefaults__["algorithm"] = None
+        run(page, "The loop", names)
     run(page, heading, names)
     commit = newest_commit(names, buffers="average" if heading == "Buffers" else "local")
-    assert not same(commit, names["new_model"]())
+    assert not same(commit, new_model())
     if heading == "Bounded parameters":
         for parameter in commit.parameters():
             parameter.data.clamp_(-0.25, 0.25)
@@ -90,20 +110,11 @@ def test_the_model_ends_with_a_trained_commit(page, heading, names):
 
 
 def test_the_loop_of_the_readme(names):
-    def train_step(model, optimizer, inputs, targets):
-        optimizer.zero_grad()
-        (loss := (model(inputs) - targets).square().mean()).backward()
-        optimizer.step()
-        return loss
-
-    names |= {"train_step": train_step}
-    inputs = torch.randn(1000, 4)
-    data = torch.utils.data.TensorDataset(inputs, inputs.sum(1, keepdim=True))
-    names["loader"] = torch.utils.data.DataLoader(data, 16, shuffle=True)
     exec(snippets("README.md")[""][0].replace("1_000_000", "16_000"), names)
     assert names["session"].progress == 1
-    batch = torch.randn(256, 4)
-    before, after = (names["loss_of"](x, batch) for x in (names["new_model"](), names["model"]))
+    inputs, targets = names["held_out_set"][:]
+    before = names["loss_fn"](new_model()(inputs), targets)
+    after = names["loss_fn"](names["model"](inputs), targets)
     assert after < before / 2
     assert same(names["model"], newest_commit(names))
 
@@ -112,7 +123,7 @@ def test_a_step_that_the_scaler_skips_is_not_counted(names, monkeypatch):
     counted = []
     monkeypatch.setattr(gm.Session, "step", lambda _, samples, loss: counted.append(samples))
     monkeypatch.setattr(gm.Session, "batches", lambda _, loader: loader)
-    names["loader"][0] = torch.full((16, 4), math.inf)
+    spoil_batch(names, 0, math.inf)
     run(LOOP, "Accumulation and mixed precision", names)
     assert counted == [4 * 16] * 14
 
@@ -125,14 +136,17 @@ def test_the_moving_average_of_a_node_that_joins_begins_at_the_commit(names):
 
 
 def test_sigterm_ends_the_loop_and_leaves_no_lease(names):
-    def batches(loader):
-        yield from loader[:20]
-        signal.raise_signal(signal.SIGTERM)
-        yield from loader[20:]
+    def train_step(*arguments):
+        losses.append(plain_step(*arguments))
+        if len(losses) == 21:
+            signal.raise_signal(signal.SIGTERM)
+        return losses[-1]
 
-    names["loader"] = left = batches(names["loader"])
+    losses = []
+    plain_step = names["train_step"]
+    names["train_step"] = train_step
     run("restarts.md", "Before a preemption", names)
-    assert len(list(left)) == 39
+    assert len(losses) == 21
     assert list(Path("runs/example").glob("leases/*/*.json")) == []
 
 
@@ -140,10 +154,10 @@ def test_sigterm_ends_the_loop_and_leaves_no_lease(names):
 def test_a_node_trains_on_after_a_nan_if_it_resets_its_optimizer(resets, names):
     events = []
     run("troubleshooting.md", "After a NaN", names)
-    names["loader"][8] = torch.full((16, 4), math.nan)
+    spoil_batch(names, 8, math.nan)
     callbacks = [events.append, *names["callbacks"] * resets]
     with gm.Session(names["model"], "run", callbacks=callbacks) as session:
-        names["train"](session, names["loader"])
+        train(session, names)
     assert any(isinstance(one, gm.events.StepsDropped) for one in events) != resets
 
 
@@ -155,5 +169,5 @@ def test_the_published_methods_train(names):
         algorithm = eval(f"gm.DiLoCo(sync_every=10, {options})", {"gm": gm, "n": 1})
         before = copy.deepcopy(names["model"])
         with gm.Session(names["model"], f"run-{number}", algorithm=algorithm) as session:
-            names["train"](session, names["loader"])
+            train(session, names)
         assert not same(before, names["model"])

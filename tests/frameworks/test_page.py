@@ -5,7 +5,6 @@ from dataclasses import replace
 import jax
 import mlx.core as mx
 import numpy as np
-import optax
 from flax import nnx
 from mlx.optimizers import Adam
 from mlx.utils import tree_flatten
@@ -50,8 +49,6 @@ def test_nnx():
         "Flax NNX",
         model=model,
         train_step=train_step,
-        nnx=nnx,
-        optax=optax,
         gm=gm,
         run=replace(QUICK, total_samples=2 * TOTAL),
     )

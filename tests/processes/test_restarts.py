@@ -14,7 +14,8 @@ from tests.forked import Forked, script
 def example(each_step: str, settings: str = "", total_samples: int | None = 960) -> str:
     """The page's lines, with a line before each step, and other settings of the session."""
     (lines,) = snippets("docs/restarts.md")["Keep your optimizer"]
-    step, name = "        train(session, [batch])\n", 'learner_id="node-1"'
+    step = "        loss = train_step(model, optimizer, inputs, targets)\n"
+    name = 'learner_id="node-1"'
     assert lines.count(step) == lines.count(name) == 1
     before = f"""
         import logging, signal, time

@@ -13,8 +13,8 @@ from gradientmail.events.base import counted, shown_bytes
 
 def as_fields(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) -> dict[str, object]:
     """The estimates as keys of ``doctor --json``. ``costs`` are a month's dollars by item."""
-    described: dict[str, object] = asdict(plan)
-    del described["schema"], described["options"]
+    internal = ("schema", "options")
+    described = {name: value for name, value in asdict(plan).items() if name not in internal}
     per_round = asdict(bill.requests_of(plan))
     stored_bytes = per_round.pop("stored_bytes")
     follower, closer = bill.link_megabits(plan)
