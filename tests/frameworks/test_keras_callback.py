@@ -262,3 +262,9 @@ def test_every_validation_reaches_the_run_and_the_last_is_of_the_commit():
     found = [one for one in evaluations_in("run") if one.name == "val_loss"]
     assert [one.value for one in found] == pytest.approx(history["val_loss"])
     assert [one.model for one in found] == ["node", "node", "commit"]
+
+
+def test_a_validation_of_the_moving_average_is_not_called_that_of_the_commit():
+    callbacks = GradientMailCallback("run"), keras.callbacks.SwapEMAWeights()
+    fit(new_model(0, SGD(use_ema=True)), *callbacks, epochs=1, validation_data=(X, Y))
+    assert {evaluation.model for evaluation in evaluations_in("run")} == {"node"}

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from gradientmail.errors import MissingExtra
 from gradientmail.events import log_events
@@ -54,12 +54,23 @@ class _Epoch:
     samples: int = 0
     batch_size: float = 0.0
     count_at: int = 1
+    """The number of batches after which the samples are read next."""
     mean_losses: dict[int, float | None] = field(default_factory=dict)
     """What Keras has logged after so many batches, until it is used. Other threads add to it."""
     loss: float = 0.0
-    """Summed over the samples, up to the last mean that was used."""
+    """The loss summed over the samples, up to the last mean that was used."""
     checksum: int | None = None
-    """Of the last layer's weights, at the end of the epoch."""
+    """A hash of the last layer's weights at the end of the epoch."""
+
+
+class _Reading(NamedTuple):
+    """The batches and samples that an epoch had when they were counted."""
+
+    epoch: _Epoch
+    batches: int
+    samples: int
+    added: int
+    """The samples since the reading before."""
 
 
 @dataclass(slots=True)
@@ -67,29 +78,33 @@ class _Fit:
     """What one call of ``fit`` has planned and done."""
 
     thread: int | None = None
-    at_once: int = 1
+    steps_per_execution: int = 1
     accumulation: int = 1
     steps: float = -1
-    """Of the optimizer, if this node were alone; −1 if that is unknown."""
+    """The optimizer's steps if this node were alone; −1 if that is unknown."""
     steps_done: int = 0
-    """Those of them that lie before ``initial_epoch``."""
-    session: Session | None = None
-    """It gets the validations, of which the last comes after its ``close``."""
+    """The planned steps that lie before ``initial_epoch``."""
+    session: length.TrainerSession | None = None
+    """The session that gets the validations, of which the last comes after its ``close``."""
     step_samples: int = 0
-    """In a full step; 0 before the first batch."""
+    """The samples in a full step; 0 before the first batch."""
     has_joined: bool = False
     has_ended: bool = False
-    """This node has left the run because that is over."""
+    """Whether this node has left because the run is over."""
     rate_at: float = 0.0
+    """The progress at which the learning rate is set next."""
     batches: int = 0
+    """The batches that are counted, and not yet passed to the session."""
     samples: int = 0
-    """Like ``batches``, counted and not yet passed to the session."""
-    without_loss: deque[tuple[_Epoch, int, int, int]] = field(default_factory=deque)
-    """An epoch, its batches and samples at a count, and the samples that this count added."""
+    """The samples that are counted, and not yet passed to the session."""
+    without_loss: deque[_Reading] = field(default_factory=deque)
+    """The readings whose loss the session has yet to get, oldest first."""
+    commit_checksum: int | None = None
+    """A hash of the last layer's weights, once the model holds the commit."""
     validated: list[int] = field(default_factory=lambda: [-1, -1])
     """The numbers of the epochs with a validation."""
     final_weights: list[Any] = field(default_factory=list)
-    """Each epoch makes a step. When the run is over, these weights undo it."""
+    """The weights of a run that is over. They undo the one step that each further epoch makes."""
 
 
 class GradientMailCallback(keras.callbacks.Callback):
@@ -123,15 +138,18 @@ class GradientMailCallback(keras.callbacks.Callback):
         # A subclass's hook may touch the model, which is safe only while ``fit`` waits for it.
         self.async_safe = type(self).on_train_batch_end is GradientMailCallback.on_train_batch_end
         inspect.signature(Session).bind(None, mailbox, **options)  # refuses an unknown option
-        self._mailbox, self._options = mailbox, length.with_total(options, total_samples)
-        self._learning_rate, self._is_planned = learning_rate, total_samples == "trainer"
+        self._mailbox = mailbox
+        self._options = length.with_total(options, total_samples)
+        self._learning_rate = learning_rate
+        self._is_planned = total_samples == "trainer"
         self._batch_size = None if batch_size is None else count_of("batch_size", batch_size)
-        self.session: Session | None = None
+        self.session: length.TrainerSession | None = None
         """The open session; None before and after the training."""
         self.stop_signal: int | None = None
         """The signal of ``stop_on`` that has ended the last training, if any."""
         self._state: Mapping[str, Any] = {}
-        self._fit, self._epoch = _Fit(), _Epoch()
+        self._fit = _Fit()
+        self._epoch = _Epoch()
 
     def state_dict(self) -> dict[str, Any]:
         """The session's state, for a checkpoint. It is empty once the model holds the commit."""
@@ -148,36 +166,46 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._leave(publish=False)
         optimizer = getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
         accumulation = getattr(optimizer, "gradient_accumulation_steps", None) or 1
-        self._fit = _Fit(threading.get_ident(), self.model.steps_per_execution, accumulation)
-        self.stop_signal, self._epoch = None, _Epoch()
+        self._fit = _Fit(
+            thread=threading.get_ident(),
+            steps_per_execution=self.model.steps_per_execution,
+            accumulation=accumulation,
+        )
+        self.stop_signal = None
+        self._epoch = _Epoch()
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         """Join the run. Other callbacks have loaded their checkpoints by now."""
-        fit, epochs = self._fit, self.params["epochs"]
+        fit = self._fit
+        epochs = self.params["epochs"]
         self._epoch = _Epoch(epoch, is_last=epoch + 1 == epochs)
         if fit.has_joined:
             return
         if self.params["steps"]:
             fit.steps = epochs * self.params["steps"] // fit.accumulation
             left = (epochs - epoch) * self.params["steps"] // fit.accumulation
-            fit.steps_done = int(fit.steps) - left
+            fit.steps_done = int(fit.steps - left)
         if self.model.built and (self._batch_size or not self._is_planned):
             self._join((self._batch_size or 0) * fit.accumulation)
         elif self._learning_rate is not None:
             self.model.optimizer.learning_rate = float(self._learning_rate(0.0))
 
-    def _join(self, step_samples: int) -> Session:
-        fit, options = self._fit, self._options
+    def _join(self, step_samples: int) -> length.TrainerSession:
+        fit = self._fit
+        options = self._options
         if options.get("group") is None:  # before a run with other names exists
             refuse_replicas(self.model)
         if self.params.get("verbose"):
             callbacks = checked(options.get("callbacks", (log_events,)))
             options = options | {"callbacks": (*callbacks, show_progress)}
         count = "trainer" if self._is_planned else "samples"  # both are examples
-        steps = length.Steps(fit.steps, fit.steps_done, step_samples)
+        steps = length.Steps(planned=fit.steps, done=fit.steps_done, samples=int(step_samples))
         session = length.TrainerSession(self.model, self._mailbox, options, count, steps)
-        self.session = fit.session = session
-        state, self._state, fit.has_joined = self._state, dict[str, Any](), True
+        self.session = session
+        fit.session = session
+        fit.has_joined = True
+        state = self._state
+        self._state = dict[str, Any]()
         try:
             if state:
                 session.load_state_dict(state)
@@ -201,7 +229,7 @@ class GradientMailCallback(keras.callbacks.Callback):
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
         """Count the batches so far. If the run is over, this one is the last."""
         self._advance(batch)
-        self._epoch.begun = self._capped(batch + self._fit.at_once)
+        self._epoch.begun = self._capped(batch + self._fit.steps_per_execution)
         if self._fit.has_ended or (self.session and self.session.stopping):
             self.model.stop_training = True
 
@@ -214,18 +242,20 @@ class GradientMailCallback(keras.callbacks.Callback):
             self._finish_if(is_last=self._epoch.is_last and batches == self.params["steps"])
 
     def _capped(self, batches: int) -> int:
-        """``steps_per_execution`` makes a batch's number overshoot."""
+        """Limit ``batches`` to the epoch's length, which ``steps_per_execution`` may overshoot."""
         return min(batches, self.params["steps"] or batches)
 
     def _advance(self, batches: int) -> None:
         """Pass the optimizer's steps in the epoch's first ``batches`` batches to the session."""
-        fit, session = self._fit, self.session
+        fit = self._fit
+        session = self.session
         if batches <= self._epoch.batches:
             return
         self._count(batches)
         if not fit.step_samples:
             fit.step_samples = round(self._epoch.batch_size) * fit.accumulation
-            session = session or self._join(fit.step_samples)  # TensorFlow builds a model only now
+            if session is None:  # TensorFlow builds a model only now
+                session = self._join(fit.step_samples)
             if not self._is_planned:
                 length.warn_if_short(session, fit.steps, fit.step_samples, "samples")
         if fit.final_weights:
@@ -236,7 +266,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             for left in range(steps, 0, -1):
                 samples = max(fit.samples // left, 1)
                 fit.samples -= samples
-                session.step(samples=fit.step_samples if self._is_planned else samples, loss=loss)
+                session.count_step(fit.step_samples if self._is_planned else samples, loss)
             self._set_rate(session)
 
     def _count(self, batches: int) -> None:
@@ -245,21 +275,24 @@ class GradientMailCallback(keras.callbacks.Callback):
             epoch.batch_size = self._batch_size or self._samples_in_epoch() / batches
             epoch.count_at = batches + COUNT_EVERY
         samples = round(epoch.batch_size * batches)
-        self._fit.without_loss.append((epoch, batches, samples, samples - epoch.samples))
+        added = samples - epoch.samples
+        self._fit.without_loss.append(_Reading(epoch, batches, samples, added))
         self._fit.batches += batches - epoch.batches
-        self._fit.samples += samples - epoch.samples
-        epoch.batches, epoch.samples = batches, samples
+        self._fit.samples += added
+        epoch.batches = batches
+        epoch.samples = samples
 
     def _next_loss(self) -> float | None:
-        """The loss of the oldest count that lacks one, if Keras has logged it.
+        """The loss of the oldest reading that lacks one, if Keras has logged it.
 
-        None is left out, since ``SameBatches`` compares the nodes' losses by their position.
+        No loss is left out, since ``SameBatches`` compares the nodes' losses by their position.
         """
         epoch, batches, samples, added = self._fit.without_loss[0]
         if batches not in epoch.mean_losses:
             return None
         self._fit.without_loss.popleft()
-        mean, before = epoch.mean_losses.pop(batches), epoch.loss
+        mean = epoch.mean_losses.pop(batches)
+        before = epoch.loss
         epoch.loss = (mean or 0.0) * samples
         if mean is None or self._batch_size or added <= 0:
             return mean  # a user's ``train_step`` need not log a running mean
@@ -268,7 +301,8 @@ class GradientMailCallback(keras.callbacks.Callback):
     def _samples_in_epoch(self) -> float:
         for metric in self.model.metrics:
             is_loss = metric.name == "loss" and isinstance(metric, keras.metrics.Mean)
-            if is_loss and (count := float(metric.count.numpy())):
+            count = float(metric.count.numpy()) if is_loss else 0.0
+            if count:
                 return count
         self._leave(publish=False)
         raise ValueError(
@@ -300,13 +334,17 @@ class GradientMailCallback(keras.callbacks.Callback):
             self._finish_if(is_last=epoch.is_last or self.model.stop_training)
 
     def on_test_batch_begin(self, batch: int, logs: Any = None) -> None:
-        """After a signal, end the validation: the checkpoint needs the time."""
+        """Note whose weights are validated. After a signal, stop: the checkpoint needs the time."""
+        fit = self._fit
+        if batch == 0 and fit.session is not None and fit.commit_checksum is not None:
+            fit.session.note_weights(are_commit=self._checksum() == fit.commit_checksum)
         if self.session is not None and self.session.stop_signal:
             self.model.stop_evaluating = True
 
     def on_test_end(self, logs: Any = None) -> None:
         """Pass a validation on to the run, under the names that ``fit`` gives its results."""
-        pass_evaluation(self._fit.session, {f"val_{name}": x for name, x in (logs or {}).items()})
+        results = {f"val_{name}": value for name, value in (logs or {}).items()}
+        pass_evaluation(self._fit.session, results)
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         """Leave the run if the training ends here. Then skip to a validation that is due."""
@@ -314,7 +352,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._finish_if(is_last=self._epoch.is_last or self.model.stop_training)
         fit = self._fit
         *_, before, last = fit.validated
-        if fit.has_ended and 0 < epoch - last < last - before:
+        is_validation_pending = 0 < epoch - last < last - before
+        if fit.has_ended and is_validation_pending:
             fit.final_weights = fit.final_weights or self.model.get_weights()
             self.model.stop_training = False
         self._epoch.checksum = self._checksum()
@@ -325,11 +364,14 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._leave(publish=self._checksum() == self._epoch.checksum)
 
     def _checksum(self) -> int:
-        return hash(tuple(x.numpy().tobytes() for x in self.model.trainable_weights[-2:]))
+        last_layer = self.model.trainable_weights[-2:]
+        return hash(tuple(weight.numpy().tobytes() for weight in last_layer))
 
     def _finish_if(self, *, is_last: bool) -> None:
         """End the training if the run is over, or if the batch before ``is_last``."""
-        session, fit, epoch = self.session, self._fit, self._epoch
+        session = self.session
+        fit = self._fit
+        epoch = self._epoch
         if session is None or not (is_last or session.stopping):
             return
         self.model.stop_training = True
@@ -337,6 +379,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             return
         fit.has_ended = session.stopping
         self._leave(publish=True)
+        fit.commit_checksum = self._checksum()
         if session.progress == 1 and length.has_end(session, fit.steps) and not epoch.is_last:
             logger.warning(
                 "the run has ended in this node's epoch %d of %d: fit counts only its own batches. "
@@ -347,7 +390,8 @@ class GradientMailCallback(keras.callbacks.Callback):
             )
 
     def _leave(self, *, publish: bool) -> None:
-        session, self.session = self.session, None
+        session = self.session
+        self.session = None
         if session is not None:
             session.__exit__(None if publish else BaseException, None, None)
             self.stop_signal = session.stop_signal
