@@ -1,4 +1,7 @@
-"""The only state that the training thread and the loop's thread share.
+"""The only state that a node's training thread and its loop's thread share.
+
+No task of the loop refers to the ``Learner``, and training never reads the syncer's state. Dealt
+positions have a handoff of their own for each loader, in the package ``data``.
 
 The training thread posts snapshots and takes arrivals (fetched commits); the loop does the reverse.
 Most fields have one writer. The rest change only by atomic operations. The loop adds to
@@ -20,6 +23,8 @@ from gradientmail.backend.base import Array, Backend
 from gradientmail.events import Event
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
+from gradientmail.learner.counts import Counts
+from gradientmail.learner.length import Length
 from gradientmail.run import Fragment, arrays_over
 from gradientmail.runtime.buffers import Take
 from gradientmail.runtime.pages import touch
@@ -151,6 +156,13 @@ class Handoff:
     """For each fragment, the commit last written into the model. The loop fills it at joining."""
     samples: int = 0
     """The run's samples in the anchors at joining."""
+    rounds_seen: int = -1
+    """The newest round whose commit the model holds."""
+    counts: Counts = field(default_factory=lambda: Counts(fragments=0))
+    """The learner's steps and samples. It replaces this object and ``length`` when it is made."""
+    length: Length = field(default_factory=lambda: Length(total=None, committed=0))
+    signal: int | None = None
+    """The signal of ``stop_on`` that has come. Any thread may set it."""
     outbox: deque[Outgoing] = field(default_factory=deque)
     events: deque[Event] = field(default_factory=deque)
     plan: Plan = field(default_factory=Plan)
@@ -174,6 +186,8 @@ class Handoff:
     repairs: deque[Repair] = field(default_factory=deque)
     blanks: dict[int, Blank] = field(default_factory=dict)
     """The prepared snapshot buffers, by fragment."""
+    records: tuple[RoundRecord, ...] = ()
+    """The run's recent records, the newest last. The model may not hold their commits yet."""
     others: tuple[int, int] = (-1, 0)
     """A round's number, and how many other learners have published a snapshot for that round."""
     shares_data: bool = False
@@ -194,6 +208,20 @@ class Handoff:
     _bell: queue.SimpleQueue[None] = field(default_factory=queue.SimpleQueue)
     """Wakes a waiting learner. It is a queue because Ctrl-C could leave a lock held, which would
     hang the loop."""
+
+    def progress(self) -> float | None:
+        """The share of the run's ``total_samples`` that is done; None if it has no length."""
+        return self.length.progress(self.counts.tokens)
+
+    def has_ended(self) -> bool:
+        """Whether the model holds the run's last round, or this node was taken out."""
+        stop_round = self.stop_round
+        is_stopped = stop_round is not None and self.rounds_seen >= stop_round
+        return self.length.is_reached or is_stopped or self.is_out
+
+    def is_stopping(self) -> bool:
+        """Whether the training loop should end."""
+        return self.signal is not None or self.has_ended()
 
     def let_go(self) -> None:
         """Release the queued buffers. Call it after the loop has ended."""

@@ -83,12 +83,14 @@ class Learner:
             now,
             blocks,
         )
-        self.rounds_seen = rounds_held(handoff.anchors)
+        self._handoff.rounds_seen = rounds_held(handoff.anchors)
         self._length = Length(run.algorithm.total_samples, handoff.samples)
         self.seed, self._is_flushing = secrets.randbits(SEED_BITS), False
         self._ended_at: float | None = None
         """The step at which the run was first found ended; infinity after the warning."""
         self.counts = Counts(len(run.fragments))
+        handoff.counts = self.counts
+        handoff.length = self._length
         self.step_time = StepTime()
         self.published_at = 0
         """The step of the last snapshot. Of a burst the first counts, even if the rest was late."""
@@ -112,8 +114,16 @@ class Learner:
         """The calls that are using the model. A signal handler may interrupt one with another."""
         self._settled: tuple[Version, ...] = ()
         self.has_left = False
-        self.signal: int | None = None
-        """The signal of ``stop_on`` that has come. Any thread may set it, through ``hurry``."""
+
+    @property
+    def rounds_seen(self) -> int:
+        """The newest round whose commit the model holds."""
+        return self._handoff.rounds_seen
+
+    @property
+    def signal(self) -> int | None:
+        """The signal of ``stop_on`` that has come, if any."""
+        return self._handoff.signal
 
     # Every step
 
@@ -179,18 +189,17 @@ class Learner:
 
     def outlook(self) -> Outlook:
         """The state of the run now."""
-        live, samples = max(self._handoff.live, 1), self._length.committed
-        stopping = self.signal is not None or self._has_ended()
-        progress = self._length.progress(self.counts.tokens)
-        return Outlook(self.rounds_seen, live, stopping, samples, self.signal, progress, self.seed)
-
-    def _has_ended(self) -> bool:
-        stop = self._handoff.stop_round
-        is_stopped = stop is not None and self.rounds_seen >= stop
-        return self._length.is_reached or is_stopped or self._handoff.is_out
+        handoff = self._handoff
+        live = max(handoff.live, 1)
+        stopping = handoff.is_stopping()
+        samples = self._length.committed
+        progress = handoff.progress()
+        return Outlook(
+            handoff.rounds_seen, live, stopping, samples, handoff.signal, progress, self.seed
+        )
 
     def _check_overrun(self) -> None:
-        if not self._has_ended():
+        if not self._handoff.has_ended():
             self._ended_at = None
         elif self._ended_at is None:
             self._ended_at = self.counts.step
@@ -357,7 +366,7 @@ class Learner:
         merged = arrival.merged + (mine.merged_steps if mine else 0)
         if arrival.version is None:  # unreadable, but the steps that it merged must not count again
             own.base_steps, own.base_tokens = own.base_steps + taken[0], own.base_tokens + taken[1]
-            self.rounds_seen = max(self.rounds_seen, record.round)
+            self._handoff.rounds_seen = max(self.rounds_seen, record.round)
             return
         # Use the origin only once. If Ctrl-C makes this method run again, the model may already
         # hold the commit.
@@ -372,7 +381,9 @@ class Learner:
             self._parameters.apply(arrival.staged, mixing=kept)
         anchors[p] = arrival.version
         replaced = self.counts.restart(p, taken=taken, kept=kept)
-        self.rounds_seen = max(self.rounds_seen, record.round)  # a retried commit arrives late
+        self._handoff.rounds_seen = max(
+            self.rounds_seen, record.round
+        )  # a retried commit arrives late
         self.counts.commit(p, merged, replaced)
         self._length.commit(record.samples_so_far, self.counts.tokens)
         event = Aligned(
@@ -473,7 +484,7 @@ class Learner:
 
     def hurry(self, signal: int) -> None:
         """The process will soon be killed: wait no more in ``step``, and flush when leaving."""
-        self.signal = self.signal or signal
+        self._handoff.signal = self.signal or signal
 
     def _most_in_flight(self) -> int:
         """In a flush, all fragments go out without waiting: others can merge them later."""

@@ -9,7 +9,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.backend import backend_for
-from gradientmail.clock import MonotonicClock, at_once, inline
+from gradientmail.clock import at_once, inline
 from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
 from gradientmail.diagnostics.model import model_warnings
@@ -113,19 +113,31 @@ class Host:
         return Terms(learner.name, run.algorithm, node.settings.shortest_poll, run.manifest.unit)
 
     def _peers(self, run: Run) -> Peers:
-        handoff, watch = self.handoff, self.node.watch
-        self._loans = loans = Loans(self.node, self.learner, handoff, MonotonicClock())
-        self.thread.submit(loans.run())
+        """What shared queues and barriers may ask of this node, and tell it."""
+        handoff = self.handoff
+        self._loans = Loans(self.node, handoff, self.thread.notify)
+        self.thread.submit(self._loans.run())
 
         def is_ending() -> bool:
-            last, total = handoff.stop_round, run.algorithm.total_samples
-            is_over = handoff.is_out or (last is not None and watch.next_round > last)
-            if total and (latest := watch.progress.latest):
-                is_over |= latest.samples_so_far >= total
-            return is_over or handoff.failure is not None or self.learner.signal is not None
+            if handoff.is_out or handoff.failure is not None or handoff.signal is not None:
+                return True
+            if not handoff.records:
+                return False
+            latest = handoff.records[-1]
+            stop_round = handoff.stop_round
+            if stop_round is not None and latest.round >= stop_round:
+                return True
+            return latest.samples_so_far >= (run.algorithm.total_samples or math.inf)
 
-        idle = loans.idle if self._leader is None else None
-        return Peers(is_ending=is_ending, has_read=loans.add, idle=idle)
+        idle = self._idle if self._leader is None else None
+        return Peers(is_ending=is_ending, has_read=self._loans.add, idle=idle)
+
+    def _idle(self, reader: str | None) -> None:
+        """Publish all steps while ``reader`` waits at its queue's end. None ends the wait."""
+        self.handoff.is_idle = reader is not None
+        if reader is not None and not self.learner.has_left:
+            self._loans.drain(reader)
+            self.learner.publish_ahead()
 
     def _start(self, request: Request) -> Joiner:
         """Check the arguments, bind the model, and start the loop thread."""
@@ -178,7 +190,11 @@ class Host:
             read = await self.thread.offload(lambda: [float(one) for one in described.losses])
             losses, first = tuple(filter(math.isfinite, read)), self.first_batches
             own = Start(
-                self.learner.name, described.digest, losses, described.examples, first.cursor
+                self.node.settings.learner,
+                described.digest,
+                losses,
+                described.examples,
+                first.cursor,
             )
             if (event := await compare(self.node.exchange, own, counts)) and not self._has_warned:
                 self._has_warned = True
@@ -269,7 +285,7 @@ class Host:
 
     def _is_left_out(self) -> bool:
         """Whether ``stop --node`` or the guard drops this node's steps. Each warns by itself."""
-        records = list(self.node.watch.progress.history.values())
+        records = self.handoff.records
         parts = filter(None, (record.part_of(self.learner.name) for record in records))
         return self.handoff.is_out or any(part.scale == 0 for part in parts)
 
@@ -333,15 +349,16 @@ class Host:
             self.thread.call(inline(announce), ABANDON_SECONDS)
 
     def _closed(self, *, clean: bool) -> Closed:
-        counts, outlook = self.learner.counts, self.learner.outlook()
+        handoff = self.handoff
+        counts = handoff.counts
         return Closed(
-            learner=self.learner.name,
-            rounds_seen=outlook.rounds_seen,
+            learner=self.node.settings.learner,
+            rounds_seen=handoff.rounds_seen,
             clean=clean,
             merged_share=counts.merged_share(),
             steps=counts.step - counts.resumed_at,
-            reason=_reason(outlook) if clean else "",
-            progress=outlook.progress,
+            reason=_reason(handoff) if clean else "",
+            progress=handoff.progress(),
         )
 
     def _sign_off(self, patience: float, *, finish: bool) -> None:
@@ -366,8 +383,10 @@ class Host:
         self._pool.trim()
 
 
-def _reason(outlook: Outlook) -> str:
+def _reason(handoff: Handoff) -> str:
     """Why a session has closed, for ``Closed``."""
-    if outlook.progress == 1:
+    if handoff.progress() == 1:
         return "finished"
-    return "signal" if outlook.signal else "stopped" if outlook.stopping else "program"
+    if handoff.signal:
+        return "signal"
+    return "stopped" if handoff.has_ended() else "program"

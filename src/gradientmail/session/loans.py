@@ -6,13 +6,13 @@ mailbox. ``patterns/ledger.py`` has the rest of the protocol.
 """
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
-from gradientmail.clock import Clock
 from gradientmail.exchange import layout
 from gradientmail.exchange.layout import Marker, Note
 from gradientmail.learner.handoff import Handoff
-from gradientmail.learner.learner import Learner
 from gradientmail.syncer.node import Node
 
 LOOKAHEAD_STEPS = 2
@@ -28,13 +28,20 @@ DROPPED_SHARE = 0.25
 class Loans:
     """The units that a node has read, and whose steps no commits hold yet.
 
-    The coroutines run on the loop's thread, and the rest on the training thread.
+    Only the loop's thread touches this state. ``add`` and ``drain`` pass their news to it.
     """
 
-    def __init__(self, node: Node, learner: Learner, handoff: Handoff, clock: Clock) -> None:
-        self._mailbox, self._settings = node.exchange.mailbox, node.settings
-        self._learner, self._handoff, self._clock = learner, handoff, clock
-        self._prefix = layout.notes_prefix(learner.name, node.token)
+    def __init__(
+        self, node: Node, handoff: Handoff, notify: Callable[[Callable[[], None]], None]
+    ) -> None:
+        """``notify`` has the loop's thread call a function."""
+        self._mailbox = node.exchange.mailbox
+        self._settings = node.settings
+        self._clock = node.context.clock
+        self._handoff = handoff
+        self._counts = handoff.counts
+        self._notify = notify
+        self._prefix = layout.notes_prefix(node.settings.learner, node.token)
         self._last_steps: dict[Marker, int] = {}
         """For each unit, the last step that may train on it."""
         self._steps: dict[Marker, tuple[int, int]] = {}
@@ -47,38 +54,36 @@ class Loans:
     def add(self, marker: Marker) -> None:
         """The training thread has read a unit to its end."""
         self._handoff.has_queue = True
-        self._note_read(marker, LOOKAHEAD_STEPS)
+        self._notify(partial(self._note_read, marker, self._counts.step, LOOKAHEAD_STEPS))
 
-    def _note_read(self, marker: Marker, ahead: int) -> None:
+    def _note_read(self, marker: Marker, step: int, ahead: int) -> None:
         """Units that are reported at one step share the steps since the report before."""
-        counts = self._learner.counts
-        steps = self._newest.get(marker.holder, (counts.resumed_at, counts.resumed_at))
-        if (step := counts.step) > steps[1]:
-            steps = steps[1], step
-        self._steps[marker] = self._newest[marker.holder] = steps
+        first_step = self._counts.resumed_at
+        begun, ended = self._newest.get(marker.holder, (first_step, first_step))
+        if step > ended:
+            begun = ended
+            ended = step
+        self._steps[marker] = begun, ended
+        self._newest[marker.holder] = begun, ended
         self._last_steps[marker] = step + ahead
 
     def _is_dropped(self, marker: Marker) -> bool:
         after, last = self._steps[marker]
-        return self._learner.counts.dropped_among(after, last) > DROPPED_SHARE * (last - after)
+        return self._counts.dropped_among(after, last) > DROPPED_SHARE * (last - after)
 
-    def idle(self, reader: str | None) -> None:
-        """Publish all steps while ``reader`` waits at its queue's end. None ends the wait."""
-        self._handoff.is_idle = reader is not None
-        if reader is not None and not self._learner.has_left:
-            self._drain(reader)
-            self._learner.publish_ahead()
-
-    def _drain(self, reader: str) -> None:
-        """No further step trains on the units that ``reader`` has read."""
+    def drain(self, reader: str) -> None:
+        """The training thread makes no further step on the units that ``reader`` has read."""
         self._handoff.has_queue = True
-        for marker, step in self._last_steps.copy().items():
-            if marker.holder == reader and step > self._learner.counts.step:
-                self._last_steps[marker] = self._learner.counts.step
+        self._notify(partial(self._end_units, reader, self._counts.step))
+
+    def _end_units(self, reader: str, step: int) -> None:
+        for marker, last_step in self._last_steps.items():
+            if marker.holder == reader:
+                self._last_steps[marker] = min(last_step, step)
 
     async def run(self) -> None:
         """Work until the node ends. Without a queue, the time between listings doubles."""
-        clock, counts, settings = self._clock, self._learner.counts, self._settings
+        clock, counts, settings = self._clock, self._counts, self._settings
         began, listed_step, due = None, counts.step, 0.0
         while True:
             await clock.sleep(max(settings.shortest_poll, 0 if self._handoff.has_queue else 0.1))
@@ -97,16 +102,16 @@ class Loans:
         await self._list()
         noted = {note.marker for note in self._notes}
         # If no step has followed the request for the next unit, nothing was fetched early.
-        just_now = self._learner.counts.step + LOOKAHEAD_STEPS
+        just_now = self._counts.step + LOOKAHEAD_STEPS
         ended = {
             one.holder
             for one, at in self._last_steps.items()
             if at == just_now and one not in noted
         }
-        if not self._learner.outlook().stopping:
+        if not self._handoff.is_stopping():
             ended |= {note.reader for note in self._notes if note.state == "idle"}
         for reader in ended:
-            self._drain(reader)
+            self._end_units(reader, self._counts.step)
         await self._settle()
 
     async def _list(self) -> None:
@@ -117,13 +122,13 @@ class Loans:
             ahead = LOOKAHEAD_STEPS + WORKER_STEPS * len({note.reader for note in notes})
             for marker in filter(None, (note.marker for note in notes)):
                 if marker not in self._last_steps:
-                    self._note_read(marker, ahead)
+                    self._note_read(marker, self._counts.step, ahead)
 
     async def _settle(self) -> None:
         """Mark units as finished or free, then delete the markers and notes that have served."""
         async with self._turn:
-            step, number = self._learner.counts.committed(), self._learner.rounds_seen
-            read = self._last_steps.copy()
+            step, number = self._counts.committed(), self._handoff.rounds_seen
+            read = self._last_steps
             dropped = set(filter(self._is_dropped, read))
             done = {one for one, last in read.items() if last <= step} - dropped
             put, body, settled = self._mailbox.put_if_absent, str(number).encode(), done | dropped
@@ -132,7 +137,7 @@ class Loans:
                 *(put(layout.marker_key(one, free=True), b"") for one in dropped),
             )
             gone = {note.reader for note in self._notes if note.state == "left"}
-            gone -= {one.holder for one in self._last_steps.copy().keys() - settled}
+            gone -= {one.holder for one in self._last_steps.keys() - settled}
             served = {note for note in self._notes if note.marker in settled or note.reader in gone}
             if done or served:
                 await self._mailbox.delete(

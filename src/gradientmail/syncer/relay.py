@@ -63,6 +63,7 @@ class Relay:
         handoff.patience = waits.leave(
             context.measurements.slowest(), watch.roster.book.longest_timeout
         )
+        handoff.records = tuple(watch.progress.history.values())
         if handoff.stop_round != watch.stops.round:
             handoff.stop_round = watch.stops.round
             context.announce(StopRequested(round=handoff.stop_round))
