@@ -80,7 +80,7 @@ def node(options: argparse.Namespace, billions: float, folder: str, rank: int) -
             session.step(samples=1)
             waited += time.perf_counter() - began
         anchors = [one.payload for one in session._member.handoff.anchors]  # noqa: SLF001
-        outer = list(session._member.node.closer._tools.holding._outers.values())  # noqa: SLF001
+        outer = list(session._member.node.closer._parts.outer_state._outers.values())  # noqa: SLF001
         kept = {"anchors": size(anchors, mapped=False), "outer state": size(outer, mapped=False)}
         in_files = size(anchors + outer, mapped=True)
         del anchors, outer

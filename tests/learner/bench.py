@@ -11,7 +11,7 @@ from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend import backend_for
 from gradientmail.exchange.records import Manifest, Participant, Ref
 from gradientmail.exchange.sealing import Payload
-from gradientmail.learner.handoff import Arrival, Blank, Handoff, Version
+from gradientmail.learner.handoff import Arrival, Handoff, SnapshotBuffer, Version
 from gradientmail.learner.learner import Learner
 from gradientmail.run import arrays_over, planned, read_run
 from gradientmail.runtime.buffers import BufferPool
@@ -44,17 +44,17 @@ class Bench:
             read_run(manifest),
             self.handoff,
             name="me",
-            make_blank=lambda fragment: self.blank(fragment.index),
+            make_buffer=lambda fragment: self.blank(fragment.index),
             now=lambda: self.now,
         )
 
     def _wake(self) -> None:
         self.woken += 1
 
-    def blank(self, fragment: int) -> Blank:
+    def blank(self, fragment: int) -> SnapshotBuffer:
         theta = self.fragments[fragment].theta
         buffer = theta.blank(self.pool.take)
-        return Blank(buffer, arrays_over(self.backend, buffer, theta))
+        return SnapshotBuffer(buffer, arrays_over(self.backend, buffer, theta))
 
     def version(self, fragment: int, number: int, value: float) -> Version:
         blank = self.blank(fragment)

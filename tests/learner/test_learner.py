@@ -100,7 +100,7 @@ def test_a_snapshot_is_a_copy_of_its_moment_and_names_its_anchor() -> None:
     with torch.no_grad():
         for parameter in bench.model.parameters():
             parameter.zero_()
-    for name, array in outgoing.blank.arrays.items():
+    for name, array in outgoing.copy.arrays.items():
         assert torch.equal(array, before[name])
 
 

@@ -36,7 +36,7 @@ def test_the_loop_sleeps_until_the_step_has_copied(steps):
 def test_heavy_work_waits_for_the_step_but_not_for_long(monkeypatch, kind, copies, waited):
     with session_of() as session, monkeypatch.context() as patch:
         thread, handoff, clock = session._member.thread, session._member.handoff, threading.local()
-        thread.call(session._member.node.fetcher._blanks.prepare())
+        thread.call(session._member.node.fetcher._snapshot_buffers.prepare())
 
         def now():
             return getattr(clock, "seconds", 0)
@@ -55,7 +55,7 @@ def test_the_next_buffer_is_warm_before_the_delta_is_computed(monkeypatch):
     found, computed, make_delta = [], threading.Event(), publishing.make_delta
 
     def noting(*args, **options):
-        found.append(list(session._member.handoff.blanks))
+        found.append(list(session._member.handoff.snapshot_buffers))
         computed.set()
         return make_delta(*args, **options)
 

@@ -30,7 +30,7 @@ from gradientmail.syncer import deltas
 from gradientmail.syncer.closing import collecting, sweeping, term
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.election import Election
-from gradientmail.syncer.closing.outer_state import Holding
+from gradientmail.syncer.closing.outer_state import OuterStateCache
 from gradientmail.syncer.closing.sweeping import Sweeper
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.publishing import Publisher
@@ -187,20 +187,20 @@ def applies_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def drops_momentum_on_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def outer(self: Holding, record: RoundRecord, _: Any) -> Payload | None:
+    async def outer(self: OuterStateCache, record: RoundRecord, _: Any) -> Payload | None:
         return self._outers.get(record.fragment)
 
-    monkeypatch.setattr(Holding, "_outer", outer)
+    monkeypatch.setattr(OuterStateCache, "_outer", outer)
 
 
 def keeps_its_state_while_others_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Holding._outer
+    whole = OuterStateCache._outer
 
-    async def outer(self: Holding, record: RoundRecord, fragment: Any) -> Payload | None:
+    async def outer(self: OuterStateCache, record: RoundRecord, fragment: Any) -> Payload | None:
         return self._outers.get(record.fragment) or await whole(self, record, fragment)
 
-    monkeypatch.setattr(Holding, "_outer", outer)
-    monkeypatch.setattr(Holding, "clear", lambda _: None)
+    monkeypatch.setattr(OuterStateCache, "_outer", outer)
+    monkeypatch.setattr(OuterStateCache, "clear", lambda _: None)
 
 
 def adopts_without_comparing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -347,7 +347,7 @@ def makes_the_delta_of_a_snapshot_again(monkeypatch: pytest.MonkeyPatch) -> None
     """It was written over the copy of the parameters, so that the second one is these."""
     whole = Publisher._make_delta
 
-    def make(self: Publisher, outgoing: Outgoing) -> deltas.Delta:
+    def make(self: Publisher, outgoing: Outgoing) -> deltas.DeltaPayload:
         whole(self, outgoing)
         return whole(self, outgoing)
 

@@ -21,7 +21,7 @@ from gradientmail.learner.handoff import Outgoing
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.syncer import publishing
-from gradientmail.syncer.deltas import Delta
+from gradientmail.syncer.deltas import DeltaPayload
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode
 
@@ -99,13 +99,13 @@ def test_what_is_stored_lies_where_it_was_made(
 
     With ``mixing`` steps are not carried over, and a delta lies where the snapshot was taken.
     """
-    deltas, written = list[Delta](), list[Mapping[str, torch.Tensor]]()
+    deltas, written = list[DeltaPayload](), list[Mapping[str, torch.Tensor]]()
     over = list[bool]()
     make, move = publishing.make_delta, OuterStep.__call__
 
-    def make_delta(node, outgoing: Outgoing, **how: Any) -> Delta:
+    def make_delta(node, outgoing: Outgoing, **how: Any) -> DeltaPayload:
         deltas.append(make(node, outgoing, **how))
-        over.append(lie_in(outgoing.blank.arrays, place(deltas[-1].buffer)))
+        over.append(lie_in(outgoing.copy.arrays, place(deltas[-1].buffer)))
         return deltas[-1]
 
     def moves(self: OuterStep, backend: Backend, specs: Any, change: Transition, take: Any):

@@ -8,7 +8,7 @@ from tests.syncer.worlds import World, happened, train_until
 from gradientmail import DiLoCo, events
 from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.syncer.closing.waiting import Waiting
+from gradientmail.syncer.closing.waiting import SnapshotWaiter
 from gradientmail.testing.virtual_time import run_virtual
 
 SLOW = 10
@@ -24,7 +24,7 @@ class SlowCommit(WrappedMailbox):
 def test_the_wait_for_the_next_round_begins_again(monkeypatch):
     world = World(DiLoCo(8, 4, in_flight=2, sync_warmup=0))
     closer, newcomer = world.node("closer", wrap=SlowCommit), world.node("newcomer")
-    look_around = Waiting._look_around
+    look_around = SnapshotWaiter._look_around
 
     async def find_the_newcomer(self, collector):
         if (collector.number, world.archive.rounds()) == (SLOW + 1, SLOW):
@@ -38,7 +38,7 @@ def test_the_wait_for_the_next_round_begins_again(monkeypatch):
         await closer.kill()
         await newcomer.kill()
 
-    monkeypatch.setattr(Waiting, "_look_around", find_the_newcomer)
+    monkeypatch.setattr(SnapshotWaiter, "_look_around", find_the_newcomer)
     run_virtual(main)
     record = json.loads(world.archive.ever[layout.round_key(SLOW + 1)][0])
     assert [one.learner for one in happened(closer, events.LearnerAppeared)] == ["newcomer"]

@@ -55,15 +55,26 @@ class Checkpoint:
 
         The arrays are copies. Together they are at most as large as the model.
         """
-        learner, counts = self.learner, self.learner.counts
+        learner = self.learner
+        counts = self.learner.counts
         arrays: dict[str, Array] = {}
         rows: list[dict[str, Any]] = []
         for fragment, version in zip(self.run.fragments, self.anchors, strict=True):
             trained = counts.step - counts.fragments[fragment.index].overwritten_at
-            row = version.number, version.payload.ref.sha256, *counts.unmerged(fragment.index)
-            rows.append(dict(zip(_FRAGMENT, (*row, trained), strict=True)))
+            steps, tokens = counts.unmerged(fragment.index)
+            anchor = version.payload.ref.sha256
+            rows.append(
+                {
+                    "version": version.number,
+                    "anchor": anchor,
+                    "steps": steps,
+                    "tokens": tokens,
+                    "trained": trained,
+                }
+            )
             if trained or learner.keeps_steps():
-                arrays.update(_copied(self.parameters, self.backend, fragment)[1])
+                _, copies = _copied(self.parameters, self.backend, fragment)
+                arrays.update(copies)
         return {
             "format": FORMAT,
             "run": self.run.manifest.checkpoint_id,
@@ -86,7 +97,7 @@ class Checkpoint:
     # Restoring
 
     def adopted(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
-        """``state``; or, if it is of a run that this one was forked from, its counterpart here.
+        """Convert a state of a run that this one was forked from; return any other unchanged.
 
         A fragment keeps its local steps if they began from this run's parameters.
         """
@@ -95,12 +106,14 @@ class Checkpoint:
         if manifest.parent is None or state["run"] not in manifest.parent.lineage:
             return state
         saved = {row.get("anchor"): row for row in state["fragments"] if isinstance(row, Mapping)}
-        rows, names = list[dict[str, Any]](), set[str]()
+        rows = list[dict[str, Any]]()
+        names = set[str]()
         for fragment, version in zip(self.run.fragments, self.anchors, strict=True):
             anchor = version.payload.ref.sha256
-            blank = dict(zip(_FRAGMENT, (0, anchor, 0, 0, 0), strict=True))
-            rows.append({**saved.get(anchor, blank), "version": version.number})
-            names |= {spec.name for spec in fragment.specs if anchor in saved}
+            untrained = {"anchor": anchor, "steps": 0, "tokens": 0, "trained": 0}
+            rows.append({**saved.get(anchor, untrained), "version": version.number})
+            if anchor in saved:
+                names.update(spec.name for spec in fragment.specs)
         arrays = {name: array for name, array in state["parameters"].items() if name in names}
         own = {"run": manifest.checkpoint_id, "in_flight": list[int](), "fragments": rows}
         return {**state, **own, "parameters": arrays}
@@ -108,7 +121,7 @@ class Checkpoint:
     def outdated(self, state: Mapping[str, Any]) -> CheckpointOutdated | None:
         """The warning for a checked state that is many periods behind the run."""
         versions = [row["version"] for row in state["fragments"]]
-        saved = min(version * len(versions) + p for p, version in enumerate(versions)) - 1
+        saved = min(version * len(versions) + index for index, version in enumerate(versions)) - 1
         periods = (self.learner.rounds_seen - saved) // len(versions)
         return CheckpointOutdated(round=saved, periods=periods) if periods >= OLD_PERIODS else None
 
@@ -123,8 +136,10 @@ class Checkpoint:
                 "then train"
             )
         rows = self._checked(state)
-        numbers = (row["version"] * len(rows) + p for p, row in enumerate(rows) if row["steps"])
-        return [number for number in numbers if number <= self.learner.rounds_seen]
+        rounds = (
+            row["version"] * len(rows) + index for index, row in enumerate(rows) if row["steps"]
+        )
+        return [round_number for round_number in rounds if round_number <= self.learner.rounds_seen]
 
     def restore(
         self, state: Mapping[str, Any], history: Mapping[int, RoundRecord]
@@ -135,29 +150,29 @@ class Checkpoint:
         comes before anything is changed.
         """
         rows = state["fragments"]
-        saved = [self._saved(p, state["parameters"]) for p in range(len(rows))]
+        saved = [self._saved(index, state["parameters"]) for index in range(len(rows))]
         counts: list[tuple[int, int, int]] = []
         replaced: dict[int, int] = {}  # by fragment, the local steps that a commit replaces
-        for p, (row, version) in enumerate(zip(rows, self.anchors, strict=True)):
+        for index, (row, version) in enumerate(zip(rows, self.anchors, strict=True)):
             share = 1.0  # the weight of the saved parameters
-            if self._is_kept(p, row, state):
+            if self._is_kept(index, row, state):
                 counts.append((row["steps"], row["tokens"], row["trained"]))
             else:
                 share = self.run.algorithm.mixing if row["version"] != version.number else 0.0
-                record = history.get(row["version"] * len(rows) + p)
-                replaced[p], tokens = _unmerged(row, record, state["learner"])
-                counts.append((int(share * replaced[p]), int(share * tokens), 0))
+                record = history.get(row["version"] * len(rows) + index)
+                replaced[index], tokens = _unmerged(row, record, state["learner"])
+                counts.append((int(share * replaced[index]), int(share * tokens), 0))
             # Write the commit again first: the user may have loaded a checkpoint into the model.
             self.parameters.apply(self.parameters.stage(version.arrays))
-            if saved[p] and share:
-                self.parameters.apply(self.parameters.stage(saved[p]), mixing=1.0 - share)
+            if saved[index] and share:
+                self.parameters.apply(self.parameters.stage(saved[index]), mixing=1.0 - share)
         step = state["local_step"]
         self.learner.step_time.seconds = state["step_seconds"]
         self.learner.seed = state.get("seed", self.learner.seed)
         self.learner.resume(step, step - state["since_published"], counts)
         return StateRestored(
             local_step=step,
-            kept=tuple(p for p in range(len(rows)) if p not in replaced),
+            kept=tuple(index for index in range(len(rows)) if index not in replaced),
             moved=tuple(replaced),
             steps_replaced=max(replaced.values(), default=0),
         )
@@ -168,7 +183,7 @@ class Checkpoint:
         _check("state", {"seed": 0, **state}, {"seed": int})  # states of 0.2.0 have none
         if state["format"] != FORMAT:
             raise ValueError(f"the state has format {state['format']}; this version reads {FORMAT}")
-        if not all(type(number) is int for number in state["in_flight"]):
+        if not all(type(round_number) is int for round_number in state["in_flight"]):
             raise ValueError(
                 "the state is not what state_dict() returned: its 'in_flight' is "
                 f"{state['in_flight']!r:.80}"
@@ -176,11 +191,11 @@ class Checkpoint:
         rows: list[dict[str, Any]] = state["fragments"]
         if state["run"] != self.run.manifest.checkpoint_id or len(rows) != len(self.run.fragments):
             raise ValueError(_ANOTHER_RUN)
-        for p, (row, version) in enumerate(zip(rows, self.anchors, strict=True)):
-            _check(f"state's fragment {p}", row, _FRAGMENT)
+        for index, (row, version) in enumerate(zip(rows, self.anchors, strict=True)):
+            _check(f"state's fragment {index}", row, _FRAGMENT)
             if row["version"] > version.number:
                 raise ValueError(
-                    f"the state was saved at version {row['version']} of fragment {p}, and the "
+                    f"the state was saved at version {row['version']} of fragment {index}, and the "
                     f"mailbox has version {version.number}: the mailbox was rolled back, or is a "
                     "different copy of the run, or holds a new run from the same initial weights. "
                     "Train on without load_state_dict"
@@ -192,41 +207,42 @@ class Checkpoint:
         return rows
 
     def _check_names(self, rows: list[dict[str, Any]], arrays: Mapping[str, Array]) -> None:
-        names = [{spec.name for spec in fragment.specs} for fragment in self.run.fragments]
-        saved = [own for own, row in zip(names, rows, strict=True) if row["trained"]]
-        for found, what in (
-            (arrays.keys() - set().union(*names), "has parameters that the run does not have"),
-            (
-                set().union(*saved) - arrays.keys(),
-                "lacks parameters that had local steps when it was saved",
-            ),
-        ):
-            if found:
-                listed = ", ".join(sorted(map(repr, found))[:5]) + ", ..." * (len(found) > 5)
-                raise ValueError(
-                    f"the state {what}: {listed}; pass what state_dict() returned, unchanged. Save "
-                    "it whole, as torch.save does: torch.distributed.checkpoint loads only a part"
-                )
+        known: set[str] = set()
+        trained: set[str] = set()
+        for fragment, row in zip(self.run.fragments, rows, strict=True):
+            names = {spec.name for spec in fragment.specs}
+            known |= names
+            if row["trained"]:
+                trained |= names
+        if unknown := arrays.keys() - known:
+            raise _wrong_names("has parameters that the run does not have", unknown)
+        if missing := trained - arrays.keys():
+            raise _wrong_names("lacks parameters that had local steps when it was saved", missing)
 
-    def _is_kept(self, p: int, row: Mapping[str, Any], state: Mapping[str, Any]) -> bool:
+    def _is_kept(self, index: int, row: Mapping[str, Any], state: Mapping[str, Any]) -> bool:
         """Whether the fragment keeps its local steps.
 
         It loses them if it has a newer commit. It also loses them if the learner id has changed
         while the fragment has a snapshot in flight. The run may still merge that snapshot under the
         old id, and the steps would count twice.
         """
-        if row["version"] != self.anchors[p].number:
+        if row["version"] != self.anchors[index].number:
             return False
-        pending = (number for number in state["in_flight"] if number > self.learner.rounds_seen)
-        sent = any(self.run.schedule.fragment(number) == p for number in pending)
+        pending = (
+            round_number
+            for round_number in state["in_flight"]
+            if round_number > self.learner.rounds_seen
+        )
+        sent = any(self.run.schedule.fragment(round_number) == index for round_number in pending)
         return state["learner"] == self.learner.name or not sent
 
-    def _saved(self, p: int, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
+    def _saved(self, index: int, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
         found = {}
-        for spec in self.run.fragments[p].specs:
+        for spec in self.run.fragments[index].specs:
             if spec.name not in arrays:
                 continue
-            array, own = arrays[spec.name], self.anchors[p].arrays[spec.name]
+            array = arrays[spec.name]
+            own = self.anchors[index].arrays[spec.name]
             if not isinstance(array, type(own)):
                 raise TypeError(
                     f"the state's {spec.name!r} is a {type(array).__module__}."
@@ -274,9 +290,20 @@ _ANOTHER_RUN = (
 )
 
 
+def _wrong_names(fault: str, names: set[str]) -> ValueError:
+    listed = ", ".join(sorted(map(repr, names))[:5])
+    if len(names) > 5:
+        listed += ", ..."
+    return ValueError(
+        f"the state {fault}: {listed}; pass what state_dict() returned, unchanged. Save "
+        "it whole, as torch.save does: torch.distributed.checkpoint loads only a part"
+    )
+
+
 def _unmerged(row: Mapping[str, int], record: RoundRecord | None, learner: str) -> tuple[int, int]:
     """The steps and tokens of a saved fragment that the commit ``record`` does not hold."""
-    if record is None or (part := record.part_of(learner)) is None:
+    part = None if record is None else record.part_of(learner)
+    if part is None:
         return row["steps"], row["tokens"]
     return max(row["steps"] - part.steps, 0), max(row["tokens"] - part.tokens, 0)
 

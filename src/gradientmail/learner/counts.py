@@ -31,8 +31,10 @@ class Counts:
     """A learner's totals, and each fragment's share of them."""
 
     def __init__(self, fragments: int) -> None:
-        self.step = self.tokens = 0
-        """The learner's totals. ``step`` goes on after a restart; ``tokens`` only counts up."""
+        self.step = 0
+        """The learner's steps, including those before a restart from a checkpoint."""
+        self.tokens = 0
+        """A running count of samples. Only the difference between two readings has a meaning."""
         self.fragments = [FragmentCounts() for _ in range(fragments)]
         self.resumed_at = 0
         self.in_transit = 0
@@ -40,12 +42,18 @@ class Counts:
         self.restored = (0,) * fragments
         """By fragment, the unmerged steps that a checkpoint brought into this session."""
         self._dropped: tuple[tuple[int, int], ...] = ()
-        """Sorted and apart: the steps after the first number, up to the second."""
+        """Sorted, disjoint ranges of dropped steps: after the first number, up to the second."""
 
     def unmerged(self, fragment: int) -> tuple[int, int]:
         """The steps and samples in the fragment's delta."""
-        own = self.fragments[fragment]
-        return self.step - own.base_steps, self.tokens - own.base_tokens
+        counters = self.fragments[fragment]
+        return self.step - counters.base_steps, self.tokens - counters.base_tokens
+
+    def deduct(self, fragment: int, steps: int, tokens: int) -> None:
+        """Take steps out of the fragment's delta, since an unreadable commit has merged them."""
+        counters = self.fragments[fragment]
+        bases = counters.base_steps + steps, counters.base_tokens + tokens
+        counters.base_steps, counters.base_tokens = bases  # Ctrl-C must not part these two
 
     def restart(self, fragment: int, *, taken: tuple[int, int] = (0, 0), kept: float = 0.0) -> int:
         """Count a write of a commit that has merged ``taken`` steps and samples.
@@ -53,31 +61,36 @@ class Counts:
         The fragment keeps the share ``kept`` of the other steps, at the same samples per step.
         Returns the number of those other steps.
         """
-        own, (steps, tokens) = self.fragments[fragment], self.unmerged(fragment)
-        steps, tokens = max(steps - taken[0], 0), max(tokens - taken[1], 0)
+        counters = self.fragments[fragment]
+        steps, tokens = self.unmerged(fragment)
+        taken_steps, taken_tokens = taken
+        steps = max(steps - taken_steps, 0)
+        tokens = max(tokens - taken_tokens, 0)
         kept_steps = math.floor(kept * steps)
-        own.base_steps = self.step - kept_steps
-        own.base_tokens = self.tokens - tokens * kept_steps // max(steps, 1)
-        own.overwritten_at = self.step
+        counters.base_steps = self.step - kept_steps
+        counters.base_tokens = self.tokens - tokens * kept_steps // max(steps, 1)
+        counters.overwritten_at = self.step
         return steps
 
     def commit(self, fragment: int, merged: int, later: int) -> None:
         """After ``restart``, count the ``merged`` steps, which ``later`` ones have followed."""
-        own = self.fragments[fragment]
-        own.merged += merged
+        counters = self.fragments[fragment]
+        held, _ = self.unmerged(fragment)
+        counters.merged += merged
         if merged:  # later steps that the fragment has not kept are not worth waiting for
-            self.in_transit += min(later - self.unmerged(fragment)[0], USUAL_DELAY)
-            own.committed = self.step - later if self.unmerged(fragment)[0] else self.step
-        elif self.unmerged(fragment)[0] < LEAST_HELD * (self.step - own.committed):
-            self._drop(own.committed, own.base_steps)
+            self.in_transit += min(later - held, USUAL_DELAY)
+            counters.committed = self.step - later if held else self.step
+        elif held < LEAST_HELD * (self.step - counters.committed):
+            self._drop(counters.committed, counters.base_steps)
 
     def _drop(self, after: int, last: int) -> None:
         apart = list[tuple[int, int]]()
-        for other in self._dropped:
-            if other[1] < after or last < other[0]:
-                apart.append(other)
+        for start, end in self._dropped:
+            if end < after or last < start:
+                apart.append((start, end))
             else:
-                after, last = min(after, other[0]), max(last, other[1])
+                after = min(after, start)
+                last = max(last, end)
         self._dropped = tuple(sorted([*apart, (after, last)])[-MOST_DROPPED:])
 
     def dropped_among(self, after: int, last: int) -> int:
@@ -86,24 +99,29 @@ class Counts:
 
     def committed(self) -> int:
         """The step up to which commits hold the training of all fragments, unless dropped."""
-        return min(one.committed for one in self.fragments)
+        return min(counters.committed for counters in self.fragments)
 
     def resume(self, step: int, rows: Sequence[tuple[int, int, int]]) -> None:
         """Go on from a checkpoint: each fragment's steps, samples, and steps since its commit."""
         self.tokens = max(tokens for _, tokens, _ in rows)
         self.fragments = [
             FragmentCounts(
-                step - steps, self.tokens - tokens, step - trained, committed=step - steps
+                base_steps=step - steps,
+                base_tokens=self.tokens - tokens,
+                overwritten_at=step - trained,
+                committed=step - steps,
             )
             for steps, tokens, trained in rows
         ]
         self.restored = tuple(steps for steps, _, _ in rows)
-        self.step = self.resumed_at = step
+        self.resumed_at = step
+        self.step = step
 
     def merged_share(self) -> float | None:
         """The share of this session's steps that have reached a commit; None without steps."""
         made = sum(self.made())
-        return min(sum(one.merged for one in self.fragments) / made, 1.0) if made else None
+        merged = sum(counters.merged for counters in self.fragments)
+        return min(merged / made, 1.0) if made else None
 
     def made(self) -> list[int]:
         """By fragment, the steps that this session could have got merged."""

@@ -5,8 +5,8 @@ positions have a handoff of their own for each loader, in the package ``data``.
 
 The training thread posts snapshots and takes arrivals (fetched commits); the loop does the reverse.
 Most fields have one writer. The rest change only by atomic operations. The loop adds to
-``repairs``, ``blanks`` and ``arrivals``, and the training thread removes from them. The loop also
-removes a blank that is no longer needed, and an arrival that a newer commit supersedes.
+``repairs``, ``snapshot_buffers`` and ``arrivals``, and the training thread removes from them. The
+loop also removes a buffer that is no longer needed, and an arrival that a newer commit supersedes.
 
 The loop sets ``news`` after each change, and the training thread clears it before reading. So the
 training thread may read a change twice, but never misses one.
@@ -31,7 +31,7 @@ from gradientmail.runtime.pages import touch
 
 
 @dataclass(frozen=True, slots=True)
-class Blank:
+class SnapshotBuffer:
     """A payload buffer for one fragment's parameters, and arrays that view it.
 
     Its pages are already mapped, so a copy into it causes no page faults.
@@ -42,7 +42,7 @@ class Blank:
 
     @classmethod
     def of(cls, fragment: Fragment, backend: Backend, take: Take) -> Self:
-        """Allocate a blank, and touch all its pages. Safe on any thread."""
+        """Allocate a snapshot buffer, and touch all its pages. Safe on any thread."""
 
         def warm(nbytes: int) -> memoryview:
             buffer = take(nbytes)
@@ -58,7 +58,7 @@ class Version:
     """One committed version of a fragment, held on the host. Its values are never modified."""
 
     number: int
-    """0 for the initial parameters."""
+    """The number of the fragment's commits so far; 0 for the initial parameters."""
     payload: Payload
     arrays: dict[str, Array]
     """Host arrays over ``payload``. If the payload moves to a file, the loop replaces them."""
@@ -66,7 +66,10 @@ class Version:
 
 def rounds_held(versions: Sequence[Version]) -> int:
     """The newest round such that ``versions``, one of each fragment, hold all commits up to it."""
-    return min(one.number * len(versions) + p for p, one in enumerate(versions)) - 1
+    first_missing = min(
+        version.number * len(versions) + fragment for fragment, version in enumerate(versions)
+    )
+    return first_missing - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,11 +85,11 @@ class Outgoing:
     step_seconds: float
     final: bool
     anchor: Version
-    blank: Blank
+    copy: SnapshotBuffer
     ready: Callable[[], None]
-    """Blocks until the copy in ``blank`` is complete. Safe on any thread."""
+    """Blocks until ``copy`` is complete. Safe on any thread."""
     started: float
-    """``time.perf_counter`` at the copy."""
+    """The reading of ``time.perf_counter`` at the copy."""
     metrics: Mapping[str, tuple[Any, int]] = field(default_factory=dict)
     """Each metric's sum and count since the last snapshot.
 
@@ -113,11 +116,11 @@ class Arrival:
 
     record: RoundRecord
     version: Version | None
-    """None if the commit's parameters cannot be read. The round then counts as seen, and the
+    """The commit's parameters. None if they cannot be read: the round counts as seen, and the
     fragment stays unchanged."""
     staged: Mapping[str, Array]
     origin: Origin | None = None
-    """None if ``carry`` does not apply to this commit."""
+    """Where the learner's unmerged steps began; None if ``carry`` does not apply to this commit."""
     merged: int = 0
     """The learner's steps in earlier commits of the fragment, which this one has superseded."""
 
@@ -131,11 +134,11 @@ class Repair(NamedTuple):
     """The tensors that were not finite. It is empty if the delta could not be computed."""
 
 
-class Plan(NamedTuple):
+class PublishPlan(NamedTuple):
     """When the learner means to publish next. Others' snapshots can make that sooner."""
 
     round: int | None = None
-    """None while the learner waits for a commit."""
+    """The round to publish; None while the learner waits for a commit."""
     due_seconds: float = 0.0
     """Seconds until the round is due, counted from when the learner made this plan."""
     step_seconds: float = 0.0
@@ -165,7 +168,7 @@ class Handoff:
     """The signal of ``stop_on`` that has come. Any thread may set it."""
     outbox: deque[Outgoing] = field(default_factory=deque)
     events: deque[Event] = field(default_factory=deque)
-    plan: Plan = field(default_factory=Plan)
+    plan: PublishPlan = field(default_factory=PublishPlan)
     exchange_share: float = 0.0
     """The share of the learner's time that ``step`` spends on the exchange."""
     copy_seconds: float = 0.0
@@ -184,7 +187,7 @@ class Handoff:
     news: bool = False
     arrivals: deque[Arrival] = field(default_factory=deque)
     repairs: deque[Repair] = field(default_factory=deque)
-    blanks: dict[int, Blank] = field(default_factory=dict)
+    snapshot_buffers: dict[int, SnapshotBuffer] = field(default_factory=dict)
     """The prepared snapshot buffers, by fragment."""
     records: tuple[RoundRecord, ...] = ()
     """The run's recent records, the newest last. The model may not hold their commits yet."""
@@ -223,9 +226,9 @@ class Handoff:
         """Whether the training loop should end."""
         return self.signal is not None or self.has_ended()
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Release the queued buffers. Call it after the loop has ended."""
-        for queued in (self.outbox, self.arrivals, self.blanks):
+        for queued in (self.outbox, self.arrivals, self.snapshot_buffers):
             queued.clear()
 
     # The loop's side
@@ -275,4 +278,7 @@ class Handoff:
 
     def announce_in_step(self, event: Event) -> None:
         """Call the callbacks inside ``step``, so that they act before the next optimizer step."""
-        (self.announce if self.tell_here is None else self.tell_here)(event)
+        if self.tell_here is None:
+            self.announce(event)
+        else:
+            self.tell_here(event)

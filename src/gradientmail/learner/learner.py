@@ -1,12 +1,13 @@
 """The training half of a node: counts steps, takes snapshots, and writes commits into the model.
 
-Everything here runs on the training thread, without I/O or an event loop. The module ``due``
+Everything here runs on the training thread, without I/O or an event loop. ``timing.due``
 decides when to publish. If nothing is due, ``step`` only updates two counters.
 """
 
 import contextlib
 import math
 import secrets
+from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
 from time import perf_counter
@@ -18,11 +19,12 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.counts import Counts
 from gradientmail.learner.handoff import (
     Arrival,
-    Blank,
     Handoff,
+    Origin,
     Outgoing,
-    Plan,
+    PublishPlan,
     Repair,
+    SnapshotBuffer,
     Version,
     rounds_held,
 )
@@ -58,6 +60,16 @@ class Outlook(NamedTuple):
     seed: int = 0
 
 
+def _work_off[T](entries: deque[T], apply: Callable[[T], None]) -> None:
+    """Apply all queued entries. Each stays queued until then, so that Ctrl-C cannot lose it."""
+    while waiting := tuple(entries):  # a copy, since the loop may remove an entry at any moment
+        entry = waiting[0]
+        del waiting  # or it would keep replaced commits alive
+        apply(entry)
+        with contextlib.suppress(ValueError):  # the loop has replaced it meanwhile
+            entries.remove(entry)
+
+
 class Learner:
     """The training thread's state. Made and used by that thread alone."""
 
@@ -68,24 +80,28 @@ class Learner:
         handoff: Handoff,
         *,
         name: str,
-        make_blank: Callable[[Fragment], Blank],
+        make_buffer: Callable[[Fragment], SnapshotBuffer],
         carry: float = 0.0,
         poll_interval: float = 0.0,
         now: Callable[[], float] = perf_counter,
         blocks: bool = True,
     ) -> None:
         """The model holds the handoff's anchors. Unless it ``blocks``, the caller must wait."""
-        self._parameters, self._run, self._handoff = parameters, run, handoff
-        self._algorithm, self._schedule = run.algorithm, run.schedule
-        self.name, self._make_blank, self._carry = name, make_blank, run.carry(carry)
-        self._timer, self._now, self._blocks = (
-            SnapshotTimer(run.timing, poll_interval, now),
-            now,
-            blocks,
-        )
+        self._parameters = parameters
+        self._run = run
+        self._handoff = handoff
+        self._algorithm = run.algorithm
+        self._schedule = run.schedule
+        self.name = name
+        self._make_buffer = make_buffer
+        self._carry = run.carry(carry)
+        self._timer = SnapshotTimer(run.timing, poll_interval, now)
+        self._now = now
+        self._blocks = blocks
         self._handoff.rounds_seen = rounds_held(handoff.anchors)
         self._length = Length(run.algorithm.total_samples, handoff.samples)
-        self.seed, self._is_flushing = secrets.randbits(SEED_BITS), False
+        self.seed = secrets.randbits(SEED_BITS)
+        self._is_flushing = False
         self._ended_at: float | None = None
         """The step at which the run was first found ended; infinity after the warning."""
         self.counts = Counts(len(run.fragments))
@@ -94,22 +110,29 @@ class Learner:
         self.step_time = StepTime()
         self.published_at = 0
         """The step of the last snapshot. Of a burst the first counts, even if the rest was late."""
-        self._last_published = self._furthest = -1
-        """The last published round, and the highest one ever. A repair lowers only the former."""
+        self._last_published = -1
+        """The last published round. A repair lowers it."""
+        self._highest_published = -1
+        """The highest round that was ever published."""
         self._published: tuple[tuple[int, int], ...] = ()
         """The round and step of the last ``in_flight`` snapshots."""
         self._finals: set[int] = set()
         """The rounds of the final snapshots."""
-        self._put_back: tuple[int, tuple[str, ...]] | None = None
+        self._last_repair: tuple[int, tuple[str, ...]] | None = None
         """At the last repair: the newest round seen, and the tensors that were not finite."""
         self._sending: Outgoing | None = None
         """Holds a snapshot between copying and posting, so that Ctrl-C cannot lose it."""
-        self._began, self._busy, self._waited = now(), 0.0, 0.0
+        self._began = now()
+        self._busy = 0.0
+        """The seconds that all calls of ``act`` have taken."""
+        self._waited = 0.0
+        """The seconds for which the present step has waited for a commit."""
         self._metrics: dict[str, tuple[object, int]] = {}
         self._sent_metrics: Mapping[str, tuple[object, int]] = {}
         self._copy_time = CopyTime()
         self._checks_steps = type(parameters).check_step is not Parameters.check_step
         self._act_at: float = 0
+        """The step at which ``step`` next has work to do, unless news comes first."""
         self._users = 0
         """The calls that are using the model. A signal handler may interrupt one with another."""
         self._settled: tuple[Version, ...] = ()
@@ -177,7 +200,8 @@ class Learner:
                     self.take_news()
             self._check_overrun()
             self._plan()
-        self._busy, self._waited = self._busy + self._now() - entered, 0.0
+        self._busy = self._busy + self._now() - entered
+        self._waited = 0.0
 
     def add_samples(self, samples: int) -> None:
         """Add the samples that other ranks had in the steps counted so far."""
@@ -203,9 +227,10 @@ class Learner:
             self._ended_at = None
         elif self._ended_at is None:
             self._ended_at = self.counts.step
-        elif (steps := self.counts.step - self._ended_at) >= OVERRUN_STEPS:
+        elif self.counts.step - self._ended_at >= OVERRUN_STEPS:
+            overrun = int(self.counts.step - self._ended_at)
             self._ended_at = NEVER
-            self._handoff.announce(StopIgnored(steps=int(steps)))
+            self._handoff.announce(StopIgnored(steps=overrun))
 
     def gap(self) -> int:
         """Steps from the last published round to the next one, at the present pace."""
@@ -230,17 +255,24 @@ class Learner:
 
     def _plan(self) -> None:
         """Decide at which step to act next, and tell the loop when the next round is due."""
-        handoff, step, seconds = self._handoff, self.counts.step, self.step_time.seconds
-        due, number = self._due_at(), next_round(self._counters())
-        trained = self.counts.fragments[self._schedule.fragment(number)].overwritten_at + 1
-        plan, before = Plan(step_seconds=seconds), handoff.plan
+        handoff = self._handoff
+        step = self.counts.step
+        step_seconds = self.step_time.seconds
+        due = self._due_at()
+        round_number = next_round(self._counters())
+        trained_at = self.counts.fragments[self._schedule.fragment(round_number)].overwritten_at + 1
+        plan = PublishPlan(step_seconds=step_seconds)
+        old_plan = handoff.plan
         if math.isfinite(due):
-            plan = Plan(number, (due - max(step, trained)) * seconds, seconds)
+            plan = PublishPlan(
+                round_number, (due - max(step, trained_at)) * step_seconds, step_seconds
+            )
         handoff.plan = plan
         handoff.exchange_share = self._busy / max(self._now() - self._began, 1e-9)
-        if plan.round != before.round:
+        if plan.round != old_plan.round:
             handoff.wake()
-        self._act_at = min(due, self._waits_at(), NEVER if self.step_time.is_settled else step + 1)
+        timed_at = NEVER if self.step_time.is_settled else step + 1
+        self._act_at = min(due, self._waits_at(), timed_at)
 
     def take_news(self) -> None:
         """Make the requested repairs and apply new commits. If the loop failed, raise its error."""
@@ -249,12 +281,8 @@ class Learner:
             self._take_notice()
             if handoff.failure is not None:
                 raise handoff.failure
-            for queued, take in ((handoff.repairs, self._repair), (handoff.arrivals, self._align)):
-                # An entry stays queued until it is in the model, so that Ctrl-C cannot lose it.
-                while (entry := next(iter(tuple(queued)), None)) is not None:
-                    take(entry)  # type: ignore[arg-type]
-                    with contextlib.suppress(ValueError):  # the loop has replaced it meanwhile
-                        queued.remove(entry)  # type: ignore[arg-type]
+            _work_off(handoff.repairs, self._repair)
+            _work_off(handoff.arrivals, self._align)
         except BaseException:  # also Ctrl-C, after which a notebook may train on
             handoff.news = True
             raise
@@ -266,42 +294,48 @@ class Learner:
             rounds_seen=self.rounds_seen,
             last_published=self._last_published,
             published_at=self.published_at,
-            overwritten_at=tuple(one.overwritten_at for one in self.counts.fragments),
+            overwritten_at=tuple(fragment.overwritten_at for fragment in self.counts.fragments),
         )
 
     def _due_at(self) -> float:
         if self._handoff.is_out:
             return NEVER
         counters = self._counters()
-        number, others = self._handoff.others
-        closing = number == next_round(counters) and others >= enough_others(
-            self._algorithm.quorum_size, self._handoff.live
-        )
-        closing |= self._timer.shares_step(next_round(counters))
-        in_flight, least = self._algorithm.in_flight, self._least_gap()
+        round_number = next_round(counters)
+        their_round, others = self._handoff.others
+        enough = enough_others(self._algorithm.quorum_size, self._handoff.live)
+        is_about_to_close = their_round == round_number and others >= enough
+        closing = is_about_to_close or self._timer.shares_step(round_number)
+        in_flight = self._algorithm.in_flight
+        least = self._least_gap()
         due = due_at(counters, self._schedule, in_flight, closing=closing, least=least)
         if self._length.was_reached:  # the few steps before a loop notices must not reach the model
             due = max(due, self.counts.resumed_at + OVERRUN_STEPS)
         return max(due, held_back_until(counters, self._run.timing, self._handoff.stop_round))
 
     def _least_gap(self) -> float:
-        number, made = next_round(self._counters()), self.counts.step - self.published_at
-        return self._timer.least_gap(number, made, self.step_time.seconds)
+        round_number = next_round(self._counters())
+        made = self.counts.step - self.published_at
+        return self._timer.least_gap(round_number, made, self.step_time.seconds)
 
     def _publish(self, *, final: bool) -> None:
-        handoff, number = self._handoff, next_round(self._counters())
-        fragment, started = self._run.fragments[self._schedule.fragment(number)], perf_counter()
-        self._timer.published(number)
+        handoff = self._handoff
+        round_number = next_round(self._counters())
+        fragment = self._run.fragments[self._schedule.fragment(round_number)]
+        started = perf_counter()
+        self._timer.published(round_number)
         handoff.copy_seconds = self._copy_time.mark(self.counts.step, self._busy)
-        handoff.publishing = number  # set first, or the loop would replace the blank
-        blank = handoff.blanks.pop(fragment.index, None) or self._make_blank(fragment)
-        ready, metrics = self._parameters.snapshot(blank.arrays, self._metrics)
+        handoff.publishing = (
+            round_number  # set first, or the loop would replace the snapshot buffer
+        )
+        buffer = handoff.snapshot_buffers.pop(fragment.index, None) or self._make_buffer(fragment)
+        ready, metrics = self._parameters.snapshot(buffer.arrays, self._metrics)
         if self.counts.step in dict(self._published).values() and not self._is_flushing:
             metrics = self._sent_metrics  # each round of a step reports its loss
         self._sent_metrics = metrics
         steps, tokens = self.counts.unmerged(fragment.index)
         self._sending = Outgoing(
-            round=number,
+            round=round_number,
             fragment=fragment.index,
             local_step=self.counts.step,
             steps=steps,
@@ -310,7 +344,7 @@ class Learner:
             step_seconds=self.step_time.seconds,
             final=final,
             anchor=handoff.anchors[fragment.index],
-            blank=blank,
+            copy=buffer,
             ready=ready,
             started=started,
             metrics=metrics,
@@ -336,7 +370,7 @@ class Learner:
             return False
         counters = self._counters()
         if self._is_flushing and self._carry:  # carried steps also count as training
-            bases = tuple(one.base_steps for one in self.counts.fragments)
+            bases = tuple(fragment.base_steps for fragment in self.counts.fragments)
             counters = replace(counters, overwritten_at=bases)
         return self.counts.step >= due_at(counters, self._schedule, in_flight, closing=True)
 
@@ -345,55 +379,67 @@ class Learner:
         outgoing = self._sending
         if outgoing is None:
             return
-        pair = (outgoing.round, outgoing.local_step)
-        if pair not in self._published:
-            self._published = (*self._published, pair)[-self._most_in_flight() :]
+        snapshot = (outgoing.round, outgoing.local_step)
+        if snapshot not in self._published:
+            self._published = (*self._published, snapshot)[-self._most_in_flight() :]
         self._last_published = outgoing.round
         if not self._timer.shares_step(outgoing.round):
             self.published_at = outgoing.local_step
-        self._furthest = max(self._furthest, self._last_published)
+        self._highest_published = max(self._highest_published, self._last_published)
         self._handoff.post(outgoing)
         self._sending = None
 
     # Aligning
 
     def _align(self, arrival: Arrival) -> None:
-        record, p, anchors = arrival.record, arrival.record.fragment, self._handoff.anchors
+        """Write a commit into the model, and count which of the learner's steps it holds."""
+        record = arrival.record
+        fragment = record.fragment
+        anchors = self._handoff.anchors
         sent_at = dict(self._published).get(record.round)
         self._timer.aligned(record, None if sent_at is None else self.counts.step - sent_at)
-        mine, own = record.part_of(self.name), self.counts.fragments[p]
-        taken, kept = (mine.steps, mine.tokens) if mine else (0, 0), self._algorithm.mixing
-        merged = arrival.merged + (mine.merged_steps if mine else 0)
+        own_part = record.part_of(self.name)
+        taken = (own_part.steps, own_part.tokens) if own_part else (0, 0)
+        merged = arrival.merged + (own_part.merged_steps if own_part else 0)
         if arrival.version is None:  # unreadable, but the steps that it merged must not count again
-            own.base_steps, own.base_tokens = own.base_steps + taken[0], own.base_tokens + taken[1]
+            self.counts.deduct(fragment, *taken)
             self._handoff.rounds_seen = max(self.rounds_seen, record.round)
             return
+
         # Use the origin only once. If Ctrl-C makes this method run again, the model may already
         # hold the commit.
-        origin, arrival.origin = arrival.origin, None
-        if origin is not None and origin.anchor is anchors[p]:
-            taken, kept = (origin.steps, origin.tokens), self._share_to_carry(record, origin.steps)
+        origin = arrival.origin
+        arrival.origin = None
+        if origin is not None and origin.anchor is anchors[fragment]:
+            taken = origin.steps, origin.tokens
+            kept_share = self._write_with_carry(arrival, origin)
         else:
-            origin = None
-        if origin is not None and kept:
-            kept *= self._parameters.carry_over(arrival.staged, origin.staged, kept)
-        else:
-            self._parameters.apply(arrival.staged, mixing=kept)
-        anchors[p] = arrival.version
-        replaced = self.counts.restart(p, taken=taken, kept=kept)
-        self._handoff.rounds_seen = max(
-            self.rounds_seen, record.round
-        )  # a retried commit arrives late
-        self.counts.commit(p, merged, replaced)
+            kept_share = self._algorithm.mixing
+            self._parameters.apply(arrival.staged, mixing=kept_share)
+        anchors[fragment] = arrival.version
+
+        replaced = self.counts.restart(fragment, taken=taken, kept=kept_share)
+        # A commit that was retried arrives after newer ones.
+        self._handoff.rounds_seen = max(self.rounds_seen, record.round)
+        self.counts.commit(fragment, merged, replaced)
         self._length.commit(record.samples_so_far, self.counts.tokens)
         event = Aligned(
             round=record.round,
-            fragment=p,
+            fragment=fragment,
             version=record.version,
             steps_replaced=replaced,
             waited_seconds=self._waited,
         )
         self._handoff.announce(event)
+
+    def _write_with_carry(self, arrival: Arrival, origin: Origin) -> float:
+        """Write a commit, plus a share of the movement since ``origin``. Return that share."""
+        carry_share = self._share_to_carry(arrival.record, origin.steps)
+        if not carry_share:
+            self._parameters.apply(arrival.staged, mixing=0.0)
+            return 0.0
+        carried = self._parameters.carry_over(arrival.staged, origin.staged, carry_share)
+        return carry_share if carried else 0.0  # else the backend wrote the plain commit
 
     def _share_to_carry(self, record: RoundRecord, merged: int) -> float:
         """How much of the steps after the ``merged`` ones stays. A flush keeps all of them."""
@@ -410,32 +456,37 @@ class Learner:
         predates the last repair. If it names none, a new snapshot is due at once, because the round
         might never close without one.
         """
-        number, anchors = repair.round, self._handoff.anchors
-        is_fresh = (number, repair.local_step) in self._published
-        sick = set(self._parameters.not_finite())
-        bad = sick.union(repair.not_finite if is_fresh else ())
+        round_number = repair.round
+        anchors = self._handoff.anchors
+        is_fresh = (round_number, repair.local_step) in self._published
+        not_finite_now = set(self._parameters.not_finite())
+        spoiled = not_finite_now.union(repair.not_finite if is_fresh else ())
         for fragment, version in enumerate(anchors):
-            if bad & version.arrays.keys():
+            if spoiled & version.arrays.keys():
                 self._parameters.apply(self._parameters.stage(version.arrays))
                 anchors[fragment] = replace(version)  # a new object: see ``Origin.anchor``
                 self.counts.restart(fragment)
-        self._last_published = self._handoff.publishing = min(self._last_published, number - 1)
-        for pair in [pair for pair in self._published if pair[0] >= number]:
-            self._published = tuple(other for other in self._published if other != pair)
+        self._last_published = min(self._last_published, round_number - 1)
+        self._handoff.publishing = self._last_published
+        for snapshot in self._published:
+            sent_round, sent_at = snapshot
+            if sent_round < round_number:
+                continue
+            self._published = tuple(other for other in self._published if other != snapshot)
             if not repair.not_finite:
-                self.published_at = min(self.published_at, pair[1] - self._schedule.gap(pair[0]))
-        if bad:
+                self.published_at = min(self.published_at, sent_at - self._schedule.gap(sent_round))
+        if spoiled:
             # Report at once: the user must reset NaN optimizer state before the next step.
-            tensors = tuple(sorted(bad))
+            tensors = tuple(sorted(spoiled))
             event = ParametersNotFinite(
                 tensors=tensors,
-                round=number,
-                beyond=tuple(sorted(bad - sick)),
-                again=(self.rounds_seen, tensors) == self._put_back,
+                round=round_number,
+                beyond=tuple(sorted(spoiled - not_finite_now)),
+                again=(self.rounds_seen, tensors) == self._last_repair,
                 local_buffers=self._parameters.local_buffers,
                 averaged=tuple(name for name in tensors if name in self._parameters.averaged),
             )
-            self._put_back = self.rounds_seen, tensors
+            self._last_repair = self.rounds_seen, tensors
             self._handoff.announce_in_step(event)
 
     # Resuming
@@ -451,7 +502,8 @@ class Learner:
         publishes the first uncommitted round next. If the mailbox already holds its snapshot for
         that round, the stored snapshot is used.
         """
-        self.published_at, self._act_at = published_at, 0
+        self.published_at = published_at
+        self._act_at = 0
         self.counts.resume(step, rows)
         self._length.resume(self.counts.tokens)
 
@@ -461,15 +513,19 @@ class Learner:
         """The rounds that this learner published and whose commits the model lacks."""
         if self._handoff.is_out:  # they may never close
             return ()
-        return tuple(number for number, _ in self._published if number > self.rounds_seen)
+        return tuple(
+            round_number for round_number, _ in self._published if round_number > self.rounds_seen
+        )
 
     def _waits_at(self) -> float:
         """The step at which ``step`` starts to wait for a commit; infinity if it will not."""
         overlap = self._algorithm.overlap_steps
-        sent = (at for number, at in self._published if number > self.rounds_seen)
-        return (
-            NEVER if overlap is None or self._handoff.is_out else min(sent, default=NEVER) + overlap
+        if overlap is None or self._handoff.is_out:
+            return NEVER
+        sent_at = (
+            step for round_number, step in self._published if round_number > self.rounds_seen
         )
+        return min(sent_at, default=NEVER) + overlap
 
     def is_ahead(self) -> bool:
         """Whether a round published ``overlap_steps`` or more steps ago is still in flight."""
@@ -487,16 +543,16 @@ class Learner:
         self._handoff.signal = self.signal or signal
 
     def _most_in_flight(self) -> int:
-        """In a flush, all fragments go out without waiting: others can merge them later."""
+        """The limit on rounds in flight. A flush sends all fragments, for others to merge later."""
         return len(self._run.fragments) if self._is_flushing else self._algorithm.in_flight
 
     def begin_to_leave(self) -> None:
         """Take no more steps. In a flush, commits keep all steps from now on."""
         self._handoff.is_copying = False  # a signal handler may have interrupted a step
         self._send()
-        is_visitor = self._length.was_reached and self._furthest < 0
+        came_after_the_end = self._length.was_reached and self._highest_published < 0
         flushes = self._algorithm.flush_on_close or self.signal or self._handoff.has_queue
-        if flushes and not is_visitor:
+        if flushes and not came_after_the_end:
             self._is_flushing = True
             self.take_news()  # or final snapshots would be spent on rounds that have closed
 
@@ -506,12 +562,14 @@ class Learner:
         That is a final snapshot of each fragment in a flush, and any snapshot that was lost.
         """
         flush = self._is_flushing
-        self._finals = {number for number in self._finals if number <= self._last_published}
+        self._finals = {
+            round_number for round_number in self._finals if round_number <= self._last_published
+        }
         # If a final snapshot misses its round, a queue's units stay unfinished, so try again.
         finals = len(self._run.fragments) * (2 if self._handoff.has_queue else 1)
         while True:
             is_owed = flush and len(self._finals) < finals
-            is_lost = next_round(self._counters()) <= self._furthest
+            is_lost = next_round(self._counters()) <= self._highest_published
             # Copies that wait for the link would only take memory.
             most = self._algorithm.in_flight if self._handoff.outbox else self._most_in_flight()
             if not ((is_owed or is_lost) and self._can_publish(most)):
@@ -530,12 +588,13 @@ class Learner:
         for version in self._settled:
             self._parameters.apply(self._parameters.stage(version.arrays))
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Release all buffers and the model; only ``rounds_seen`` and the counts stay usable."""
         self.has_left = True
         if not self._users:
             self._handoff.anchors.clear()
-            self._sending, self._settled = None, ()
+            self._sending = None
+            self._settled = ()
             self._parameters.let_go()
 
     @contextlib.contextmanager
@@ -553,4 +612,4 @@ class Learner:
             if self.has_left and not users:
                 if self._settled:
                     self.settle()
-                self.let_go()
+                self.release()

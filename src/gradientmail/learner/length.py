@@ -3,14 +3,18 @@
 import math
 
 ALMOST = math.nextafter(1.0, 0.0)
+"""The highest progress of a run that is not finished."""
 
 
 class Length:
     """Counts the run's samples. ``own`` is always a reading of the learner's own total."""
 
     def __init__(self, total: int | None, committed: int) -> None:
-        self._total, self.committed = total, committed
-        self._own_at_commit = self._floor = 0
+        self._total = total
+        self.committed = committed
+        self._own_at_commit = 0
+        self._floor = 0
+        """The estimate before the last commit. Progress never falls below it."""
         self.was_reached = self.is_reached
         """Whether the run was finished before this learner joined."""
 
@@ -22,14 +26,15 @@ class Length:
     def commit(self, samples: int, own: int) -> None:
         """Note that the model now holds a commit of so many ``samples``."""
         self._floor = self._estimate(own)
-        self.committed, self._own_at_commit = max(self.committed, samples), own
+        self._own_at_commit = own  # first, so that no sample counts twice after Ctrl-C
+        self.committed = max(self.committed, samples)
 
     def resume(self, own: int) -> None:
         """Leave out the samples of a checkpoint, which commits may have counted."""
         self._own_at_commit = own
 
     def progress(self, own: int) -> float | None:
-        """From 0 to 1, never falling; None if the run has no length.
+        """The share of the run that is done, which never falls; None if the run has no length.
 
         The learner's samples since the last commit count, so that a warmup leaves 0 before the
         first round. Only a commit makes it 1, so that every later node finds the run finished.

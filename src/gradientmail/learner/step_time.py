@@ -3,9 +3,15 @@
 from collections import deque
 from itertools import pairwise
 from statistics import median_low
+from typing import NamedTuple
 
 STRETCHES = 3
 """The step time is the median over this many stretches of steps, so one pause does not count."""
+
+
+class _Moment(NamedTuple):
+    step: int
+    time: float
 
 
 class StepTime:
@@ -17,9 +23,9 @@ class StepTime:
 
     def __init__(self) -> None:
         self._stretches = deque[float](maxlen=STRETCHES)
-        self._began: tuple[int, float] | None = None
+        self._began: _Moment | None = None
         self.seconds = 0.0
-        """0 until two stretches have been timed, unless a checkpoint has set it."""
+        """The usual step time; 0 until two stretches are timed, or a checkpoint has set it."""
 
     @property
     def is_settled(self) -> bool:
@@ -28,16 +34,16 @@ class StepTime:
 
     def mark(self, step: int, now: float) -> None:
         """End a stretch with this step, and begin the next."""
-        if self._began is not None and step > self._began[0]:
-            self._stretches.append((now - self._began[1]) / (step - self._began[0]))
+        if self._began is not None and step > self._began.step:
+            self._stretches.append((now - self._began.time) / (step - self._began.step))
             if len(self._stretches) > 1:
                 self.seconds = median_low(self._stretches)
-        self._began = step, now
+        self._began = _Moment(step, now)
 
     def leave_out(self, seconds: float) -> None:
-        """Do not count a wait."""
+        """Take a wait of so many seconds out of the present stretch."""
         if self._began is not None:
-            self._began = self._began[0], self._began[1] + seconds
+            self._began = self._began._replace(time=self._began.time + seconds)
 
 
 class CopyTime:
@@ -46,7 +52,8 @@ class CopyTime:
     def __init__(self) -> None:
         self._totals = deque[tuple[float, int]](maxlen=8)
         """The seconds and snapshots before each of the last steps that took snapshots."""
-        self._step, self._snapshots = -1, 0
+        self._step = -1
+        self._snapshots = 0
 
     def mark(self, step: int, busy: float) -> float:
         """Count a snapshot, after ``busy`` seconds in all earlier steps. Return the usual time."""
@@ -56,4 +63,7 @@ class CopyTime:
         self._step = step
         if len(self._totals) <= 3:  # the first rounds are slower
             return 0.0
-        return median_low((b - a) / (n - m) for (a, m), (b, n) in pairwise(self._totals))
+        return median_low(
+            (seconds - seconds_before) / (snapshots - snapshots_before)
+            for (seconds_before, snapshots_before), (seconds, snapshots) in pairwise(self._totals)
+        )

@@ -373,11 +373,11 @@ class Host:
         self.thread.stop(BLOCKED_SECONDS)
         if self._has_joined:
             self.node.release()
-        self.handoff.let_go()
+        self.handoff.release()
         if not self._has_joined:
             self.handoff.anchors.clear()
         elif self.thread.was_made_here():
-            self.learner.let_go()
+            self.learner.release()
         else:  # the training thread may be in a step
             self.handoff.fail(SessionClosed(CLOSED))
         self._pool.trim()

@@ -29,7 +29,7 @@ from gradientmail.exchange.nearby import other_runs
 from gradientmail.exchange.records import Manifest, Wanted
 from gradientmail.exchange.sealing import Payload, Sealing
 from gradientmail.learner.checkpoint import differs
-from gradientmail.learner.handoff import Blank, Handoff, rounds_held
+from gradientmail.learner.handoff import Handoff, SnapshotBuffer, rounds_held
 from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.billing import is_private
@@ -158,7 +158,7 @@ class Joiner:
             run,
             self._handoff,
             name=self._settings.learner,
-            make_blank=partial(Blank.of, backend=self._backend, take=self._pool.take),
+            make_buffer=partial(SnapshotBuffer.of, backend=self._backend, take=self._pool.take),
             carry=self._settings.carry,
             poll_interval=self._settings.shortest_poll,
         )

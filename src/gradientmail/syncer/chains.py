@@ -30,12 +30,15 @@ class Missing(PayloadCorrupt):
 
 @dataclass(frozen=True, slots=True)
 class Chains:
-    """Each method raises ``Missing``, or ``PayloadCorrupt`` with the key of a damaged object."""
+    """Reads committed parameters from the mailbox, adding up updates where it must.
+
+    Each method raises ``Missing``, or ``PayloadCorrupt`` with the key of a damaged object.
+    """
 
     run: Run
     exchange: Exchange
     backend: Callable[[], Backend]
-    """Called only if there are updates to add."""
+    """Returns the backend that adds updates. It is called only if there are any."""
     offload: Offload
 
     async def read(
@@ -54,13 +57,13 @@ class Chains:
     async def advance(self, record: RoundRecord, version: int, theta: Payload) -> Payload:
         """The parameters of ``record``, from ``theta`` of an older ``version``."""
         fragment = self.run.fragments[record.fragment]
-        for number in range(version + 1, record.version + 1):
-            link = record if number == record.version else await self._record(fragment, number)
-            if link.update is None or fragment.update is None:
-                raise PayloadCorrupt(f"{link.key} names no update")
-            update = await self._fetch(link.update.payload, fragment.update)
+        for later in range(version + 1, record.version + 1):
+            commit = record if later == record.version else await self._record(fragment, later)
+            if commit.update is None or fragment.update is None:
+                raise PayloadCorrupt(f"{commit.key} names no update")
+            update = await self._fetch(commit.update.payload, fragment.update)
             buffer = await self.offload(self._sum, fragment, theta, update)
-            theta = Payload(link.theta, buffer, fragment.theta.slots)
+            theta = Payload(commit.theta, buffer, fragment.theta.slots)
         if (
             not record.update
             or await self.exchange.sha256(theta.buffer) != record.update.theta_digest
@@ -69,20 +72,23 @@ class Chains:
         return self.exchange.hold(record.theta, theta.buffer, fragment.theta)
 
     async def _record(self, fragment: Fragment, version: int) -> RoundRecord:
-        number = self.run.schedule.round_of(fragment.index, version)
-        if (record := await self.exchange.readable_round(number)) is None:
-            raise PayloadCorrupt(f"{layout.round_key(number)} is missing or damaged")
+        round_number = self.run.schedule.round_of(fragment.index, version)
+        record = await self.exchange.readable_round(round_number)
+        if record is None:
+            raise PayloadCorrupt(f"{layout.round_key(round_number)} is missing or damaged")
         return record
 
     async def _fetch(
-        self, ref: Ref, form: PayloadLayout, download: Download | None = None
+        self, ref: Ref, payload_layout: PayloadLayout, download: Download | None = None
     ) -> Payload:
-        if (payload := await self.exchange.fetch_surely(ref, form, download)) is None:
+        payload = await self.exchange.fetch_surely(ref, payload_layout, download)
+        if payload is None:
             raise Missing(ref.key)
         return payload
 
     def _sum(self, fragment: Fragment, base: Payload, update: Payload) -> memoryview:
-        backend, take = self.backend(), self.exchange.take
+        backend = self.backend()
+        take = self.exchange.take
         buffer = fragment.theta.blank(take)
         apply_update(
             backend,

@@ -40,7 +40,7 @@ class Context:
     observe: Observe
     failures: Failures
     scratch: Scratch | None
-    """None if this node keeps everything in memory."""
+    """The folder for the node's state; None if this node keeps everything in memory."""
     overflow: Scratch | None
     """Takes the deltas of a large round. A node without ``scratch`` may have it too."""
 
@@ -53,9 +53,11 @@ class Context:
         """A buffer for the closer's work on one round, in the scratch folder if there is one."""
         return (self.scratch or self.exchange).take(nbytes)
 
-    async def record(self, number: int) -> RoundRecord | None:
+    async def record(self, round_number: int) -> RoundRecord | None:
         """A round's record, from memory if it is recent; None if it is unreadable."""
-        return self.watch.progress.history.get(number) or await self.exchange.readable_round(number)
+        return self.watch.progress.history.get(round_number) or await self.exchange.readable_round(
+            round_number
+        )
 
     async def store(self, sealed: Sealed) -> Payload:
         """Upload a payload, and time the link."""
@@ -63,25 +65,27 @@ class Context:
             self.exchange.store(sealed), sealed.buffer.nbytes
         )
 
-    async def attempt(self, task: str, work: Callable[[], Awaitable[object]], number: int) -> bool:
-        """Run ``work`` for round ``number`` once, and return whether it succeeded.
+    async def attempt(
+        self, task: str, work: Callable[[], Awaitable[object]], round_number: int
+    ) -> bool:
+        """Run ``work`` for ``round_number`` once, and return whether it succeeded.
 
         After a failure, report it and ``back_off``.
         """
         try:
             await work()
         except Exception as error:
-            self.failures.failed(task, error, number)
+            self.failures.failed(task, error, round_number)
         else:
             self.failures.worked(task)
             return True
-        await self.back_off(task, number)
+        await self.back_off(task, round_number)
         return False
 
-    async def back_off(self, task: str, number: int, *flags: Flag) -> None:
+    async def back_off(self, task: str, round_number: int, *flags: Flag) -> None:
         """Pause after a failure in a round, since another attempt moves whole payloads again.
 
         The pause grows with each failure in a row. The round's commit or one of ``flags`` ends it.
         """
         pause = self.failures.pause(task, self.settings.poll_interval)
-        await self.watch.wait_past(number, pause, *flags)
+        await self.watch.wait_past(round_number, pause, *flags)

@@ -94,54 +94,64 @@ async def find_run(
     If the run has lost its manifest, this raises ``ProtocolError``, because a new manifest could
     differ from the options that running nodes use.
     """
-    learner, poll_interval = settings.learner, settings.poll_interval
+    learner = settings.learner
+    poll_interval = settings.poll_interval
     lease_timeout = settings.lease_timeout
     patience = max(STALLED_POLLS * poll_interval, search.largest / SLOWEST_UPLOAD)
-    longest = poll_interval + min(OUTAGE_SECONDS, lease_timeout / 4)
-    uploads, lease, attempt = _Unchanged(clock), _Unchanged(clock, longest), 0
+    longest_poll = poll_interval + min(OUTAGE_SECONDS, lease_timeout / 4)
+    upload_timer = _StallTimer(clock)
+    lease_timer = _StallTimer(clock, longest_poll)
+    attempt = 0
     for polls in search.polls:
         manifest = await find_manifest(exchange)
         if manifest is not None:
             return manifest
-        count = len(keys := set(filter(_is_init, await exchange.keys(layout.BLOBS_INIT))))
+        keys = set(filter(_is_init, await exchange.keys(layout.BLOBS_INIT)))
+        uploads = len(keys)
         attempt, creator = await exchange.last_claim(None, attempt) or (0, None)
         if creator == learner:
             break
         beats = sorted(await exchange.keys(layout.beats_prefix(creator))) if creator else []
-        quiet = lease.seconds((attempt, count, beats))
-        is_gone = quiet > (lease_timeout if beats else ABSENT_SECONDS)
+        silent_seconds = lease_timer.seconds((attempt, uploads, beats))
+        is_gone = silent_seconds > (lease_timeout if beats else ABSENT_SECONDS)
         if is_gone and beats:  # the creator may renew less often than this node expects
             beat = await exchange.beat(beats[-1]) or Beat()
-            is_gone = quiet > 2 * (beat.every or BEAT_SECONDS)
-        if not attempt or uploads.seconds((attempt, count)) > patience or is_gone:
+            is_gone = silent_seconds > 2 * (beat.every or BEAT_SECONDS)
+        if not attempt or upload_timer.seconds((attempt, uploads)) > patience or is_gone:
             if await exchange.claim(None, attempt + 1, learner):
                 break
         elif beats and creator and is_due(polls, FIRST_REPORT_POLLS):
-            announce(WaitingForCreator(learner=creator, uploads=count))
+            announce(WaitingForCreator(learner=creator, uploads=uploads))
         claim = layout.claim_key(None, max(attempt, 1))
-        if beats and claim not in search.seen and (wanted := await exchange.wanted()):
-            search.seen.add(claim)
-            return wanted
-        if beats and (key := min(keys - search.seen, default=None)):
-            search.seen.add(key)
-            return key
+        if beats and claim not in search.seen:
+            wanted = await exchange.wanted()
+            if wanted:
+                search.seen.add(claim)
+                return wanted
+        unseen = keys - search.seen
+        if beats and unseen:
+            search.seen.add(min(unseen))
+            return min(unseen)
         await clock.sleep(min(settings.shortest_poll * polls, poll_interval))
     return None
 
 
-class _Unchanged:
+class _StallTimer:
     """A timer that restarts when a value changes. It counts up to ``most`` seconds per call."""
 
     def __init__(self, clock: Clock, most: float = math.inf) -> None:
-        self._clock, self._most = clock, most
-        self._since = self._asked = clock.now()
+        self._clock = clock
+        self._most = most
+        self._since = clock.now()
+        self._asked = self._since
         self._value: object = None
 
     def seconds(self, value: object) -> float:
         now = self._clock.now()
         self._since += max(now - self._asked - self._most, 0.0)
         if value != self._value:
-            self._value, self._since = value, now
+            self._value = value
+            self._since = now
         self._asked = now
         return now - self._since
 
@@ -161,8 +171,9 @@ async def create_run(
     payloads that the manifest does not name are deleted. They come from creators that died, or from
     this node if another node's manifest was stored first.
     """
-    fragments, ready = planned(draft.schema, draft.algorithm), dict[int, Sealed]()
-    is_shared = max(one.nbytes for one in draft.buffers) >= CHECKED_BYTES
+    fragments = planned(draft.schema, draft.algorithm)
+    ready = dict[int, Sealed]()
+    is_shared = max(buffer.nbytes for buffer in draft.buffers) >= CHECKED_BYTES
 
     async def seal(index: int) -> Sealed:
         sealing = Sealing(draft.buffers[index], fragments[index].theta)
@@ -171,28 +182,31 @@ async def create_run(
             ready[index] = sealed
         return sealed
 
-    refs = tuple([(await seal(one.index)).ref for one in fragments])
+    refs = tuple([(await seal(fragment.index)).ref for fragment in fragments])
     upload = FirstUpload(exchange, refs, clock, settings.poll_interval, announce)
     with upload.reporting():
         if is_shared:
             await upload.lead(seal)
         else:
-            for one in fragments:
-                await upload.upload(await seal(one.index))
+            for fragment in fragments:
+                await upload.upload(await seal(fragment.index))
     # During the uploads, a launch script may have cleared the address, or a node of a deleted run
     # may have committed.
     await upload.list()
-    if (stored := await find_manifest(exchange)) is None:
-        for index in (index for index, ref in enumerate(refs) if ref.key not in upload.stored):
-            await upload.upload(await seal(index))
+    stored = await find_manifest(exchange)
+    if stored is None:
+        for index, ref in enumerate(refs):
+            if ref.key not in upload.stored:
+                await upload.upload(await seal(index))
         manifest = _manifest(draft, fragments, refs, settings.learner, clock.wall())
         stored = await exchange.create_manifest(manifest)
     if is_shared:
         await upload.clear()
     used = {ref.key for ref in stored.init}
-    there = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))
-    await exchange.delete(key for key in there if key not in used)
-    return stored, list(map(exchange.hold, refs, draft.buffers, (one.theta for one in fragments)))
+    initial_keys = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))
+    await exchange.delete(key for key in initial_keys if key not in used)
+    layouts = [fragment.theta for fragment in fragments]
+    return stored, list(map(exchange.hold, refs, draft.buffers, layouts))
 
 
 async def seal_initial(exchange: Exchange, fragment: int, sealing: Sealing) -> Sealed:
@@ -209,14 +223,16 @@ def _manifest(
 ) -> Manifest:
     return Manifest(
         schema=draft.schema,
-        plan=tuple(tuple(spec.name for spec in one.specs) for one in fragments),
+        plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in fragments),
         algorithm=draft.algorithm.to_json(has_buffers=bool(draft.averaged)),
         init=init,
         created_by=learner,
         averaged=tuple(sorted(draft.averaged)),
         untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),
         created_at=now,
-        parent=Parent(-1, draft.counting.done, ()) if draft.counting.done else None,
+        parent=Parent(round=-1, samples=draft.counting.done, lineage=())
+        if draft.counting.done
+        else None,
         unit=draft.counting.unit,
         bounded=isinstance(draft.algorithm.merge, Spectral),
     )

@@ -22,7 +22,7 @@ type Arrays = Mapping[str, Array]
 
 
 @dataclass(frozen=True, slots=True)
-class Delta:
+class DeltaPayload:
     """A delta payload in its buffer."""
 
     buffer: memoryview
@@ -33,7 +33,7 @@ class Delta:
     metrics: Metrics = ()
 
 
-def make_delta(context: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
+def make_delta(context: Context, outgoing: Outgoing, *, keep: bool) -> DeltaPayload:
     """Compute ``anchor − θ``, by default in the buffer that holds the snapshot's copy of θ.
 
     If ``keep`` or the run's ``delta_dtype`` is set, the delta gets a buffer of its own.
@@ -41,44 +41,45 @@ def make_delta(context: Context, outgoing: Outgoing, *, keep: bool) -> Delta:
     If a difference overflows the payload's precision, its tensor counts as not finite, because the
     closer would reject it.
     """
-    backend, dtype = context.arithmetic, context.run.algorithm.delta_dtype
+    backend = context.arithmetic
+    dtype = context.run.algorithm.delta_dtype
     fragment = context.run.fragments[outgoing.fragment]
     anchor = payload_arrays(backend, outgoing.anchor.payload)
-    theta = arrays_over(backend, outgoing.blank.buffer, fragment.theta)
-    buffer, out = outgoing.blank.buffer, theta
+    theta = arrays_over(backend, outgoing.copy.buffer, fragment.theta)
+    buffer = outgoing.copy.buffer
+    out = theta
     if dtype is not None or keep:
         buffer = fragment.delta.blank(context.exchange.take)
         out = arrays_over(backend, buffer, fragment.delta)
     if fragment.is_quantized:
-        return Delta(buffer, None, _quantize(context, fragment, anchor, theta, out))
+        return DeltaPayload(buffer, None, _quantize(context, fragment, anchor, theta, out))
     squares = each_tensor(
-        lambda x: backend.subtract_squares(anchor[x.name], theta[x.name], out[x.name]),
+        lambda spec: backend.subtract_squares(anchor[spec.name], theta[spec.name], out[spec.name]),
         fragment.specs,
     )
-    bad = tuple(name for name, square in squares.items() if not math.isfinite(square))
-    if bad:
+    not_finite = tuple(name for name, square in squares.items() if not math.isfinite(square))
+    if not_finite:
         for name, array in out.items():
             backend.subtract(anchor[name], anchor[name], array)
-    return Delta(buffer, None if bad else squares, bad)
+    return DeltaPayload(buffer, None if not_finite else squares, not_finite)
 
 
 def _quantize(
     context: Context, fragment: Fragment, anchor: Arrays, theta: Arrays, out: Arrays
 ) -> tuple[str, ...]:
     """Write the quantized delta into ``out``; return the tensors that are not finite."""
-    backend, dtype, take = (
-        context.arithmetic,
-        context.run.algorithm.delta_dtype,
-        context.exchange.take,
-    )
-    bad = encode_difference(backend, anchor, theta, fragment.specs, dtype, out, take)
+    backend = context.arithmetic
+    dtype = context.run.algorithm.delta_dtype
+    take = context.exchange.take
+    not_finite = encode_difference(backend, anchor, theta, fragment.specs, dtype, out, take)
     for spec in fragment.specs:  # a value that rounds up to 2**128 is infinite once decoded
         if format_of(spec, dtype) == "F8_E4M3":
             scale = out[scale_name(spec.name)]
             if float(scale) >= LARGEST_QUANTIZED / 2**7:
                 decoded = fp32_array(backend, spec, take)
                 backend.decode(out[spec.name], "F8_E4M3", scale, decoded)
-                bad += [] if backend.is_finite(decoded) else [spec.name]
-    if bad:
+                if not backend.is_finite(decoded):
+                    not_finite.append(spec.name)
+    if not_finite:
         encode_difference(backend, anchor, anchor, fragment.specs, dtype, out, take)
-    return tuple(dict.fromkeys(bad))
+    return tuple(dict.fromkeys(not_finite))

@@ -26,18 +26,22 @@ class Evaluations:
         """Once ``leaving`` is set, ``run`` stores the rest at once, and returns."""
         self._context = context
         self._waiting = deque[Evaluation](maxlen=MOST_IN_BATCH)
-        self._added, self._leaving = Flag(), leaving
+        self._added = Flag()
+        self._leaving = leaving
         self._step: int | None = None
-        """That of the last snapshot."""
+        """The learner's step at its last snapshot."""
         self._regular: dict[str, Evaluation] = {}
         """The metrics that every snapshot has had so far. The newest rounds show these."""
 
     def add(self, evaluations: Iterable[Evaluation]) -> None:
-        """Store them soon. The model of a node whose steps are not merged is not the run's."""
-        learner, watch = self._context.learner, self._context.watch
-        parts = filter(None, (one.part_of(learner) for one in watch.progress.history.values()))
-        is_out = learner in watch.roster.out or any(not part.scale for part in parts)
-        self._waiting.extend(one for one in evaluations if one.model == "commit" or not is_out)
+        """Queue evaluations. Those of the node's own model count only if its steps are merged."""
+        learner = self._context.learner
+        watch = self._context.watch
+        parts = (record.part_of(learner) for record in watch.progress.history.values())
+        is_out = learner in watch.roster.out or any(part.scale == 0 for part in parts if part)
+        self._waiting.extend(
+            evaluation for evaluation in evaluations if evaluation.model == "commit" or not is_out
+        )
         if self._waiting:
             self._added.set()
 
@@ -45,16 +49,21 @@ class Evaluations:
         """Add a metric of ``step`` once any snapshot has lacked it."""
         if snapshot.local_step == self._step:  # no step has passed any since the last one
             return
-        learner, now = self._context.learner, self._context.clock.wall() or 0.0
-        found = {
+        learner = self._context.learner
+        now = self._context.clock.wall() or 0.0
+        current = {
             name: Evaluation(name, value, learner, snapshot.rounds_seen, now)
             for name, value in metrics
             if name != LOSS
         }
-        before = found if self._step is None else self._regular
-        self._regular = {name: one for name, one in found.items() if name in before}
+        before = current if self._step is None else self._regular
+        self._regular = {name: evaluation for name, evaluation in current.items() if name in before}
         self._step = snapshot.local_step
-        self.add(one for name, one in (before | found).items() if name not in self._regular)
+        self.add(
+            evaluation
+            for name, evaluation in (before | current).items()
+            if name not in self._regular
+        )
 
     async def run(self) -> None:
         """Work until the node leaves. If the store refuses a batch, report that and drop it."""
@@ -62,7 +71,8 @@ class Evaluations:
         log = EvaluationLog(context.exchange.mailbox, context.exchange.run_id)
         while True:
             await wait_any(self._added, self._leaving)
-            if not (batch := list(self._waiting)):
+            batch = list(self._waiting)
+            if not batch:
                 return
             self._waiting.clear()
             self._added.clear()

@@ -19,13 +19,16 @@ class Failures:
     def __init__(self, announce: Callable[[Event], None]) -> None:
         self._announce = announce
         self._streaks: dict[str, tuple[int, type | None]] = {}
+        """By task, its failures in a row, and the class of the last error."""
 
-    def failed(self, task: str, error: Exception, number: int | None = None) -> None:
-        """Count a failure; ``number`` is the round, if any."""
+    def failed(self, task: str, error: Exception, round_number: int | None = None) -> None:
+        """Count a failure; ``round_number`` is the round, if any."""
         count, kind = self._streaks.get(task, (0, None))
         self._streaks[task] = count + 1, type(error)
         if is_due(count + 1) or type(error) is not kind:
-            event = TaskFailed(task=task, error=in_words(error), round=number, times=count + 1)
+            event = TaskFailed(
+                task=task, error=in_words(error), round=round_number, times=count + 1
+            )
             self._announce(event)
 
     def worked(self, task: str) -> None:
@@ -34,5 +37,6 @@ class Failures:
 
     def pause(self, task: str, first: float) -> float:
         """Seconds until the next attempt: ``first``, then doubling up to ``LONGEST_SECONDS``."""
-        doublings = max(self._streaks.get(task, (0, None))[0] - QUICK_TRIES, 0)
+        count, _ = self._streaks.get(task, (0, None))
+        doublings = max(count - QUICK_TRIES, 0)
         return max(min(first * 2 ** min(doublings, 30), LONGEST_SECONDS), first)

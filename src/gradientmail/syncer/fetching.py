@@ -12,7 +12,7 @@ from gradientmail.learner.handoff import Arrival, Handoff, Version, rounds_held
 from gradientmail.run import payload_arrays
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.origins import Origins
-from gradientmail.syncer.snapshot_buffers import Blanks
+from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
 
 TRIES = 3
 """A node tries this many times to read the newest commit, and then goes on without it."""
@@ -26,13 +26,17 @@ class Fetcher:
         context: Context,
         handoff: Handoff,
         parameters: Parameters,
-        blanks: Blanks,
+        snapshot_buffers: SnapshotBuffers,
         origins: Origins,
         woken: Signal,
     ) -> None:
         """``woken`` is set whenever the handoff has changed."""
-        self._context, self._handoff, self._parameters = context, handoff, parameters
-        self._blanks, self._origins, self._woken = blanks, origins, woken
+        self._context = context
+        self._handoff = handoff
+        self._parameters = parameters
+        self._snapshot_buffers = snapshot_buffers
+        self._origins = origins
+        self._woken = woken
         self._posted = dict.fromkeys(range(len(handoff.anchors)), rounds_held(handoff.anchors))
         """By fragment, the newest round whose commit was posted to the learner."""
         self._tries: Counter[int] = Counter()
@@ -49,6 +53,7 @@ class Fetcher:
                 await changed.wait()
 
     async def _fetch_or_tell(self) -> None:
+        """Fetch new commits. While that fails, the handoff says so to a leaving learner."""
         try:
             await self._fetch_new()
         except Exception:
@@ -73,12 +78,14 @@ class Fetcher:
                 except Exception as error:
                     failed = failed or error
                     self._context.failures.failed("fetch", error)
-            if failed is None and not self._fresh():
+            if failed is None and not self._unposted():
                 break
             await self._context.clock.sleep(min(self._context.settings.poll_interval, 1.0))
-        return failed or next(map(PayloadCorrupt, self._left_out.values()), None)
+        if failed is None and self._left_out:
+            return PayloadCorrupt(next(iter(self._left_out.values())))
+        return failed
 
-    def _fresh(self) -> list[RoundRecord]:
+    def _unposted(self) -> list[RoundRecord]:
         """The newest commit of each fragment, oldest first, without those already posted."""
         newest = filter(None, map(self._context.watch.progress.newest, self._posted))
         return sorted(filter(self._is_new, newest), key=lambda record: record.round)
@@ -94,7 +101,7 @@ class Fetcher:
         this learner for ever. Its next snapshot of that fragment is then rejected as stale.
         """
         unreadable = ""
-        for record in self._fresh():
+        for record in self._unposted():
             if self._context.watch.progress.newest(record.fragment) is not record:
                 continue  # superseded during an earlier fetch; the new commit wakes this task again
             try:
@@ -106,23 +113,25 @@ class Fetcher:
                     break  # a later commit would let the learner publish from a stale anchor
                 if self._is_new(record):
                     self._left_out[record.fragment] = str(error)
-                    self._post(Arrival(record, None, {}))
+                    self._post(Arrival(record, version=None, staged={}))
                 continue
             if payload is not None:  # else a newer commit has replaced it, and a poll finds that
-                await self._set_aside(await self._deliver(record, payload))
+                version = await self._deliver(record, payload)
+                await self._set_aside(version)
         if unreadable:
             raise PayloadCorrupt(unreadable)
 
     async def _deliver(self, record: RoundRecord, payload: Payload) -> Version:
         """Stage a commit for the model and post it."""
-        if (scratch := self._context.scratch) is not None:
+        scratch = self._context.scratch
+        if scratch is not None:
             if self._handoff.arrivals:  # training has paused, and commits would pile up in memory
                 await scratch.set_aside(payload)
             if self._origins.keeps_snapshots and record.part_of(self._context.learner) is None:
                 # The commit lacks this learner, so the anchor is the origin of its steps.
                 await scratch.page_in(self._handoff.anchors[record.fragment].payload.buffer)
         version, arrival = await self._context.offload(self._stage, record, payload)
-        await self._blanks.prepare(seen=record.round)
+        await self._snapshot_buffers.prepare(seen=record.round)
         if self._is_new(record):
             self._post(arrival)
             self._left_out.pop(record.fragment, None)
@@ -131,32 +140,37 @@ class Fetcher:
     async def _set_aside(self, version: Version) -> None:
         """Move a version into the scratch folder, if the node has one."""
         context = self._context
-        if context.scratch is not None and await context.scratch.set_aside(version.payload):
-            version.arrays.update(
-                await context.offload(payload_arrays, context.backend, version.payload)
-            )
+        if context.scratch is None:
+            return
+        is_in_file = await context.scratch.set_aside(version.payload)
+        if is_in_file:
+            arrays = await context.offload(payload_arrays, context.backend, version.payload)
+            version.arrays.update(arrays)
 
     def _stage(self, record: RoundRecord, payload: Payload) -> tuple[Version, Arrival]:
         """Put a commit's arrays on the model's devices. Runs on a worker thread.
 
         Behind another arrival they stay on the host, or a pause would fill the devices.
         """
-        arrays, parameters = payload_arrays(self._context.backend, payload), self._parameters
+        arrays = payload_arrays(self._context.backend, payload)
+        parameters = self._parameters
         stage = parameters.stage_on_host if self._handoff.arrivals else parameters.stage
-        version, staged = Version(record.version, payload, arrays), stage(arrays)
+        version = Version(record.version, payload, arrays)
+        staged = stage(arrays)
         # A skipped commit may have merged this learner's steps, so carrying could count them twice.
         origin = None if record.fragment in self._left_out else self._origins.stage(record, stage)
         return version, Arrival(record, version, staged, origin, self._origins.merged_steps(record))
 
     def _post(self, arrival: Arrival) -> None:
         """Queue an arrival for the learner, in place of an older one of the same fragment."""
-        arrivals, record = self._handoff.arrivals, arrival.record
-        for older in tuple(arrivals) if arrival.version is not None else ():
-            if older.record.fragment == record.fragment:
+        arrivals = self._handoff.arrivals
+        record = arrival.record
+        for older in tuple(arrivals):
+            if older.record.fragment == record.fragment and arrival.version is not None:
                 with suppress(ValueError):  # the learner took it just now
                     arrivals.remove(older)
         arrivals.append(arrival)
         self._posted[record.fragment] = record.round
-        self._blanks.seen = max(self._blanks.seen, record.round)
+        self._snapshot_buffers.seen = max(self._snapshot_buffers.seen, record.round)
         self._handoff.tell()
         self._woken.set()  # the arrival may change which round is next

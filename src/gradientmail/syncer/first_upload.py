@@ -29,8 +29,12 @@ class FirstUpload:
         poll: float,
         announce: Callback,
     ) -> None:
-        self._exchange, self._refs, self._announce = exchange, refs, announce
-        self._clock, self._poll, self._began = clock, poll, clock.now()
+        self._exchange = exchange
+        self._refs = refs
+        self._announce = announce
+        self._clock = clock
+        self._poll = poll
+        self._began = clock.now()
         self.stored: set[str] = set()
         """The initial payloads at the last listing, and this node's since."""
 
@@ -39,13 +43,14 @@ class FirstUpload:
 
         def report(_: float) -> None:
             sent = sum(ref.size for ref in self._refs if ref.key in self.stored)
-            total, seconds = sum(ref.size for ref in self._refs), self._clock.now() - self._began
+            total = sum(ref.size for ref in self._refs)
+            seconds = self._clock.now() - self._began
             self._announce(Uploading(sent_bytes=sent, total_bytes=total, seconds=seconds))
 
         return reporting(self._clock, report)
 
     async def list(self) -> None:
-        """Update ``stored``."""
+        """List the initial payloads in the mailbox, and note them in ``stored``."""
         self.stored = set(await self._exchange.keys(layout.BLOBS_INIT))
 
     async def _claim(self, ref: Ref) -> bool:
@@ -61,17 +66,21 @@ class FirstUpload:
             await self.list()
             return sealed.ref.key not in self.stored and not await self._exchange.manifest()
 
-        async def watch() -> None:
+        async def until_unneeded() -> None:
             await self._clock.sleep(self._poll)
             while await is_needed():
                 await self._clock.sleep(self._poll)
 
         if not await is_needed():
             return
-        tasks = [asyncio.ensure_future(one) for one in (self.upload(sealed), watch())]
+        tasks = [
+            asyncio.ensure_future(self.upload(sealed)),
+            asyncio.ensure_future(until_unneeded()),
+        ]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            next(task for task in tasks if task.done()).result()
+            first = next(task for task in tasks if task.done())
+            first.result()  # raises its error
         finally:
             for task in tasks:
                 task.cancel()
@@ -83,10 +92,11 @@ class FirstUpload:
         self.stored.add(sealed.ref.key)
 
     async def lead(self, seal: Callable[[int], Awaitable[Sealed]]) -> None:
-        """The creator's part. It ends early if another node creates the run."""
+        """As the creator, get all payloads stored, unless another node creates the run first."""
         await self.clear()
         await self.list()
-        old, others = set(self.stored), list[int]()  # a dead creator's payloads may be damaged
+        old = set(self.stored)  # a dead creator's payloads may be damaged
+        claimed_by_others: list[int] = []
         await self._exchange.mailbox.put_if_absent(layout.WANTED, Wanted(self._refs).to_bytes())
         for index, ref in enumerate(self._refs):
             if await self._claim(ref) or ref.key in old:
@@ -95,13 +105,13 @@ class FirstUpload:
                 if await self._exchange.manifest():
                     return
             else:
-                others.append(index)
-        for index in others:
+                claimed_by_others.append(index)
+        for index in claimed_by_others:
             if self._refs[index].key not in self.stored:
                 await self._race(await seal(index))
 
     async def contribute(self, sealed: Sealed) -> Payload | None:
-        """A waiting node's part, for one fragment. Returns its parameters if they are wanted."""
+        """Upload a wanted fragment, unless it is claimed. Return it; None if it is not wanted."""
         if sealed.ref not in self._refs:
             return None
         if await self._claim(sealed.ref):

@@ -20,8 +20,10 @@ from gradientmail.syncer.scratch.budget import DOWNLOADS
 from gradientmail.syncer.scratch.folder import Scratch
 from gradientmail.syncer.watch.progress import BEYOND, Progress
 
-FIRST_REPORT_SECONDS, REPORT_SECONDS = 2.0, 30.0
-"""The first and the longest interval between reports of a long wait, in seconds."""
+FIRST_REPORT_SECONDS = 2.0
+"""A long wait is first reported after this many seconds."""
+REPORT_SECONDS = 30.0
+"""The reports of a long wait are at most this many seconds apart."""
 
 
 async def find_manifest(exchange: Exchange) -> Manifest | None:
@@ -43,11 +45,11 @@ async def _has_rounds(exchange: Exchange) -> bool:
 
     A key for round 0 is enough. A later round counts only if its record is readable.
     """
-    found = await exchange.rounds_from(0)
-    if 0 in found:
+    rounds = await exchange.rounds_from(0)
+    if 0 in rounds:
         return True
-    for number in found[-BEYOND:]:
-        if await exchange.readable_round(number):
+    for round_number in rounds[-BEYOND:]:
+        if await exchange.readable_round(round_number):
             return True
     return False
 
@@ -67,11 +69,14 @@ async def download_versions(
     payload is lost or damaged, it raises ``PayloadCorrupt`` with its key. The versions' arrays are
     of ``backend``.
     """
-    run, exchange, downloads = chains.run, chains.exchange, dict[int, Download]()
+    run = chains.run
+    exchange = chains.exchange
+    downloads = dict[int, Download]()
 
     def report(seconds: float) -> None:
-        total = sum(_newest_ref(run, progress, one.index).size for one in run.fragments)
-        received = min(sum(sum(one.parts.values()) for one in downloads.values()), total)
+        total = sum(_newest_ref(run, progress, fragment.index).size for fragment in run.fragments)
+        received = sum(sum(download.parts.values()) for download in downloads.values())
+        received = min(received, total)
         announce(Downloading(received_bytes=received, total_bytes=total, seconds=seconds))
 
     with reporting(clock, report):
@@ -114,7 +119,8 @@ def _newest_ref(run: Run, progress: Progress, fragment: int) -> Ref:
 
 def useful_keys(run: Run, progress: Progress, fragment: int) -> list[str]:
     """The keys of parameters that would spare a joining node the download of a whole fragment."""
-    keys, record = [_newest_ref(run, progress, fragment).key], progress.newest(fragment)
+    keys = [_newest_ref(run, progress, fragment).key]
+    record = progress.newest(fragment)
     if record is not None and run.storage.base(record.version, record.whole) == 0:
         keys.append(run.manifest.init[fragment].key)
     return keys
@@ -131,15 +137,18 @@ async def _newest_versions(
 
     The versions that are fetched already are kept, even if newer ones exist: see ``rounds_held``.
     """
-    run, exchange = chains.run, chains.exchange
-    versions, missing = dict[int, Version](), dict[int, str]()
+    run = chains.run
+    exchange = chains.exchange
+    versions = dict[int, Version]()
+    missing = dict[int, str]()
     limit = asyncio.Semaphore(DOWNLOADS)
 
     async def fetch(fragment: Fragment) -> None:
         async with limit:
             record = progress.newest(fragment.index)
             ref = _newest_ref(run, progress, fragment.index)
-            download = downloads[fragment.index] = Download()
+            download = Download()
+            downloads[fragment.index] = download
             try:
                 payload = exchange.held(ref) or await chains.read(fragment, record, download)
             except Missing as error:
@@ -153,7 +162,7 @@ async def _newest_versions(
 
     while True:
         before = progress.next_round
-        wanted = [one for one in run.fragments if one.index not in versions]
+        wanted = [fragment for fragment in run.fragments if fragment.index not in versions]
         try:
             await all_ended(map(fetch, wanted))
         except PayloadCorrupt as error:
@@ -163,6 +172,8 @@ async def _newest_versions(
         # A missing payload was swept if newer commits exist. Otherwise it is lost.
         await progress.catch_up()
         if progress.next_round == before:
-            lost = next(missing[one.index] for one in wanted if one.index not in versions)
+            lost = next(
+                missing[fragment.index] for fragment in wanted if fragment.index not in versions
+            )
             damage = await exchange.damage_of(before)  # a damaged record would hide newer commits
             raise PayloadCorrupt(f"{lost}. {damage or REPAIR}")

@@ -12,7 +12,10 @@ class LeaseKeeper:
     """Renews a lease on time, and at once if there is a doubt. Used on the loop's thread."""
 
     def __init__(self, lease: Lease, clock: Clock, settings: Settings, failures: Failures) -> None:
-        self._lease, self._clock, self._settings, self._failures = lease, clock, settings, failures
+        self._lease = lease
+        self._clock = clock
+        self._settings = settings
+        self._failures = failures
         self._due = Flag()
         self._listed_beat = 0
 
@@ -33,12 +36,14 @@ class LeaseKeeper:
 
     async def run(self, after_renewal: Callable[[bool], Awaitable[bool]]) -> None:
         """Renew for as long as ``after_renewal``, told whether the id is held, returns True."""
-        every = pause = self._settings.lease_every
+        every = self._settings.lease_every
+        pause = every
         while True:
             await wait_or_sleep(self._clock, pause, self._due)
             self._due.clear()
             try:
-                if not await after_renewal(await self._lease.renew()):
+                is_held = await self._lease.renew()
+                if not await after_renewal(is_held):
                     return
             except Exception as error:
                 # Retry soon: after another ``lease_every`` the lease might have expired.

@@ -27,7 +27,7 @@ from gradientmail.syncer.own_deltas import OwnDeltas
 from gradientmail.syncer.presence import Presence
 from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.relay import Relay
-from gradientmail.syncer.snapshot_buffers import Blanks
+from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
 from gradientmail.syncer.tasks import Work
 
 CAUTIONS_SECONDS = 2.0
@@ -116,22 +116,26 @@ class TrainingNode(Node):
         self.woken = Signal()
         """To be set whenever the learner has changed the handoff."""
         run = context.run
-        blanks = Blanks(run, handoff, context.backend, self.exchange.take, context.offload)
+        snapshot_buffers = SnapshotBuffers(
+            run, handoff, context.backend, self.exchange.take, context.offload
+        )
         self._origins = Origins(
             run, handoff, self.watch.progress, context.learner, self.settings.carry
         )
         self.evaluations = Evaluations(context, presence.leaving)
-        self.fetcher = Fetcher(context, handoff, parameters, blanks, self._origins, self.woken)
+        self.fetcher = Fetcher(
+            context, handoff, parameters, snapshot_buffers, self._origins, self.woken
+        )
         publisher = Publisher(
             context,
             handoff,
-            blanks=blanks,
+            snapshot_buffers=snapshot_buffers,
             origins=self._origins,
             own_deltas=self._own_deltas,
             evaluations=self.evaluations,
             woken=self.woken,
         )
-        relay = Relay(context, handoff, blanks, publisher, self.woken)
+        relay = Relay(context, handoff, snapshot_buffers, publisher, self.woken)
 
         for part in (relay, publisher, self.fetcher):
             presence.tasks.start_endless(part.run())

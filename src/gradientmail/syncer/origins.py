@@ -32,7 +32,11 @@ class Origins:
     def release_used(self) -> None:
         """Release the snapshots whose anchor the learner has replaced."""
         anchors = self._handoff.anchors
-        self._sent = {p: one for p, one in self._sent.items() if one.anchor is anchors[p]}
+        self._sent = {
+            fragment: snapshot
+            for fragment, snapshot in self._sent.items()
+            if snapshot.anchor is anchors[fragment]
+        }
 
     def clear(self) -> None:
         """Release all snapshots."""
@@ -47,23 +51,27 @@ class Origins:
         """
         if not self.keeps_snapshots:
             return None
-        anchor, sent = self._handoff.anchors[record.fragment], self._sent.get(record.fragment)
+        anchor = self._handoff.anchors[record.fragment]
+        sent = self._sent.get(record.fragment)
         for commit in (*self._between(anchor.number, record), record):
             if commit is None:
                 return None
-            if (mine := commit.part_of(self._learner)) is None:
+            own_part = commit.part_of(self._learner)
+            if own_part is None:
                 continue
             if sent is None or sent.anchor is not anchor:
                 return None
-            if (sent.round, sent.local_step) != (commit.round, mine.local_step):
+            if (sent.round, sent.local_step) != (commit.round, own_part.local_step):
                 return None
-            return Origin(anchor, stage(sent.blank.arrays), mine.steps, mine.tokens)
+            return Origin(anchor, stage(sent.copy.arrays), own_part.steps, own_part.tokens)
         return Origin(anchor, stage(anchor.arrays), steps=0, tokens=0)
 
     def merged_steps(self, record: RoundRecord) -> int:
         """The learner's steps in the known commits between its anchor and ``record``."""
-        commits = filter(None, self._between(self._handoff.anchors[record.fragment].number, record))
-        return sum(mine.merged_steps for one in commits if (mine := one.part_of(self._learner)))
+        anchor = self._handoff.anchors[record.fragment]
+        commits = self._between(anchor.number, record)
+        parts = [commit.part_of(self._learner) for commit in commits if commit]
+        return sum(part.merged_steps for part in parts if part)
 
     def _between(self, version: int, record: RoundRecord) -> list[RoundRecord | None]:
         """The fragment's commits after ``version`` and before ``record``; None if forgotten."""

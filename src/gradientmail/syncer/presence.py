@@ -163,7 +163,9 @@ class Presence:
         if watch is not None and is_doubted and not await self.identity.confirm():
             # Remove what the new run would take for its own.
             rounds = range(watch.next_round, self._handoff.publishing + 1)
-            await self.exchange.delete(layout.snapshot_key(number, learner) for number in rounds)
+            await self.exchange.delete(
+                layout.snapshot_key(round_number, learner) for round_number in rounds
+            )
             await self._lease.release()
             return False
         if is_held:

@@ -15,12 +15,12 @@ from gradientmail.exchange.sealing import Sealed, Sealing
 from gradientmail.learner.handoff import Handoff, Outgoing, Repair
 from gradientmail.syncer.closing.collecting import judge
 from gradientmail.syncer.context import Context
-from gradientmail.syncer.deltas import Delta, make_delta
+from gradientmail.syncer.deltas import DeltaPayload, make_delta
 from gradientmail.syncer.evaluating import Evaluations
 from gradientmail.syncer.facts import DeltaSent
 from gradientmail.syncer.origins import Origins
 from gradientmail.syncer.own_deltas import OwnDeltas
-from gradientmail.syncer.snapshot_buffers import Blanks
+from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
 
 REPLACEMENTS = 4
 """A node tries this many times to replace an unusable snapshot of its own in the mailbox. There is
@@ -35,31 +35,37 @@ class Publisher:
         context: Context,
         handoff: Handoff,
         *,
-        blanks: Blanks,
+        snapshot_buffers: SnapshotBuffers,
         origins: Origins,
         own_deltas: OwnDeltas,
         woken: Signal,
         evaluations: Evaluations,
     ) -> None:
         """``woken`` is set whenever the handoff has changed."""
-        self._context, self._handoff, self._woken = context, handoff, woken
-        self._blanks, self._origins, self._evaluations = blanks, origins, evaluations
+        self._context = context
+        self._handoff = handoff
+        self._woken = woken
+        self._snapshot_buffers = snapshot_buffers
+        self._origins = origins
+        self._evaluations = evaluations
         self._own_deltas = own_deltas
-        self._last = -1, 0.0
+        self._last_taken = -1, 0.0
         """The round and start time of the last snapshot taken from the outbox."""
         self._paged_in = -1
+        """The last round whose anchor was paged in."""
 
     async def run(self) -> None:
         """Work until cancelled."""
         while True:
-            woken, changed = self._woken.next, self._context.watch.changed.next
+            woken = self._woken.next
+            changed = self._context.watch.changed.next
             if not self._own_deltas.may_keep:
                 await self._upload_kept()
             while self._handoff.outbox:
                 # A local variable would keep the snapshot's buffers alive until the next one.
                 await self._publish(self._handoff.outbox.popleft())
             self._own_deltas.finals_sent.set()
-            await self._prepare_blank()
+            await self._prepare_buffer()
             await self._page_in_anchor()
             await wait_any(woken, changed)
 
@@ -68,35 +74,41 @@ class Publisher:
         self._own_deltas.release_before(self._context.watch.next_round)
         self._origins.release_used()
 
-    async def _prepare_blank(self) -> None:
+    async def _prepare_buffer(self) -> None:
         """Prepare the next snapshot's buffer, so that its page faults do not slow ``step`` down."""
         self.release_used()  # so that their memory is reused
         try:
-            await self._blanks.prepare()
+            await self._snapshot_buffers.prepare()
         except Exception as error:  # ``step`` then allocates the buffer, or raises
             self._context.failures.failed("publish", error)
 
     async def _page_in_anchor(self) -> None:
         """Page in the next snapshot's anchor before the snapshot is due."""
-        scratch, number = self._context.scratch, self._blanks.next_round()
-        if scratch is not None and number is not None and number != self._paged_in:
-            self._paged_in = number
-            anchor = self._handoff.anchors[self._context.run.schedule.fragment(number)]
+        scratch = self._context.scratch
+        round_number = self._snapshot_buffers.next_round()
+        if scratch is not None and round_number is not None and round_number != self._paged_in:
+            self._paged_in = round_number
+            anchor = self._handoff.anchors[self._context.run.schedule.fragment(round_number)]
             await scratch.page_in(anchor.payload.buffer)
 
     async def _publish(self, outgoing: Outgoing) -> None:
         """Upload one snapshot. Retries until that succeeds or the round closes without it."""
-        context, number = self._context, outgoing.round
-        if self._last == (number, outgoing.started):  # after Ctrl-C it may be posted twice
+        context = self._context
+        round_number = outgoing.round
+        if self._last_taken == (
+            round_number,
+            outgoing.started,
+        ):  # after Ctrl-C it may be posted twice
             return
-        self._last = number, outgoing.started
+        self._last_taken = round_number, outgoing.started
         if outgoing.final:
             self._own_deltas.finals_sent.clear()
             self._handoff.tell()  # the learner may copy the next fragment
-        await self._prepare_blank()  # first, as the next round may become due at any moment
+        await self._prepare_buffer()  # first, as the next round may become due at any moment
         if outgoing.final or not self._own_deltas.may_keep:
             await self._upload_kept()
-        if (delta := await self._delta(outgoing)) is None:
+        delta = await self._delta(outgoing)
+        if delta is None:
             return
         self._evaluations.add_rare(outgoing, delta.metrics)
         sealed: Sealed | None = None
@@ -105,17 +117,17 @@ class Publisher:
             nonlocal sealed
             if sealed is None:
                 sealing = Sealing(delta.buffer, context.run.fragments[outgoing.fragment].delta)
-                key_of = partial(layout.snapshot_blob_key, number, context.learner)
+                key_of = partial(layout.snapshot_blob_key, round_number, context.learner)
                 sealed = await context.exchange.seal(sealing, key_of)
             await self._upload(outgoing, sealed, delta)
 
-        if not await self._while_open(number, upload):
-            await context.attempt("publish", upload, number)  # only gives notice
+        if not await self._while_open(round_number, upload):
+            await context.attempt("publish", upload, round_number)  # only gives notice
 
-    async def _while_open(self, number: int, work: Callable[[], Awaitable[None]]) -> bool:
+    async def _while_open(self, round_number: int, work: Callable[[], Awaitable[None]]) -> bool:
         """Try ``work`` until it succeeds; False if the round closes first."""
-        while self._context.watch.next_round <= number:
-            if await self._context.attempt("publish", work, number):
+        while self._context.watch.next_round <= round_number:
+            if await self._context.attempt("publish", work, round_number):
                 return True
             self._own_deltas.finals_sent.set()  # the retries may last until the round closes
         return False
@@ -126,7 +138,7 @@ class Publisher:
             await self._while_open(min(self._own_deltas.kept), upload)
             self.release_used()
 
-    async def _delta(self, outgoing: Outgoing) -> Delta | None:
+    async def _delta(self, outgoing: Outgoing) -> DeltaPayload | None:
         """Compute the delta. If that fails, or the delta is not finite, request a new snapshot.
 
         A failed attempt is not retried: it may have overwritten part of the parameters' copy.
@@ -143,45 +155,54 @@ class Publisher:
             self._handoff.tell()
         return delta
 
-    def _make_delta(self, outgoing: Outgoing) -> Delta:
+    def _make_delta(self, outgoing: Outgoing) -> DeltaPayload:
         """Wait for the parameters' copy, then compute the delta. Runs on a worker thread."""
         outgoing.ready()
         delta = make_delta(self._context, outgoing, keep=self._origins.keeps_snapshots)
-        means = ((name, float(total) / n) for name, (total, n) in sorted(outgoing.metrics.items()))
-        metrics = tuple((name, mean if math.isfinite(mean) else None) for name, mean in means)
-        return replace(delta, metrics=metrics)
+        means: dict[str, float | None] = {}
+        for name, (total, count) in sorted(outgoing.metrics.items()):
+            mean = float(total) / count
+            means[name] = mean if math.isfinite(mean) else None
+        return replace(delta, metrics=tuple(means.items()))
 
-    async def _upload(self, outgoing: Outgoing, sealed: Sealed, delta: Delta) -> None:
-        context, number, began = self._context, outgoing.round, self._context.clock.now()
-        if context.watch.next_round > number:
+    async def _upload(self, outgoing: Outgoing, sealed: Sealed, delta: DeltaPayload) -> None:
+        """Make one attempt to store the delta and its record; give notice if they are too late."""
+        context = self._context
+        round_number = outgoing.round
+        began = self._context.clock.now()
+        if context.watch.next_round > round_number:
             await self._give_notice(self._record(outgoing, delta, sealed.ref, None))
             return
-        if not (delta.not_finite or outgoing.final):  # no step follows a final one
+        is_ordinary = not (delta.not_finite or outgoing.final)  # no step follows a final one
+        if is_ordinary:
             self._origins.keep(outgoing)
-        if keeps := self._own_deltas.may_keep and not (outgoing.final or delta.not_finite):
+        skips_upload = is_ordinary and self._own_deltas.may_keep
+        if skips_upload:
             payload = context.exchange.hold(sealed.ref, sealed.buffer, sealed.layout)
-            self._own_deltas.kept[number] = sealed, payload
+            self._own_deltas.kept[round_number] = sealed, payload
         else:
             payload = await context.store(sealed)
             context.measurements.uploaded(outgoing.fragment, context.clock.now() - began)
-        payload.squares, seconds = delta.squares, context.clock.now() - began
-        record = replace(self._record(outgoing, delta, payload.ref, seconds), kept=keeps)
+        payload.squares = delta.squares
+        seconds = context.clock.now() - began
+        record = replace(self._record(outgoing, delta, payload.ref, seconds), kept=skips_upload)
         length = None if delta.squares is None else math.sqrt(sum(delta.squares.values()))
         context.observe(DeltaSent(record, seconds, length))
-        if context.watch.next_round > number:  # closed meanwhile: no closer will read it
+        if context.watch.next_round > round_number:  # closed meanwhile: no closer will read it
             await self._give_notice(record)
             await context.exchange.delete((payload.ref.key,))
             return
-        data = await self._put_record(record)
+        stored_record = await self._put_record(record)
         # All deltas of a flush would take as much memory as the model, unless they are quantized.
-        ahead, is_small = number - context.watch.next_round, context.run.fragments[0].is_quantized
-        if ahead >= 0 and (is_small or ahead < context.run.algorithm.in_flight):
-            self._own_deltas.cached[number] = payload
-        if data is not None:
-            context.watch.snapshots.add(number, context.learner, data)
-        context.watch.hurry(number)
+        rounds_ahead = round_number - context.watch.next_round
+        is_small = context.run.fragments[0].is_quantized
+        if rounds_ahead >= 0 and (is_small or rounds_ahead < context.run.algorithm.in_flight):
+            self._own_deltas.cached[round_number] = payload
+        if stored_record is not None:
+            context.watch.snapshots.add(round_number, context.learner, stored_record)
+        context.watch.hurry(round_number)
         event = SnapshotPublished(
-            round=number,
+            round=round_number,
             fragment=outgoing.fragment,
             steps=record.steps,
             tokens=record.tokens,
@@ -193,14 +214,16 @@ class Publisher:
 
     async def _give_notice(self, record: SnapshotRecord) -> None:
         """Tell the closer that a round has closed before this link was done, so it can adapt."""
-        context, ref, last = self._context, record.payload, self._context.watch.next_round - 1
-        if record.round < last - 2:  # the closer looks only at recent rounds
-            key = layout.snapshot_blob_key(last, context.learner, ref.sha256, ref.blob.ext)
-            record = replace(record, round=last, payload=replace(ref, key=key))
+        context = self._context
+        ref = record.payload
+        last_round = self._context.watch.next_round - 1
+        if record.round < last_round - 2:  # the closer looks only at recent rounds
+            key = layout.snapshot_blob_key(last_round, context.learner, ref.sha256, ref.blob.ext)
+            record = replace(record, round=last_round, payload=replace(ref, key=key))
         await context.exchange.put_snapshot(record)
 
     def _record(
-        self, outgoing: Outgoing, delta: Delta, payload: Ref, seconds: float | None
+        self, outgoing: Outgoing, delta: DeltaPayload, payload: Ref, seconds: float | None
     ) -> SnapshotRecord:
         weighs_costs = self._context.run.timing.weighs_costs
         return SnapshotRecord(
@@ -230,28 +253,30 @@ class Publisher:
 
         These are the bytes of an earlier record if one exists and was not replaced.
         """
-        exchange, data = self._context.exchange, None
+        exchange = self._context.exchange
+        stored = None
         for _ in range(REPLACEMENTS):
             if await exchange.put_snapshot(record):
                 return record.to_bytes()
             # A record exists: from an attempt whose answer was lost, or from an earlier process.
-            data = await exchange.snapshot(record.round, record.learner)
-            if not record.steps or data is None or await self._can_merge(record.round, data):
+            stored = await exchange.snapshot(record.round, record.learner)
+            if not record.steps or stored is None or await self._can_merge(record.round, stored):
                 break
             # That snapshot is unusable, and the round might wait for ever for a usable one.
             await exchange.delete((record.key,))
-        return data
+        return stored
 
-    async def _can_merge(self, number: int, snapshot: bytes) -> bool:
+    async def _can_merge(self, round_number: int, snapshot: bytes) -> bool:
         """Whether a closer would accept this learner's stored snapshot, with its payload."""
-        run, exchange = self._context.run, self._context.exchange
-        base_version = run.schedule.version(number) - 1
+        run = self._context.run
+        exchange = self._context.exchange
+        base_version = run.schedule.version(round_number) - 1
         try:
             record = SnapshotRecord.from_bytes(snapshot)
-            expect_key(record, layout.snapshot_key(number, self._context.learner))
+            expect_key(record, layout.snapshot_key(round_number, self._context.learner))
             if judge(record, digest=run.digest, base_version=base_version, run_id=exchange.run_id):
                 return False
-            delta = run.fragments[run.schedule.fragment(number)].delta
+            delta = run.fragments[run.schedule.fragment(round_number)].delta
             return await exchange.fetch(record.payload, delta) is not None
         except ProtocolError:
             return False

@@ -5,7 +5,7 @@ from gradientmail.events import StopRequested, TakenOut
 from gradientmail.learner.handoff import Handoff
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.publishing import Publisher
-from gradientmail.syncer.snapshot_buffers import Blanks
+from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
 from gradientmail.timing import polls, waits
 
 
@@ -19,31 +19,39 @@ class Relay:
         self,
         context: Context,
         handoff: Handoff,
-        blanks: Blanks,
+        snapshot_buffers: SnapshotBuffers,
         publisher: Publisher,
         woken: Signal,
     ) -> None:
         """``woken`` is set whenever the handoff has changed."""
-        self._context, self._handoff, self._woken = context, handoff, woken
-        self._blanks, self._publisher = blanks, publisher
-        self._report(None)
+        self._context = context
+        self._handoff = handoff
+        self._woken = woken
+        self._snapshot_buffers = snapshot_buffers
+        self._publisher = publisher
+        self._update_handoff(None)
 
     async def run(self) -> None:
         """Work until cancelled."""
-        context, handoff = self._context, self._handoff
-        planned, since = None, 0.0
+        context = self._context
+        handoff = self._handoff
+        planned_round = None
+        planned_at = 0.0
         while True:
-            woken, changed = self._woken.next, context.watch.changed.next
+            woken = self._woken.next
+            changed = context.watch.changed.next
             while handoff.events:
                 context.announce(handoff.events.popleft())
             self._publisher.release_used()  # it may be busy with a long upload
-            (number, due_in), now = self._next_round(), context.clock.now()
-            if number != planned:
-                planned, since = number, now
+            round_number, due_in = self._next_round()
+            now = context.clock.now()
+            if round_number != planned_round:
+                planned_round = round_number
+                planned_at = now
             poll = context.watch.poll
-            pause = polls.seeking_pause(poll, due_in=due_in, waited=now - since)
-            context.watch.seek("learner", None if pause else number)
-            self._report(number)
+            pause = polls.seeking_pause(poll, due_in=due_in, waited=now - planned_at)
+            context.watch.seek("learner", None if pause else round_number)
+            self._update_handoff(round_number)
             await wait_or_sleep(context.clock, pause or polls.LONGEST_PAUSE, woken, changed)
 
     def _next_round(self) -> tuple[int | None, float]:
@@ -53,12 +61,16 @@ class Relay:
         publish the next round. By then, the learner must know how many others have published.
         """
         plan = self._handoff.plan
-        if self._handoff.arrivals and (after := self._blanks.next_round()) != plan.round:
-            return after, plan.step_seconds
+        if self._handoff.arrivals:
+            after_arrivals = self._snapshot_buffers.next_round()
+            if after_arrivals != plan.round:
+                return after_arrivals, plan.step_seconds
         return plan.round, plan.due_seconds
 
-    def _report(self, number: int | None) -> None:
-        context, handoff, watch = self._context, self._handoff, self._context.watch
+    def _update_handoff(self, round_number: int | None) -> None:
+        context = self._context
+        handoff = self._handoff
+        watch = self._context.watch
         context.measurements.stepped(handoff.plan.step_seconds)
         handoff.patience = waits.leave(
             context.measurements.slowest(), watch.roster.book.longest_timeout
@@ -73,8 +85,11 @@ class Relay:
             if handoff.is_out:
                 context.announce(TakenOut(learner=context.learner))
             handoff.tell()
-        was_live, handoff.live = handoff.live, len(watch.roster.present)
-        if number is not None:
-            known, handoff.others = handoff.others, (number, watch.snapshots.others_in(number))
-            if handoff.others != known or (handoff.others[1] and handoff.live != was_live):
+        live_before = handoff.live
+        handoff.live = len(watch.roster.present)
+        if round_number is not None:
+            others_before = handoff.others
+            published = watch.snapshots.others_in(round_number)
+            handoff.others = round_number, published
+            if handoff.others != others_before or (published and handoff.live != live_before):
                 handoff.tell()

@@ -29,50 +29,66 @@ class Retention:
 
     def __init__(self, run: Run, last: int, read: ReadRecord) -> None:
         """``read`` is called once at most for a round."""
-        self._run, self._last, self._read = run, last, read
+        self._run = run
+        self._last = last
+        self._read = read
         self._records: dict[int, RoundRecord | None] = {}
 
     async def stale(self, keys: Iterable[str]) -> list[str]:
-        """Those of ``keys`` that no node needs any more."""
-        found, payloads = list[str](), dict[int, list[str]]()
+        """Return the ``keys`` that no node needs any more."""
+        stale = list[str]()
+        payloads = dict[int, list[str]]()
         for key in keys:
-            if (number := round_of(key)) is None or number > self._last:
+            round_number = round_of(key)
+            if round_number is None or round_number > self._last:
                 continue
             if not key.startswith(layout.BLOBS_ROUNDS):
-                found.append(key)
-            elif number + 2 * len(self._run.fragments) <= self._last:
-                payloads.setdefault(number, []).append(key)
-        for number, those in payloads.items():
-            if not await self._is_kept(number):
-                found += those
-            elif len(those) > 1 and (record := await self._record(number)):
-                update = record.update.payload if record.update else None
-                refs = {"theta": record.theta, "update": update}
-                kept = {ref.key for name in self._run.storage.kept if (ref := refs[name])}
-                found += [key for key in those if key not in kept]
-        return found
+                stale.append(key)
+            elif round_number + 2 * len(self._run.fragments) <= self._last:
+                payloads.setdefault(round_number, []).append(key)
+        for round_number, round_keys in payloads.items():
+            if not await self._is_kept(round_number):
+                stale += round_keys
+            elif len(round_keys) > 1:
+                stale += await self._beside_parameters(round_number, round_keys)
+        return stale
+
+    async def _beside_parameters(self, round_number: int, keys: list[str]) -> list[str]:
+        """The ``keys`` of a kept round that it does not take to read the round's parameters."""
+        record = await self._record(round_number)
+        if record is None:
+            return []
+        refs = {"theta": record.theta, "update": record.update.payload if record.update else None}
+        kept = {ref.key for name, ref in refs.items() if ref and name in self._run.storage.kept}
+        return [key for key in keys if key not in kept]
 
     async def expired(self) -> list[str]:
         """The payloads that the commit of round ``last`` has made stale. It needs no listing."""
         schedule = self._run.schedule
-        fragment, newest = schedule.fragment(self._last), schedule.version(self._last)
+        fragment = schedule.fragment(self._last)
+        newest = schedule.version(self._last)
         dropped = [newest - 2] if newest > 2 else []
         if self._run.rules.keep_every is None:
             kept = self._run.older_versions(newest)
-            dropped += [one for one in self._run.older_versions(newest - 1) if one not in kept]
+            dropped += [
+                version for version in self._run.older_versions(newest - 1) if version not in kept
+            ]
         keys = list[str]()
         for version in dropped:
-            for older in range(max(await self._chain_start(fragment, version), 1), version + 1):
-                number = schedule.round_of(fragment, older)
-                is_due = older == newest - 2 or not await self._is_kept(number)
-                if is_due and (record := await self._record(number)):
+            start = await self._chain_start(fragment, version)
+            for older in range(max(start, 1), version + 1):
+                round_number = schedule.round_of(fragment, older)
+                is_due = older == newest - 2 or not await self._is_kept(round_number)
+                record = await self._record(round_number) if is_due else None
+                if record is not None:
                     keys += [ref.key for ref in record.payloads]
         return await self.stale(dict.fromkeys(keys))
 
-    async def _is_kept(self, number: int) -> bool:
+    async def _is_kept(self, round_number: int) -> bool:
         """Whether the next kept version is the one that this older round made, or needs it."""
         schedule = self._run.schedule
-        fragment, version = schedule.fragment(number), schedule.version(number)
+        fragment = schedule.fragment(round_number)
+        version = schedule.version(round_number)
         newest = schedule.commits(fragment, self._last)
         kept = self._run.older_versions(newest)
         index = bisect_left(kept, version)
@@ -86,7 +102,7 @@ class Retention:
         record = await self._record(self._run.schedule.round_of(fragment, version))
         return 0 if record is None else record.whole
 
-    async def _record(self, number: int) -> RoundRecord | None:
-        if number not in self._records:
-            self._records[number] = await self._read(number)
-        return self._records[number]
+    async def _record(self, round_number: int) -> RoundRecord | None:
+        if round_number not in self._records:
+            self._records[round_number] = await self._read(round_number)
+        return self._records[round_number]

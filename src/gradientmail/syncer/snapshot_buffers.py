@@ -4,14 +4,14 @@ import asyncio
 
 from gradientmail.backend.base import Backend
 from gradientmail.clock import Offload
-from gradientmail.learner.handoff import Blank, Handoff, rounds_held
+from gradientmail.learner.handoff import Handoff, SnapshotBuffer, rounds_held
 from gradientmail.run import Run
 from gradientmail.runtime.buffers import Take
 from gradientmail.timing.due import publishable
 
 
-class Blanks:
-    """Puts a blank into the handoff before the learner needs it. Used on the loop's thread."""
+class SnapshotBuffers:
+    """Puts a buffer into the handoff before the learner needs it. Used on the loop's thread."""
 
     def __init__(
         self, run: Run, handoff: Handoff, backend: Backend, take: Take, offload: Offload
@@ -34,12 +34,13 @@ class Blanks:
 
     async def prepare(self, seen: int = -1) -> None:
         """Prepare the buffer for ``next_round(seen)``."""
-        blanks = self._handoff.blanks
-        if (number := self.next_round(seen)) is None:
+        prepared = self._handoff.snapshot_buffers
+        round_number = self.next_round(seen)
+        if round_number is None:
             return
-        fragment = self._run.fragments[self._run.schedule.fragment(number)]
+        fragment = self._run.fragments[self._run.schedule.fragment(round_number)]
         async with self._preparing:
-            if fragment.index not in blanks:
-                blanks.clear()  # a round went by that the learner did not publish
-                blank = await self._offload(Blank.of, fragment, self._backend, self._take)
-                blanks[fragment.index] = blank
+            if fragment.index not in prepared:
+                prepared.clear()  # a round went by that the learner did not publish
+                buffer = await self._offload(SnapshotBuffer.of, fragment, self._backend, self._take)
+                prepared[fragment.index] = buffer

@@ -22,18 +22,22 @@ class Versions:
         self, chains: Chains, newest: Sequence[tuple[int, Payload]], announce: Callback
     ) -> None:
         """``newest`` holds the number and the parameters of a version of each fragment."""
-        self._run, self._exchange, self._announce = chains.run, chains.exchange, announce
+        self._run = chains.run
+        self._exchange = chains.exchange
+        self._announce = announce
         self._chains = chains
         self._newest = list(newest)
         self._reading = [asyncio.Lock() for _ in newest]
 
     def held(self, fragment: int) -> Payload:
         """The newest parameters of a fragment that this node has."""
-        return self._newest[fragment][1]
+        _, theta = self._newest[fragment]
+        return theta
 
     def put(self, record: RoundRecord, theta: Payload) -> None:
         """Hold the parameters of a commit, unless a newer one is held."""
-        if record.version > self._newest[record.fragment][0]:
+        held_version, _ = self._newest[record.fragment]
+        if record.version > held_version:
             self._newest[record.fragment] = record.version, theta
 
     def clear(self) -> None:
@@ -47,9 +51,11 @@ class Versions:
         otherwise downloaded. Returns None if a newer commit has replaced them. If they are damaged,
         or missing without a newer commit, raises ``PayloadCorrupt`` with their key.
         """
-        fragment, exchange = self._run.fragments[record.fragment], self._exchange
+        fragment = self._run.fragments[record.fragment]
+        exchange = self._exchange
         async with self._reading[fragment.index]:
-            if (theta := self.held(fragment.index)).ref == record.theta:
+            theta = self.held(fragment.index)
+            if theta.ref == record.theta:
                 return theta
             try:
                 theta = (
@@ -66,12 +72,12 @@ class Versions:
 
     async def _rebuilt(self, record: RoundRecord) -> Payload | None:
         """The held version plus the updates since, if that is the shorter way and works."""
-        number, base = self._newest[record.fragment]
+        held_version, base = self._newest[record.fragment]
         oldest = self._run.storage.oldest_to_update(record.version, record.whole)
-        if record.update is None or not oldest <= number < record.version:
+        if record.update is None or not oldest <= held_version < record.version:
             return None
         try:
-            return await self._chains.advance(record, number, base)
+            return await self._chains.advance(record, held_version, base)
         except PayloadCorrupt as error:
             if not isinstance(error, Missing):
                 self._announce(TaskFailed(task="fetch", error=in_words(error), round=record.round))

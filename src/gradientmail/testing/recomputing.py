@@ -35,7 +35,7 @@ def expected_delta(backend: Backend, run: Run, outgoing: Outgoing) -> memoryview
     for spec in fragment.specs:
         differences[spec.name] = fp32_array(backend, spec, memory)
         anchor = outgoing.anchor.arrays[spec.name]
-        theta = outgoing.blank.arrays[spec.name]
+        theta = outgoing.copy.arrays[spec.name]
         backend.subtract(anchor, theta, differences[spec.name])
     out = arrays_over(backend, buffer, fragment.delta)
     encode_tensors(backend, differences, fragment.specs, run.algorithm.delta_dtype, out)

@@ -90,7 +90,7 @@ class Limit(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class PeriodChoice:
     """The learners that rounds wait for, and all that limits their period."""
 
     counted: frozenset[str]
@@ -143,7 +143,7 @@ def choose(
     samples_left: float = math.inf,
     is_billed: bool = False,
     out: Container[str] = (),
-) -> Choice:
+) -> PeriodChoice:
     """The period with the highest speedup, after ``steps``. ``closing`` are the closer's limits.
 
     It has at least ``shortest`` steps. With None, the objective chooses that floor too.
@@ -192,7 +192,7 @@ def choose(
             gains.append((together - alone) / cost)
         counted = counted[: 1 + gains.index(max(gains))]
     learning = (egress, *(limit for learner in counted for limit in own_limits[learner]))
-    return Choice(frozenset(counted), floor, tuple(closing), learning)
+    return PeriodChoice(frozenset(counted), floor, tuple(closing), learning)
 
 
 def approach(old: float, wanted: float, fragments: int) -> float:

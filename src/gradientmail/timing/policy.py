@@ -10,7 +10,7 @@ from typing import ClassVar, NamedTuple
 
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.exchange.records import Period, RoundRecord, SnapshotRecord
-from gradientmail.timing.period import Choice, Traffic
+from gradientmail.timing.period import PeriodChoice, Traffic
 from gradientmail.timing.waits import RoundDurations
 
 
@@ -42,7 +42,7 @@ class RoundReview:
     accepted: Mapping[str, SnapshotRecord]
     reports: Mapping[str, SnapshotRecord]
     """The newest snapshot of each live learner, whether it has reached its round or not."""
-    choice: Choice
+    choice: PeriodChoice
     counted: tuple[str, ...]
     """The learners that are worth waiting for, and have reported lately."""
     too_slow: tuple[str, ...]

@@ -7,10 +7,10 @@ mailbox too, except for the outer state of a thin run.
 
 from gradientmail.clock import Flag
 from gradientmail.syncer.closing.election import Election
-from gradientmail.syncer.closing.outer_state import Holding
+from gradientmail.syncer.closing.full_versions import FullVersionUploader
+from gradientmail.syncer.closing.outer_state import OuterStateCache
 from gradientmail.syncer.closing.sweeping import Sweeper
-from gradientmail.syncer.closing.term import Claim, Term, Tools
-from gradientmail.syncer.closing.wholes import Wholes
+from gradientmail.syncer.closing.term import CloserParts, RoundClaim, Term
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.own_deltas import OwnDeltas
 from gradientmail.syncer.watch.identity import RunIdentity
@@ -38,64 +38,68 @@ class Closer:
             stopping,
             loses_momentum="outer" not in context.run.storage.stored,
         )
-        self._tools = Tools(
+        self._parts = CloserParts(
             election=election,
             own_deltas=own_deltas,
             identity=identity,
-            holding=Holding(context),
+            outer_state=OuterStateCache(context),
             sweeper=Sweeper(context, identity),
-            wholes=Wholes(context),
+            full_versions=FullVersionUploader(context),
             stopping=self._stopping,
             first_round=context.watch.next_round,
         )
         self._term: Term | None = None
 
     @property
-    def claim(self) -> Claim | None:
+    def claim(self) -> RoundClaim | None:
         """This node's newest claim; None while it follows."""
         return self._term.claim if self._term else None
 
     def release(self) -> None:
         """Release all payloads."""
-        self._tools.holding.clear()
+        self._parts.outer_state.clear()
 
     async def run(self) -> None:
         """Close rounds until ``stopping`` is set."""
         try:
             while not self._stopping.is_set():
-                if (failed := await self._attend()) is not None:
-                    await self._context.back_off(TASK, failed, self._stopping)
-            self._tools.wholes.cancel()
-            await self._tools.sweeper.wait()
+                failed_round = await self._attend()
+                if failed_round is not None:
+                    await self._context.back_off(TASK, failed_round, self._stopping)
+            self._parts.full_versions.cancel()
+            await self._parts.sweeper.wait()
         finally:
-            self._tools.sweeper.cancel()
-            self._tools.wholes.cancel()
+            self._parts.sweeper.cancel()
+            self._parts.full_versions.cancel()
 
     async def _attend(self) -> int | None:
         """Follow a round, or serve a term. Report a failure, and return the number of its round."""
-        number, failures = self._watch.next_round, self._context.failures
+        round_number = self._watch.next_round
+        failures = self._context.failures
         try:
-            if (term := await self._await_turn(number)) is not None:
+            term = await self._await_turn(round_number)
+            if term is not None:
                 async with term:
                     while term.lasts:
-                        number = term.claim.round
+                        round_number = term.claim.round
                         await term.close_round()
                         failures.worked(TASK)
                 await term.hand_over()
         except Exception as error:
-            failures.failed(TASK, error, number)
-            return number
+            failures.failed(TASK, error, round_number)
+            return round_number
         failures.worked(TASK)
         return None
 
-    async def _await_turn(self, number: int) -> Term | None:
+    async def _await_turn(self, round_number: int) -> Term | None:
         """The term that closes the round; None if another node has done so, or this one stops."""
         if self._term is not None and self._term.lasts:  # a failure has interrupted it
             return self._term
         self._term = None
-        if (attempt := await self._tools.election.wait(number)) is not None:
-            self._term = Term(self._context, self._tools, Claim(number, attempt))
-            self._tools.sweeper.take_over(number)
+        attempt = await self._parts.election.wait(round_number)
+        if attempt is not None:
+            self._term = Term(self._context, self._parts, RoundClaim(round_number, attempt))
+            self._parts.sweeper.take_over(round_number)
         elif not self._stopping.is_set():
-            self._tools.holding.clear()  # a follower holds no tensors for closing
+            self._parts.outer_state.clear()  # a follower holds no tensors for closing
         return self._term

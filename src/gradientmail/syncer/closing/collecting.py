@@ -45,12 +45,12 @@ def judge(
 class Collector:
     """The contributions to one round. Used on the loop's thread, one call at a time."""
 
-    def __init__(self, context: Context, number: int) -> None:
-        """An empty collection for round ``number``."""
+    def __init__(self, context: Context, round_number: int) -> None:
+        """An empty collection for ``round_number``."""
         run = context.run
-        self.number = number
-        self.fragment: Fragment = run.fragments[run.schedule.fragment(number)]
-        self.base_version = run.schedule.version(number) - 1
+        self.number = round_number
+        self.fragment: Fragment = run.fragments[run.schedule.fragment(round_number)]
+        self.base_version = run.schedule.version(round_number) - 1
         self.accepted: dict[str, SnapshotRecord] = {}
         self.rejected: dict[str, str] = {}
         self.payload_keys: set[str] = set()
@@ -65,8 +65,8 @@ class Collector:
         self.usual: Usual | None = None
         """The fragment's reference delta after this round."""
         self._context = context
-        fp32 = 4 * sum(spec.count for spec in self.fragment.specs)
-        self._in_memory, at_once = deltas_in_memory(self.fragment.delta.nbytes, fp32)
+        fp32_bytes = 4 * sum(spec.count for spec in self.fragment.specs)
+        self._in_memory, at_once = deltas_in_memory(self.fragment.delta.nbytes, fp32_bytes)
         self._downloads = asyncio.Semaphore(at_once)
 
     @property
@@ -81,16 +81,25 @@ class Collector:
 
     def participants(self) -> tuple[Participant, ...]:
         """The accepted contributions, sorted by learner."""
-        run, found = self._context.run, list[Participant]()
+        run = self._context.run
+        participants = list[Participant]()
         for learner, record in sorted(self.accepted.items()):
             scale, direction = self._verdicts.get(learner, (1.0, None))
             weight = run.weight(record.tokens, record.steps)
             length = self._lengths[learner] if run.rules.caps_momentum else None
-            counts = record.local_step, record.steps, record.tokens
-            found.append(
-                Participant(learner, *counts, weight, record.metrics, length, scale, direction)
+            participant = Participant(
+                learner,
+                record.local_step,
+                record.steps,
+                record.tokens,
+                weight,
+                record.metrics,
+                length,
+                scale,
+                direction,
             )
-        return tuple(found)
+            participants.append(participant)
+        return tuple(participants)
 
     async def take_new(self) -> bool:
         """Judge the snapshots that the watch has newly found; return whether there were any."""
@@ -113,7 +122,8 @@ class Collector:
             self._reject(learner, "corrupt", str(error))
             return
         self.payload_keys.add(record.payload.key)
-        digest, run_id = self._context.run.digest, self._context.exchange.run_id
+        digest = self._context.run.digest
+        run_id = self._context.exchange.run_id
         verdict = judge(record, digest=digest, base_version=self.base_version, run_id=run_id)
         if verdict is None:
             async with self._downloads:
@@ -121,17 +131,19 @@ class Collector:
         if verdict is None:
             self.rejected.pop(learner, None)
             self.accepted[learner] = record
-        elif record.kept and verdict[0] == "missing":  # a former closer may yet upload it
+            return
+        reason, detail = verdict
+        if record.kept and reason == "missing":  # a former closer may yet upload it
             del self._judged[learner]
             self._context.watch.snapshots.forget(self.number, learner)
         # If another node has committed the round, its sweep explains a missing payload.
-        elif verdict[0] != "missing" or not await self._context.exchange.readable_round(
-            self.number
-        ):
-            self._reject(learner, *verdict)
+        elif reason != "missing" or not await self._context.exchange.readable_round(self.number):
+            self._reject(learner, reason, detail)
 
     async def _hold(self, record: SnapshotRecord) -> tuple[str, str] | None:
-        context, measure = self._context, partial(self._context.offload, self._measure)
+        """Fetch and measure a delta. If it cannot be merged, return reason and detail."""
+        context = self._context
+        measure = partial(self._context.offload, self._measure)
         try:
             found = await context.exchange.examine(record.payload, self.fragment.delta, measure)
         except PayloadCorrupt as error:
@@ -141,30 +153,37 @@ class Collector:
         payload, squares = found
         if not all(map(math.isfinite, squares.values())):
             return "corrupt", f"{record.payload.key} holds values that are not finite"
-        payload.squares, self.payloads[record.learner] = squares, payload
+        payload.squares = squares
+        self.payloads[record.learner] = payload
         self._lengths[record.learner] = context.run.length(self.fragment, squares)
         if len(self.payloads) > self._in_memory and context.overflow is not None:
             await context.overflow.set_aside(payload)
         return None
 
     def _measure(self, payload: Payload) -> Mapping[str, float]:
-        backend, tensors = self._context.arithmetic, self._context.run.encoded(payload)
+        backend = self._context.arithmetic
+        tensors = self._context.run.encoded(payload)
         return payload.squares or tensors.squares(backend, self.fragment.specs)
 
     async def settle(self) -> None:
         """End the collection, and let the guard compare the deltas."""
-        context, run = self._context, self._context.run
+        context = self._context
+        run = self._context.run
         if not run.rules.guard:
             return
         moves = {
-            who: guard.Move(self._lengths[who], one.steps, one.tokens, one.local_step)
-            for who, one in self.accepted.items()
+            learner: guard.Move(
+                self._lengths[learner], snapshot.steps, snapshot.tokens, snapshot.local_step
+            )
+            for learner, snapshot in self.accepted.items()
         }
         judging = Guard(run, self.fragment, context.watch.progress.history.values(), moves)
         self.usual = judging.reference
         for learner in judging.long:
             whole = partial(run.encoded(self.payloads[learner]).whole, take=context.take_for_round)
-            tensors = ((whole(context.arithmetic, x), x.count) for x in run.trained(self.fragment))
+            tensors = (
+                (whole(context.arithmetic, spec), spec.count) for spec in run.trained(self.fragment)
+            )
             sketch = await context.offload(
                 guard.sketch, context.arithmetic, tensors, moves[learner].norm
             )

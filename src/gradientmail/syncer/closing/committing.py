@@ -16,8 +16,8 @@ from gradientmail.run import arrays_over
 from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.schema import TensorSpec
 from gradientmail.syncer.closing.collecting import Collector
+from gradientmail.syncer.closing.full_versions import FullVersionUploader
 from gradientmail.syncer.closing.outer_state import Held
-from gradientmail.syncer.closing.wholes import Wholes
 from gradientmail.syncer.context import Context
 from gradientmail.timing.policy import RoundPlan
 
@@ -28,23 +28,24 @@ MOST_REJECTED = 10_000
 
 
 @dataclass(frozen=True, slots=True)
-class Closing:
+class CollectedRound:
     """A round whose contributions are complete."""
 
     collector: Collector
     claim: int
     quorum_seconds: float
     grace_seconds: float
-    timing: RoundPlan
+    plan: RoundPlan
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ComputedStep:
     """An outer step that is computed."""
 
     payloads: Mapping[str, Sealing]
-    """``theta``, ``outer`` and perhaps ``update``."""
+    """The commit's payloads by name: ``theta``, ``outer``, and in some runs ``update``."""
     clamped: tuple[str, ...]
+    """The tensors that were clamped to the range of their dtype."""
     cosine: float | None
     momentum: float | None
     without_momentum: bool
@@ -52,42 +53,48 @@ class Step:
 
 
 async def make_commit(
-    context: Context, closing: Closing, step: Step, wholes: Wholes
+    context: Context,
+    collected: CollectedRound,
+    step: ComputedStep,
+    full_versions: FullVersionUploader,
 ) -> tuple[RoundRecord, Held]:
     """Store the payloads of an outer step; return the record and the new state."""
-    collector, number, schedule = closing.collector, closing.collector.number, context.run.schedule
-    payloads, update = await _send(context, number, step.payloads), None
+    collector = collected.collector
+    round_number = collected.collector.number
+    schedule = context.run.schedule
+    payloads = await _send(context, round_number, step.payloads)
+    update = None
     if "update" in payloads:
         update = Update(
             payloads["update"].ref, await context.exchange.plain_sha256(payloads["theta"])
         )
-    whole = wholes.newest(schedule.fragment(number))
+    whole = full_versions.newest(schedule.fragment(round_number))
     if step.clamped and "theta" not in context.run.storage.stored:  # no update shows a clamp
-        await wholes.store(schedule.fragment(number), payloads["theta"])
-        whole = schedule.version(number)
+        await full_versions.store(schedule.fragment(round_number), payloads["theta"])
+        whole = schedule.version(round_number)
     record = RoundRecord(
-        round=number,
-        step=closing.timing.step,
-        fragment=schedule.fragment(number),
-        version=schedule.version(number),
+        round=round_number,
+        step=collected.plan.step,
+        fragment=schedule.fragment(round_number),
+        version=schedule.version(round_number),
         participants=collector.participants(),
         rejected=tuple(sorted(collector.rejected.items())[:MOST_REJECTED]),
         cosine=step.cosine,
         theta=payloads["theta"].ref,
         outer=payloads["outer"].ref,
         update=update,
-        quorum_seconds=closing.quorum_seconds,
-        grace_seconds=closing.grace_seconds,
+        quorum_seconds=collected.quorum_seconds,
+        grace_seconds=collected.grace_seconds,
         estimates=context.measurements.estimates(
-            closing.timing.step_seconds, closing.quorum_seconds
+            collected.plan.step_seconds, collected.quorum_seconds
         ),
         closed_at=context.clock.wall(),
         samples=_samples(context, collector),
         run=context.exchange.run_id,
         momentum=step.momentum,
         usual=collector.usual,
-        awaited=closing.timing.awaited,
-        period=closing.timing.period,
+        awaited=collected.plan.awaited,
+        period=collected.plan.period,
         merger=context.learner if layout.is_merger(context.learner) else "",
         whole=whole,
         without_momentum=step.without_momentum,
@@ -95,35 +102,49 @@ async def make_commit(
         bounded=context.run.manifest.bounded,
     )
     if step.clamped:
-        context.announce(ParametersOutOfRange(round=number, tensors=step.clamped))
+        context.announce(ParametersOutOfRange(round=round_number, tensors=step.clamped))
     return record, Held(record.version, payloads["theta"], payloads["outer"])
 
 
 def takes_mean(context: Context, collector: Collector) -> bool:
     """Apply ``rules.takes_mean`` to a complete round. If half its learners leave, the run ends."""
-    found, total = collector.accepted.values(), context.run.algorithm.total_samples
-    if not context.run.rules.ends_with_mean or len(found) < 2:
+    snapshots = collector.accepted.values()
+    total = context.run.algorithm.total_samples
+    if not context.run.rules.ends_with_mean or len(snapshots) < 2:
         return False
-    samples, steps = sum(one.tokens for one in found), max(one.steps for one in found)
+    samples = sum(snapshot.tokens for snapshot in snapshots)
+    steps = max(snapshot.steps for snapshot in snapshots)
     done = _samples(context, collector) or 0
-    is_ending = 2 * sum(one.final for one in found) >= len(found)
+    leaving = [snapshot for snapshot in snapshots if snapshot.final]
+    is_ending = 2 * len(leaving) >= len(snapshots)
     return is_ending or rules.takes_mean(samples, steps, done=done, total=total)
 
 
-def compute(context: Context, collector: Collector, state: Held, mean: bool) -> Step:
+def compute(context: Context, collector: Collector, state: Held, mean: bool) -> ComputedStep:
     """Merge each tensor and take its outer step, straight into the new payloads. On a worker."""
-    run, backend, take = context.run, context.arithmetic, context.take_for_round
-    payloads, parts = _buffers(context, collector, state), collector.participants()
-    out = {name: arrays_over(backend, one.buffer, one.layout) for name, one in payloads.items()}
-    old, new = state.arrays(backend), FragmentState(out["theta"], out["outer"])
-    beta = run.momentum(backend, collector.number, old, parts)
-    trained, final, clamped = run.outer_step(state.version, beta), collector.all_final, list[str]()
+    run = context.run
+    backend = context.arithmetic
+    take = context.take_for_round
+    payloads = _buffers(context, collector, state)
+    participants = collector.participants()
+    out = {
+        name: arrays_over(backend, payload.buffer, payload.layout)
+        for name, payload in payloads.items()
+    }
+    old = state.arrays(backend)
+    new = FragmentState(out["theta"], out["outer"])
+    beta = run.momentum(backend, collector.number, old, participants)
+    outer_step = run.outer_step(state.version, beta)
+    final = collector.all_final
+    clamped = list[str]()
 
     def move(spec: TensorSpec, delta: Combination) -> None:
         change = Transition(old, {spec.name: delta}, new, out.get("update", {}), final)
-        clamped.extend(step_of(trained, spec, run.averaged)(backend, [spec], change, take))
+        clamped.extend(step_of(outer_step, spec, run.averaged)(backend, [spec], change, take))
 
-    deltas = ((one, collector.payloads[one.learner]) for one in parts)
+    deltas = (
+        (participant, collector.payloads[participant.learner]) for participant in participants
+    )
     merge = run.merge(
         backend,
         deltas,
@@ -135,42 +156,53 @@ def compute(context: Context, collector: Collector, state: Held, mean: bool) -> 
     )
     cosine = merge.run(collector.fragment.specs, move)
     without_momentum = state.version > 0 and state.outer is None
-    return Step(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum, mean)
+    return ComputedStep(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum, mean)
 
 
 def _buffers(context: Context, collector: Collector, state: Held) -> dict[str, Sealing]:
     """The new payloads. The outer state overwrites the old one, if nothing else reads that."""
-    fragment, old, over = collector.fragment, state.outer, {"outer": state.spare}
+    fragment = collector.fragment
+    old = state.outer
+    reused = {"outer": state.spare}
     if old and old.sole and old.slots == fragment.outer.slots and not collector.all_final:
         context.exchange.forget(old)
-        over["outer"] = old.buffer
+        reused["outer"] = old.buffer
     layouts = {"outer": fragment.outer, "theta": fragment.theta, "update": fragment.update}
     return {
-        name: Sealing(over.get(name) or form.blank(context.take_for_round), form)
-        for name, form in layouts.items()
-        if form is not None
+        name: Sealing(
+            reused.get(name) or payload_layout.blank(context.take_for_round), payload_layout
+        )
+        for name, payload_layout in layouts.items()
+        if payload_layout is not None
     }
 
 
 async def _send(
-    context: Context, number: int, payloads: Mapping[str, Sealing]
+    context: Context, round_number: int, payloads: Mapping[str, Sealing]
 ) -> dict[str, Payload]:
     """Upload the payloads that the run stores, and hold the others."""
-    exchange, key_of = context.exchange, partial(layout.round_blob_key, number)
+    exchange = context.exchange
+    key_of = partial(layout.round_blob_key, round_number)
 
     async def store(name: str) -> dict[str, Payload]:
         sealed = await exchange.seal(payloads[name], key_of, context.take_for_round)
         return {name: await context.store(sealed)}
 
     async def keep() -> dict[str, Payload]:
-        digest = await exchange.sha256(payloads["theta"].buffer)
+        theta_digest = await exchange.sha256(payloads["theta"].buffer)
         # No other node ever reads a thin run's outer state, so it needs only a name of its own.
-        digests = {"theta": digest, "outer": sha256_hex(digest.encode())}
-        return {name: exchange.keep(payloads[name], key_of, one) for name, one in digests.items()}
+        digests = {"theta": theta_digest, "outer": sha256_hex(theta_digest.encode())}
+        return {
+            name: exchange.keep(payloads[name], key_of, digest) for name, digest in digests.items()
+        }
 
-    stored = [store(name) for name in payloads if name in context.run.storage.stored]
-    sent = await all_ended(stored if len(stored) == len(payloads) else [*stored, keep()])
-    return {name: payload for some in sent for name, payload in some.items()}
+    jobs = [store(name) for name in payloads if name in context.run.storage.stored]
+    if len(jobs) < len(payloads):
+        jobs.append(keep())
+    sent: dict[str, Payload] = {}
+    for result in await all_ended(jobs):
+        sent.update(result)
+    return sent
 
 
 def _samples(context: Context, collector: Collector) -> int | None:
@@ -187,13 +219,16 @@ def _samples(context: Context, collector: Collector) -> int | None:
     total = context.run.manifest.samples if progress.latest is None else progress.latest.samples
     if total is None:
         return None
-    left = {one.learner: one for one in collector.participants() if one.scale}
+    uncounted = {part.learner: part for part in collector.participants() if part.scale}
     period = progress.latest.period if progress.latest else None
-    for learner in left.keys() & (period.too_slow if period else ()):
-        total += left.pop(learner).tokens // len(context.run.fragments)
-    for number in sorted(progress.history, reverse=True):
-        for earlier in progress.history[number].participants if left else ():
-            if (now := left.pop(earlier.learner, None)) is not None:
-                steps = now.local_step - earlier.local_step  # negative after a restart
-                total += now.tokens * steps // now.steps if steps >= 0 else now.tokens
-    return min(total + sum(now.tokens for now in left.values()), MOST_COUNTED)
+    for learner in uncounted.keys() & (period.too_slow if period else ()):
+        total += uncounted.pop(learner).tokens // len(context.run.fragments)
+    for round_number in sorted(progress.history, reverse=True):
+        if not uncounted:
+            break
+        for earlier in progress.history[round_number].participants:
+            part = uncounted.pop(earlier.learner, None)
+            if part is not None:
+                steps = part.local_step - earlier.local_step  # negative after a restart
+                total += part.tokens * steps // part.steps if steps >= 0 else part.tokens
+    return min(total + sum(part.tokens for part in uncounted.values()), MOST_COUNTED)

@@ -16,6 +16,9 @@ from gradientmail.syncer.measurements import Measurements
 from gradientmail.syncer.watch.watch import Watch
 from gradientmail.timing import waits
 
+type StoredClaim = tuple[int, str | None]
+"""A claim's attempt, counted from 1, and its claimant; None if the claim names nobody."""
+
 
 class Election:
     """This node's part in the election. Used on the loop's thread."""
@@ -47,22 +50,22 @@ class Election:
         self._closer: str | None = None
         """The learner that this node expects to close rounds; None while unknown."""
 
-    async def claim_next(self, number: int, successor: str | None = None) -> bool:
+    async def claim_next(self, round_number: int, successor: str | None = None) -> bool:
         """Claim the round after this node's own commit, for itself or for a ``successor``.
 
         Returns whether this node closes that round.
         """
         own = self._learner
-        if not await self._exchange.claim(number, 1, successor or own):
+        if not await self._exchange.claim(round_number, 1, successor or own):
             return False
         self._closer = successor or own
         if successor is None:
-            self._announce(RoundClaimed(round=number, claim=1))
+            self._announce(RoundClaimed(round=round_number, claim=1))
         else:
-            self._announce(HandedOver(round=number, successor=successor))
+            self._announce(HandedOver(round=round_number, successor=successor))
         return successor is None
 
-    async def wait(self, number: int) -> int | None:
+    async def wait(self, round_number: int) -> int | None:
         """Wait for this node's turn to close the round; return the number of its claim.
 
         Returns None if another node commits the round meanwhile, or this one is leaving or out.
@@ -70,36 +73,42 @@ class Election:
         began = self._clock.now()
         # In two cases this node reads the claims at once, and claims the round if nobody has: it
         # has just joined, or it closed the last round and failed to claim this one.
-        fresh = looked = self._fresh or self._closer == self._learner
+        fresh = self._fresh or self._closer == self._learner
+        has_read_claims = fresh
         self._fresh = False
-        claim = await self._exchange.last_claim(number) if looked else None
-        while self._watch.next_round == number and not self._stopping.is_set():
+        claim = await self._exchange.last_claim(round_number) if has_read_claims else None
+        while self._watch.next_round == round_number and not self._stopping.is_set():
             changed = self._watch.changed.next
             if self._watch.roster.is_out:
                 await wait_any(changed, self._stopping)
                 return None
             if claim is not None:
-                self._closer = claim[1]
-                if claim[1] == self._learner:
-                    self._announce(RoundClaimed(round=number, claim=claim[0]))
-                    return claim[0]
-            reason = self._reason(began, fresh=fresh and claim is None) if looked else None
+                attempt, self._closer = claim
+                if self._closer == self._learner:
+                    self._announce(RoundClaimed(round=round_number, claim=attempt))
+                    return attempt
+            reason = self._reason(began, fresh=fresh and claim is None) if has_read_claims else None
             if reason is not None:
-                again, mine = await self._take_over(number, claim, reason, began)
-                if mine and again is not None:
-                    return again[0]
-                if again != claim:  # another node took over, so the timeout starts again
-                    claim, began = again, self._clock.now()
+                newest, is_own = await self._take_over(round_number, claim, reason, began)
+                if is_own and newest is not None:
+                    return newest[0]
+                if newest != claim:  # another node took over, so the timeout starts again
+                    claim = newest
+                    began = self._clock.now()
                     continue
             pause = self._watch.poll
-            if looked and claim is not None:  # no need to poll: the watch signals a lost lease
+            if (
+                has_read_claims and claim is not None
+            ):  # no need to poll: the watch signals a lost lease
                 ends = began + waits.takeover(self._measurements.slowest())
                 pause = max(pause, ends - self._clock.now())
-            is_idle = self._loses_momentum and not self._watch.snapshots.of(number)
+            is_idle = self._loses_momentum and not self._watch.snapshots.of(round_number)
             await wait_or_sleep(self._clock, pause, changed, self._stopping)
-            began = self._clock.now() if is_idle else began
-            if self._watch.next_round == number and (not looked or claim is None):
-                claim, looked = await self._exchange.last_claim(number), True
+            if is_idle:
+                began = self._clock.now()
+            if self._watch.next_round == round_number and (not has_read_claims or claim is None):
+                claim = await self._exchange.last_claim(round_number)
+                has_read_claims = True
         return None
 
     def _reason(self, began: float, *, fresh: bool) -> str | None:
@@ -111,8 +120,8 @@ class Election:
         return None
 
     async def _take_over(
-        self, number: int, claim: tuple[int, str | None] | None, reason: str, began: float
-    ) -> tuple[tuple[int, str | None] | None, bool]:
+        self, round_number: int, claim: StoredClaim | None, reason: str, began: float
+    ) -> tuple[StoredClaim | None, bool]:
         """Recheck the leases and claims, then try to claim the round.
 
         Returns the newest claim, and whether this node made it. The leases are listed again because
@@ -123,17 +132,19 @@ class Election:
             await self._watch.refresh_leases()
             if self._watch.roster.lives(previous):
                 return claim, False
-        newest = await self._exchange.last_claim(number)
-        if newest != claim or self._watch.next_round != number:
+        newest = await self._exchange.last_claim(round_number)
+        if newest != claim or self._watch.next_round != round_number:
             return newest, False
         attempt = 1 if claim is None else claim[0] + 1
-        if not await self._exchange.claim(number, attempt, self._learner):
-            return await self._exchange.last_claim(number), False
+        if not await self._exchange.claim(round_number, attempt, self._learner):
+            return await self._exchange.last_claim(round_number), False
         if previous is None or previous == self._learner:
-            self._announce(RoundClaimed(round=number, claim=attempt))
+            self._announce(RoundClaimed(round=round_number, claim=attempt))
         else:
             waited = self._clock.now() - began
-            event = TookOver(round=number, previous=previous, reason=reason, after_seconds=waited)
+            event = TookOver(
+                round=round_number, previous=previous, reason=reason, after_seconds=waited
+            )
             self._announce(event)
         self._closer = self._learner
         return (attempt, self._learner), True

@@ -27,22 +27,35 @@ class Guard:
         A learner that is alone in its round is judged only if it had a long delta beside others in
         these. So it cannot spoil their model as they leave, but it can train on without them.
         """
-        self._history = sorted(history, key=lambda record: -record.round)
+        self._history = sorted(history, key=lambda record: record.round, reverse=True)
         self._fragment = fragment.index
-        moves = {who: move for who, move in moves.items() if move.norm}
-        last = next((one.usual for one in self._history if one.fragment == fragment.index), None)
+        moves = {learner: move for learner, move in moves.items() if move.norm}
+        earlier = (record.usual for record in self._history if record.fragment == fragment.index)
+        last = next(earlier, None)
         reference = guard.Move(*astuple(last)) if last else None
         self.long = guard.long_deltas(moves, reference)
         """The learners to ``judge``, with their ratios."""
 
         def can_accuse(index: int, learners: int) -> bool:
-            return learners > 1 and sum(s.count for s in run.trained(run.fragments[index])) >= FEW
+            elements = sum(spec.count for spec in run.trained(run.fragments[index]))
+            return learners > 1 and elements >= FEW
 
         if self.long and not can_accuse(fragment.index, len(moves)):
-            rounds = (r for r in self._history if can_accuse(r.fragment, len(r.participants)))
-            suspects = {p.learner for record in rounds for p in record.participants if p.scale < 1}
-            self.long = {who: ratio for who, ratio in self.long.items() if who in suspects}
-        ordinary = [move for who, move in moves.items() if who not in self.long]
+            rounds = (
+                record
+                for record in self._history
+                if can_accuse(record.fragment, len(record.participants))
+            )
+            suspects = {
+                participant.learner
+                for record in rounds
+                for participant in record.participants
+                if participant.scale < 1
+            }
+            self.long = {
+                learner: ratio for learner, ratio in self.long.items() if learner in suspects
+            }
+        ordinary = [move for learner, move in moves.items() if learner not in self.long]
         after = guard.next_reference(ordinary, reference)
         self.reference = Usual(after.norm, after.steps, after.tokens) if after else None
         """The fragment's reference after this round."""
@@ -55,13 +68,14 @@ class Guard:
         """
         newest: dict[int, Direction | None] = {}
         for record in self._history:
-            for one in record.participants:
-                if one.learner == learner:
-                    newest.setdefault(record.fragment, one.direction)
+            for participant in record.participants:
+                if participant.learner == learner:
+                    newest.setdefault(record.fragment, participant.direction)
         last = newest.get(self._fragment)
         cosine = guard.cosine(sketch, bytes.fromhex(last.sketch)) if last else None
-        newest[self._fragment] = direction = Direction(sketch.hex(), cosine)
-        cosines = [one.cosine for one in newest.values() if one]
-        known = [one for one in cosines if one is not None]
+        direction = Direction(sketch.hex(), cosine)
+        newest[self._fragment] = direction
+        cosines = [entry.cosine for entry in newest.values() if entry]
+        known = [value for value in cosines if value is not None]
         persistence = fmean(known) if known == cosines else None
         return guard.scale(self.long[learner], persistence), direction

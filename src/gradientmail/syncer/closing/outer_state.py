@@ -37,11 +37,13 @@ class Held:
         return FragmentState(payload_arrays(backend, self.theta), outer)
 
 
-class Holding:
+class OuterStateCache:
     """The outer state that the newest records refer to. Used on the loop's thread."""
 
     def __init__(self, context: Context) -> None:
-        self._context, self._is_sole = context, "outer" not in context.run.storage.stored
+        self._context = context
+        self._is_only_copy = "outer" not in context.run.storage.stored
+        """True in thin runs, whose mailbox has no copy of the outer state."""
         self._outers: dict[int, Payload] = {}
         """By fragment, the outer state of this node's last commit."""
         self._ready: Held | None = None
@@ -49,19 +51,20 @@ class Holding:
         self._damaged: set[int] = set()
         """Rounds whose outer state failed to load. If it fails again, the momentum is reset."""
 
-    def put(self, record: RoundRecord, held: Held) -> None:
+    def put(self, record: RoundRecord, state: Held) -> None:
         """Hold what this node has committed."""
-        self._context.versions.put(record, held.theta)
-        if held.outer is not None:
-            self._outers[record.fragment] = held.outer
+        self._context.versions.put(record, state.theta)
+        if state.outer is not None:
+            self._outers[record.fragment] = state.outer
 
     def pop(self, fragment: int) -> Held:
         """Remove and return the fragment's state, which ``read`` has loaded."""
-        held, self._ready = self._ready, None
+        state = self._ready
+        self._ready = None
         self._outers.pop(fragment, None)
-        if held is None:
+        if state is None:
             raise RuntimeError("call read before pop")
-        return held
+        return state
 
     def clear(self) -> None:
         """Release everything."""
@@ -70,26 +73,27 @@ class Holding:
         if self._context.scratch is not None:
             self._context.scratch.trim()
 
-    async def read(self, number: int) -> bool:
-        """Load the state for round ``number``, from the scratch folder or the mailbox if needed.
+    async def read(self, round_number: int) -> bool:
+        """Load the state for a round, from the scratch folder or the mailbox if needed.
 
         Returns False if the round is committed already, so that a sweep may have deleted the state.
         """
         context = self._context
-        fragment = context.run.fragments[context.run.schedule.fragment(number)]
-        record, self._ready = context.watch.progress.newest(fragment.index), None
+        fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
+        record = context.watch.progress.newest(fragment.index)
+        self._ready = None
         if context.scratch is not None:
             await self._turn_to(fragment, context.scratch)
         try:
-            theta = (
-                await context.versions.read(record)
-                if record
-                else context.versions.held(fragment.index)
-            )
-            outer = await self._outer(record, fragment) if record and theta else None
+            if record is None:
+                theta = context.versions.held(fragment.index)
+                outer = None
+            else:
+                theta = await context.versions.read(record)
+                outer = await self._outer(record, fragment) if theta else None
         except PayloadCorrupt:
             await context.watch.progress.read_next()
-            if context.watch.next_round == number:
+            if context.watch.next_round == round_number:
                 raise
             return False
         if theta is None:
@@ -100,26 +104,26 @@ class Holding:
         return True
 
     async def _outer(self, record: RoundRecord, fragment: Fragment) -> Payload | None:
-        """A commit's outer state. If it cannot be read twice, the run goes on without it."""
+        """Load a commit's outer state. After two failures, the run goes on without it."""
         context = self._context
+        download = Download(None if context.scratch is None else context.scratch.take)
         try:
-            download = Download(None if context.scratch is None else context.scratch.take)
-            if (
-                outer := await context.exchange.fetch(record.outer, fragment.outer, download)
-            ) is None:
-                if self._is_sole:
-                    if context.watch.next_round >= self._reported_until:  # once for all fragments
-                        self._reported_until = context.watch.next_round + len(context.run.fragments)
-                        context.announce(MomentumReset(round=context.watch.next_round))
-                    return None
+            outer = await context.exchange.fetch(record.outer, fragment.outer, download)
+            if outer is None and not self._is_only_copy:
                 raise PayloadCorrupt(f"{record.outer.key} is missing from the mailbox. {REPAIR}")
         except PayloadCorrupt as error:
             if record.round not in self._damaged:
                 self._damaged.add(record.round)
                 raise
-            number = record.round + len(context.run.fragments)
-            context.announce(MomentumLost(round=number, fragment=fragment.index, error=str(error)))
+            round_number = record.round + len(context.run.fragments)
+            context.announce(
+                MomentumLost(round=round_number, fragment=fragment.index, error=str(error))
+            )
             return None
+        open_round = context.watch.next_round
+        if outer is None and open_round >= self._reported_until:  # once for all fragments
+            self._reported_until = open_round + len(context.run.fragments)
+            context.announce(MomentumReset(round=open_round))
         return outer
 
     async def _spare(self, fragment: Fragment) -> memoryview | None:
@@ -138,7 +142,7 @@ class Holding:
             if index == fragment.index:
                 kept = await scratch.page_in(outer.buffer, write=True)
             else:
-                kept = await scratch.set_aside(outer) or self._is_sole
+                kept = await scratch.set_aside(outer) or self._is_only_copy
             if not kept:
                 self._context.exchange.forget(outer)
                 del self._outers[index]

@@ -15,8 +15,10 @@ from gradientmail.syncer.watch.roster import Roster
 from gradientmail.timing import period
 from gradientmail.timing.controller import capacity_of
 
-QUICKER, ROUNDS = 1.5, 3
-"""A link must close this many times as quickly as the closer's, in so many rounds in a row."""
+QUICKER = 1.5
+"""A successor's link must close rounds this many times as quickly as the closer's."""
+ROUNDS = 3
+"""A successor's link must be quicker in this many rounds in a row."""
 NOISE_SECONDS = 1.0
 """Transfers of less than this a round show how busy a machine is, more than how quick its link."""
 
@@ -26,37 +28,56 @@ class Succession:
 
     def __init__(self, run: Run, own: str, roster: Roster, predecessor: str = "") -> None:
         """``predecessor`` has handed the role to this node."""
-        self._run, self._own, self._roster, self._outpaced = run, own, roster, predecessor
+        self._run = run
+        self._own = own
+        self._roster = roster
+        self._outpaced = predecessor
+        """A merger that has given the role to this node's quicker link, for good."""
         self._beats = roster.merger_beats()
         """Each merger's newest beat when this node got the role. That merger may be dead."""
         self._streaks = Counter[str]()
+        """By learner, the rounds in a row in which its link was clearly quicker."""
 
     def choose(
         self, record: RoundRecord, snapshots: Mapping[str, SnapshotRecord], own: period.Capacity
     ) -> str | None:
         """The node that should close the round after this node's commit; None for this one."""
+        return self._live_merger() or self._quicker_learner(record, snapshots, own)
+
+    def _live_merger(self) -> str | None:
+        """A merger that has renewed its lease during this term, if this node is not one itself."""
         beats = {} if is_merger(self._own) else self._roster.merger_beats()
-        self._outpaced = self._outpaced if self._outpaced in beats else ""
+        if self._outpaced not in beats:
+            self._outpaced = ""
         for merger, beat in sorted(beats.items()):
             if beat != self._beats.get(merger) and merger != self._outpaced:
                 return merger
+        return None
 
-        def closing(node: str, link: period.Capacity) -> float:
-            link, trains = period.Capacity(link.uplink, link.downlink), not is_merger(node)
-            found = period.limits(self._run.traffic, link, trains=trains, merges=len(snapshots))
-            return max(found).seconds
+    def _quicker_learner(
+        self, record: RoundRecord, snapshots: Mapping[str, SnapshotRecord], own: period.Capacity
+    ) -> str | None:
+        """The learner with the quickest link, if this node's link holds up the rounds."""
 
-        mine = closing(self._own, own)
+        def period_as_closer(node: str, link: period.Capacity) -> float:
+            link = period.Capacity(link.uplink, link.downlink)
+            trains = not is_merger(node)
+            limits = period.limits(self._run.traffic, link, trains=trains, merges=len(snapshots))
+            return max(limits).seconds
+
+        own_period = period_as_closer(self._own, own)
         shortest = shortest_period(self._run.algorithm) or period.FEWEST_STEPS
         wanted = shortest * (record.estimates.step or float("inf"))
         wanted = max(wanted, NOISE_SECONDS * len(self._run.fragments))
-        holds_up = mine > period.STEADY * max(wanted, record.period.even if record.period else 0)
-        offers = {
-            learner: closing(learner, capacity_of(one))
-            for learner, one in snapshots.items()
-            if holds_up and one.uplink and not one.final and learner != self._own
+        holds_up = own_period > period.STEADY * max(
+            wanted, record.period.even if record.period else 0
+        )
+        periods = {
+            learner: period_as_closer(learner, capacity_of(snapshot))
+            for learner, snapshot in snapshots.items()
+            if holds_up and snapshot.uplink and not snapshot.final and learner != self._own
         }
-        quicker = (who for who in offers if QUICKER * offers[who] <= mine)
-        self._streaks = Counter({who: self._streaks[who] + 1 for who in quicker})
-        ready = [who for who in sorted(offers) if self._streaks[who] >= ROUNDS]
-        return min(ready, key=offers.__getitem__, default=None)
+        quicker = (learner for learner in periods if QUICKER * periods[learner] <= own_period)
+        self._streaks = Counter({learner: self._streaks[learner] + 1 for learner in quicker})
+        ready = [learner for learner in sorted(periods) if self._streaks[learner] >= ROUNDS]
+        return min(ready, key=periods.__getitem__, default=None)

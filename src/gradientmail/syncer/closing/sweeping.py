@@ -10,7 +10,7 @@ import asyncio
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import LISTED_ROUNDS
 from gradientmail.exchange.lease import sweep_beats
-from gradientmail.syncer.closing.committing import Closing
+from gradientmail.syncer.closing.committing import CollectedRound
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.retention import Retention
 from gradientmail.syncer.watch.identity import RunIdentity
@@ -24,31 +24,32 @@ class Sweeper:
 
     def __init__(self, context: Context, identity: RunIdentity) -> None:
         self._identity = identity
-        self._context, self._fragments = context, len(context.run.fragments)
+        self._context = context
+        self._fragments = len(context.run.fragments)
         self._task: asyncio.Future[bool] | None = None
         self._catching_up: asyncio.Future[bool] | None = None
         """The sweep after a takeover. No commit waits for it: it may list a folder per round."""
         self._listed: int | None = None
         """The newest commit at this node's last thorough sweep."""
 
-    def take_over(self, number: int) -> None:
-        """Begin the sweeps before round ``number`` that a dead closer has missed."""
+    def take_over(self, round_number: int) -> None:
+        """Begin the sweeps before ``round_number`` that a dead closer has missed."""
         self._listed = None
-        if number > 0 and not self._is_catching_up():
+        if round_number > 0 and not self._is_catching_up():
             sweep = self._context.attempt(
-                "sweep", lambda: self._sweep_thoroughly(number - 1), number
+                "sweep", lambda: self._sweep_thoroughly(round_number - 1), round_number
             )
             self._catching_up = asyncio.ensure_future(sweep)
 
     def _is_catching_up(self) -> bool:
         return self._catching_up is not None and not self._catching_up.done()
 
-    async def begin(self, closing: Closing) -> None:
+    async def begin(self, collected: CollectedRound) -> None:
         """Begin the sweep of a commit, once that of the commit before has ended."""
         if self._task is not None:
             await self._task
-        number = closing.collector.number
-        sweep = self._context.attempt("sweep", lambda: self._sweep(closing), number)
+        round_number = collected.collector.number
+        sweep = self._context.attempt("sweep", lambda: self._sweep(collected), round_number)
         self._task = asyncio.ensure_future(sweep)
 
     async def wait(self) -> None:
@@ -61,41 +62,51 @@ class Sweeper:
         for task in filter(None, (self._task, self._catching_up)):
             task.cancel()
 
-    async def _sweep(self, closing: Closing) -> None:
-        """If this fails, a later thorough sweep deletes what is left."""
-        context, number = self._context, closing.collector.number
+    async def _sweep(self, collected: CollectedRound) -> None:
+        """Sweep after a commit. If this fails, a later thorough sweep deletes what is left."""
+        context = self._context
+        round_number = collected.collector.number
         try:
-            await context.exchange.delete(await self._known_keys(closing))
+            await context.exchange.delete(await self._known_keys(collected))
         except Exception:
             self._listed = None  # so that the next one lists all
             raise
-        is_due = number - (self._listed or 0) >= 4 * self._fragments
+        is_due = round_number - (self._listed or 0) >= 4 * self._fragments
         if (is_due or context.watch.snapshots.were_late) and not self._is_catching_up():
-            await self._sweep_thoroughly(number)
+            await self._sweep_thoroughly(round_number)
         if beats := context.watch.roster.silent_beats():
             await sweep_beats(context.exchange.mailbox, beats)
             await context.watch.refresh_leases()
 
-    async def _known_keys(self, closing: Closing) -> list[str]:
+    async def _known_keys(self, collected: CollectedRound) -> list[str]:
         """The round's inputs, and the payloads that its commit has made stale."""
-        collector, number = closing.collector, closing.collector.number
-        keys = [layout.snapshot_key(number, learner) for learner in sorted(collector.reported)]
+        collector = collected.collector
+        round_number = collected.collector.number
+        keys = [
+            layout.snapshot_key(round_number, learner) for learner in sorted(collector.reported)
+        ]
         keys += sorted(collector.payload_keys)
         # A node that loses a race may create its claim late.
-        keys += [layout.claim_key(number, attempt) for attempt in range(1, closing.claim + 2)]
-        keys += [layout.claim_key(number - 1, n) for n in range(1, RACERS + 1) if number > 0]
-        retention = Retention(self._context.run, number, self._context.record)
+        keys += [
+            layout.claim_key(round_number, attempt) for attempt in range(1, collected.claim + 2)
+        ]
+        if round_number > 0:
+            keys += [
+                layout.claim_key(round_number - 1, attempt) for attempt in range(1, RACERS + 1)
+            ]
+        retention = Retention(self._context.run, round_number, self._context.record)
         return [*await retention.stale(keys), *await retention.expired()]
 
-    async def _sweep_thoroughly(self, number: int) -> None:
+    async def _sweep_thoroughly(self, round_number: int) -> None:
         """Delete all stale keys. Only a closer's first such sweep lists from round 0 on."""
-        context, exchange = self._context, self._context.exchange
-        if not await self._identity.confirm(context.watch.progress.history.get(number - 1)):
+        context = self._context
+        exchange = self._context.exchange
+        if not await self._identity.confirm(context.watch.progress.history.get(round_number - 1)):
             return
         since = (self._listed or 0) - 2 * self._fragments - LISTED_ROUNDS
         blobs = (layout.BLOBS_ROUNDS, layout.BLOBS_SNAPSHOTS) if since > 0 else (layout.BLOBS,)
-        retention = Retention(context.run, number, context.record)
+        retention = Retention(context.run, round_number, context.record)
         for prefix in (layout.SNAPSHOTS, *blobs, layout.CLAIMS):
             keys = await exchange.keys(prefix, since)
             await exchange.delete(await retention.stale(keys))
-        self._listed = number
+        self._listed = round_number

@@ -13,13 +13,19 @@ from gradientmail.clock import Flag
 from gradientmail.events import Contribution, RoundCommitted, RoundSuperseded
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.syncer.closing.collecting import Collector
-from gradientmail.syncer.closing.committing import Closing, Step, compute, make_commit, takes_mean
+from gradientmail.syncer.closing.committing import (
+    CollectedRound,
+    ComputedStep,
+    compute,
+    make_commit,
+    takes_mean,
+)
 from gradientmail.syncer.closing.election import Election
-from gradientmail.syncer.closing.outer_state import Holding
+from gradientmail.syncer.closing.full_versions import FullVersionUploader
+from gradientmail.syncer.closing.outer_state import OuterStateCache
 from gradientmail.syncer.closing.succession import Succession
 from gradientmail.syncer.closing.sweeping import Sweeper
-from gradientmail.syncer.closing.waiting import Waiting
-from gradientmail.syncer.closing.wholes import Wholes
+from gradientmail.syncer.closing.waiting import SnapshotWaiter
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.own_deltas import OwnDeltas
 from gradientmail.syncer.watch.identity import RunIdentity
@@ -28,7 +34,7 @@ from gradientmail.timing.period import Capacity
 from gradientmail.timing.policy import RoundPlan
 
 
-class Claim(NamedTuple):
+class RoundClaim(NamedTuple):
     """The right to close a round. The first ``attempt`` is 1."""
 
     round: int
@@ -39,32 +45,37 @@ class _Merged(NamedTuple):
     """A round that only has to be stored, with the seconds that each stage took."""
 
     collector: Collector
-    step: Step
+    step: ComputedStep
     quorum_seconds: float
     grace_seconds: float
     merge_seconds: float
 
 
-class Tools(NamedTuple):
+class CloserParts(NamedTuple):
     """What all terms of a node share."""
 
     election: Election
     own_deltas: OwnDeltas
     identity: RunIdentity
-    holding: Holding
+    outer_state: OuterStateCache
     sweeper: Sweeper
-    wholes: Wholes
+    full_versions: FullVersionUploader
     stopping: Flag
     first_round: int
     """The round that was open when this node joined."""
 
 
 class Term:
-    """Used on the loop's thread. After a failure it may be entered again, while it ``lasts``."""
+    """Closes rounds for as long as this node holds the claim. Used on the loop's thread.
 
-    def __init__(self, context: Context, tools: Tools, claim: Claim) -> None:
-        self._context, self._watch, self._tools = context, context.watch, tools
-        self._own_deltas = tools.own_deltas
+    After a failure the term may be entered again, while it ``lasts``.
+    """
+
+    def __init__(self, context: Context, parts: CloserParts, claim: RoundClaim) -> None:
+        self._context = context
+        self._watch = context.watch
+        self._parts = parts
+        self._own_deltas = parts.own_deltas
         self.claim = claim
         latest = context.watch.progress.latest
         predecessor = latest.merger if latest and claim.attempt == 1 else ""
@@ -74,27 +85,27 @@ class Term:
         self._controller = PeriodController(
             context.run.timing, context.learner, latest, is_billed=context.settings.is_billed
         )
-        self._waiting = Waiting(
+        self._waiter = SnapshotWaiter(
             context,
             self._controller,
-            tools.wholes,
-            finals_sent=tools.own_deltas.finals_sent,
-            stopping=tools.stopping,
-            first_round=tools.first_round,
+            parts.full_versions,
+            finals_sent=parts.own_deltas.finals_sent,
+            stopping=parts.stopping,
+            first_round=parts.first_round,
         )
         self._ahead: asyncio.Future[_Merged | None] | None = None
         """Collects and merges the next round while a commit is uploaded."""
-        self._handover: tuple[str, Closing] | None = None
+        self._handover: tuple[str, CollectedRound] | None = None
         """The successor, and the term's last round."""
 
     @property
     def lasts(self) -> bool:
         """Whether this node has claimed the open round, and is not leaving."""
-        is_leaving = self._tools.stopping.is_set() or self._watch.roster.is_out
+        is_leaving = self._parts.stopping.is_set() or self._watch.roster.is_out
         return self.claim.round == self._watch.next_round and not is_leaving
 
     async def __aenter__(self) -> None:
-        """Nothing is done ahead before the first commit."""
+        """Begin the term. Nothing is done ahead before the first commit."""
 
     async def __aexit__(self, *_: object) -> None:
         """Drop the work on the next round, and let the publisher upload the deltas that it kept."""
@@ -103,57 +114,63 @@ class Term:
         if self._own_deltas.may_keep:
             self._own_deltas.may_keep = False
             self._watch.changed.set()
-        ahead, self._ahead = self._ahead, None
+        ahead = self._ahead
+        self._ahead = None
         if ahead is not None:
             ahead.cancel()
             await asyncio.gather(ahead, return_exceptions=True)
 
     async def close_round(self) -> None:
         """Commit the claimed round, unless another node does so first or this one stops."""
-        number, attempt = self.claim
+        round_number, attempt = self.claim
         if self._watch.progress.blocked is not None:  # the watch reports that
             self._watch.seek("closer", None)
-            await self._watch.wait_past(number, 0.0, self._tools.stopping)
+            await self._watch.wait_past(round_number, 0.0, self._parts.stopping)
             return
-        self._watch.seek("closer", number, undisputed=attempt == 1)
+        self._watch.seek("closer", round_number, undisputed=attempt == 1)
         self._watch.seek("next round", None)
-        merged = await (self._ahead or self._merge(number))
+        merged = await (self._ahead or self._merge(round_number))
         self._ahead = None
-        if self._watch.next_round != number:
-            self._context.announce(RoundSuperseded(round=number))
+        if self._watch.next_round != round_number:
+            self._context.announce(RoundSuperseded(round=round_number))
         elif merged is not None:
             await self._commit(merged, attempt)
 
     async def hand_over(self) -> None:
         """After the term, claim the next round for the successor, if there is one."""
         if self._handover is not None:
-            successor, closing = self._handover
+            successor, collected = self._handover
             await self._own_deltas.upload_kept(
                 self._context.store
             )  # an older version would not wait
-            await self._tools.election.claim_next(self.claim.round + 1, successor)
-            await self._tools.sweeper.begin(closing)
+            await self._parts.election.claim_next(self.claim.round + 1, successor)
+            await self._parts.sweeper.begin(collected)
 
-    async def _merge(self, number: int) -> _Merged | None:
+    async def _merge(self, round_number: int) -> _Merged | None:
         """Collect and merge a round; None if another node has committed it, or this one stops."""
-        context, collector = self._context, Collector(self._context, number)
-        state = asyncio.ensure_future(self._tools.holding.read(number))
+        context = self._context
+        collector = Collector(self._context, round_number)
+        loading = asyncio.ensure_future(self._parts.outer_state.read(round_number))
         try:
-            if (waits := await self._waiting.collect(collector)) is None or not await state:
+            waited = await self._waiter.collect(collector)
+            if waited is None or not await loading:
                 return None
         finally:
-            state.cancel()
-            await asyncio.gather(state, return_exceptions=True)
-            del state  # break the cycle from its error to this frame, which keeps deltas alive
-        began, fragment = context.clock.now(), collector.fragment.index
+            loading.cancel()
+            await asyncio.gather(loading, return_exceptions=True)
+            del loading  # break the cycle from its error to this frame, which keeps deltas alive
+        began = context.clock.now()
+        fragment = collector.fragment.index
         mean = takes_mean(context, collector)
         # This attempt consumes the old state, even if it fails.
         step = await context.offload(
-            compute, context, collector, self._tools.holding.pop(fragment), mean
+            compute, context, collector, self._parts.outer_state.pop(fragment), mean
         )
         collector.release()
-        self._own_deltas.cached.pop(number, None)
-        return _Merged(collector, step, *waits, context.clock.now() - began)
+        self._own_deltas.cached.pop(round_number, None)
+        quorum_seconds, grace_seconds = waited
+        merge_seconds = context.clock.now() - began
+        return _Merged(collector, step, quorum_seconds, grace_seconds, merge_seconds)
 
     def _plan(self, collector: Collector) -> RoundPlan:
         run = self._context.run
@@ -170,46 +187,58 @@ class Term:
         )
 
     def _capacity(self) -> Capacity:
-        measurements, poll = self._context.measurements, self._context.settings.shortest_poll
-        up, down = measurements.uplink.rate or math.inf, measurements.downlink.rate or math.inf
-        return Capacity(up, down, poll, arithmetic=measurements.worker.per_round)
+        measurements = self._context.measurements
+        return Capacity(
+            uplink=measurements.uplink.rate or math.inf,
+            downlink=measurements.downlink.rate or math.inf,
+            poll=self._context.settings.shortest_poll,
+            arithmetic=measurements.worker.per_round,
+        )
 
     async def _commit(self, merged: _Merged, attempt: int) -> None:
         """Upload, create the record; then claim the next round and sweep."""
-        context, began = self._context, self._context.clock.now() - merged.merge_seconds
-        number, waits = merged.collector.number, (merged.quorum_seconds, merged.grace_seconds)
-        closing = Closing(merged.collector, attempt, *waits, self._plan(merged.collector))
+        context = self._context
+        began = self._context.clock.now() - merged.merge_seconds
+        round_number = merged.collector.number
+        plan = self._plan(merged.collector)
+        collected = CollectedRound(
+            merged.collector, attempt, merged.quorum_seconds, merged.grace_seconds, plan
+        )
         if len(context.run.fragments) > 1:  # else the next round starts from this commit
-            self._watch.seek("next round", number + 1)
-            self._ahead = asyncio.ensure_future(self._merge(number + 1))
-        record, held = await make_commit(context, closing, merged.step, self._tools.wholes)
-        if not await self._tools.identity.confirm(self._watch.progress.history.get(number - 1)):
+            self._watch.seek("next round", round_number + 1)
+            self._ahead = asyncio.ensure_future(self._merge(round_number + 1))
+        record, state = await make_commit(
+            context, collected, merged.step, self._parts.full_versions
+        )
+        if not await self._parts.identity.confirm(
+            self._watch.progress.history.get(round_number - 1)
+        ):
             return
         stored = await context.exchange.commit(record)
-        if self._watch.next_round == number:
+        if self._watch.next_round == round_number:
             self._watch.progress.advance(stored)
         if unused := _payload_keys(record) - _payload_keys(stored):
-            context.announce(RoundSuperseded(round=number))
+            context.announce(RoundSuperseded(round=round_number))
             await context.exchange.delete(sorted(unused))
             return
-        self._own_deltas.kept.pop(number, None)
+        self._own_deltas.kept.pop(round_number, None)
         sync_seconds = context.clock.now() - began
         context.measurements.committed(sync_seconds)
-        self._tools.holding.put(stored, held)
+        self._parts.outer_state.put(stored, state)
         # Report the stored record. It may be another closer's, with the same payloads as ours but
         # more snapshots.
         context.announce(_committed(stored, sync_seconds))
-        successor = self._succession.choose(stored, closing.collector.accepted, self._capacity())
+        successor = self._succession.choose(stored, collected.collector.accepted, self._capacity())
         if successor is not None:
-            self._tools.wholes.cancel()
-            self._handover = successor, closing
+            self._parts.full_versions.cancel()
+            self._handover = successor, collected
             return
-        is_ending = any(one.final for one in closing.collector.accepted.values())
-        self._tools.wholes.begin_if_due(stored, held.theta, is_ending=is_ending)
-        if await self._tools.election.claim_next(number + 1):
-            self.claim = Claim(number + 1, 1)
+        is_ending = any(snapshot.final for snapshot in collected.collector.accepted.values())
+        self._parts.full_versions.begin_if_due(stored, state.theta, is_ending=is_ending)
+        if await self._parts.election.claim_next(round_number + 1):
+            self.claim = RoundClaim(round_number + 1, attempt=1)
             self._own_deltas.may_keep = context.run.traffic.keeps_delta
-        await self._tools.sweeper.begin(closing)
+        await self._parts.sweeper.begin(collected)
 
 
 def _payload_keys(record: RoundRecord) -> set[str]:
@@ -223,9 +252,13 @@ def _committed(record: RoundRecord, sync_seconds: float) -> RoundCommitted:
         version=record.version,
         contributions=tuple(
             Contribution(
-                learner=p.learner, steps=p.steps, tokens=p.tokens, weight=p.weight, scale=p.scale
+                learner=participant.learner,
+                steps=participant.steps,
+                tokens=participant.tokens,
+                weight=participant.weight,
+                scale=participant.scale,
             )
-            for p in record.participants
+            for participant in record.participants
         ),
         rejected=record.rejected,
         cosine=record.cosine,

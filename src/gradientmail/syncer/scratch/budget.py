@@ -52,7 +52,7 @@ class Budget:
     accumulators: int = 0
     """The largest tensors of a fragment in float32, one for each thread of the pool."""
     staging: int = 0
-    """What those threads take for their pieces."""
+    """What the pool's threads take for the pieces that they work on."""
     is_thin: bool = False
     rounded: Self | None = None
     """The same sizes in memory, where an allocator may round them up. Files are not rounded."""
@@ -61,19 +61,25 @@ class Budget:
     def of_run(cls, costs: Costs, threads: int = 1, footprint: Callable[[int], int] = int) -> Self:
         """The budget of a node in a run with these costs; see ``BufferPool.footprint``."""
         fragments = costs.parts
-        counts = [sorted((spec.count for spec in one.specs), reverse=True) for one in fragments]
-        busy = min(threads * min(max(map(max, counts)), PIECE), max(map(sum, counts)))
+        counts = [
+            sorted((spec.count for spec in fragment.specs), reverse=True) for fragment in fragments
+        ]
+        largest_tensor = max(map(max, counts))
+        largest_fragment = max(map(sum, counts))
+        busy_elements = min(threads * min(largest_tensor, PIECE), largest_fragment)
 
         def sized(size: Callable[[int], int]) -> Self:
             return cls(
-                anchors=sum(size(one.theta) for one in fragments),
-                outer=sum(size(one.outer) for one in fragments),
-                theta=max(size(one.theta) for one in fragments),
-                delta=max(size(one.delta) for one in fragments),
-                fp32=size(4 * max(map(sum, counts))),
+                anchors=sum(size(fragment.theta) for fragment in fragments),
+                outer=sum(size(fragment.outer) for fragment in fragments),
+                theta=max(size(fragment.theta) for fragment in fragments),
+                delta=max(size(fragment.delta) for fragment in fragments),
+                fp32=size(4 * largest_fragment),
                 in_flight=min(costs.options.in_flight, len(fragments)),
-                accumulators=max(sum(size(4 * n) for n in one[:threads]) for one in counts),
-                staging=STAGING * busy,
+                accumulators=max(
+                    sum(size(4 * count) for count in tensors[:threads]) for tensors in counts
+                ),
+                staging=STAGING * busy_elements,
                 is_thin=costs.is_thin,
             )
 
@@ -83,7 +89,8 @@ class Budget:
     def working(self) -> int:
         """Bytes of the accumulators, and of the payloads of one commit."""
         outer = self.outer * self.theta // max(self.anchors, 1)
-        return self.accumulators + self.theta + self.is_thin * self.delta + outer
+        update = self.delta if self.is_thin else 0
+        return self.accumulators + self.theta + update + outer
 
     @property
     def disk(self) -> int:
@@ -116,9 +123,11 @@ def plan_memory(budget: Budget, where: Where) -> tuple[MappedFiles | None, list[
 
     This call blocks.
     """
-    available, events = available_memory(), list[Event]()
+    available = available_memory()
+    events = list[Event]()
     folder = default_folder(budget, available) if where == "auto" else where
-    if folder is not None and (fault := _prepare(folder)):
+    fault = "" if folder is None else _prepare(folder)
+    if fault:
         events.append(ScratchFailed(folder=str(folder), error=fault))
         folder = None
     files = None if folder is None else MappedFiles(folder)
@@ -136,7 +145,8 @@ def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -
             room = room_in(files.folder)
     lacking = max(budget.disk - room, 0)
     # What does not fit on the disk stays in memory, except outer state that the mailbox has.
-    closer = budget.closer(files) + min(lacking, budget.disk - budget.outer * (not budget.is_thin))
+    in_mailbox = 0 if budget.is_thin else budget.outer
+    closer = budget.closer(files) + min(lacking, budget.disk - in_mailbox)
     kind = MemoryShort if available is not None and available < closer else MemoryPlanned
     return kind(
         follower_bytes=budget.follower(files) + max(budget.anchors - room, 0),
@@ -168,7 +178,7 @@ def temporary_folder() -> Path | None:
     """The system's folder for temporary files; None unless it has one on a disk."""
     with suppress(OSError):
         folders = Path(tempfile.gettempdir()), Path("/var/tmp")  # noqa: S108
-        return next((one for one in folders if file_system(one) not in IN_MEMORY), None)
+        return next((folder for folder in folders if file_system(folder) not in IN_MEMORY), None)
     return None
 
 

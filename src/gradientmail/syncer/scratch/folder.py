@@ -38,23 +38,25 @@ async def open_scratch(
     def plan(where: Where) -> tuple[MappedFiles | None, MappedFiles | None, list[Event]]:
         files, events = plan_memory(budget, where)
         folder = temporary_folder() if where == "auto" and files is None else None
-        return files, files or (MappedFiles(folder) if folder else None), events
+        overflow = MappedFiles(folder) if folder else files
+        return files, overflow, events
 
     try:
         async with asyncio.timeout(PATIENCE_SECONDS):
-            files, any_files, events = await asyncio.to_thread(plan, where)
+            files, overflow_files, events = await asyncio.to_thread(plan, where)
     except TimeoutError:
         folder = "$TMPDIR" if where == "auto" else str(where)
         announce(ScratchFailed(folder=folder, error="it does not answer"))
-        files, any_files, events = plan(None)
+        files, overflow_files, events = plan(None)
     for event in events:
         announce(event)
-    if any_files is None:
+    if overflow_files is None:
         return None, None
-    any_files.gives_way = gives_way
-    offload, clock = cast("Offload", asyncio.to_thread), MonotonicClock()
-    opened = Scratch(any_files, memory=memory, clock=clock, offload=offload, announce=announce)
-    return opened if files else None, opened
+    overflow_files.gives_way = gives_way
+    offload = cast("Offload", asyncio.to_thread)
+    clock = MonotonicClock()
+    opened = Scratch(overflow_files, memory=memory, clock=clock, offload=offload, announce=announce)
+    return (opened, opened) if files else (None, opened)
 
 
 class Scratch:
@@ -91,8 +93,10 @@ class Scratch:
     async def set_aside(self, payload: Payload) -> bool:
         """Move a payload into a file; return whether it is in one now. Older views stay valid."""
         buffer = payload.buffer
-        if (copied := await self.copy(buffer)) is not buffer:
-            payload.buffer, payload.sole = copied, False
+        copied = await self.copy(buffer)
+        if copied is not buffer:
+            payload.buffer = copied
+            payload.sole = False
         return is_mapped(payload.buffer)
 
     async def blank(self, nbytes: int) -> memoryview | None:
@@ -129,13 +133,15 @@ class Scratch:
         """The result of ``work``; None if it fails or takes too long for ``nbytes``."""
         if self._overdue is not None and not self._overdue.is_set():
             return None
-        ended, patience = Flag(), PATIENCE_SECONDS + nbytes / SLOWEST_DISK
+        ended = Flag()
+        patience = PATIENCE_SECONDS + nbytes / SLOWEST_DISK
         call = asyncio.ensure_future(self._outcome(work))
         call.add_done_callback(lambda _: ended.set())
         if await wait_or_sleep(self._clock, patience, ended):
             outcome = call.result()
         else:
-            self._overdue, outcome = ended, f"too slow, no answer for {patience:.0f} s"
+            self._overdue = ended
+            outcome = f"too slow, no answer for {patience:.0f} s"
         self._works = not isinstance(outcome, str)
         if not isinstance(outcome, str):
             return outcome

@@ -40,20 +40,21 @@ def _room_in_cgroups(root: Path) -> Iterator[int]:
         used = ("anon", "shmem") if is_unified else ("total_rss", "total_shmem")
         with suppress(OSError, ValueError):  # a container hides the group, or it has no limit
             counts = _numbers(folder / "memory.stat")
-            yield int((folder / limit).read_text()) - sum(counts.get(one, 0) for one in used)
+            yield int((folder / limit).read_text()) - sum(counts.get(name, 0) for name in used)
 
 
 def cores(root: Path = Path("/")) -> int:
     """The cores that this process may keep busy, within its affinity and its cgroups' quotas."""
-    found = [len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1]
+    limits = [len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1]
     with suppress(OSError, ValueError):
         for folder, is_unified in _cgroups(root, "cpu"):
             names = ("cpu.max",) if is_unified else ("cpu.cfs_quota_us", "cpu.cfs_period_us")
             with suppress(OSError, ValueError):
                 text = " ".join((folder / name).read_text() for name in names)
                 quota, period = map(int, text.split())
-                found += [max(quota // period, 1)] * (min(quota, period) > 0)
-    return min(found)
+                if quota > 0 and period > 0:
+                    limits.append(max(quota // period, 1))
+    return min(limits)
 
 
 def spare_cores(cores: int, ranks: int) -> int:
@@ -66,7 +67,8 @@ def _cgroups(root: Path, controller: str) -> Iterator[tuple[Path, bool]]:
     for line in (root / "proc/self/cgroup").read_text().splitlines():
         _, controllers, name = line.split(":", 2)
         if not controllers or controller in controllers.split(","):
-            own, mount = Path(name.lstrip("/")), controller if controllers else ""
+            own = Path(name.lstrip("/"))
+            mount = controller if controllers else ""
             for group in (own, *own.parents):
                 yield root / "sys/fs/cgroup" / mount / group, not controllers
 

@@ -62,7 +62,8 @@ class MappedFiles:
     def page_in(self, buffer: memoryview, *, write: bool) -> None:
         """Bring the file of ``buffer`` into memory, so that later access does not wait for it."""
         memory: Any = buffer.obj
-        address, nbytes = ctypes.addressof(memory), len(memory)
+        address = ctypes.addressof(memory)
+        nbytes = len(memory)
         for start in range(0, nbytes, PIECE_BYTES):
             self._give_way()
             piece = address + start, min(PIECE_BYTES, nbytes - start)

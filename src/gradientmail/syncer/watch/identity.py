@@ -30,7 +30,9 @@ class RunIdentity:
         self, exchange: Exchange, announce: Callable[[Event], None], on_replaced: Callable[[], None]
     ) -> None:
         """``on_replaced`` is called whenever a check finds another run."""
-        self._exchange, self._announce, self._on_replaced = exchange, announce, on_replaced
+        self._exchange = exchange
+        self._announce = announce
+        self._on_replaced = on_replaced
         self._witness: RoundRecord | None = None
         """A record that was in the mailbox together with this run's manifest."""
 

@@ -59,13 +59,13 @@ class Progress:
         Raises ``ProtocolError`` while an invalid object occupies the next record's key. If later
         rounds exist, that object is a damaged record, and this node skips it as soon as it can.
         """
-        number = self.next_round
+        round_number = self.next_round
         try:
             found = await self._read_one()
         except ProtocolError as error:
-            if await self._is_taken(number + 1, {}):
+            if await self._is_taken(round_number + 1, {}):
                 await self.catch_up()
-            if self.next_round > number:
+            if self.next_round > round_number:
                 return True
             self.blocked = ProtocolError(
                 f"{error}. No round can be committed until it is removed or restored"
@@ -99,92 +99,106 @@ class Progress:
             with optional_reads():
                 last = await self._last_taken(found)
         except Unreadable:  # it is read again below if it is needed
-            last, listing = known, True
+            last = known
+            listing = True
         if listing or last not in (known, *found):
             last = await self._newest_listed(max(found, default=known), found)
         wanted = range(max(self.next_round, last + 1 - self._fragments), last + 1)
         limit = asyncio.Semaphore(AT_ONCE)
 
-        async def read(number: int) -> RoundRecord:
+        async def read(round_number: int) -> RoundRecord:
             async with limit:
-                record = found.get(number) or await self._read(number)
+                record = found.get(round_number) or await self._read(round_number)
             if record is None:
-                key = layout.round_key(number)
+                key = layout.round_key(round_number)
                 raise ProtocolError(f"{key} is missing below later rounds. {REPAIR}")
             return record
 
         records = await asyncio.gather(*map(read, wanted), return_exceptions=True)
-        for number, record in zip(wanted, records, strict=True):
+        for round_number, record in zip(wanted, records, strict=True):
             if isinstance(record, BaseException):
                 raise record
-            if number >= self.next_round:  # this node's own commits may have come in meanwhile
+            if (
+                round_number >= self.next_round
+            ):  # this node's own commits may have come in meanwhile
                 self._take_in(record)
 
     async def _last_taken(self, found: dict[int, RoundRecord]) -> int:
         """The last round before an unused key. Adds the records that it reads to ``found``."""
-        low, step = self.next_round - 1, 1
-        while await self._is_taken(low + step, found):
-            low, step = low + step, step * 2
-        return await _last(low, low + step, lambda number: self._is_taken(number, found))
+        low = self.next_round - 1
+        stride = 1
+        while await self._is_taken(low + stride, found):
+            low += stride
+            stride *= 2
+        return await _bisect_last(
+            low, low + stride, lambda round_number: self._is_taken(round_number, found)
+        )
 
     async def _newest_listed(self, last: int, found: dict[int, RoundRecord]) -> int:
         """List the rounds after ``last``; return the newest with a valid record, or ``last``."""
 
-        async def is_readable(number: int) -> bool:
-            return await self._is_taken(number, found) and number in found
+        async def is_readable(round_number: int) -> bool:
+            return await self._is_taken(round_number, found) and round_number in found
 
         later = await self._exchange.rounds_from(last + 1)
-        for number in reversed(later[-BEYOND:]):
-            if await is_readable(number):
-                return number
+        for round_number in reversed(later[-BEYOND:]):
+            if await is_readable(round_number):
+                return round_number
         # The highest keys are all stray objects beyond the end of the run. Bisect the lower keys to
         # find that end.
         rest = [last, *later[:-BEYOND]]
-        return rest[await _last(0, len(rest), lambda index: is_readable(rest[index]))]
+        end = await _bisect_last(0, len(rest), lambda index: is_readable(rest[index]))
+        return rest[end]
 
-    async def _is_taken(self, number: int, found: dict[int, RoundRecord]) -> bool:
+    async def _is_taken(self, round_number: int, found: dict[int, RoundRecord]) -> bool:
         """Whether the key of a round is in use. Adds a valid record to ``found``."""
         try:
-            record = await self._read(number)
+            record = await self._read(round_number)
         except ProtocolError:
             return True
         if record is not None:
-            found[number] = record
+            found[round_number] = record
         return record is not None
 
-    async def _read(self, number: int) -> RoundRecord | None:
-        record = await self._exchange.round(number)
+    async def _read(self, round_number: int) -> RoundRecord | None:
+        record = await self._exchange.round(round_number)
         if record is not None:
-            self._check(record, number)
+            self._check(record, round_number)
         return record
 
     async def _read_one(self) -> bool:
-        number = self.next_round
-        record = await self._read(number)
+        round_number = self.next_round
+        record = await self._read(round_number)
         if record is None:
             return False
-        if number == self.next_round:  # else this node committed it meanwhile
+        if round_number == self.next_round:  # else this node committed it meanwhile
             self._take_in(record)
         return True
 
-    def _check(self, record: RoundRecord, number: int) -> None:
-        expected = (number, number % self._fragments, number // self._fragments + 1)
+    def _check(self, record: RoundRecord, round_number: int) -> None:
+        expected = (
+            round_number,
+            round_number % self._fragments,
+            round_number // self._fragments + 1,
+        )
         if (record.round, record.fragment, record.version) != expected:
             raise ProtocolError(
-                f"{layout.round_key(number)} holds round {record.round}, fragment "
+                f"{layout.round_key(round_number)} holds round {record.round}, fragment "
                 f"{record.fragment}, version {record.version}; expected {expected}"
             )
 
     def _take_in(self, record: RoundRecord) -> None:
         self.history[record.round] = record
         self.next_round = record.round + 1
-        for number in [n for n in self.history if n < record.round - 3 * self._fragments]:
-            del self.history[number]
+        oldest_kept = record.round - 3 * self._fragments
+        for round_number in list(self.history):
+            if round_number < oldest_kept:
+                del self.history[round_number]
         if self._on_record is not None:
             self._on_record(record)
 
 
-async def _last(low: int, high: int, holds: Callable[[int], Awaitable[bool]]) -> int:
+async def _bisect_last(low: int, high: int, holds: Callable[[int], Awaitable[bool]]) -> int:
     """Bisect for the last number at which ``holds`` is true.
 
     It must be true at ``low`` and false at ``high``.

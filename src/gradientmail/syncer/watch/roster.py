@@ -29,17 +29,17 @@ class Roster:
         self.out = frozenset[str]()
         """The nodes that ``gradientmail stop --node`` has taken out. Others count them as gone."""
         self.is_out = False
-        """Whether this node is one of them."""
+        """Whether ``gradientmail stop --node`` has taken this node out."""
         self._holders = frozenset({learner})
         """All nodes whose leases have not timed out."""
         self.live = frozenset[str]() if layout.is_merger(learner) else self._holders
-        """Those of them that are learners. A merger trains nothing, so no round waits for it."""
+        """The learners whose leases have not timed out. A merger is none: no round waits for it."""
         self.present = self.live
         """The live learners, without those whose leases are left over."""
         self.others: tuple[str, ...] = ()
         """The live learners but this one, sorted."""
         self.next_expiry = math.inf
-        """The time at which the first of their leases may expire."""
+        """The time at which the first lease of another node may expire."""
         self._left_over: dict[str, int | None] = {}
         """By learner, the newest beat of each leftover lease."""
 
@@ -49,30 +49,38 @@ class Roster:
         A new lease has the number after that of the sweep's note (see ``exchange/lease.py``).
         """
         known = {part.learner for record in records for part in record.participants}
-        known |= {who for record in records for who, _ in record.rejected} | {self._learner}
-        first = max((layout.parse_swept_key(key) or 0 for key in keys), default=0) + 1
+        known |= {node for record in records for node, _ in record.rejected} | {self._learner}
+        first_beat = max((layout.parse_swept_key(key) or 0 for key in keys), default=0) + 1
         beats = {
-            who: self.book.newest_beat(who)
-            for who in self.book.live()
-            if who not in known and not layout.is_merger(who)
+            node: self.book.newest_beat(node)
+            for node in self.book.live()
+            if node not in known and not layout.is_merger(node)
         }
-        self._left_over = {who: n for who, n in beats.items() if records and (n or 0) > first}
+        self._left_over = {
+            node: beat for node, beat in beats.items() if records and (beat or 0) > first_beat
+        }
         if self._left_over:
             self._announce(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
 
     def update(self) -> bool:
         """Follow ``book`` and ``out``. Return whether a node has come or gone."""
-        expiries = {who: at for who, at in self.book.live().items() if who not in self.out}
-        was_out, self.is_out = self.is_out, self._learner in self.out
+        expiries = {
+            node: expiry for node, expiry in self.book.live().items() if node not in self.out
+        }
+        was_out = self.is_out
+        self.is_out = self._learner in self.out
         expiries.pop(self._learner, None)
         self.next_expiry = min(expiries.values(), default=math.inf)
         old = self._left_over.items()
-        self._left_over = {who: beat for who, beat in old if self.book.newest_beat(who) == beat}
+        self._left_over = {node: beat for node, beat in old if self.book.newest_beat(node) == beat}
         holders = frozenset({*expiries, self._learner})
-        live = frozenset(who for who in holders if not layout.is_merger(who))
-        has_changed, present = holders != self._holders, live.difference(self._left_over)
+        live = frozenset(node for node in holders if not layout.is_merger(node))
+        has_changed = holders != self._holders
+        present = live.difference(self._left_over)
         self._report_changes(present)
-        self._holders, self.live, self.present = holders, live, present
+        self._holders = holders
+        self.live = live
+        self.present = present
         self.others = tuple(sorted(live - {self._learner}))
         return has_changed or self.is_out != was_out
 
@@ -82,11 +90,13 @@ class Roster:
 
     def merger_beats(self) -> dict[str, int | None]:
         """The newest beat of each live merger."""
-        return {who: self.book.newest_beat(who) for who in self._holders - self.live}
+        return {node: self.book.newest_beat(node) for node in self._holders - self.live}
 
     def observe_round(self, record: RoundRecord) -> None:
-        """The lease of a learner that is in a round is not left over."""
-        for part in record.participants if self._left_over else ():
+        """Note a round's learners, whose leases are evidently not left over."""
+        if not self._left_over:
+            return
+        for part in record.participants:
             self._left_over.pop(part.learner, None)
 
     def silent_beats(self) -> list[str]:
@@ -97,7 +107,7 @@ class Roster:
 
     def _report_changes(self, present: frozenset[str]) -> None:
         gone = self.present - present
-        lost = {who for who in gone - self.out if self.book.newest_beat(who) is not None}
+        lost = {node for node in gone - self.out if self.book.newest_beat(node) is not None}
         for kind, learners in (
             (LearnerAppeared, sorted(present - self.present)),
             (LearnerLost, sorted(lost)),

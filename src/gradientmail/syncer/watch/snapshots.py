@@ -1,6 +1,7 @@
 """Finds the snapshot records of open rounds, with few requests."""
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -28,8 +29,11 @@ class Snapshots:
         self, exchange: Exchange, progress: Progress, roster: Roster, own: str, changed: Signal
     ) -> None:
         """``own`` is this node's learner id. ``changed`` is set whenever a record is new."""
-        self._exchange, self._progress, self._roster = exchange, progress, roster
-        self._own, self._changed = own, changed
+        self._exchange = exchange
+        self._progress = progress
+        self._roster = roster
+        self._own = own
+        self._changed = changed
         self._found: dict[int, dict[str, bytes]] = {}
         self._turns: Counter[int] = Counter()
         """By round, the place in the rotation over its missing learners."""
@@ -37,98 +41,121 @@ class Snapshots:
         """Whether the last listing held snapshots of rounds that were already committed."""
         self._late: dict[str, SnapshotRecord] = {}
 
-    def of(self, number: int) -> dict[str, bytes]:
+    def of(self, round_number: int) -> dict[str, bytes]:
         """The records of a round, by learner."""
-        return self._found.get(number, {})
+        return self._found.get(round_number, {})
 
-    def others_in(self, number: int) -> int:
+    def others_in(self, round_number: int) -> int:
         """How many other learners have a record in the round."""
-        return len(self.of(number).keys() - {self._own})
+        return len(self.of(round_number).keys() - {self._own})
 
-    def missing(self, number: int) -> list[str]:
+    def missing(self, round_number: int) -> list[str]:
         """The other live learners without a known record in the round, sorted."""
-        found = self.of(number)
-        return [who for who in self._roster.others if who not in found]
+        found = self.of(round_number)
+        return [learner for learner in self._roster.others if learner not in found]
 
-    def add(self, number: int, learner: str, record: bytes) -> None:
+    def add(self, round_number: int, learner: str, record: bytes) -> None:
         """Remember a record, which may be this node's own."""
-        if number >= self._progress.next_round and self.of(number).get(learner) != record:
-            self._found.setdefault(number, {})[learner] = record
+        if (
+            round_number >= self._progress.next_round
+            and self.of(round_number).get(learner) != record
+        ):
+            self._found.setdefault(round_number, {})[learner] = record
             self._changed.set()
 
-    def forget_others(self, number: int) -> None:
+    def forget_others(self, round_number: int) -> None:
         """Forget the other learners' records of this round: they may have published new ones."""
-        self._found[number] = {who: raw for who, raw in self.of(number).items() if who == self._own}
+        self._found[round_number] = {
+            learner: raw for learner, raw in self.of(round_number).items() if learner == self._own
+        }
 
-    def forget(self, number: int, learner: str) -> None:
+    def forget(self, round_number: int, learner: str) -> None:
         """Forget a record, so that a later poll finds it again."""
-        self.of(number).pop(learner, None)
+        self.of(round_number).pop(learner, None)
 
     def forget_closed(self) -> None:
         """Forget the rounds that are committed."""
         for known in (self._found, self._turns):
-            for number in [one for one in known if one < self._progress.next_round]:
-                del known[number]
+            for round_number in list(known):
+                if round_number < self._progress.next_round:
+                    del known[round_number]
 
     def take_late(self) -> Sequence[SnapshotRecord]:
         """Each learner's newest sound record that has missed its round, since the last call."""
-        late, self._late = self._late, dict[str, SnapshotRecord]()
-        return [one for one in late.values() if one.steps > 0 and one.tokens > 0]
+        late = self._late
+        self._late = dict[str, SnapshotRecord]()
+        return [record for record in late.values() if record.steps > 0 and record.tokens > 0]
 
-    async def list(self, number: int) -> None:
+    async def list(self, round_number: int) -> None:
         """List and read the round's records, including those of unknown learners."""
-        listed = await self._exchange.snapshots(number - LISTED_ROUNDS)
+        listed = await self._exchange.snapshots(round_number - LISTED_ROUNDS)
         late = dict[str, int]()
-        for found, who in listed:
-            record = self._progress.history.get(found)
-            if record and not record.part_of(who) and who not in dict(record.rejected):
-                late[who] = found
+        for listed_round, learner in listed:
+            record = self._progress.history.get(listed_round)
+            if record and not record.part_of(learner) and learner not in dict(record.rejected):
+                late[learner] = listed_round
         for raw in await asyncio.gather(*map(self._exchange.snapshot, late.values(), late)):
             with suppress(ProtocolError):
                 report = SnapshotRecord.from_bytes(raw or b"")
                 self._late[report.learner] = report
         # Only now, since it makes the sweep delete them.
-        self.were_late = any(found < self._progress.next_round for found, _ in listed)
-        seen = self.of(number)
-        await self._ask(number, [who for at, who in listed if at == number and who not in seen])
+        self.were_late = any(listed_round < self._progress.next_round for listed_round, _ in listed)
+        seen = self.of(round_number)
+        await self._ask(
+            round_number,
+            [
+                learner
+                for listed_round, learner in listed
+                if listed_round == round_number and learner not in seen
+            ],
+        )
 
-    async def ask_for_all(self, number: int) -> None:
+    async def ask_for_all(self, round_number: int) -> None:
         """Request all missing records of the round, by key or by listing if that is cheaper."""
-        missing = self.missing(number)
-        await (self.list(number) if len(missing) > ASKED_BY_KEY else self._ask(number, missing))
+        missing = self.missing(round_number)
+        if len(missing) > ASKED_BY_KEY:
+            await self.list(round_number)
+        else:
+            await self._ask(round_number, missing)
 
-    async def poll_as_closer(self, number: int) -> None:
+    async def poll_as_closer(self, round_number: int) -> None:
         """Request the next share of the missing records, unless that takes too many requests."""
-        share = -(-len(self.missing(number)) // SHARE)
+        share = math.ceil(len(self.missing(round_number)) / SHARE)
         if share <= ASKED_BY_KEY:
-            turned = self._turned(number, share)
-            if await self._ask(number, turned[:share]):
-                await self._ask(number, turned[share:])
+            rotated = self._rotated(round_number, share)
+            if await self._ask(round_number, rotated[:share]):
+                await self._ask(round_number, rotated[share:])
 
-    async def poll_as_learner(self, number: int) -> None:
+    async def poll_as_learner(self, round_number: int) -> None:
         """Request the next missing record, and that of the fastest learner, which comes first."""
-        asked, latest = self._turned(number, 1)[:1], self._progress.latest
-        if latest is not None and latest.round + 1 == number and not self.others_in(number):
+        asked = self._rotated(round_number, 1)[:1]
+        latest = self._progress.latest
+        if (
+            latest is not None
+            and latest.round + 1 == round_number
+            and not self.others_in(round_number)
+        ):
             steps = {self._own: 0} | {part.learner: part.steps for part in latest.participants}
             fastest = max(steps, key=steps.__getitem__)
             if fastest in self._roster.live and fastest not in (self._own, *asked):
                 asked = [*asked, fastest]
-        if await self._ask(number, asked):
-            await self.ask_for_all(number)
+        if await self._ask(round_number, asked):
+            await self.ask_for_all(round_number)
 
-    def _turned(self, number: int, by: int) -> Sequence[str]:
+    def _rotated(self, round_number: int, by: int) -> Sequence[str]:
         """The missing learners, rotated by ``by`` places more than the last time."""
-        missing = self.missing(number)
-        turn = self._turns[number] = (self._turns[number] + by) % max(len(missing), 1)
+        missing = self.missing(round_number)
+        turn = (self._turns[round_number] + by) % max(len(missing), 1)
+        self._turns[round_number] = turn
         return missing[turn:] + missing[:turn]
 
-    async def _ask(self, number: int, learners: Sequence[str]) -> bool:
+    async def _ask(self, round_number: int, learners: Sequence[str]) -> bool:
         """Request these learners' records, and return whether any exists."""
 
         async def ask(learner: str) -> bool:
-            record = await self._exchange.snapshot(number, learner)
+            record = await self._exchange.snapshot(round_number, learner)
             if record is not None:
-                self.add(number, learner, record)
+                self.add(round_number, learner, record)
             return record is not None
 
         return any(await asyncio.gather(*map(ask, learners)))

@@ -59,8 +59,11 @@ class Watch:
         identity: RunIdentity,
         listeners: Listeners,
     ) -> None:
-        self._exchange, self._clock, self._settings = exchange, clock, settings
-        self._identity, self._listeners = identity, listeners
+        self._exchange = exchange
+        self._clock = clock
+        self._settings = settings
+        self._identity = identity
+        self._listeners = listeners
         self.changed = Signal()
         """Set whenever a record, a snapshot or a live learner is new, or a learner is gone."""
         self.progress = Progress(exchange, len(run.fragments), self._on_record)
@@ -71,11 +74,15 @@ class Watch:
         self.stops = StopRequests(run.algorithm.in_flight)
         self._commits = polls.CommitTimes(settings.shortest_poll, clock.now())
         self._poke = Signal()
+        """Set to end the pause before the next poll."""
         self._sought: dict[Seeker, int | None] = {}
         self._undisputed: int | None = None
+        """The round that this node closes, if no other node has claimed it."""
         self._hurried = -1, -math.inf
         """The round whose commit is expected soon, and until when."""
-        self._leases_listed = self._snapshots_listed = self._record_asked = -math.inf
+        self._leases_listed_at = -math.inf
+        self._snapshots_listed_at = -math.inf
+        self._record_asked_at = -math.inf
         self._listing_seconds = 0.0
         self._is_joining = True
         """True until the first poll has read the rounds that closed during the download."""
@@ -88,36 +95,38 @@ class Watch:
     @property
     def poll(self) -> float:
         """The seconds between polls now."""
-        quick, slow = self._settings.shortest_poll, self._settings.poll_interval
+        quick = self._settings.shortest_poll
+        slow = self._settings.poll_interval
         return polls.poll(self._commits, self._clock.now(), quick=quick, slow=slow)
 
     @property
     def _commit_times(self) -> polls.CommitTimes:
         return polls.CommitTimes(self.poll, self._commits.since, self._commits.lengths)
 
-    async def wait_past(self, number: int, seconds: float, *flags: Flag) -> None:
-        """Wait a poll, or up to ``seconds`` while round ``number`` is open. A flag ends it."""
+    async def wait_past(self, round_number: int, seconds: float, *flags: Flag) -> None:
+        """Wait a poll, or up to ``seconds`` while ``round_number`` is open. A flag ends it."""
         poll = self.poll
         ends = self._clock.now() + seconds - poll / 2
         while not await wait_or_sleep(self._clock, poll, *flags):
-            if self.next_round > number or self._clock.now() >= ends:
+            if self.next_round > round_number or self._clock.now() >= ends:
                 return
 
-    def seek(self, who: Seeker, number: int | None, *, undisputed: bool = False) -> None:
-        """Poll for the snapshots of round ``number`` on behalf of ``who``; stop if it is None.
+    def seek(self, seeker: Seeker, round_number: int | None, *, undisputed: bool = False) -> None:
+        """Poll for the snapshots of ``round_number`` on behalf of ``seeker``; stop if it is None.
 
         A closer is ``undisputed`` if nobody else has claimed the round.
         """
-        if who == "closer":
-            self._undisputed = number if undisputed else None
-        if self._sought.get(who) != number:
-            self._sought[who], self._snapshots_listed = number, self._clock.now()
+        if seeker == "closer":
+            self._undisputed = round_number if undisputed else None
+        if self._sought.get(seeker) != round_number:
+            self._sought[seeker] = round_number
+            self._snapshots_listed_at = self._clock.now()
             self._poke.set()
 
-    def hurry(self, number: int) -> None:
-        """Poll more often, because the commit of round ``number`` is expected soon."""
-        if number >= self.next_round:
-            self._hurried = number, self._clock.now() + HURRIED_POLLS * self.poll
+    def hurry(self, round_number: int) -> None:
+        """Poll more often, because the commit of ``round_number`` is expected soon."""
+        if round_number >= self.next_round:
+            self._hurried = round_number, self._clock.now() + HURRIED_POLLS * self.poll
             self._poke.set()
 
     # Leases
@@ -132,26 +141,27 @@ class Watch:
             await asyncio.gather(*map(self._allow, overdue, overdue.values()))
             self._update_roster()
 
-    async def _allow(self, learner: str, number: int) -> None:
+    async def _allow(self, learner: str, beat_number: int) -> None:
         """Give an overdue lease twice the time that its beat names between renewals."""
-        beat = await self._exchange.beat(layout.beat_key(learner, number))
+        beat = await self._exchange.beat(layout.beat_key(learner, beat_number))
         # A beat that is gone was renewed or released just now; the next listing shows which.
         every = self._settings.lease_timeout if beat is None else beat.every or 0.0
-        self.roster.book.allow(learner, number, 2 * every)
+        self.roster.book.allow(learner, beat_number, 2 * every)
 
     async def look_for_newcomers(self) -> None:
         """List the leases if their last listing was over a poll before the open round began."""
         now = self._clock.now()
         fresh = now - self._commit_times.since + self.poll
-        if now - self._leases_listed > max(fresh, self._listing_seconds / LISTING_SHARE):
+        if now - self._leases_listed_at > max(fresh, self._listing_seconds / LISTING_SHARE):
             await self.refresh_leases()
 
     def observe_leases(self, keys: Sequence[str]) -> None:
         """Update the live learners and the requests to stop from a fresh listing of all leases."""
-        is_first, self._leases_listed = math.isinf(self._leases_listed), self._clock.now()
+        is_first = math.isinf(self._leases_listed_at)
+        self._leases_listed_at = self._clock.now()
         self.stops.observe(keys, self.progress.latest)
         self.roster.out = layout.out_among(keys)
-        self.roster.book.observe(keys, self._leases_listed)
+        self.roster.book.observe(keys, self._leases_listed_at)
         if is_first:
             self.roster.find_left_over(keys, self.progress.history.values())
         self._update_roster()
@@ -178,12 +188,15 @@ class Watch:
             await wait_or_sleep(self._clock, self._pause(), poke)
 
     def _pause(self) -> float:
-        now, (hurried, until) = self._clock.now(), self._hurried
-        if now < until and hurried >= self.next_round:
-            number = self.next_round
-            missing = len(self.snapshots.missing(number)) if self._is_closing(number) else 0
+        now = self._clock.now()
+        hurried_round, until = self._hurried
+        if now < until and hurried_round >= self.next_round:
+            round_number = self.next_round
+            missing = (
+                len(self.snapshots.missing(round_number)) if self._is_closing(round_number) else 0
+            )
             # A closer that requests only one snapshot per poll can afford more polls.
-            if missing or self._undisputed != number:
+            if missing or self._undisputed != round_number:
                 return self.poll / (8 if 0 < missing <= SHARE else 4)
         return polls.poll_pause(self._commit_times, now + self._lead())
 
@@ -198,8 +211,8 @@ class Watch:
         closing = latest.grace_seconds + (latest.estimates.sync or 0.0)
         return closing if closing > self.poll else 0.0
 
-    def _is_closing(self, number: int) -> bool:
-        return number in (self._sought.get("closer"), self._sought.get("next round"))
+    def _is_closing(self, round_number: int) -> bool:
+        return round_number in (self._sought.get("closer"), self._sought.get("next round"))
 
     async def _poll(self) -> None:
         was_blocked = self.progress.blocked is not None
@@ -215,36 +228,40 @@ class Watch:
     async def _poll_record(self) -> None:
         now = self._clock.now()
         is_own = self._undisputed == self.next_round
-        if not is_own or now - self._record_asked >= polls.closer_poll_pause(self._commit_times):
-            self._record_asked = now
+        if not is_own or now - self._record_asked_at >= polls.closer_poll_pause(self._commit_times):
+            self._record_asked_at = now
             try:
                 await self.progress.read_next()
             finally:
                 self._is_joining = False
 
     async def _poll_others(self) -> None:
-        now, timeout = self._clock.now(), self._settings.lease_timeout
+        now = self._clock.now()
+        timeout = self._settings.lease_timeout
         if now > self.roster.next_expiry or polls.are_leases_due(
-            self._commit_times, now, listed=self._leases_listed, lease_timeout=timeout
+            self._commit_times, now, listed=self._leases_listed_at, lease_timeout=timeout
         ):
             await self.refresh_leases()
-        for number in sorted({one for one in self._sought.values() if one is not None}):
-            if self._is_closing(number):
-                await self._poll_as_closer(number)
+        for round_number in sorted(
+            {sought for sought in self._sought.values() if sought is not None}
+        ):
+            if self._is_closing(round_number):
+                await self._poll_as_closer(round_number)
             elif not self._commit_times.quiet(self._clock.now() + self._lead()):
-                await self.snapshots.poll_as_learner(number)
+                await self.snapshots.poll_as_learner(round_number)
 
-    async def _poll_as_closer(self, number: int) -> None:
-        now, many = self._clock.now(), len(self.snapshots.missing(number)) > SHARE * ASKED_BY_KEY
-        await self.snapshots.poll_as_closer(number)
-        pause = polls.listing_pause(self._commit_times, now, many_missing=many)
-        if now - self._snapshots_listed >= pause:
-            await self.list_snapshots(number)
+    async def _poll_as_closer(self, round_number: int) -> None:
+        now = self._clock.now()
+        many_missing = len(self.snapshots.missing(round_number)) > SHARE * ASKED_BY_KEY
+        await self.snapshots.poll_as_closer(round_number)
+        pause = polls.listing_pause(self._commit_times, now, many_missing=many_missing)
+        if now - self._snapshots_listed_at >= pause:
+            await self.list_snapshots(round_number)
 
-    async def list_snapshots(self, number: int) -> None:
+    async def list_snapshots(self, round_number: int) -> None:
         """List the round's snapshots now."""
-        self._snapshots_listed = self._clock.now()
-        await self.snapshots.list(number)
+        self._snapshots_listed_at = self._clock.now()
+        await self.snapshots.list(round_number)
 
     def _on_record(self, record: RoundRecord) -> None:
         self.snapshots.forget_closed()

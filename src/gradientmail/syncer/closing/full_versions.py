@@ -13,7 +13,7 @@ from gradientmail.exchange.sealing import Payload, Sealed
 from gradientmail.syncer.context import Context
 
 
-class Wholes:
+class FullVersionUploader:
     """Uploads one whole version at a time. Used on the loop's thread."""
 
     def __init__(self, context: Context) -> None:
@@ -32,15 +32,16 @@ class Wholes:
 
         While a learner waits for its last rounds, the turn comes two periods later.
         """
-        due = self._context.run.storage.last_due(record.version - 2 * is_ending, record.fragment)
+        version = record.version - 2 if is_ending else record.version
+        due = self._context.run.storage.last_due(version, record.fragment)
         if due > self.newest(record.fragment) and (self._task is None or self._task.done()):
             work = partial(self._store_committed, record, theta)
             self._task = asyncio.ensure_future(self._context.attempt("store", work, record.round))
 
     async def store(self, fragment: int, theta: Payload) -> None:
         """Store a version of the fragment."""
-        form = self._context.run.fragments[fragment].theta
-        await self._context.store(Sealed(theta.ref, theta.buffer, theta.buffer, form))
+        layout = self._context.run.fragments[fragment].theta
+        await self._context.store(Sealed(theta.ref, theta.buffer, theta.buffer, layout))
 
     async def _store_committed(self, record: RoundRecord, theta: Payload) -> None:
         await self.store(record.fragment, theta)
