@@ -24,8 +24,7 @@ part_types() {
 
 part_docs() {
     use_pinned --group docs
-    # Strict mode lets the warnings of griffe, which reads the docstrings, pass.
-    zensical build --strict --clean 2>&1 | awk '1; /^griffe:/ { bad = 1 } END { exit bad }'
+    zensical build --strict --clean
 }
 
 part_tests() {

@@ -4,6 +4,7 @@ import re
 import tomllib
 
 import pytest
+from tests.docs import reference
 from tests.docs.pages import PAGES, ROOT
 from tests.docs.tables import MARKED, PARTS, refreshed
 
@@ -16,6 +17,11 @@ def test_the_generated_parts_are_current():
     stale = [name for name, text in texts.items() if refreshed(text) != text]
     assert not stale, "run: uv run tests/docs/tables.py"
     assert {name for text in texts.values() for _, name in MARKED.findall(text)} == PARTS.keys()
+
+
+def test_the_api_is_current():
+    is_current = reference.current_page() == reference.PAGE.read_text("utf-8")
+    assert is_current, "run: uv run tests/docs/reference.py"
 
 
 def test_the_site_and_the_readme_lead_to_every_page():
