@@ -1,7 +1,7 @@
 """Observers: facts in, events out. They only warn and report, and never change a run."""
 
 from gradientmail.clock import Clock
-from gradientmail.diagnostics.attendance import Attendance, Departure, Solitude, Waiting
+from gradientmail.diagnostics.attendance import Attendance, Departure, QuorumWait, Solitude
 from gradientmail.diagnostics.costs import Egress
 from gradientmail.diagnostics.model import Movement, Outliers
 from gradientmail.diagnostics.progress import Summary
@@ -26,7 +26,7 @@ def observer(
     observers = (
         Attendance(settings.learner, clock, handoff),
         Solitude(settings.learner, mailbox),
-        Waiting(run.algorithm.quorum_size, settings.poll_interval, clock),
+        QuorumWait(run.algorithm.quorum_size, settings.poll_interval, clock),
         Departure(len(run.fragments), handoff),
         Outliers(),
         Egress(run, cloud),
@@ -37,8 +37,8 @@ def observer(
     )
 
     def observe(fact: Fact) -> None:
-        for one in observers:
-            for event in one.observe(fact):
+        for diagnostic in observers:
+            for event in diagnostic.observe(fact):
                 announce(event)
 
     return observe

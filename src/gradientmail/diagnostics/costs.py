@@ -17,18 +17,26 @@ DAILY_DOLLARS = 20
 
 def cloud_of(store: Mailbox) -> str:
     """The key in ``EGRESS`` of a store that has answered; empty for any other server."""
-    if (address := address_of(store)) and not address.endpoint:
+    address = address_of(store)
+    if address and not address.endpoint:
         return "Google" if address.scheme == "gs" else "Azure"
     return "AWS" if is_at_aws(store) else ""
 
 
 def cost_warnings(store: Mailbox, run: Run) -> Iterator[MailboxCaution]:
-    """The run's pace and nodes are not known yet, so the figures are per minute and node."""
-    if (address := address_of(store)) is None:
+    """Yield a warning about what a cloud bucket may bill for keeping deleted objects.
+
+    The run's pace and nodes are not known yet, so the figures are per minute and node.
+    """
+    address = address_of(store)
+    if address is None:
         return
-    commits, deltas = run.traffic.stored, run.traffic.deltas
-    base, each = (soft_delete.monthly_dollars(nbytes / 60) for nbytes in (commits, deltas))
-    cost = f"about {base} a month plus {each} for each node, at one exchange of this model a minute"
+    base = soft_delete.monthly_dollars(run.traffic.stored / 60)
+    per_node = soft_delete.monthly_dollars(run.traffic.deltas / 60)
+    cost = (
+        f"about {base} a month plus {per_node} for each node, at one exchange of this model a "
+        "minute"
+    )
     found = soft_delete.caution(address, cost)
     yield MailboxCaution(subject=found.subject, detail=found.detail, advice=found.advice)
 
@@ -37,25 +45,37 @@ class Egress:
     """Says once what this node downloads a day, at the pace of two periods or more."""
 
     def __init__(self, run: Run, cloud: str) -> None:
-        self._run, self._cloud, self._may_speak = run, cloud, bool(cloud)
-        self._since, self._rounds, self._commits, self._deltas = 0.0, 0, 0, 0
+        self._run = run
+        self._cloud = cloud
+        self._may_warn = bool(cloud)
+        self._since = 0.0
+        self._rounds = 0
+        self._commit_bytes = 0
+        self._delta_bytes = 0
 
     def observe(self, fact: Fact) -> Iterator[MailboxCaution]:
         """Yield the warning if ``fact`` makes it due."""
-        if not (self._may_speak and isinstance(fact, RoundRead) and (now := fact.record.closed_at)):
+        if not (self._may_warn and isinstance(fact, RoundRead) and fact.record.closed_at):
             return
-        record, parts = fact.record, self._run.costs.parts
+        now = fact.record.closed_at
+        record = fact.record
+        parts = self._run.costs.parts
         is_early = record.round < 2 * len(parts) or self._run.schedule.warms_up(record.round)
         if is_early or len(fact.live) < 2 or not 0 < self._since < now:
-            self._since, self._rounds, self._commits, self._deltas = now, 0, 0, 0
+            self._since = now
+            self._rounds = 0
+            self._commit_bytes = 0
+            self._delta_bytes = 0
             return
         self._rounds += 1
-        self._commits += parts[record.fragment].read
-        self._deltas += parts[record.fragment].delta * (len(record.participants) - 1)
-        days, price = (now - self._since) / 86_400, EGRESS[self._cloud]
-        follower, closer = self._commits / GB / days, self._deltas / GB / days
+        self._commit_bytes += parts[record.fragment].read
+        self._delta_bytes += parts[record.fragment].delta * (len(record.participants) - 1)
+        days = (now - self._since) / 86_400
+        price = EGRESS[self._cloud]
+        follower = self._commit_bytes / GB / days
+        closer = self._delta_bytes / GB / days
         if self._rounds >= 2 * len(parts) and max(follower, closer) * price > DAILY_DOLLARS:
-            self._may_speak = False
+            self._may_warn = False
             yield MailboxCaution(
                 subject="egress",
                 detail=f"at the present period this node downloads {follower:,.0f} GB a day, or "

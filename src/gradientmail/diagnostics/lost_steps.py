@@ -28,7 +28,8 @@ def lost_steps(
 
     ``moved_unseen`` means that the model has changed although ``step`` was never called.
     """
-    made, merged = counts.made(), [one.merged for one in counts.fragments]
+    made = counts.made()
+    merged = [fragment.merged for fragment in counts.fragments]
     fragments = len(made)
     if counts.step == counts.resumed_at and not moved_unseen:
         return None
@@ -36,14 +37,15 @@ def lost_steps(
         return NothingShared(
             learner=learner,
             steps=max(made),
-            every=-(-run.algorithm.sync_every // fragments),
+            every=(run.algorithm.sync_every + fragments - 1) // fragments,
             fragments=fragments,
             of=fragments,
             flushes=run.algorithm.flush_on_close,
         )
     if sum(merged) < LOW_SHARE * (sum(made) - counts.in_transit):
-        of = round(sum(made) / fragments)
-        return StepsDropped(learner=learner, steps=of - sum(merged) // fragments, of=of)
+        mean_made = round(sum(made) / fragments)
+        mean_merged = sum(merged) // fragments
+        return StepsDropped(learner=learner, steps=mean_made - mean_merged, of=mean_made)
     return None
 
 

@@ -23,12 +23,14 @@ ALIKE = 3
 
 def model_warnings(parameters: Parameters, run: Run, buffers: str) -> Iterator[Event]:
     """The reasons why a model that loads a commit may not compute what the run has trained."""
-    if local := parameters.local_buffers:
+    local = parameters.local_buffers
+    if local:
         yield BuffersStayLocal(buffers=local, infinite=buffers == "average")
     rounded = run.averaged - run.exact
     if rounded and {run.algorithm.delta_dtype, run.algorithm.commit_dtype} & set(QUANTIZED):
         yield BuffersQuantized(buffers=tuple(sorted(rounded)))
-    if parts := differing(parameters.fingerprints(), dict(run.manifest.untrained)):
+    parts = differing(parameters.fingerprints(), dict(run.manifest.untrained))
+    if parts:
         yield UntrainedPartsDiffer(parts=parts, created_by=run.manifest.created_by)
 
 
@@ -47,10 +49,14 @@ class Movement:
         """Yield the warning if ``fact`` makes it due."""
         if not isinstance(fact, DeltaSent):
             return
-        record, fragment = fact.record, fact.record.round % self._fragments
+        record = fact.record
+        fragment = fact.record.round % self._fragments
         is_same = self._hashes.get(fragment) == record.payload.sha256
         self._hashes[fragment] = record.payload.sha256
-        self._unchanged = self._unchanged + 1 if is_same and record.steps and not fact.length else 0
+        if is_same and record.steps and not fact.length:
+            self._unchanged += 1
+        else:
+            self._unchanged = 0
         if is_due(self._unchanged, max(self._fragments, ALIKE)):
             yield ParametersStandStill(learner=record.learner, rounds=self._unchanged)
 
@@ -65,10 +71,12 @@ class Outliers:
         """Yield the warnings that ``fact`` makes due."""
         if not isinstance(fact, RoundRead):
             return
-        for one in fact.record.participants:
-            if is_outlier(fact.record, one) and one.learner not in self._named:
-                self._named.add(one.learner)
-                number, length = fact.record.round, one.length or 0.0
+        for part in fact.record.participants:
+            if is_outlier(fact.record, part) and part.learner not in self._named:
+                self._named.add(part.learner)
                 yield DeltaTooLong(
-                    round=number, learner=one.learner, length=length, scale=one.scale
+                    round=fact.record.round,
+                    learner=part.learner,
+                    length=part.length or 0.0,
+                    scale=part.scale,
                 )

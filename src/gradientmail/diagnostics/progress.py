@@ -9,8 +9,10 @@ from gradientmail.exchange.curves import mean_loss, mean_speed, period_limit, pe
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.syncer.facts import Fact, RoundRead
 
-FIRST_SECONDS, LONGEST_SECONDS = 5.0, 60.0
-"""The first and the longest interval between reports."""
+FIRST_SECONDS = 5.0
+"""The first report comes after this many seconds."""
+LONGEST_SECONDS = 60.0
+"""The interval between reports doubles up to this many seconds."""
 SAMPLED = 32
 """A report is computed from this many learners at most."""
 
@@ -25,20 +27,26 @@ class Summary:
         exchange_share: Callable[[], float],
         total: int | None = None,
     ) -> None:
-        self._fragments, self._clock, self._exchange_share = fragments, clock, exchange_share
+        self._fragments = fragments
+        self._clock = clock
+        self._exchange_share = exchange_share
         self._total = total
         self._records = deque[RoundRecord](maxlen=2 * fragments + 1)
-        self._told_at, self._pause = clock.now(), FIRST_SECONDS
+        self._reported_at = clock.now()
+        self._interval = FIRST_SECONDS
 
     def observe(self, fact: Fact) -> Iterator[Event]:
         """Yield a report if ``fact`` makes one due."""
         if not isinstance(fact, RoundRead):
             return
         self._records.append(fact.record)
-        if (now := self._clock.now()) >= self._told_at + self._pause:
-            self._told_at, self._pause = now, min(2 * self._pause, LONGEST_SECONDS)
+        now = self._clock.now()
+        if now >= self._reported_at + self._interval:
+            self._reported_at = now
+            self._interval = min(2 * self._interval, LONGEST_SECONDS)
             records = list(self._records)
-            speed, total = mean_speed(records, SAMPLED), self._total or 0
+            speed = mean_speed(records, SAMPLED)
+            total = self._total or 0
             done = min(fact.record.samples_so_far, total)
             yield TrainingProgress(
                 round=fact.record.round,

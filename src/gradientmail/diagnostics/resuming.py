@@ -11,8 +11,10 @@ def resumed_state(
     run: Run, watch: Watch, learner: str, now: float | None, has_other_weights: Callable[[], bool]
 ) -> Literal["finished", "stopped", "idle"] | None:
     """The state for ``RunResumed``; None if there is nothing to say. ``now`` is wall time."""
-    latest, total = watch.progress.latest, run.algorithm.total_samples
-    if total and (run.manifest.samples if latest is None else latest.samples_so_far) >= total:
+    latest = watch.progress.latest
+    total = run.algorithm.total_samples
+    samples = run.manifest.samples if latest is None else latest.samples_so_far
+    if total and samples >= total:
         return "finished"
     if latest is not None and watch.stops.is_passed(latest):
         return "stopped"
@@ -20,10 +22,15 @@ def resumed_state(
 
 
 def _is_idle(watch: Watch, learner: str, now: float) -> bool:
-    """A lease alone proves nothing: it may be a killed node's, or that of one that starts too."""
-    others, records = watch.roster.present - {learner}, list(watch.progress.history.values())
+    """Whether no other node is training, to judge by the recent rounds.
+
+    A lease alone proves nothing: it may be a killed node's, or that of one that starts too.
+    """
+    others = watch.roster.present - {learner}
+    records = list(watch.progress.history.values())
     if not records:
         return not others
     times = [record.closed_at or now for record in records]
     is_overdue = now - max(times) > watch.roster.book.longest_timeout + max(times) - min(times)
-    return is_overdue or not any(p.learner in others for one in records for p in one.participants)
+    contributors = {part.learner for record in records for part in record.participants}
+    return is_overdue or contributors.isdisjoint(others)

@@ -42,7 +42,7 @@ class OfLearner(Event):
     @property
     def is_in_another(self) -> bool:
         """Whether another event's log line already covers this learner."""
-        return self.among[:1] not in ((), (self.learner,))
+        return len(self.among) > 0 and self.among[0] != self.learner
 
     def _said(self, of_one: str, of_many: str) -> str:
         """The sentence about this learner, or about all in ``among``."""
@@ -59,16 +59,17 @@ def of_each[E: OfLearner](kind: type[E], learners: Sequence[str]) -> list[E]:
 
 def together[E: OfLearner](events: Iterable[E]) -> list[E]:
     """Return the events, with ``among`` set where more than ``SEVERAL`` differ only by learner."""
-    events, alike = list(events), dict[E, list[E]]()
+    events = list(events)
+    alike: dict[E, list[E]] = {}
     if len(events) <= SEVERAL:
         return events
     for event in events:
         alike.setdefault(replace(event, learner=""), []).append(event)
-    return [
-        replace(event, among=tuple(one.learner for one in group) if len(group) > SEVERAL else ())
-        for group in alike.values()
-        for event in group
-    ]
+    grouped: list[E] = []
+    for group in alike.values():
+        among = tuple(event.learner for event in group) if len(group) > SEVERAL else ()
+        grouped.extend(replace(event, among=among) for event in group)
+    return grouped
 
 
 def shown_names(names: Sequence[str], most: int = 3) -> str:
@@ -83,28 +84,34 @@ def shown_learners(learners: Sequence[str], most: int = 10) -> str:
 
 
 def shown_bytes(count: int) -> str:
-    """``512 bytes``, ``3.4 KiB``, ``2.0 MiB`` or ``1.5 GiB``."""
+    """Format a size like ``512 bytes``, ``3.4 KiB``, ``2.0 MiB`` or ``1.5 GiB``."""
     if count < 2**10:
         return counted(count, "byte")
-    power = min((count.bit_length() - 1) // 10, 3)
-    return f"{count / 2 ** (10 * power):.1f} {' KMG'[power]}iB"
+    if count < 2**20:
+        return f"{count / 2**10:.1f} KiB"
+    if count < 2**30:
+        return f"{count / 2**20:.1f} MiB"
+    return f"{count / 2**30:.1f} GiB"
 
 
 def shown_rate(rate: float) -> str:
-    """``1,234`` or ``0.41``: a slow rate is not rounded to 0."""
+    """Format a rate like ``1,234`` or ``0.41``, so that a slow one is not rounded to 0."""
     return format(rate, ",.0f" if rate >= 10 else ".2g")
 
 
 def shown_seconds(seconds: float) -> str:
     """A duration like ``0.25 s``, ``40 s``, ``12 min``, ``3.5 h`` or ``2.1 days``."""
-    for size, form, unit in ((86_400, ".1f", "days"), (3600, ".1f", "h"), (60, ".0f", "min")):
-        if seconds >= 2 * size:
-            return f"{seconds / size:{form}} {unit}"
+    if seconds >= 2 * 86_400:
+        return f"{seconds / 86_400:.1f} days"
+    if seconds >= 2 * 3600:
+        return f"{seconds / 3600:.1f} h"
+    if seconds >= 2 * 60:
+        return f"{seconds / 60:.0f} min"
     return f"{seconds:.0f} s" if seconds >= 10 else f"{seconds:.2g} s"
 
 
 def counted(count: int, noun: str) -> str:
-    """``1 round``, ``2 rounds``."""
+    """Format a count with its noun, like ``1 round`` or ``2 rounds``."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 

@@ -191,9 +191,9 @@ class Contribution:
     steps: int
     tokens: int
     weight: float
-    """By the run's ``weights``; only ratios within the round matter."""
+    """The delta's weight, by the run's option ``weights``; only ratios within the round matter."""
     scale: float = 1.0
-    """Below 1 if the delta was far longer than the others."""
+    """The guard's factor for the delta: below 1 if the delta was far longer than the others."""
 
     __setstate__ = set_fields
 
@@ -217,7 +217,9 @@ class RoundCommitted(Event):
 
     def __str__(self) -> str:
         total = sum(part.weight for part in self.contributions) or 1.0
-        parts = ", ".join(f"{p.learner} {p.weight / total:.0%}" for p in self.contributions)
+        parts = ", ".join(
+            f"{part.learner} {part.weight / total:.0%}" for part in self.contributions
+        )
         cosine = "" if self.cosine is None else f", cosine {self.cosine:.3f}"
         return (
             f"round {self.round}: committed version {self.version} of fragment {self.fragment} "
@@ -265,7 +267,7 @@ class TrainingProgress(Event):
     loss: float | None
     """The mean loss over the newest rounds; None unless learners pass a loss to ``step``."""
     samples_per_second: float | None
-    """The sum over all learners; None while it is unknown."""
+    """The speed of all learners together; None while it is unknown."""
     exchange_share: float
     """The share of this learner's time spent in ``session.step``."""
     period: int | None = None
@@ -285,17 +287,19 @@ class TrainingProgress(Event):
         return f"{int(100 * self.progress + 1e-9)}% of the run is done{left}"
 
     def __str__(self) -> str:
-        loss = "" if self.loss is None else f", loss {self.loss:.4g}"
-        rate = self.samples_per_second
-        pace = "" if rate is None else f", {shown_rate(rate)} samples a second"
-        learners = f"{self.learners} learner{'' if self.learners == 1 else 's'}"
-        return (
-            f"round {self.round}: {learners}{loss}{pace}, "
-            f"{self.exchange_share:.1%} of the time in the exchange"
-            + (f", a period of {self.period:,} steps" if self.period else "")
-            + (f", limited by {self.limit}" if self.period and self.limit else "")
-            + (f"; {self.done}" if self.done else "")
-        )
+        text = f"round {self.round}: {counted(self.learners, 'learner')}"
+        if self.loss is not None:
+            text += f", loss {self.loss:.4g}"
+        if self.samples_per_second is not None:
+            text += f", {shown_rate(self.samples_per_second)} samples a second"
+        text += f", {self.exchange_share:.1%} of the time in the exchange"
+        if self.period:
+            text += f", a period of {self.period:,} steps"
+        if self.period and self.limit:
+            text += f", limited by {self.limit}"
+        if self.done:
+            text += f"; {self.done}"
+        return text
 
 
 @event_class(DEBUG)
@@ -431,7 +435,7 @@ class ClosingWaits(Event):
 
 
 def _rounds(numbers: tuple[int, ...]) -> str:
-    """``round 3``, ``rounds 3, 4``."""
+    """Format round numbers like ``round 3`` or ``rounds 3, 4``."""
     return f"round{'' if len(numbers) == 1 else 's'} {', '.join(map(str, numbers))}"
 
 
@@ -488,7 +492,8 @@ class Closed(Event):
 
     def __str__(self) -> str:
         how = "left the run" if self.clean else "left the run without waiting"
-        how += f" after {counted(self.steps, 'step')}" if self.steps else ""
+        if self.steps:
+            how += f" after {counted(self.steps, 'step')}"
         when = f" at round {self.rounds_seen}"
         if self.rounds_seen < 0:
             when = ", before any commit had reached its model"

@@ -79,7 +79,8 @@ def to_wandb(run: Any, *, commit: bool = True) -> Callback:
     run.define_metric(f"{PREFIX}*", step_metric=ROUND)
 
     def write(event: Event) -> None:
-        if metrics := metrics_of(event):
+        metrics = metrics_of(event)
+        if metrics:
             run.log(metrics, commit=commit)
 
     return write

@@ -13,8 +13,8 @@ from gradientmail.events.base import (
 
 
 def _shown(names: tuple[str, ...]) -> str:
-    """``1 tensor (w)``, or ``7 tensors (a, b, c, d, e, …)``."""
-    return f"{counted(len(names), 'tensor')} ({shown_names(names, 5)})"
+    """Format the names of tensors like ``1 tensor (w)``, or ``7 tensors (a, b, c, d, e, …)``."""
+    return f"{counted(len(names), 'tensor')} ({shown_names(names, most=5)})"
 
 
 @event_class(ERROR)
@@ -174,7 +174,7 @@ class ParametersStandStill(Event):
 
     learner: str
     rounds: int
-    """How many such deltas there were in a row."""
+    """How many deltas in a row were unchanged."""
 
     def __str__(self) -> str:
         return (
@@ -229,7 +229,7 @@ class TrainsWithout(Event):
 
     learner: str
     share: float
-    """Its share of the run's samples in its last period."""
+    """The learner's share of the run's samples in its last period."""
     periods: int
 
     def __str__(self) -> str:
@@ -251,7 +251,12 @@ class DeltaTooLong(Event):
     """The factor with which the delta was merged; 0 if it was left out."""
 
     def __str__(self) -> str:
-        what = {0.0: "left out", 1.0: "merged"}.get(self.scale, f"scaled by {self.scale:.2f}")
+        if self.scale == 0:
+            what = "left out"
+        elif self.scale == 1:
+            what = "merged"
+        else:
+            what = f"scaled by {self.scale:.2f}"
         return (
             f"round {self.round}: the delta of {self.learner} is far longer than the others. It "
             f"is {what}. Check that node's learning rate and data; a node that is late or slow "
@@ -273,10 +278,9 @@ class RoundWaits(Event):
     quorum_size: int
 
     def __str__(self) -> str:
-        accepted, rejected, missing = (
-            shown_learners(learners) or "nobody"
-            for learners in (self.accepted, self.rejected, self.missing)
-        )
+        accepted = shown_learners(self.accepted) or "nobody"
+        rejected = shown_learners(self.rejected) or "nobody"
+        missing = shown_learners(self.missing) or "nobody"
         return (
             f"round {self.round} has waited {self.seconds:.0f} s for {self.quorum_size} snapshots: "
             f"accepted {accepted}; rejected {rejected}; nothing yet from {missing}. A live node "

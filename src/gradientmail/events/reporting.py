@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from typing import NamedTuple
 
 from gradientmail.events.base import Callback, Event, OfLearner, counted
 from gradientmail.events.lifecycle import (
@@ -47,13 +48,20 @@ def log_events(event: Event) -> None:
     EventLog()(event)
 
 
+class _Repeats(NamedTuple):
+    """How often a topic has occurred, and which occurrence was logged last."""
+
+    seen: int = 0
+    logged: int = 0
+    logged_at: float = 0.0
+
+
 class EventLog:
     """Logs events. If a warning repeats, it logs the first, second, fourth, … occurrence."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
-        self._counts: dict[object, tuple[int, int, float]] = {}
-        """For each topic: its count so far, its count when last logged, and when that was."""
+        self._repeats: dict[object, _Repeats] = {}
 
     def __call__(self, event: Event) -> None:
         """Log ``event``, unless it is a suppressed repeat or another event's line includes it."""
@@ -62,25 +70,34 @@ class EventLog:
         if isinstance(event, SHOWN) and _is_logging_untouched():
             with suppress(AttributeError, OSError, ValueError):  # the stream is None, or closed
                 sys.stderr.write(f"gradientmail: {event}\n")
-        topic = type(event), *(getattr(event, name, None) for name in TOPICS)
-        if (note := "" if event.level < logging.WARNING else self.admit(topic)) is not None:
+        note = ""
+        if event.level >= logging.WARNING:
+            topic = type(event), *(getattr(event, name, None) for name in TOPICS)
+            note = self.admit(topic)
+        if note is not None:
             logger.log(event.level, "%s" + note, event)  # noqa: G003 - the event stays the argument
 
     def admit(self, topic: object) -> str | None:
         """Count an occurrence. Return a suffix for its log line, or None to omit the line."""
-        count, logged, at = self._counts.get(topic, (0, 0, 0.0))
-        if not is_due(count + 1) and self._now() - at < QUIET_SECONDS:
-            self._counts[topic] = count + 1, logged, at
+        before = self._repeats.get(topic, _Repeats())
+        seen = before.seen + 1
+        if not is_due(seen) and self._now() - before.logged_at < QUIET_SECONDS:
+            self._repeats[topic] = before._replace(seen=seen)
             return None
-        self._counts[topic] = count + 1, count + 1, self._now()
-        return f" ({counted(count - logged, 'similar line')} omitted)" if count > logged else ""
+        self._repeats[topic] = _Repeats(seen, logged=seen, logged_at=self._now())
+        omitted = before.seen - before.logged
+        return f" ({counted(omitted, 'similar line')} omitted)" if omitted else ""
 
 
 def _is_logging_untouched() -> bool:
     """Whether the program has neither given our lines a destination nor chosen their level."""
-    levels = logger.level, logger.getEffectiveLevel(), logger.manager.disable
-    has_defaults = levels == (logging.NOTSET, logging.WARNING, logging.NOTSET)
-    return has_defaults and not (logger.disabled or logger.hasHandlers())
+    return (
+        logger.level == logging.NOTSET
+        and logger.getEffectiveLevel() == logging.WARNING
+        and logger.manager.disable == logging.NOTSET
+        and not logger.disabled
+        and not logger.hasHandlers()
+    )
 
 
 def checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:
@@ -96,6 +113,7 @@ def checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:
 
 
 BLOCKED_SECONDS = 0.2
+"""A callback counts as blocked if it has not returned after this many seconds."""
 
 
 class Announcer:
@@ -103,13 +121,16 @@ class Announcer:
 
     def __init__(self, callbacks: tuple[Callback, ...]) -> None:
         self._log = EventLog()
-        self._callbacks = [self._log if one is log_events else one for one in callbacks]
+        self._callbacks = [
+            self._log if callback is log_events else callback for callback in callbacks
+        ]
         self._running: set[object] = set()
         """A token for each call under way, on any thread."""
 
     def __call__(self, event: Event) -> None:
         """Hand ``event`` to every callback, in order."""
-        self._running.add(token := object())
+        token = object()
+        self._running.add(token)
         try:
             self._call(event)
         finally:
@@ -117,10 +138,13 @@ class Announcer:
 
     def unless_blocked(self, *events: Event) -> None:
         """Announce, unless a callback stays in an earlier call: it would block this thread too."""
-        earlier, ends = set(self._running), time.monotonic() + BLOCKED_SECONDS
-        while earlier & self._running and time.monotonic() < ends:
+        earlier = set(self._running)
+        deadline = time.monotonic() + BLOCKED_SECONDS
+        while earlier & self._running and time.monotonic() < deadline:
             time.sleep(0.01)
-        for event in () if earlier & self._running else events:
+        if earlier & self._running:
+            return
+        for event in events:
             self(event)
 
     def _call(self, event: Event) -> None:
@@ -130,7 +154,8 @@ class Announcer:
             except BaseException as error:  # even SystemExit would only end the loop's thread
                 if is_main_thread() and not isinstance(error, Exception):
                     raise
-                if (note := self._log.admit((id(callback), type(error)))) is not None:
+                note = self._log.admit((id(callback), type(error)))
+                if note is not None:
                     with suppress(Exception):  # the log itself may be what fails
                         logger.exception("the callback %r failed on %r%s", callback, event, note)
 
@@ -147,5 +172,5 @@ def called(store: object) -> str:
 
 def is_due(count: int, first: int = 1) -> bool:
     """Whether to report now: True if ``count`` is ``first`` times a power of two."""
-    turns, rest = divmod(count, first)
-    return rest == 0 and turns > 0 and turns & (turns - 1) == 0
+    multiple, rest = divmod(count, first)
+    return rest == 0 and multiple > 0 and multiple.bit_count() == 1

@@ -82,7 +82,7 @@ class Uploading(Event):
     """The node that creates the run is still uploading its parameters."""
 
     sent_bytes: int
-    """Of the fragments whose upload has ended."""
+    """The bytes of the fragments whose upload has ended."""
     total_bytes: int
     seconds: float
 
