@@ -2,7 +2,8 @@
 
 from dataclasses import dataclass, replace
 
-from gradientmail.algorithm.diloco import DiLoCo, Spectral, shortest_period
+from gradientmail.algorithm.diloco import DiLoCo, shortest_period
+from gradientmail.algorithm.merge_rules import Spectral
 from gradientmail.algorithm.precision import QUANTIZED
 from gradientmail.schema import Schema
 from gradientmail.timing import period
@@ -11,18 +12,18 @@ from gradientmail.timing.period import Capacity, Limit, Traffic
 GB = 1e9
 EGRESS = {"AWS": 0.09, "Google": 0.12, "Azure": 0.087}
 """Each cloud's list price in dollars for a GB that leaves its network."""
-THREADS, SPREAD = 4, 3.6
-"""Predictions are for a node with eight cores: it has so many threads for tensors, which are this
-many times as quick as one."""
-NANOSECONDS = {
-    "delta": (1.4, 6.4),
-    "update": (0.0, 2.7),
-    "merged delta": (2.2, 4.7),
-    "outer step": (4.1, 13.2),
-}
-"""One thread's time for an element, as in ``benchmarks/fleet/scaling.py``: plain, and quantized."""
-SPECTRAL, COPIES = 9.6, 2.0
-"""The same for flattening a spectrum, and for the copies in ``step`` of a model on the host."""
+THREADS = 4
+"""Predictions are for a node with eight cores, which has this many threads for tensors."""
+THREAD_SPEEDUP = 3.6
+"""Those ``THREADS`` together are this many times as quick as one."""
+PLAIN_NANOSECONDS = {"delta": 1.4, "update": 0.0, "merged delta": 2.2, "outer step": 4.1}
+"""One thread's time for an element of a plain format, as in ``benchmarks/fleet/scaling.py``."""
+QUANTIZED_NANOSECONDS = {"delta": 6.4, "update": 2.7, "merged delta": 4.7, "outer step": 13.2}
+"""One thread's time for an element of a quantized format."""
+SPECTRAL_NANOSECONDS = 9.6
+"""One thread's time for an element when it flattens a spectrum."""
+COPY_NANOSECONDS = 2.0
+"""The time for an element in the copies that ``step`` makes of a model on the host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +56,8 @@ class Costs:
 
     def payloads(self, part: Sizes) -> list[tuple[int, float]]:
         """The bytes of each payload that commits store, and the share of commits that store it."""
-        if every := self.options.full_every:
-            return [(part.update, 1), (part.theta, 1 / every)]
+        if self.options.full_every:
+            return [(part.update, 1), (part.theta, 1 / self.options.full_every)]
         return [(nbytes, 1) for nbytes in (part.update, part.theta, part.outer) if nbytes]
 
     def stored(self, part: Sizes) -> float:
@@ -65,29 +66,47 @@ class Costs:
 
     def moved(self, part: Sizes, nodes: int) -> tuple[float, int]:
         """The bytes that all nodes upload and download in a round, if one of them is the closer."""
-        up = max(nodes - self.is_thin, 0) * part.delta + self.stored(part)
-        return up, max(nodes - 1, 0) * (part.delta + part.read)
+        followers = max(nodes - 1, 0)
+        uploaders = followers if self.is_thin else nodes
+        uploaded = uploaders * part.delta + self.stored(part)
+        downloaded = followers * (part.delta + part.read)
+        return uploaded, downloaded
 
     @property
     def traffic(self) -> Traffic:
         """The bytes of one period."""
-        deltas, read = [x.delta for x in self.parts], sum(x.read for x in self.parts)
-        stored, largest = sum(map(self.stored, self.parts)), max(deltas) / sum(deltas)
+        delta_sizes = [part.delta for part in self.parts]
+        deltas = sum(delta_sizes)
+        read = sum(part.read for part in self.parts)
+        stored = sum(self.stored(part) for part in self.parts)
+        fragments = len(self.parts)
+        largest_share = max(delta_sizes) / deltas
         in_flight = self.options.in_flight
-        return Traffic(sum(deltas), read, stored, len(deltas), largest, self.is_thin, in_flight)
+        return Traffic(deltas, read, stored, fragments, largest_share, self.is_thin, in_flight)
 
     def limit(self, node: Capacity, nodes: int, *, has_merger: bool = False) -> Limit:
         """The period with which so many nodes begin, given the links, polls and steps of one."""
-        options, traffic = self.options, self.traffic
-        scale = 1e-9 * sum(spec.count for x in self.parts for spec in x.specs) / len(self.parts)
-        deltas, commits = options.delta_dtype in QUANTIZED, options.commit_dtype in QUANTIZED
-        learns = NANOSECONDS["delta"][deltas] + NANOSECONDS["update"][commits]
-        merges = nodes * NANOSECONDS["merged delta"][deltas] + NANOSECONDS["outer step"][commits]
-        merges += SPECTRAL * isinstance(options.merge, Spectral)
-        copies = options.adaptive * COPIES * scale  # they do not lengthen a fixed period
-        learner = replace(node, arithmetic=learns * scale / SPREAD, copies=copies)
+        options = self.options
+        traffic = self.traffic
+        of_deltas = _nanoseconds(options.delta_dtype)
+        of_commits = _nanoseconds(options.commit_dtype)
+        learning = of_deltas["delta"] + of_commits["update"]
+        merging = nodes * of_deltas["merged delta"] + of_commits["outer step"]
+        if isinstance(options.merge, Spectral):
+            merging += SPECTRAL_NANOSECONDS
+        copying = COPY_NANOSECONDS if options.adaptive else 0.0  # it lengthens no fixed period
+
+        elements = sum(spec.count for part in self.parts for spec in part.specs)
+        scale = 1e-9 * elements / len(self.parts)  # from nanoseconds an element to seconds a round
+        learner = replace(
+            node, arithmetic=learning * scale / THREAD_SPEEDUP, copies=copying * scale
+        )
         closer = Capacity() if has_merger else learner
-        closer = replace(closer, arithmetic=closer.arithmetic + merges * scale / SPREAD)
+        closer = replace(closer, arithmetic=closer.arithmetic + merging * scale / THREAD_SPEEDUP)
         closing = period.limits(traffic, closer, trains=not has_merger, merges=nodes)
         shortest = shortest_period(options)
         return period.choose(traffic, {"": learner}, closing, shortest=shortest).limit
+
+
+def _nanoseconds(dtype: str | None) -> dict[str, float]:
+    return QUANTIZED_NANOSECONDS if dtype in QUANTIZED else PLAIN_NANOSECONDS

@@ -6,10 +6,7 @@ from functools import cached_property
 
 from gradientmail.algorithm import history, rules
 from gradientmail.algorithm.commit_storage import ThinCommits, WholeCommits
-from gradientmail.algorithm.diloco import (
-    DiLoCo,
-    shortest_period,
-)
+from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.algorithm.merge import Merge, contribution_weight
 from gradientmail.algorithm.merge_rules import rule_of_round
 from gradientmail.algorithm.outer import FragmentState, OuterStep
@@ -68,8 +65,14 @@ def fragments_of(
 def costs_of(fragments: Sequence[Fragment], algorithm: DiLoCo) -> Costs:
     """The costs of a run with these fragments."""
     parts = (
-        Sizes(x.specs, *(y.nbytes if y else 0 for y in (x.theta, x.delta, x.update, x.outer)))
-        for x in fragments
+        Sizes(
+            specs=fragment.specs,
+            theta=fragment.theta.nbytes,
+            delta=fragment.delta.nbytes,
+            update=fragment.update.nbytes if fragment.update else 0,
+            outer=fragment.outer.nbytes,
+        )
+        for fragment in fragments
     )
     return Costs(tuple(parts), algorithm)
 
@@ -87,7 +90,8 @@ class Run:
         every = algorithm.full_every
         self.storage = ThinCommits(every, len(manifest.plan)) if every else WholeCommits()
         self.in_flight = min(algorithm.in_flight, len(manifest.plan))
-        """A fragment cannot be in flight twice: its first commit would outdate the second delta."""
+        """The most rounds that a learner may have in flight. A fragment cannot be in flight twice:
+        its first commit would outdate the second delta."""
         self.schema = manifest.schema
         self.averaged = frozenset(manifest.averaged)
         """The tensors that are buffers. A commit sets them to their weighted mean."""
@@ -95,22 +99,22 @@ class Run:
         self.exact = self.averaged if self.resolved.exact_buffers else frozenset[str]()
         """The buffers that ``delta_dtype`` and ``commit_dtype`` do not apply to."""
         specs = tuple(
-            ExactSpec(one.name, one.dtype, one.shape) if one.name in self.exact else one
-            for one in manifest.schema
+            ExactSpec(spec.name, spec.dtype, spec.shape) if spec.name in self.exact else spec
+            for spec in manifest.schema
         )
         self.fragments = fragments_of(specs, manifest.plan, algorithm)
         self.always_parallel = frozenset(
-            one.index
-            for one in self.fragments
-            if sum(spec.count for spec in one.specs) <= 1
-            or any(spec.name in self.averaged for spec in one.specs)
+            fragment.index
+            for fragment in self.fragments
+            if sum(spec.count for spec in fragment.specs) <= 1
+            or any(spec.name in self.averaged for spec in fragment.specs)
         )
         """The fragments of one element or with a buffer, whose deltas agree on any data."""
         self.schedule = Schedule(
-            algorithm.sync_every,
-            len(self.fragments),
-            algorithm.sync_warmup or 0,
-            algorithm.adaptive,
+            sync_every=algorithm.sync_every,
+            fragments=len(self.fragments),
+            warmup=algorithm.sync_warmup or 0,
+            adaptive=algorithm.adaptive,
             is_open=shortest_period(algorithm) is None,
         )
         self.costs = costs_of(self.fragments, algorithm)
@@ -132,13 +136,15 @@ class Run:
         return 0.0 if self.algorithm.mixing or self.algorithm.overlap_steps == 0 else wanted
 
     def carry_at(self, wanted: float, record: RoundRecord, *, made: int, merged: int) -> float:
-        """The share that it keeps at a commit that has ``merged`` of the steps that it ``made``.
+        """A learner's ``carry`` at a commit that has ``merged`` of the steps that it ``made``.
 
         One step is late on any link. A run that chooses its shortest period does not count that.
         """
-        late = 1 - (merged + self.schedule.is_open) / max(made, 1)
-        steps = max((one.steps for one in record.participants), default=0)
-        is_short, learners = self.schedule.is_short(record.round, steps), len(record.participants)
+        on_time = merged + 1 if self.schedule.is_open else merged
+        late = 1 - on_time / max(made, 1)
+        steps = max((part.steps for part in record.participants), default=0)
+        is_short = self.schedule.is_short(record.round, steps)
+        learners = len(record.participants)
         commits = record.version - 1
         return self.rules.carry(wanted, commits, late=late, learners=learners, is_short=is_short)
 
@@ -193,13 +199,16 @@ class Run:
         if not self.rules.caps_momentum:
             return None
         beta = self.rules.beta(self.algorithm, self.schedule.version(round_) - 1)
-        specs = self.trained(self.fragments[self.schedule.fragment(round_)]) if beta else ()
-        kept = specs if old.outer else ()
-        squares = each_tensor(lambda spec: backend.sum_of_squares(old.momentum(spec.name)), kept)
-        length = math.sqrt(math.fsum(squares.values()))
-        merged = [one for one in parts if one.scale]
-        total = sum(one.weight for one in merged)
-        deltas = sum(one.weight / total * one.scale * (one.length or 0.0) for one in merged)
+        length = 0.0
+        if beta and old.outer:
+            fragment = self.fragments[self.schedule.fragment(round_)]
+            squares = each_tensor(
+                lambda spec: backend.sum_of_squares(old.momentum(spec.name)), self.trained(fragment)
+            )
+            length = self.length(fragment, squares)
+        merged = [part for part in parts if part.scale]
+        total = sum(part.weight for part in merged)
+        deltas = sum(part.weight / total * part.scale * (part.length or 0.0) for part in merged)
         learners = self.rules.pair if len(merged) == 2 else len(merged)
         return rules.momentum(beta, old=length, deltas=deltas, learners=learners)
 
@@ -210,9 +219,10 @@ class Run:
     def kept_rounds(self, last: int) -> list[int]:
         """The ends of the older periods whose whole model is kept after round ``last``."""
         count = len(self.fragments)
-        newest = (self.schedule.commits(fragment, last) for fragment in (0, count - 1))
-        ahead, behind = map(self.older_versions, newest)
-        return [version * count - 1 for version in behind if version in ahead]
+        # In the middle of a period, the first fragment is one version ahead of the last.
+        of_first = self.older_versions(self.schedule.commits(0, last))
+        of_last = self.older_versions(self.schedule.commits(count - 1, last))
+        return [version * count - 1 for version in of_last if version in of_first]
 
     def weight(self, tokens: int, steps: int) -> float:
         """The weight of a contribution; 0 if it has no samples or no steps."""
@@ -247,9 +257,9 @@ def check_schema(run: Run, schema: Schema, averaged: frozenset[str] = frozenset(
     """
     lines = schema_differences(schema, run.schema)
     if lines:
-        shown = "\n  ".join(lines[:20]) + (
-            f"\n  ... and {len(lines) - 20} more" if len(lines) > 20 else ""
-        )
+        shown = "\n  ".join(lines[:20])
+        if len(lines) > 20:
+            shown += f"\n  ... and {len(lines) - 20} more"
         error = SchemaMismatch(
             "this model is not the one that the run under this mailbox trains; parameters that "
             f"differ: {len(lines)}\n  {shown}\n{_advice(run, schema, averaged)}, or use another "
@@ -260,7 +270,8 @@ def check_schema(run: Run, schema: Schema, averaged: frozenset[str] = frozenset(
 
 
 def _advice(run: Run, schema: Schema, averaged: frozenset[str]) -> str:
-    ours, theirs = {spec.name for spec in schema}, {spec.name for spec in run.schema}
+    ours = {spec.name for spec in schema}
+    theirs = {spec.name for spec in run.schema}
     if averaged != run.averaged and ours - averaged == theirs - run.averaged:
         option = "average" if run.averaged else "local"
         return f'Pass buffers="{option}" as the creator of the run did, with the same buffers'
@@ -312,8 +323,10 @@ def payload_arrays(backend: Backend, payload: Payload) -> dict[str, Array]:
     }
 
 
-FRESH_RATIO, FRESH_STEPS = 20.0, 400
-"""For so many steps, a new Adam may move some tensors this many times as far as an old one."""
+FRESH_STEPS = 400
+"""A learner's optimizer counts as fresh for this many steps."""
+FRESH_RATIO = 20.0
+"""A fresh Adam may move some tensors this many times as far as an old one."""
 
 
 def is_outlier(record: RoundRecord, part: Participant) -> bool:
@@ -321,4 +334,6 @@ def is_outlier(record: RoundRecord, part: Participant) -> bool:
     is_new = part.local_step <= min(FRESH_STEPS, record.step / 2)
     if is_new and record.usual and (part.length or 0.0) <= FRESH_RATIO * record.usual.length:
         return False
-    return part.direction.cosine is not None if part.direction else part.scale < 1
+    if part.direction:
+        return part.direction.cosine is not None  # the first long delta has no cosine
+    return part.scale < 1

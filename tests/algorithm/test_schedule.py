@@ -108,4 +108,4 @@ def test_a_round_takes_three_polls() -> None:
 def test_a_long_period_has_a_short_table(sync_every: int) -> None:
     schedule = Schedule(sync_every, 1, warmup=10)
     assert schedule.due_step(10**6) > sync_every
-    assert len(schedule._starts) < 500
+    assert len(schedule._warmup_starts) < 500

@@ -10,7 +10,7 @@ import pytest
 from gradientmail.clock import inline
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import CREATIONS, Exchange
+from gradientmail.exchange.exchange import CREATE_ATTEMPTS, Exchange
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Estimates, Manifest, Ref, RoundRecord
 from gradientmail.exchange.sealing import Sealing
@@ -99,7 +99,7 @@ def exchange(mailbox: MemoryMailbox) -> Exchange:
 
 
 def test_a_record_that_is_not_there_was_not_created() -> None:
-    mailbox = Denying(CREATIONS - 1)
+    mailbox = Denying(CREATE_ATTEMPTS - 1)
     assert asyncio.run(exchange(mailbox).commit(RECORD)) is RECORD
     assert asyncio.run(mailbox.list("")) == (RECORD.key,)
 

@@ -25,6 +25,7 @@ class Schedule:
     fragments: int
     warmup: int = 0
     adaptive: bool = False
+    """Whether periods may be longer than ``sync_every``, as the run's links need."""
     is_open: bool = False
     """Whether periods may also be shorter than ``sync_every``."""
 
@@ -36,32 +37,35 @@ class Schedule:
             )
 
     @cached_property
-    def _starts(self) -> tuple[int, ...]:
+    def _warmup_starts(self) -> tuple[int, ...]:
         """The step at which each warmup period starts. The last entry is where the warmup ends."""
         starts = [0]
-        while self.warmup and (period := starts[-1] // self.warmup) < self.sync_every:
+        while self.warmup:
+            period = starts[-1] // self.warmup
+            if period >= self.sync_every:
+                break
             starts.append(starts[-1] + max(period, self.fragments))
         return tuple(starts)
 
-    def warms_up(self, round_: int) -> bool:
+    def warms_up(self, round_number: int) -> bool:
         """Whether this round is in the warmup, where periods are shorter than ``sync_every``."""
-        return round_ // self.fragments < len(self._starts) - 1
+        return round_number // self.fragments < len(self._warmup_starts) - 1
 
-    def is_short(self, round_: int, steps: int) -> bool:
+    def is_short(self, round_number: int, steps: int) -> bool:
         """Whether this round is in the warmup, and its deltas span less than two thirds of H.
 
         ``steps`` is the number of steps that the deltas really span. It can exceed the scheduled
         period: fast steps or a slow link stretch the periods of the warmup, up to H.
         """
-        return self.warms_up(round_) and 3 * steps < 2 * self.sync_every
+        return self.warms_up(round_number) and 3 * steps < 2 * self.sync_every
 
-    def fragment(self, round_: int) -> int:
+    def fragment(self, round_number: int) -> int:
         """The fragment that this round exchanges."""
-        return round_ % self.fragments
+        return round_number % self.fragments
 
-    def version(self, round_: int) -> int:
+    def version(self, round_number: int) -> int:
         """The fragment's version once this round is committed. Its initial version is 0."""
-        return round_ // self.fragments + 1
+        return round_number // self.fragments + 1
 
     def commits(self, fragment: int, last: int) -> int:
         """The fragment's version once round ``last`` is committed."""
@@ -71,27 +75,30 @@ class Schedule:
         """The round that makes this version of the fragment."""
         return (version - 1) * self.fragments + fragment
 
-    def due_step(self, round_: int) -> int:
+    def due_step(self, round_number: int) -> int:
         """Steps from the start of the run to the moment this round is due."""
-        turn, place = divmod(round_, self.fragments)
-        last = len(self._starts) - 1
-        if turn < last:
-            start, period = self._starts[turn], self._starts[turn + 1] - self._starts[turn]
+        period_number, place = divmod(round_number, self.fragments)
+        last = len(self._warmup_starts) - 1
+        if period_number < last:
+            start = self._warmup_starts[period_number]
+            period = self._warmup_starts[period_number + 1] - self._warmup_starts[period_number]
         else:
-            start, period = self._starts[last] + (turn - last) * self.sync_every, self.sync_every
+            start = self._warmup_starts[last] + (period_number - last) * self.sync_every
+            period = self.sync_every
         return start + (place + 1) * period // self.fragments
 
-    def gap(self, round_: int, least: float = 0.0) -> int:
+    def gap(self, round_number: int, least: float = 0.0) -> int:
         """The number of steps between the previous round and this one, at least 1.
 
         The scheduled gaps of a period add up to its length. During the warmup, a gap below
         ``least`` is raised to ``least``, but never above the gap that the same fragment has after
         the warmup. An adaptive run has no such bound.
         """
-        gap = self.due_step(round_) - (self.due_step(round_ - 1) if round_ else 0)
-        gap = 1 if self.is_open else gap
+        previous_step = self.due_step(round_number - 1) if round_number else 0
+        gap = 1 if self.is_open else self.due_step(round_number) - previous_step
         if gap >= least or self.adaptive:
-            return max(gap, math.ceil(min(least, 2**40)))
-        place, every = round_ % self.fragments, self.sync_every
+            return max(gap, math.ceil(min(least, 2**40)))  # ``ceil`` needs a finite number
+        place = round_number % self.fragments
+        every = self.sync_every
         longest = (place + 1) * every // self.fragments - place * every // self.fragments
         return max(gap, math.ceil(min(least, longest)))

@@ -37,7 +37,8 @@ def compress(layout: PayloadLayout, payload: Buffer, take: Take) -> memoryview:
     source = _reordered(layout.slots, source, take, shuffle)
     out = take(_bound(layout.nbytes))
     compressor = zstandard.ZstdCompressor(level=_LEVEL)
-    return out[: compressor.stream_reader(source, size=source.nbytes).readinto(out)]
+    written = compressor.stream_reader(source, size=source.nbytes).readinto(out)
+    return out[:written]
 
 
 def decompress(layout: PayloadLayout, stored: Buffer, take: Take) -> memoryview:
@@ -79,7 +80,9 @@ def _check_frame(zstandard: Any, source: memoryview, layout: PayloadLayout) -> i
         raise PayloadCorrupt(f"payload should have {layout.nbytes} bytes, not {nbytes}")
     blocks = 16 + layout.most_bytes // 256
     end = _frame_end(source, zstandard.frame_header_size(source), blocks)
-    if end + 4 * frame.has_checksum != source.nbytes:
+    if frame.has_checksum:
+        end += 4
+    if end != source.nbytes:
         raise PayloadCorrupt("compressed payload is truncated or does not end with its frame")
     return nbytes
 
@@ -93,9 +96,11 @@ def _frame_end(source: memoryview, position: int, blocks: int) -> int:
         if position + 3 > source.nbytes:
             break
         block = int.from_bytes(source[position : position + 3], "little")
-        last, kind, size = block & 1, block >> 1 & 3, block >> 3
-        position += 3 + (1 if kind == 1 else size)  # kind 1: one byte, ``size`` times
-        if last:
+        is_last = block & 1
+        is_repeated_byte = (block >> 1) & 3 == 1
+        content_bytes = 1 if is_repeated_byte else block >> 3
+        position += 3 + content_bytes
+        if is_last:
             return position
     raise PayloadCorrupt("compressed payload is truncated, or cut into too many blocks")
 
@@ -109,7 +114,8 @@ def _read_frame(
     decompressor = zstandard.ZstdDecompressor(max_window_size=window)
     reader = decompressor.stream_reader(source)
     read = reader.readinto(out)
-    if read != (nbytes or read) or reader.read(1):
+    is_short = nbytes is not None and read != nbytes
+    if is_short or reader.read(1):  # one more byte means that the frame is too long
         raise PayloadCorrupt(f"compressed payload does not hold {nbytes or out.nbytes} bytes")
     return out[:read]
 
@@ -127,7 +133,8 @@ def _reordered(
     wide = [slot for slot in slots.values() if 1 < BITS[slot.dtype] // 8 < slot.nbytes]
     if not wide:
         return source
-    out, copied = take(source.nbytes), 0
+    out = take(source.nbytes)
+    copied = 0
     for slot in wide:
         out[copied : slot.start] = source[copied : slot.start]
         move(source[slot.start : slot.stop], out[slot.start : slot.stop], BITS[slot.dtype] // 8)
@@ -148,17 +155,20 @@ def _numpy() -> Any:
 
 def shuffle(source: memoryview, out: memoryview, width: int) -> None:
     """Write byte 0 of every ``width``-byte element, then byte 1 of every element, and so on."""
-    (slice_shuffle if _numpy() is None else numpy_shuffle)(source, out, width)
+    implementation = slice_shuffle if _numpy() is None else numpy_shuffle
+    implementation(source, out, width)
 
 
 def unshuffle(source: memoryview, out: memoryview, width: int) -> None:
     """Undo ``shuffle``."""
-    (slice_unshuffle if _numpy() is None else numpy_unshuffle)(source, out, width)
+    implementation = slice_unshuffle if _numpy() is None else numpy_unshuffle
+    implementation(source, out, width)
 
 
 def slice_shuffle(source: memoryview, out: memoryview, width: int) -> None:
     """Shuffle without NumPy. Slicing ``bytes`` is ten times as fast as slicing a view."""
-    count, step = source.nbytes // width, _CHUNK // width
+    count = source.nbytes // width
+    step = _CHUNK // width
     for first in range(0, count, step):
         last = min(first + step, count)
         chunk = source[first * width : last * width].tobytes()
@@ -168,7 +178,8 @@ def slice_shuffle(source: memoryview, out: memoryview, width: int) -> None:
 
 def slice_unshuffle(source: memoryview, out: memoryview, width: int) -> None:
     """Undo the shuffle without NumPy."""
-    count, step = source.nbytes // width, _CHUNK // width
+    count = source.nbytes // width
+    step = _CHUNK // width
     for first in range(0, count, step):
         last = min(first + step, count)
         chunk = bytearray((last - first) * width)
@@ -185,7 +196,8 @@ def numpy_shuffle(source: memoryview, out: memoryview, width: int) -> None:
     separately.
     """
     numpy = _numpy()
-    count, step = source.nbytes // width, _CHUNK // width
+    count = source.nbytes // width
+    step = _CHUNK // width
     shifted = numpy.ndarray((width, count - 1), f"<u{width}", source, strides=(1, width))
     planes = numpy.frombuffer(out, numpy.uint8).reshape(width, count)
     for first in range(0, count - 1, step):
@@ -201,9 +213,12 @@ def numpy_unshuffle(source: memoryview, out: memoryview, width: int) -> None:
     planes = numpy.frombuffer(source, numpy.uint8).reshape(width, -1)
     step = min(_CHUNK // width, len(elements))
     scratch = numpy.empty(step, "<u2")
-    half, whole = (numpy.empty(step if width == 4 else 0, kind) for kind in ("<u2", "<u4"))
+    wide_count = step if width == 4 else 0  # 16-bit elements need neither of these arrays
+    half = numpy.empty(wide_count, "<u2")
+    whole = numpy.empty(wide_count, "<u4")
     for first in range(0, len(elements), step):
-        chunk, joined = planes[:, first : first + step], elements[first : first + step]
+        chunk = planes[:, first : first + step]
+        joined = elements[first : first + step]
         if width == 2:
             _join(numpy, chunk[0], chunk[1], joined, scratch)
             continue
@@ -225,7 +240,8 @@ def _put_above(numpy: ModuleType, high: Any, out: Any, scratch: Any) -> None:
 
     ``high`` is widened with zeros and ORed in at an offset of half an element, which saves a shift.
     """
-    half, widened = high.itemsize, scratch[: len(out)]
+    half = high.itemsize
+    widened = scratch[: len(out)]
     numpy.copyto(widened, high)
     later = out.view(numpy.uint8)[half:]
     numpy.bitwise_or(later, widened.view(numpy.uint8)[:-half], out=later)

@@ -4,14 +4,24 @@ from collections import deque
 from collections.abc import Sequence
 from itertools import pairwise
 from statistics import fmean
+from typing import NamedTuple
 
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.records import Participant, RoundRecord
 
 LOSS = "loss"
 EVERYONE = 2**31
-BURST, BURST_ROUNDS = 4, 8
-"""After a stall, the waiting rounds close in a burst, with the steps that were made meanwhile. A
-round is part of a burst if one of the last ``BURST_ROUNDS`` took over ``BURST`` times as long."""
+"""As the argument ``most``, this counts all learners of a record."""
+STALL_RATIO = 4
+"""A round has stalled if it took over this many times as long as a later one."""
+BURST_ROUNDS = 8
+"""After a stall, up to this many rounds close in a burst, with the steps made meanwhile."""
+
+
+class _Mark(NamedTuple):
+    """How far a learner had come when a round closed."""
+
+    closed_at: float
+    local_step: int
 
 
 def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | None:
@@ -19,9 +29,12 @@ def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | N
 
     Only the first ``most`` learners of each record count, each as far as the guard has let it.
     """
-    those = [one for record in records for one in record.participants[:most]]
-    parts = [(dict(one.metrics).get(LOSS), one.tokens * one.scale) for one in those]
-    known = [(loss, tokens) for loss, tokens in parts if loss is not None]
+    known: list[tuple[float, float]] = []
+    for record in records:
+        for participant in record.participants[:most]:
+            loss = dict(participant.metrics).get(LOSS)
+            if loss is not None:
+                known.append((loss, participant.tokens * participant.scale))
     total = sum(tokens for _, tokens in known)
     return sum(loss * tokens for loss, tokens in known) / total if total else None
 
@@ -30,12 +43,11 @@ def period_steps(records: Sequence[RoundRecord], fragments: int) -> int | None:
     """The steps that the quickest learner made in a period. The rounds of a flush have none."""
     gaps = list[int]()
     for before, after in pairwise(records):
-        was = {one.learner: one.local_step for one in before.participants}
-        made = (
-            one.local_step - was[one.learner] for one in after.participants if one.learner in was
-        )
+        earlier = {part.learner: part.local_step for part in before.participants}
+        in_both = (part for part in after.participants if part.learner in earlier)
+        gap = max((part.local_step - earlier[part.learner] for part in in_both), default=-1)
         least = 0 if after.period and after.period.bursts else 1
-        if (gap := max(made, default=-1)) >= least and after.round == before.round + 1:
+        if gap >= least and after.round == before.round + 1:
             gaps.append(gap)
     while gaps and not gaps[-1]:  # they may belong to a flush
         gaps.pop()
@@ -45,11 +57,14 @@ def period_steps(records: Sequence[RoundRecord], fragments: int) -> int | None:
 
 def period_limit(record: RoundRecord) -> str:
     """What limits the period, in words; empty if it is fixed, or as short as the run wants it."""
-    if (period := record.period) is None or not period.cause:
+    period = record.period
+    if period is None or not period.cause:
         return ""
     of_the_run = {"polls": "polls", "egress": "the price of egress"}
     cause = of_the_run.get(period.cause, f"{period.node}'s {period.cause}")
-    return cause + " (gradientmail merge beside the store would halve it)" * period.merger_halves
+    if period.merger_halves:
+        return f"{cause} (gradientmail merge beside the store would halve it)"
+    return cause
 
 
 def mean_speed(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | None:
@@ -70,28 +85,34 @@ def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> 
     from before the stall. If a record has more than ``most`` learners, the sum is extrapolated from
     the first ``most``.
     """
-    marks: dict[str, deque[tuple[float, int]]] = {}
-    found: list[float | None] = []
+    marks_by_learner: dict[str, deque[_Mark]] = {}
+    speeds: list[float | None] = []
     for record in records:
+        if record.closed_at is None:
+            speeds.append(None)
+            continue
         rates = []
+        shares_steps = record.period is not None and record.period.bursts > 0
         for part in record.participants[:most]:
-            if record.closed_at is None:
-                continue
-            own = marks.setdefault(part.learner, deque(maxlen=BURST_ROUNDS + 1))
-            if own and part.local_step < own[-1][1]:  # a restarted learner counts from 0 again
-                own.clear()
-            if own and part.local_step == own[-1][1] and record.period and record.period.bursts:
+            marks = marks_by_learner.setdefault(part.learner, deque(maxlen=BURST_ROUNDS + 1))
+            if marks and part.local_step < marks[-1].local_step:
+                marks.clear()  # a restarted learner counts from 0 again
+            if marks and part.local_step == marks[-1].local_step and shares_steps:
                 continue  # the round shares its step with the one before
-            if own and part.steps and (seconds := record.closed_at - own[-1][0]) > 0:
-                stalls = (
-                    start
-                    for start, end in reversed([*pairwise(own)])
-                    if end[0] - start[0] > BURST * seconds
-                )
-                since, step = next(stalls, own[-1])
-                samples = (part.local_step - step) * part.tokens / part.steps
-                rates.append(samples / max(record.closed_at - since, seconds))
-            own.append((record.closed_at, part.local_step))
-        share = min(most / max(len(record.participants), 1), 1.0)
-        found.append(sum(rates) / share if rates else None)
-    return found
+            if marks and part.steps and record.closed_at > marks[-1].closed_at:
+                rates.append(_learner_speed(part, record.closed_at, marks))
+            marks.append(_Mark(record.closed_at, part.local_step))
+        counted_share = min(most / max(len(record.participants), 1), 1.0)
+        speeds.append(sum(rates) / counted_share if rates else None)
+    return speeds
+
+
+def _learner_speed(part: Participant, closed_at: float, marks: Sequence[_Mark]) -> float:
+    """Return a learner's samples a second since its last mark, or since before the last stall."""
+    since = marks[-1]
+    round_seconds = closed_at - since.closed_at
+    for start, end in pairwise(marks):
+        if end.closed_at - start.closed_at > STALL_RATIO * round_seconds:
+            since = start
+    samples = (part.local_step - since.local_step) * part.tokens / part.steps
+    return samples / max(closed_at - since.closed_at, round_seconds)

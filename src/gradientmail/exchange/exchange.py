@@ -43,8 +43,15 @@ REPAIR = "Put the object back from a copy of the mailbox; gradientmail verify li
 LISTED_ROUNDS = 32
 """Frequent listings begin this many rounds back. A bucket with versions keeps a marker for each
 deleted key, so a listing from round 0 would slow down as the run grows."""
-CREATIONS = 5
+CREATE_ATTEMPTS = 5
 """A write is tried this many times if the store says that the key exists but returns no object."""
+
+
+type _Downloading = Awaitable[Buffer | None]
+
+
+def _untimed(download: _Downloading, _nbytes: int) -> _Downloading:
+    return download
 
 
 class Exchange:
@@ -60,11 +67,9 @@ class Exchange:
         self.mailbox = mailbox
         self.take = take
         self.run_id = ""
-        """If it is set, ``round`` refuses the records of other runs."""
-        self.timed: Callable[[Awaitable[Buffer | None], int], Awaitable[Buffer | None]] = (
-            lambda job, _: job
-        )
-        """Gets each download of a payload, with its uncompressed size."""
+        """The manifest's ``run_id``. Once it is set, ``round`` refuses other runs' records."""
+        self.timed: Callable[[_Downloading, int], _Downloading] = _untimed
+        """Wraps each download of a payload to time it. It also gets the uncompressed size."""
         self._offload = offload
         self._extension = layout.ZSTD_EXT if compressed else layout.RAW_EXT
         self._held: WeakValueDictionary[str, Payload] = WeakValueDictionary()
@@ -109,8 +114,8 @@ class Exchange:
 
         A damaged object under that key is replaced.
         """
-        for _ in range(CREATIONS):
-            if await self._put(sealed) or await self._is_whole(sealed):
+        for _ in range(CREATE_ATTEMPTS):
+            if await self._put(sealed) or await self._is_stored_intact(sealed):
                 break
             await self.mailbox.delete((sealed.ref.key,))
         else:
@@ -124,13 +129,13 @@ class Exchange:
         view, ended = show(sealed.stored)
         sealed.shown.append(ended)
         storing = self.mailbox.put_if_absent(sealed.ref.key, view)
-        del view
+        del view  # from here on only the store refers to it, which ``ended`` reports
         return await storing
 
-    async def _is_whole(self, sealed: Sealed) -> bool:
+    async def _is_stored_intact(self, sealed: Sealed) -> bool:
         """Whether the existing object has exactly these bytes. A disk may have damaged it."""
         try:
-            stored = await self._stored(sealed.ref, sealed.layout)
+            stored = await self._download(sealed.ref, sealed.layout)
             if stored is not None:
                 await self._offload(_check, stored, sealed.ref)
         except PayloadCorrupt:
@@ -162,7 +167,7 @@ class Exchange:
         payload = self.held(ref)
         if payload is None:
             download = download or Download()
-            stored = await self._stored(ref, payload_layout, download)
+            stored = await self._download(ref, payload_layout, download)
             if stored is not None:
                 payload = await self._open(stored, ref, payload_layout, download.take or self.take)
         return payload
@@ -175,15 +180,21 @@ class Exchange:
                 stored = await self._offload(
                     compression.compress, sealing.layout, stored, self.take
                 )
-            if (digest := await self.sha256(stored)) in key:
+            digest = await self.sha256(stored)
+            if digest in key:
                 return self.hold(Ref(key, digest, stored.nbytes), sealing.buffer, sealing.layout)
         return None
 
-    async def prefetch(self, key: str, sha256: str, form: PayloadLayout) -> Payload | None:
+    async def prefetch(
+        self, key: str, sha256: str, payload_layout: PayloadLayout
+    ) -> Payload | None:
         """Fetch a payload that no record names yet; None unless it is sound and has this layout."""
         with suppress(PayloadCorrupt):
-            if stored := await self._stored(Ref(key, sha256, form.nbytes), form):
-                return await self._open(stored, Ref(key, sha256, stored.nbytes), form, self.take)
+            expected = Ref(key, sha256, payload_layout.nbytes)
+            stored = await self._download(expected, payload_layout)
+            if stored:
+                ref = Ref(key, sha256, stored.nbytes)  # smaller if it is compressed
+                return await self._open(stored, ref, payload_layout, self.take)
         return None
 
     async def fetch_surely(
@@ -203,7 +214,7 @@ class Exchange:
         """
         payload = self.held(ref)
         if payload is None:
-            stored = await self._stored(ref, payload_layout)
+            stored = await self._download(ref, payload_layout)
             if stored is None:
                 return None
             plain = not ref.key.endswith(layout.ZSTD_EXT)
@@ -229,14 +240,15 @@ class Exchange:
         self._held[ref.key] = payload
         return payload
 
-    async def _stored(
+    async def _download(
         self, ref: Ref, payload_layout: PayloadLayout, download: Download | None = None
     ) -> memoryview | None:
         """Download the bytes under ``ref``'s key; None if they are gone.
 
         Raises ``PayloadCorrupt`` if they are too large for ``ref`` or for this layout.
         """
-        if ref.size > payload_layout.nbytes + (payload_layout.nbytes // 64 + 4096):
+        overhead = payload_layout.nbytes // 64 + 4096  # for zstd, or another writer's header
+        if ref.size > payload_layout.nbytes + overhead:
             raise PayloadCorrupt(
                 f"{ref.key}: its recorded size, {ref.size} bytes, is too large for tensors of "
                 f"{payload_layout.nbytes} bytes"
@@ -254,11 +266,11 @@ class Exchange:
     async def manifest(self) -> Manifest | None:
         """The run's manifest, or None if absent. Raises ``ProtocolError`` if it is invalid."""
         with suppress(ProtocolError):
-            return await self._record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
+            return await self._read_record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
         # The invalid bytes may come from a proxy that answers in place of the store. While that
         # lasts, listings fail too. So read the manifest again after a listing has succeeded.
         await self.mailbox.list(layout.MANIFEST)
-        return await self._record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
+        return await self._read_record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
 
     async def create_manifest(self, manifest: Manifest) -> Manifest:
         """Create the run; return the stored manifest, which may be another node's."""
@@ -270,7 +282,7 @@ class Exchange:
     async def wanted(self) -> Wanted | None:
         """What the run's creator is uploading; None if that is absent or unreadable."""
         with suppress(ProtocolError):
-            return await self._record(layout.WANTED, MANIFEST_LIMIT, Wanted.from_bytes)
+            return await self._read_record(layout.WANTED, MANIFEST_LIMIT, Wanted.from_bytes)
         return None
 
     async def round(self, number: int) -> RoundRecord | None:
@@ -279,7 +291,7 @@ class Exchange:
         If the object is not a valid round record, raises ``ProtocolError`` naming the key.
         """
         key = layout.round_key(number)
-        record = await self._record(key, ROUND_LIMIT, _round_record)
+        record = await self._read_record(key, ROUND_LIMIT, _round_record)
         if record is not None and self.run_id and record.run not in ("", self.run_id):
             raise ProtocolError(
                 f"{key} is a commit of another run than that of {layout.MANIFEST}. If the other "
@@ -320,16 +332,17 @@ class Exchange:
         after = layout.round_key(number - 1) if number else ""
         keys = await self.mailbox.list(layout.ROUNDS, after=after)
         found = (layout.parse_round_key(key) for key in keys)
-        return sorted(one for one in found if one is not None)
+        return sorted(listed for listed in found if listed is not None)
 
-    async def _record[R](self, key: str, limit: int, decode: Callable[[bytes], R]) -> R | None:
+    async def _read_record[R](self, key: str, limit: int, decode: Callable[[bytes], R]) -> R | None:
         data = await get_at_most(self.mailbox, key, limit)
         try:
             return None if data is None else decode(bytes(data))
         except ProtocolError as error:
-            other = ". If it is another program's file, pass another address"
-            other *= key == layout.MANIFEST
-            raise ProtocolError(f"{key} cannot be read: {error}. {REPAIR}{other}") from None
+            advice = REPAIR
+            if key == layout.MANIFEST:
+                advice += ". If it is another program's file, pass another address"
+            raise ProtocolError(f"{key} cannot be read: {error}. {advice}") from None
 
     async def commit(self, record: RoundRecord) -> RoundRecord:
         """Create the round's record; return the stored record, which may be another node's.
@@ -337,7 +350,8 @@ class Exchange:
         If an existing record names the same payloads, this commit has landed. Either an earlier
         attempt succeeded and its answer was lost, or another node committed the same bytes.
         """
-        key, data = layout.round_key(record.round), record.to_bytes()
+        key = layout.round_key(record.round)
+        data = record.to_bytes()
         _round_record(data)  # raise now: a stored record that nobody can read would block the run
         return await self._create(key, data, lambda: self.round(record.round)) or record
 
@@ -345,10 +359,11 @@ class Exchange:
         self, key: str, data: bytes, read: Callable[[], Awaitable[R | None]]
     ) -> R | None:
         """Create an object and return None. If it already exists, return the result of ``read``."""
-        for _ in range(CREATIONS):
+        for _ in range(CREATE_ATTEMPTS):
             if await self.mailbox.put_if_absent(key, data):
                 return None
-            if (found := await read()) is not None:
+            found = await read()
+            if found is not None:
                 return found
         raise ProtocolError(f"{key} can neither be created nor read")
 
@@ -357,9 +372,9 @@ class Exchange:
 
         An oversized object reads as empty, which the closer rejects.
         """
-        return await self._small(layout.snapshot_key(number, learner))
+        return await self._read_small(layout.snapshot_key(number, learner))
 
-    async def _small(self, key: str) -> bytes | None:
+    async def _read_small(self, key: str) -> bytes | None:
         try:
             data = await get_at_most(self.mailbox, key, SMALL_LIMIT)
         except ProtocolError:
@@ -369,17 +384,18 @@ class Exchange:
     async def beat(self, key: str) -> Beat | None:
         """The beat under ``key``; None if it is gone or unreadable."""
         with suppress(ProtocolError):
-            if (data := await self._small(key)) is not None:
+            data = await self._read_small(key)
+            if data is not None:
                 return Beat.from_bytes(data)
         return None
 
     async def start(self, slot: int, own: Start) -> Start | None:
-        """The start in ``slot``, which gets ``own`` if it is free; None if it is unreadable."""
+        """Store ``own`` if ``slot`` is free. Return what the slot holds; None if it is damaged."""
         key = layout.start_key(slot)
         if await self.mailbox.put_if_absent(key, own.to_bytes()):
             return own
         with suppress(ProtocolError):
-            return Start.from_bytes(await self._small(key) or b"")
+            return Start.from_bytes(await self._read_small(key) or b"")
         return None
 
     async def put_snapshot(self, record: SnapshotRecord) -> bool:
@@ -403,7 +419,7 @@ class Exchange:
         key = layout.claim_key(number, attempt)
         if await self.mailbox.put_if_absent(key, Claim(learner).to_bytes()):
             return True
-        data = await self._small(key)
+        data = await self._read_small(key)
         return data is not None and _learner_of(data) == learner
 
     async def last_claim(self, number: int | None, known: int = 1) -> tuple[int, str | None] | None:
@@ -414,10 +430,12 @@ class Exchange:
         """
         newest: tuple[int, str | None] | None = None
         attempt = max(known, 1)
-        while (data := await self._small(layout.claim_key(number, attempt))) is not None:
+        while True:
+            data = await self._read_small(layout.claim_key(number, attempt))
+            if data is None:
+                return newest
             newest = (attempt, _learner_of(data))
             attempt += 1
-        return newest
 
     # Removal
 
@@ -434,7 +452,7 @@ class Exchange:
 
 @lru_cache(maxsize=8)
 def _round_record(data: bytes) -> RoundRecord:
-    """Cached: nodes of one process read the same records, which may list a thousand learners."""
+    """Decode a round's record once for all nodes of a process: it may list a thousand learners."""
     return RoundRecord.from_bytes(data)
 
 

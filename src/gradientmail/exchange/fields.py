@@ -24,7 +24,7 @@ NESTING_LIMIT = 32
 """The most nesting levels allowed in a free-form value; a run's options need three."""
 
 show = reprlib.Repr(maxstring=80, maxother=80, maxlist=4, maxdict=4, maxlevel=2).repr
-"""``repr``, cut short."""
+"""Returns a value's ``repr``, cut short so that untrusted input cannot flood a message."""
 
 
 def canonical(value: object) -> bytes:
@@ -42,7 +42,7 @@ def _plain(value: Any) -> dict[str, object]:
     if isinstance(value, Mapping):
         return dict(value)
     members = {field: getattr(value, field.name) for field in fields(value)}
-    return {field.name: x for field, x in members.items() if x != field.default}
+    return {field.name: member for field, member in members.items() if member != field.default}
 
 
 def parse(data: Buffer, what: str, limit: int) -> object:
@@ -97,18 +97,20 @@ def _is_finite(value: object) -> bool:
 
 def text(accept: Callable[[str], bool], expected: str) -> Reader:
     """A reader for a string for which ``accept`` returns True."""
-    return _such_that(lambda x: type(x) is str and accept(x), expected)
+    return _such_that(lambda value: type(value) is str and accept(value), expected)
 
 
 def integer(low: int = 0, high: int = INT_LIMIT - 1) -> Reader:
     """A reader for an integer from ``low`` to ``high``. It refuses bools and floats."""
     expected = f"an integer from {low} to {high}"
-    return _such_that(lambda x: type(x) is int and low <= x <= high, expected)
+    return _such_that(lambda value: type(value) is int and low <= value <= high, expected)
 
 
 signed_number = _such_that(_is_finite, "a finite number")
-number = _such_that(lambda x: _is_finite(x) and x >= 0, "a finite number that is not negative")
-boolean = _such_that(lambda x: type(x) is bool, "true or false")
+number = _such_that(
+    lambda value: _is_finite(value) and value >= 0, "a finite number that is not negative"
+)
+boolean = _such_that(lambda value: type(value) is bool, "true or false")
 any_text = text(lambda _: True, "a string")
 
 
@@ -177,8 +179,9 @@ def annotated[T](cls: type[T]) -> Callable[[object, str], T]:
     Fields with defaults are optional.
     """
     members: Any = vars(cls)["__dataclass_fields__"].values()
-    readers = {one.name: one.type.__metadata__[-1] for one in members}
-    return instance(cls, readers, {one.name for one in members if one.default is not MISSING})
+    readers = {field.name: field.type.__metadata__[-1] for field in members}
+    with_default = {field.name for field in members if field.default is not MISSING}
+    return instance(cls, readers, may_lack=with_default)
 
 
 def instance[T](

@@ -65,24 +65,24 @@ MAX_COUNT = 10**9 - 1
 _MERGER = "merge--"
 _ID = re.compile(r"[a-z0-9-]{1,64}")
 _SHA256 = re.compile(r"[0-9a-f]{64}")
-_LONG = r"([0-9]{10})"
-_SHORT = r"([0-9]{3}|[1-9][0-9]{3,8})"
+_TEN_DIGITS = r"([0-9]{10})"
+_THREE_DIGITS = r"([0-9]{3}|[1-9][0-9]{3,8})"
 _LEARNER = rf"({_ID.pattern})"
-_STORED = rf"({_SHA256.pattern})(\.safetensors(?:\.zst)?)"
+_BLOB_NAME = rf"({_SHA256.pattern})(\.safetensors(?:\.zst)?)"
 
-_ROUND = re.compile(rf"rounds/{_LONG}\.json")
-_SNAPSHOT = re.compile(rf"snapshots/{_LONG}/{_LEARNER}\.json")
-_CLAIM = re.compile(rf"claims/(?:manifest|{_LONG})/{_SHORT}\.json")
-_BEAT = re.compile(rf"leases/{_LEARNER}/{_LONG}\.json")
-_SWEPT = re.compile(rf"leases/_swept/{_LONG}\.json")
+_ROUND = re.compile(rf"rounds/{_TEN_DIGITS}\.json")
+_SNAPSHOT = re.compile(rf"snapshots/{_TEN_DIGITS}/{_LEARNER}\.json")
+_CLAIM = re.compile(rf"claims/(?:manifest|{_TEN_DIGITS})/{_THREE_DIGITS}\.json")
+_BEAT = re.compile(rf"leases/{_LEARNER}/{_TEN_DIGITS}\.json")
+_SWEPT = re.compile(rf"leases/_swept/{_TEN_DIGITS}\.json")
 _SEED = re.compile(rf"{SEEDS}(0|[1-9][0-9]{{0,18}})/({_ID.pattern})")
 _STOP = re.compile(r"leases/_stop/(round|samples)-([0-9]{1,18})\.json")
 _OUT = re.compile(rf"{OUT}{_LEARNER}\.json")
 _EVALUATIONS = re.compile(r"evaluations/(all|newest)/[0-9a-f]{32}\.json")
-_CURSOR = re.compile(rf"{CURSORS}([0-9a-f]{{32}})/(chain|past)/{_LONG}\.json")
-_INIT_BLOB = re.compile(rf"blobs/init/{_SHORT}/{_STORED}")
-_ROUND_BLOB = re.compile(rf"blobs/rounds/{_LONG}/{_STORED}")
-_SNAPSHOT_BLOB = re.compile(rf"blobs/snapshots/{_LONG}/{_LEARNER}/{_STORED}")
+_CURSOR = re.compile(rf"{CURSORS}([0-9a-f]{{32}})/(chain|past)/{_TEN_DIGITS}\.json")
+_INIT_BLOB = re.compile(rf"blobs/init/{_THREE_DIGITS}/{_BLOB_NAME}")
+_ROUND_BLOB = re.compile(rf"blobs/rounds/{_TEN_DIGITS}/{_BLOB_NAME}")
+_SNAPSHOT_BLOB = re.compile(rf"blobs/snapshots/{_TEN_DIGITS}/{_LEARNER}/{_BLOB_NAME}")
 _READER = rf"({_ID.pattern}(?:_[0-9a-f]+)?)"
 _GENERATION = r"(0|[1-9][0-9]{0,8})"
 _MARKER = re.compile(rf"queue/open/{_READER}/{_GENERATION}(-free)?/([^/]+)")
@@ -112,30 +112,30 @@ def check_learner_id(learner: str) -> str:
 
 def merger_id() -> str:
     """An id for a node that only closes rounds. The id tells others so, without a request."""
-    return f"{_MERGER}{_drawn()}"
+    return f"{_MERGER}{_random_digits()}"
 
 
 def is_merger(learner: str) -> bool:
-    """Whether ``learner`` is the id of such a node."""
+    """Whether ``learner`` is the id of a node that only closes rounds."""
     return learner.startswith(_MERGER)
 
 
 def default_learner_id() -> str:
     """An id for this process: the sanitized host name, eight random digits, the process id."""
-    process = f"{_drawn()}-{os.getpid()}"
+    process = f"{_random_digits()}-{os.getpid()}"
     host = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().lower())
     host = host[: 64 - len(process) - 1].strip("-") or "node"
     return check_learner_id(f"{host}-{process}")
 
 
 @cache
-def _drawn() -> str:
+def _random_digits() -> str:
     """Random digits, since processes in two containers may share host name and process id."""
     return os.urandom(4).hex()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_drawn.cache_clear)
+    os.register_at_fork(after_in_child=_random_digits.cache_clear)
 
 
 def check_name(name: str, what: str) -> str:
@@ -161,19 +161,19 @@ def is_sha256(text: str) -> bool:
     return _SHA256.fullmatch(text) is not None
 
 
-def _long(number: int, what: str) -> str:
+def _ten_digits(number: int, what: str) -> str:
     if not 0 <= number <= MAX_ROUND:
         raise ValueError(f"{what} {number} is not between 0 and {MAX_ROUND}")
     return f"{number:010d}"
 
 
-def _short(number: int, what: str, first: int) -> str:
+def _three_digits(number: int, what: str, first: int) -> str:
     if not first <= number <= MAX_COUNT:
         raise ValueError(f"{what} {number} is not between {first} and {MAX_COUNT}")
     return f"{number:03d}"
 
 
-def _stored(sha256: str, ext: str) -> str:
+def _blob_name(sha256: str, ext: str) -> str:
     if not is_sha256(sha256):
         raise ValueError(f"sha256 {sha256!r} is not 64 lowercase hexadecimal digits")
     if ext not in (RAW_EXT, ZSTD_EXT):
@@ -181,17 +181,17 @@ def _stored(sha256: str, ext: str) -> str:
     return sha256 + ext
 
 
-def before_round(prefix: str, r: int) -> str:
-    """A listing's ``after`` that skips the rounds before ``r``, if ``prefix`` is cut by round."""
-    return prefix + _long(r, "round") if r > 0 else ""
+def before_round(prefix: str, round_number: int) -> str:
+    """A listing's ``after`` that skips all earlier rounds, if ``prefix`` is cut by round."""
+    return prefix + _ten_digits(round_number, "round") if round_number > 0 else ""
 
 
 # Records
 
 
-def round_key(r: int) -> str:
-    """The key of the record of round ``r``."""
-    return f"{ROUNDS}{_long(r, 'round')}.json"
+def round_key(round_number: int) -> str:
+    """The key of the record of round ``round_number``."""
+    return f"{ROUNDS}{_ten_digits(round_number, 'round')}.json"
 
 
 def parse_round_key(key: str) -> int | None:
@@ -200,9 +200,9 @@ def parse_round_key(key: str) -> int | None:
     return int(match[1]) if match else None
 
 
-def snapshot_key(r: int, learner: str) -> str:
-    """The key of the snapshot record of ``learner`` for round ``r``."""
-    return f"{SNAPSHOTS}{_long(r, 'round')}/{check_learner_id(learner)}.json"
+def snapshot_key(round_number: int, learner: str) -> str:
+    """The key of the snapshot record of ``learner`` for round ``round_number``."""
+    return f"{SNAPSHOTS}{_ten_digits(round_number, 'round')}/{check_learner_id(learner)}.json"
 
 
 def parse_snapshot_key(key: str) -> tuple[int, str] | None:
@@ -211,9 +211,10 @@ def parse_snapshot_key(key: str) -> tuple[int, str] | None:
     return (int(match[1]), match[2]) if match else None
 
 
-def claim_key(r: int | None, n: int) -> str:
-    """The key of claim ``n`` (from 1) on round ``r``, or on creating the run if ``r`` is None."""
-    return f"{CLAIMS}{'manifest' if r is None else _long(r, 'round')}/{_short(n, 'claim', 1)}.json"
+def claim_key(round_number: int | None, attempt: int) -> str:
+    """The key of claim ``attempt`` (from 1) on a round; with None, on creating the run."""
+    folder = "manifest" if round_number is None else _ten_digits(round_number, "round")
+    return f"{CLAIMS}{folder}/{_three_digits(attempt, 'claim', first=1)}.json"
 
 
 def parse_claim_key(key: str) -> tuple[int | None, int] | None:
@@ -229,9 +230,9 @@ def beats_prefix(learner: str) -> str:
     return f"{LEASES}{check_learner_id(learner)}/"
 
 
-def beat_key(learner: str, n: int) -> str:
-    """The key of beat ``n`` (from 0) of the lease of ``learner``."""
-    return f"{beats_prefix(learner)}{_long(n, 'beat')}.json"
+def beat_key(learner: str, number: int) -> str:
+    """The key of beat ``number`` (from 0) of the lease of ``learner``."""
+    return f"{beats_prefix(learner)}{_ten_digits(number, 'beat')}.json"
 
 
 @lru_cache(maxsize=2**14)
@@ -243,12 +244,12 @@ def parse_beat_key(key: str) -> tuple[str, int] | None:
 
 def beats_among(keys: Iterable[str]) -> Iterator[tuple[str, int]]:
     """Learner and number of every beat among ``keys``."""
-    return (beat for key in keys if (beat := parse_beat_key(key)) is not None)
+    return (beat for beat in map(parse_beat_key, keys) if beat is not None)
 
 
-def swept_key(n: int) -> str:
-    """The key of a sweep's note, which says that beats up to ``n`` may have been deleted."""
-    return f"{SWEPT}{_long(n, 'beat')}.json"
+def swept_key(number: int) -> str:
+    """The key of a sweep's note, which says that beats up to ``number`` may have been deleted."""
+    return f"{SWEPT}{_ten_digits(number, 'beat')}.json"
 
 
 def parse_swept_key(key: str) -> int | None:
@@ -268,7 +269,7 @@ def seed_key(seed: int, learner: str) -> str:
 
 
 def parse_seed_key(key: str) -> tuple[int, str] | None:
-    """The seed and the learner in such a key."""
+    """The seed and the learner in a seed's key."""
     match = _SEED.fullmatch(key)
     return (int(match[1]), match[2]) if match else None
 
@@ -284,7 +285,7 @@ def cursor_key(name: str, number: int, kind: str = "chain") -> str:
 
 
 def parse_cursor_key(key: str) -> tuple[str, str, int] | None:
-    """The data set's name, the kind and the number in such a key."""
+    """The data set's name, the kind and the number in a cursor's key."""
     match = _CURSOR.fullmatch(key)
     return (match[1], match[2], int(match[3])) if match else None
 
@@ -338,35 +339,38 @@ class BlobKey:
     ext: str
 
 
-def blobs_round_prefix(r: int) -> str:
-    """The prefix of the theta, outer and update payloads of round ``r``."""
-    return f"{BLOBS_ROUNDS}{_long(r, 'round')}/"
+def blobs_round_prefix(round_number: int) -> str:
+    """The prefix of the theta, outer and update payloads of round ``round_number``."""
+    return f"{BLOBS_ROUNDS}{_ten_digits(round_number, 'round')}/"
 
 
-def init_blob_key(p: int, sha256: str, ext: str) -> str:
-    """The key of fragment ``p``'s initial parameters. ``sha256`` hashes the stored bytes."""
-    return f"{BLOBS_INIT}{_short(p, 'fragment', 0)}/{_stored(sha256, ext)}"
+def init_blob_key(fragment: int, sha256: str, ext: str) -> str:
+    """The key of a fragment's initial parameters. ``sha256`` hashes the stored bytes."""
+    return f"{BLOBS_INIT}{_three_digits(fragment, 'fragment', first=0)}/{_blob_name(sha256, ext)}"
 
 
-def round_blob_key(r: int, sha256: str, ext: str) -> str:
-    """The key of a payload of round ``r``'s commit. ``sha256`` hashes the stored bytes."""
-    return blobs_round_prefix(r) + _stored(sha256, ext)
+def round_blob_key(round_number: int, sha256: str, ext: str) -> str:
+    """The key of a payload of a round's commit. ``sha256`` hashes the stored bytes."""
+    return blobs_round_prefix(round_number) + _blob_name(sha256, ext)
 
 
-def snapshot_blob_key(r: int, learner: str, sha256: str, ext: str) -> str:
-    """The key of the delta of ``learner`` for round ``r``. ``sha256`` hashes the stored bytes."""
-    folder = f"{BLOBS_SNAPSHOTS}{_long(r, 'round')}/{check_learner_id(learner)}/"
-    return folder + _stored(sha256, ext)
+def snapshot_blob_key(round_number: int, learner: str, sha256: str, ext: str) -> str:
+    """The key of the delta of ``learner`` for a round. ``sha256`` hashes the stored bytes."""
+    folder = f"{BLOBS_SNAPSHOTS}{_ten_digits(round_number, 'round')}/{check_learner_id(learner)}/"
+    return folder + _blob_name(sha256, ext)
 
 
 def parse_blob_key(key: str) -> BlobKey | None:
     """The parts of a payload's key."""
     if match := _INIT_BLOB.fullmatch(key):
-        return BlobKey("init", int(match[1]), None, match[2], match[3])
+        fragment, sha256, ext = match.groups()
+        return BlobKey("init", int(fragment), learner=None, sha256=sha256, ext=ext)
     if match := _ROUND_BLOB.fullmatch(key):
-        return BlobKey("round", int(match[1]), None, match[2], match[3])
+        round_number, sha256, ext = match.groups()
+        return BlobKey("round", int(round_number), learner=None, sha256=sha256, ext=ext)
     if match := _SNAPSHOT_BLOB.fullmatch(key):
-        return BlobKey("snapshot", int(match[1]), match[2], match[3], match[4])
+        round_number, learner, sha256, ext = match.groups()
+        return BlobKey("snapshot", int(round_number), learner, sha256, ext)
     return None
 
 
@@ -380,7 +384,8 @@ def unit_name(unit: str) -> str:
 
 def unit_key(unit: str, generation: int = 0) -> str:
     """The key of a claim on a unit. Each time that it is given out again is a new generation."""
-    return check_key((f"{QUEUE}claims/{generation}/" if generation else UNITS) + unit_name(unit))
+    folder = f"{QUEUE}claims/{generation}/" if generation else UNITS
+    return check_key(folder + unit_name(unit))
 
 
 def done_key(unit: str) -> str:
@@ -410,14 +415,18 @@ class Marker:
 
 def marker_key(marker: Marker, *, free: bool = False) -> str:
     """The key of a marker, or of the second one by which its holder gives the unit up."""
-    folder = f"{marker.holder}/{marker.generation}{'-free' * free}/"
+    suffix = "-free" if free else ""
+    folder = f"{marker.holder}/{marker.generation}{suffix}/"
     return check_key(QUEUE_OPEN + folder + unit_name(marker.unit))
 
 
 def parse_marker_key(key: str) -> tuple[Marker, bool] | None:
     """The marker in a key, and whether the key gives its unit up."""
     match = _MARKER.fullmatch(unicodedata.normalize("NFC", key))
-    return (Marker(match[1], int(match[2]), match[4]), bool(match[3])) if match else None
+    if match is None:
+        return None
+    holder, generation, free, unit = match.groups()
+    return Marker(holder, int(generation), unit), free is not None
 
 
 def unit_start_key(marker: Marker) -> str:
@@ -451,10 +460,12 @@ def note_key(note: Note) -> str:
 
 def parse_note_key(key: str) -> Note | None:
     """The note in a key."""
-    if (match := _NOTE.fullmatch(unicodedata.normalize("NFC", key))) is None:
+    match = _NOTE.fullmatch(unicodedata.normalize("NFC", key))
+    if match is None:
         return None
-    marker = Marker(match[3], int(match[5]), match[6]) if match[5] else None
-    return Note(match[1], match[2], match[3], match[4], marker)
+    node, token, reader, state, generation, unit = match.groups()
+    marker = Marker(reader, int(generation), unit) if generation else None
+    return Note(node, token, reader, state, marker)
 
 
 def arrivals_prefix(name: str) -> str:

@@ -82,17 +82,21 @@ class Lease:
         self._token = token
         self._observe = observe
         self._now = now
-        self._wall, self._fixed = wall, Beat(token, every=every, since=wall())
+        self._wall = wall
+        self._template = Beat(token, every=every, since=wall())
         if processes:
-            self._fixed = replace(self._fixed, processes=processes, timeout=timeout)
-        self._turn = asyncio.Lock()
-        self._first: asyncio.Task[bool] | None = None
-        self._older: tuple[str, ...] = ()
-        self._shown = 0
+            self._template = replace(self._template, processes=processes, timeout=timeout)
+        self._lock = asyncio.Lock()
+        self._first_put: asyncio.Task[bool] | None = None
+        self._older_tokens: tuple[str, ...] = ()
+        self._checked_beat = 0
         """The number of this process's newest beat at its last check for a rival with its id."""
-        self._looked_at, self._noted = now(), 0
-        """The time of that check, and the number in the sweep's note at that time."""
-        self._released = self._replaced = False
+        self._checked_at = now()
+        """The time of the last check for a rival."""
+        self._checked_note = 0
+        """The number in the sweep's note at the last check for a rival."""
+        self._released = False
+        self._replaced = False
         self.untidy: Exception | None = None
         """The error of the last deletion of beats, if it failed. Renewals continue regardless."""
         self.beat = 0
@@ -105,80 +109,93 @@ class Lease:
         An older process with this id finds the beat when it renews. If the older process keeps
         taking the next number first, each retry skips more numbers.
         """
-        taken = noted = lost = 0
+        taken = 0
+        noted = 0
+        lost_races = 0
         for look in itertools.count(1):
             keys = await self._mailbox.list(layout.beats_prefix(self._learner))
-            numbers = sorted(number for number in self._own(keys) if number <= LAST_BEAT)
-            found, gone = await self._beats([n for n in numbers if n != self.beat][-MOST_OLDER:])
+            numbers = sorted(number for number in self._own_numbers(keys) if number <= LAST_BEAT)
+            others = [number for number in numbers if number != self.beat]
+            found, gone = await self._read_beats(others[-MOST_OLDER:])
             if gone and look < MOST_LOOKS:
                 continue  # another process may have renewed: list again for its new beat
             if self.beat and (max(numbers, default=0) <= self.beat or self._is_known_to(found)):
-                self._has_looked(noted)
+                self._record_check(noted)
                 await self._remove(number for number in numbers if number < self.beat)
                 return
             # This is the first try, or a paused process wrote a higher beat since the listing.
-            self._learn_of(found.values())
+            self._count_as_older(found.values())
             # Read the note after the beats, because a sweep writes its note before deleting beats.
-            noted = max(_noted(await self._mailbox.list(layout.SWEPT)), default=0)
-            first = max([*numbers, taken, noted]) + 1 + lost
+            noted = max(_swept_numbers(await self._mailbox.list(layout.SWEPT)), default=0)
+            first = max([*numbers, taken, noted]) + 1 + lost_races
             if first > LAST_FIRST and look < MOST_LOOKS:
                 await self._remove(numbers)  # garbage: renewals never get that high
             elif await self._put_first(first):
                 self.beat = first
             else:
-                lost += 1
+                lost_races += 1
                 taken = first  # skip this number even if the next listing lacks it
 
     async def _put_first(self, number: int) -> bool:
         """Like ``_put``, but go on after a cancellation, since the beat may land anyway."""
-        self._first = asyncio.create_task(self._put(number))
+        self._first_put = asyncio.create_task(self._put(number))
         # After a cancellation nobody reads its error, and asyncio would log a traceback.
-        self._first.add_done_callback(lambda done: done.cancelled() or done.exception())
-        return await asyncio.shield(self._first)
+        self._first_put.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return await asyncio.shield(self._first_put)
 
     async def renew(self) -> bool:
         """Write the next beat and delete older ones. Return False if another process has the id."""
-        async with self._turn:
+        async with self._lock:
             number = self.beat + 1
             while number and not (self._released or self._replaced):
                 number = await self._renew(number)
             return not self._replaced
 
-    async def _renew(self, number: int) -> int:
-        """Write beat ``number``; return the number to try next, or 0 when done.
+    async def _renew(self, new: int) -> int:
+        """Write the beat with the number ``new``; return the number to try next, or 0 when done.
 
         Another try is needed if the number was taken, or if an older process has a higher beat.
         """
-        written = await self._put(number)
+        written = await self._put(new)
         if written:
-            self.beat = number
+            self.beat = new
         # List after the put, so that if two processes write at once, one sees the other. Listing
         # all learners' leases costs the same, and the watch can use the result.
         keys = await self._mailbox.list(layout.LEASES)
         if self._observe is not None:
             self._observe(keys)
-        numbers = sorted(n for n in self._own(keys) if n != number or not written)
+        listed = sorted(
+            number for number in self._own_numbers(keys) if number != new or not written
+        )
+
         # Read only the newest beats: without permission to delete, they pile up. Always read our
-        # previous beat, since a lagging listing may lack it.
-        read = {*numbers[-MOST_OLDER:], *([self._shown] if self._shown else [])}
-        # Read our own beat last. A process that replaces us first writes a beat that lists our
-        # token, and only then deletes our beat.
-        found, gone = await self._beats(sorted(read, key=lambda n: (n == self._shown, n)))
-        others = {n: beat for n, beat in found.items() if beat.token != self._token}
-        own = found.keys() - others.keys()
-        lost = None if self._shown in own else self._shown
+        # previous beat, since a lagging listing may lack it, and read it last. A process that
+        # replaces us first writes a beat that lists our token, and only then deletes our beat.
+        previous = self._checked_beat
+        to_read = listed[-MOST_OLDER:]
+        if previous:
+            to_read = [number for number in to_read if number != previous]
+            to_read.append(previous)
+        found, gone = await self._read_beats(to_read)
+        others = {number: beat for number, beat in found.items() if beat.token != self._token}
+        own = list(found.keys() - others.keys())
+        lost = None if previous in own else previous
         self.had_vanished = bool(lost)
-        noted = max(_noted(keys), default=0)
+        noted = max(_swept_numbers(keys), default=0)
+
         if self._is_replaced(others, lost, noted):
             self._replaced = True
-            await self._remove([*own, *([number] if written else [])])
+            if written:
+                own.append(new)
+            await self._remove(own)
             return 0  # if a beat remains, the newer process skips its number
         furthest = max(found, default=0)
         if furthest > self.beat or not written:
-            self._learn_of(beat for n, beat in others.items() if n > self.beat)
-            return max(furthest, number) + 1
-        self._has_looked(noted)
-        await self._remove(n for n in {*numbers, *found} if n < number and n not in gone)
+            self._count_as_older(beat for number, beat in others.items() if number > self.beat)
+            return max(furthest, new) + 1
+        self._record_check(noted)
+        known = {*listed, *found}
+        await self._remove(number for number in known if number < new and number not in gone)
         return 0
 
     def _is_replaced(self, others: Mapping[int, Beat], lost: int | None, noted: int) -> bool:
@@ -189,7 +206,9 @@ class Lease:
         """
         if self._is_known_to(others):
             return True
-        unknown = {n: beat for n, beat in others.items() if beat.token not in self._older}
+        unknown = {
+            number: beat for number, beat in others.items() if beat.token not in self._older_tokens
+        }
         if any(beat.after is None and number > self.beat for number, beat in unknown.items()):
             return True
         # If a sweep deleted our last beat, only a process with a higher beat is newer. If something
@@ -204,11 +223,13 @@ class Lease:
         A sweep deletes only beats that have long been unchanged. It also increases the number in
         its note, to at least the highest beat number that it deletes.
         """
-        silent = self._now() - self._looked_at
-        return silent > KEPT_SECONDS / 2 and noted >= lost and noted > self._noted
+        silent = self._now() - self._checked_at
+        return silent > KEPT_SECONDS / 2 and noted >= lost and noted > self._checked_note
 
-    def _has_looked(self, noted: int) -> None:
-        self._shown, self._looked_at, self._noted = self.beat, self._now(), noted
+    def _record_check(self, noted: int) -> None:
+        self._checked_beat = self.beat
+        self._checked_at = self._now()
+        self._checked_note = noted
 
     def _is_known_to(self, beats: Mapping[int, Beat]) -> bool:
         """Whether one of these beats lists this process as older."""
@@ -224,38 +245,41 @@ class Lease:
         It waits for a running put, because a beat that lands after the listing would remain. The
         first beat may have landed while its answer is late, so it also looks during that wait.
         """
-        async with self._turn:
+        async with self._lock:
             self._released = True
-            while self._first is not None and not self._first.done():
+            while self._first_put is not None and not self._first_put.done():
                 await self._remove_own()
-                await asyncio.wait([self._first], timeout=LOOK_AGAIN_SECONDS)
+                await asyncio.wait([self._first_put], timeout=LOOK_AGAIN_SECONDS)
             await self._remove_own()
             if self.untidy is not None:
                 raise self.untidy
 
     async def _remove_own(self) -> None:
-        numbers = self._own(await self._mailbox.list(layout.beats_prefix(self._learner)))
-        found, _ = await self._beats(sorted(numbers)[-MOST_OLDER:])
-        await self._remove(n for n, beat in found.items() if self._goes_along(n, beat))
+        numbers = self._own_numbers(await self._mailbox.list(layout.beats_prefix(self._learner)))
+        found, _ = await self._read_beats(sorted(numbers)[-MOST_OLDER:])
+        await self._remove(
+            number for number, beat in found.items() if self._deletes_on_release(number, beat)
+        )
 
-    def _goes_along(self, number: int, beat: Beat) -> bool:
+    def _deletes_on_release(self, number: int, beat: Beat) -> bool:
         """Whether to delete this beat on leaving: it is this process's, or an older one's."""
         if beat.token == self._token:
             return True
-        is_older = beat.token in self._older or beat.after is None
+        is_older = beat.token in self._older_tokens or beat.after is None
         return is_older and number < self.beat and not self._replaced
 
-    def _own(self, keys: Iterable[str]) -> list[int]:
+    def _own_numbers(self, keys: Iterable[str]) -> list[int]:
         """The numbers of this learner's beats among ``keys``."""
-        own = layout.beats_prefix(self._learner)
-        return [n for _, n in layout.beats_among(key for key in keys if key.startswith(own))]
+        prefix = layout.beats_prefix(self._learner)
+        beats = layout.beats_among(key for key in keys if key.startswith(prefix))
+        return [number for _, number in beats]
 
-    def _learn_of(self, beats: Iterable[Beat]) -> None:
-        """Add each beat's own token, and the tokens that it lists, to ``_older``."""
-        tokens = [t for beat in beats for t in (beat.token, *(beat.after or ())) if t]
-        known = dict.fromkeys([*tokens, *self._older])
-        named = (t for t in known if t != self._token and len(t) <= LONGEST_TOKEN)
-        self._older = tuple(itertools.islice(named, MOST_OLDER))
+    def _count_as_older(self, beats: Iterable[Beat]) -> None:
+        """Add each beat's own token, and the tokens that it lists, to ``_older_tokens``."""
+        tokens = [token for beat in beats for token in (beat.token, *(beat.after or ())) if token]
+        known = dict.fromkeys([*tokens, *self._older_tokens])
+        named = (token for token in known if token != self._token and len(token) <= LONGEST_TOKEN)
+        self._older_tokens = tuple(itertools.islice(named, MOST_OLDER))
 
     async def _put(self, number: int) -> bool:
         """Create a beat, and return whether the key now holds this process's beat.
@@ -263,7 +287,7 @@ class Lease:
         An earlier try whose answer was lost may have created it. Garbage under the key is replaced.
         """
         key = layout.beat_key(self._learner, number)
-        data = replace(self._fixed, after=self._older, at=self._wall()).to_bytes()
+        data = replace(self._template, after=self._older_tokens, at=self._wall()).to_bytes()
         if await self._mailbox.put_if_absent(key, data):
             return True
         try:
@@ -273,21 +297,22 @@ class Lease:
             return await self._mailbox.put_if_absent(key, data)
         return found is not None and found.token == self._token
 
-    async def _beats(self, numbers: Iterable[int]) -> tuple[dict[int, Beat], set[int]]:
+    async def _read_beats(self, numbers: Iterable[int]) -> tuple[dict[int, Beat], set[int]]:
         """Read beats; return those found and the numbers of missing ones. Deletes garbage."""
         found: dict[int, Beat] = {}
-        gone, junk = set[int](), list[int]()
+        gone: set[int] = set()
+        garbage: list[int] = []
         for number in numbers:
             try:
                 beat = await self._read(number)
             except ProtocolError:
-                junk.append(number)
+                garbage.append(number)
                 continue
             if beat is None:
                 gone.add(number)
             else:
                 found[number] = beat
-        await self._remove(junk)
+        await self._remove(garbage)
         return found, gone
 
     async def _read(self, number: int) -> Beat | None:
@@ -307,7 +332,7 @@ class Lease:
             self.untidy = error
 
 
-def _noted(keys: Iterable[str]) -> list[int]:
+def _swept_numbers(keys: Iterable[str]) -> list[int]:
     """The numbers in the sweep notes among ``keys``, ignoring any above ``LAST_SWEPT``."""
     parsed = (layout.parse_swept_key(key) for key in keys)
     return [number for number in parsed if number is not None and number <= LAST_SWEPT]
@@ -319,7 +344,7 @@ async def sweep_beats(mailbox: Mailbox, beats: Sequence[str]) -> None:
     Only these keys are deleted. A beat written meanwhile has another number, and survives.
     """
     numbers = [number for _, number in layout.beats_among(beats) if number <= LAST_SWEPT]
-    noted = _noted(await mailbox.list(layout.SWEPT))
+    noted = _swept_numbers(await mailbox.list(layout.SWEPT))
     # Every sweep increases the note's number, so that a paused process can detect the sweep.
     furthest = min(max([*numbers, *(number + 1 for number in noted)], default=0), LAST_SWEPT)
     if furthest not in noted:

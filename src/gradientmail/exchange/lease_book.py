@@ -20,13 +20,13 @@ def kept_seconds(timeout: float) -> float:
 
 
 @dataclass(slots=True)
-class _Seen:
+class _SeenBeat:
     """A learner's newest beat, and when it was first seen."""
 
     beat: int
     since: float
     timeout: float | None = None
-    """None until ``allow`` has been called for this beat."""
+    """How long the beat keeps its lease live; None until ``LeaseBook.allow`` has set that."""
 
 
 class LeaseBook:
@@ -39,7 +39,7 @@ class LeaseBook:
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
         self._beats: list[tuple[str, int]] = []
-        self._seen: dict[str, _Seen] = {}
+        self._seen: dict[str, _SeenBeat] = {}
         self._now = math.inf
         """The time of the last listing."""
         self.longest_timeout = timeout
@@ -51,15 +51,17 @@ class LeaseBook:
         After an outage or a pause of this process, every beat seems old. So at most half a timeout
         of the time between two listings counts against a lease.
         """
-        blind = max(now - self._now - self._timeout / 2, 0.0)
-        self._now, self._beats = now, sorted(layout.beats_among(keys))
-        before, self._seen = self._seen, dict[str, _Seen]()
+        unobserved_seconds = max(now - self._now - self._timeout / 2, 0.0)
+        self._now = now
+        self._beats = sorted(layout.beats_among(keys))
+        before = self._seen
+        self._seen = {}
         for learner, beat in dict(self._beats).items():
             seen = before.get(learner)
             if seen is not None and seen.beat == beat:
-                seen.since += blind
+                seen.since += unobserved_seconds
             else:
-                seen = _Seen(beat, now)
+                seen = _SeenBeat(beat, now)
             self._seen[learner] = seen
 
     def overdue(self) -> dict[str, int]:
@@ -91,5 +93,9 @@ class LeaseBook:
 
     def silent(self, seconds: float) -> list[str]:
         """The keys of all beats of the learners whose leases have not changed for ``seconds``."""
-        silent = {who for who, seen in self._seen.items() if self._now - seen.since > seconds}
-        return [layout.beat_key(who, number) for who, number in self._beats if who in silent]
+        silent = {
+            learner for learner, seen in self._seen.items() if self._now - seen.since > seconds
+        }
+        return [
+            layout.beat_key(learner, number) for learner, number in self._beats if learner in silent
+        ]

@@ -26,7 +26,7 @@ def other_runs(url: str) -> str:
             if _is_run(found.parent)
         )
         if below:
-            more = ", ..." if below[5:] else ""
+            more = ", ..." if len(below) > 5 else ""
             return f"runs are right below it: {', '.join(below[:5])}{more}"
         if not (folder / layout.MANIFEST).exists():
             for outer in folder.absolute().parents[:3]:

@@ -53,7 +53,8 @@ type Metrics = tuple[tuple[str, float | None], ...]
 
 Metrics and wall-clock times are only for people. The protocol depends on neither.
 """
-MOST_METRICS, LONGEST_METRIC = 64, 100
+MOST_METRICS = 64
+LONGEST_METRIC = 100
 
 
 def is_metric(name: str) -> bool:
@@ -73,7 +74,7 @@ def _quorum_seconds(value: object, where: str) -> float:
 _learner = text(is_learner_id, "a learner id (a-z, 0-9 and '-', 64 at most)")
 _metric = pair(text(is_metric, "the name of a metric"), optional(signed_number))
 _reason = text(str.isprintable, "a reason")
-_token = text(bool, "a string")
+_token = text(lambda token: token != "", "a string")
 _reader_of = cache(annotated)
 
 _Learner = Annotated[str, _learner]
@@ -173,7 +174,8 @@ class Unit:
     """How the callback that has created a run counts its samples."""
 
     count: Annotated[str, any_text]
-    """``trainer`` for its batch size, or its argument ``count``: ``auto`` or ``samples``."""
+    """``trainer`` if it counts by the trainer's batch size. Otherwise the callback's argument
+    ``count``: ``auto`` or ``samples``."""
     step_samples: _Count = 0
     """With ``trainer``, the samples in one of the creator's steps."""
 
@@ -199,7 +201,7 @@ class Manifest(_Record):
     """Seconds since 1970 by the creator's clock."""
     parent: Annotated[Parent | None, annotated(Parent)] = None
     unit: Annotated[Unit | None, annotated(Unit)] = None
-    """None if the creator's own code counts the samples."""
+    """How the creator's callback counts samples; None if the creator's own code counts them."""
     bounded: Annotated[bool, boolean] = False
     """Whether ``Spectral`` bounds its factors and spares short deltas, as since version 0.5.0."""
 
@@ -212,17 +214,17 @@ class Manifest(_Record):
             raise ValueError("schema is not sorted by name, or has a name twice")
         if sum(spec.nbytes for spec in self.schema) >= INT_LIMIT:
             raise ValueError("schema describes more bytes than any machine can hold")
-        for p, fragment in enumerate(self.plan):
+        for index, fragment in enumerate(self.plan):
             if not fragment or not strictly_increasing(fragment):
-                raise ValueError(f"plan[{p}] is empty, not sorted, or has a name twice")
+                raise ValueError(f"plan[{index}] is empty, not sorted, or has a name twice")
         if sorted(name for fragment in self.plan for name in fragment) != names:
             raise ValueError("plan does not hold every name of schema exactly once")
         if not strictly_increasing(self.averaged) or set(self.averaged) - set(names):
             raise ValueError("averaged is not sorted, or has a name that is not in schema")
         if len(self.init) != len(self.plan):
             raise ValueError(f"{len(self.plan)} fragments, but {len(self.init)} init payloads")
-        for p, ref in enumerate(self.init):
-            _check_place(ref, "init", p)
+        for index, ref in enumerate(self.init):
+            _check_place(ref, "init", index)
 
     @property
     def run_id(self) -> str:
@@ -233,8 +235,10 @@ class Manifest(_Record):
     @property
     def checkpoint_id(self) -> str:
         """Names the run in a node's saved state. A fork may begin with its parent's parameters."""
-        refs = "".join(ref.sha256 for ref in self.init) + (self.run_id if self.parent else "")
-        return hashlib.sha256(refs.encode()).hexdigest()
+        origin = "".join(ref.sha256 for ref in self.init)
+        if self.parent:
+            origin += self.run_id
+        return hashlib.sha256(origin.encode()).hexdigest()
 
     @property
     def samples(self) -> int:
@@ -284,7 +288,7 @@ class Beat(_Record):
     processes: Annotated[tuple[str, ...] | None, or_default(sequence(_token), None)] = None
     """The ``process_tag`` of each rank, by which a queue in a child process finds its node."""
     timeout: _WallTime = None
-    """The learner's ``lease_timeout``, for such a queue."""
+    """The learner's ``lease_timeout``, for a queue in a child process."""
 
     @override
     def to_bytes(self) -> bytes:
@@ -293,7 +297,8 @@ class Beat(_Record):
         return canonical({name: value for name, value in members.items() if value is not None})
 
 
-FIRST_LOSSES, FIRST_EXAMPLES = 128, 2048
+FIRST_LOSSES = 128
+FIRST_EXAMPLES = 2048
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,7 +309,7 @@ class Start(_Record):
     digest: Annotated[str, any_text] = ""
     losses: Annotated[tuple[float, ...], sequence(signed_number, FIRST_LOSSES)] = ()
     examples: Annotated[tuple[int, ...], sequence(integer(), FIRST_EXAMPLES)] = ()
-    """A hash of each."""
+    """A hash of each of the first examples."""
     cursor: Annotated[str, any_text] = ""
     """The data set's name, if it is dealt."""
 
@@ -322,7 +327,7 @@ class SnapshotRecord(_Record):
     steps: _AnyInteger
     """The number of optimizer steps that the delta covers, including any carried over."""
     tokens: _AnyInteger
-    """Samples in these steps."""
+    """The number of samples in the steps that the delta covers."""
     base_version: _AnyInteger
     """Committed version of the fragment that the delta starts from."""
     rounds_seen: Annotated[int, integer(-1, layout.MAX_ROUND)]
@@ -341,10 +346,12 @@ class SnapshotRecord(_Record):
     uplink: _Measured = None
     """The bytes a second that the learner's link has lately carried while it was uploading."""
     downlink: _Measured = None
+    """The bytes a second that the learner's link has lately carried while it was downloading."""
     poll_seconds: _Measured = None
     copy_seconds: _Measured = None
-    """What a round costs the training thread. ``work_seconds`` is what it costs the worker."""
+    """The time that a round costs the training thread."""
     work_seconds: _Measured = None
+    """The time that a round costs the threads that work on tensors."""
     kept: Annotated[bool, boolean] = False
     """Whether the payload may be unstored, because its learner expects to close the round."""
 
@@ -423,7 +430,9 @@ class Period:
     """The seconds that a period of an adaptive run needs: see ``timing.adaptive``."""
 
     even: Annotated[float, number]
+    """The seconds that a period needs for what takes equally long in each round."""
     sized: Annotated[float, number]
+    """The seconds that a period needs for what grows with the size of a round's fragment."""
     wait: Annotated[float, number]
     """How much longer the next round stays open for the participants and the ``awaited``."""
     cause: Annotated[str, _reason] = ""
@@ -432,6 +441,7 @@ class Period:
     too_slow: Annotated[tuple[str, ...], sequence(_learner)] = ()
     """The learners that are not worth waiting for."""
     merger_halves: Annotated[bool, boolean] = False
+    """Whether ``gradientmail merge`` beside the store would halve the period."""
     bursts: _Count = 0
     """The steps among which a period's rounds are divided; 0 if each round has its own."""
     ahead: _Count = 0
@@ -490,7 +500,7 @@ class RoundRecord(_Record):
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""
-        if not strictly_increasing(one.learner for one in self.participants):
+        if not strictly_increasing(part.learner for part in self.participants):
             raise ValueError("participants are not sorted by learner, or one is there twice")
         if not strictly_increasing(self.rejected):
             raise ValueError("rejected is not sorted, or an entry is there twice")
@@ -503,8 +513,8 @@ class RoundRecord(_Record):
 
     @property
     def samples_so_far(self) -> int:
-        """``samples``; in a run that version 0.1.0 began, an estimate from this round's batches."""
-        batches = sum(one.tokens // max(one.steps, 1) for one in self.participants)
+        """The run's samples so far. If version 0.1.0 began it, this round gives an estimate."""
+        batches = sum(part.tokens // max(part.steps, 1) for part in self.participants)
         return self.step * batches if self.samples is None else self.samples
 
     @property
