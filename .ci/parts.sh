@@ -78,13 +78,15 @@ part_transformers_4_57() {
 
 part_deepspeed() {
     use_pinned --group trainers
+    uv pip install --quiet deepspeed  # in no group, since every lock would then build it
     pytest -n 0 tests/zero
 }
 
-# The other tests use no more of PyTorch, or shard models in ways that it lacks.
+# It cannot import the tests of sharded models.
 part_oldest_torch() {
     use_versions -r .ci/oldest-torch.txt
-    pytest -n 0 tests/backend tests/commands/test_doctor_device.py -k "not mlx"
+    pytest -n 0 tests/backend tests/commands/test_doctor_device.py \
+        -k "not mlx and not TestNumpyBackend"
 }
 
 part_oldest_extras() {

@@ -108,13 +108,14 @@ class Fleet:
         self.written = set()
 
     def on_request(self, operation, key):
-        """Count it. With ``loses_answers``, a cursor's record is created without an answer."""
+        """Count it. With ``loses_answers``, every third record of a cursor gets no answer."""
         is_cursor = key.startswith(layout.CURSORS)
         self.requests[is_cursor] += 1
         is_first_put = operation == "put_if_absent" and key not in self.written
         if self.loses_answers and is_cursor and is_first_put:
             self.written.add(key)
-            return "after"
+            if len(self.written) % 3 == 0:
+                return "after"
         return None
 
     async def unread_by(self, loop, name):
