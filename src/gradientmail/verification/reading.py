@@ -72,7 +72,7 @@ def reading_exchange(mailbox: Mailbox) -> Exchange:
     return Exchange(mailbox, offload=inline, take=memory)
 
 
-async def each[K, V](
+async def read_concurrently[K, V](
     wanted: Iterable[K], read: Callable[[K], Awaitable[V]]
 ) -> AsyncGenerator[tuple[K, V]]:
     """Yield each item with the result of ``read``, in order, with ``AT_ONCE`` reads at a time."""

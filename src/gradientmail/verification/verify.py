@@ -17,8 +17,8 @@ from gradientmail.verification.commits import CommitChecker
 from gradientmail.verification.reading import (
     FrozenMailbox,
     all_keys,
-    each,
     is_known,
+    read_concurrently,
     read_round,
     read_snapshot,
     reading_exchange,
@@ -123,7 +123,7 @@ class Verification:
         records_read = itertools.count(1)
 
         async def read(rounds: Sequence[int]) -> AsyncGenerator[tuple[int, RoundRecord | None]]:
-            async with aclosing(each(rounds, self._read_record)) as records:
+            async with aclosing(read_concurrently(rounds, self._read_record)) as records:
                 async for number, record in records:
                     if on_progress:
                         on_progress(next(records_read), len(wanted))
@@ -185,7 +185,9 @@ class Verification:
         """The last of these rounds that has a valid record; −1 if none has."""
         backwards = numbers[::-1]
         for rounds in (backwards[:1], backwards[1:]):  # usually the last one is enough
-            async with aclosing(each(rounds, self._exchange.readable_round)) as records:
+            async with aclosing(
+                read_concurrently(rounds, self._exchange.readable_round)
+            ) as records:
                 async for number, record in records:
                     if record is not None and record.round == number:
                         return number

@@ -13,7 +13,7 @@ from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
-from gradientmail.verification.reading import each, sound_round
+from gradientmail.verification.reading import read_concurrently, sound_round
 
 MOST_RECORDS = 5000
 MOST_BATCHES = 3000
@@ -103,7 +103,7 @@ def _sampled_rounds(rounds: int) -> Sequence[int]:
 
 async def _read_rounds(exchange: Exchange, numbers: Sequence[int]) -> list[RoundRecord]:
     records: list[RoundRecord] = []
-    async for _, record in each(numbers, partial(sound_round, exchange)):
+    async for _, record in read_concurrently(numbers, partial(sound_round, exchange)):
         if record is not None:
             records.append(record)
             show_progress("records", len(records), len(numbers))
@@ -115,7 +115,7 @@ async def _read_evaluations(exchange: Exchange, keys: Sequence[str]) -> list[Eva
     is_sampled = len(keys) > MOST_BATCHES
     # The summary has the newest values and the held-out loss's curve, which a sample might miss.
     evaluations = await log.summary()
-    async for _, batch in each(keys[:MOST_BATCHES], log.read):  # the keys are random
+    async for _, batch in read_concurrently(keys[:MOST_BATCHES], log.read):  # the keys are random
         if batch:
             evaluations += newest(batch) if is_sampled else batch
     return list(dict.fromkeys(evaluations))

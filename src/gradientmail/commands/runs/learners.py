@@ -13,7 +13,7 @@ from gradientmail.exchange.records import BEAT_SECONDS, Beat, Participant, Round
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import optional_reads
 from gradientmail.run import is_outlier
-from gradientmail.verification.reading import each
+from gradientmail.verification.reading import read_concurrently
 
 SILENT_BEATS = 3
 """A learner is silent after this many intervals between beats without a beat or a contribution."""
@@ -62,7 +62,7 @@ async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]
             return await exchange.beat(layout.beat_key(learner, newest[learner])) or Beat()
         return Beat()
 
-    return {learner: beat async for learner, beat in each(newest, read)}
+    return {learner: beat async for learner, beat in read_concurrently(newest, read)}
 
 
 def learners_of(
