@@ -91,9 +91,7 @@ def sweeps_the_version_before(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = Sweeper._known_keys
 
     async def known(self: Sweeper, closing: Any) -> list[str]:
-        before = self._context.watch.progress.history.get(
-            closing.collector.number - self._fragments
-        )
+        before = self._context.watch.progress.history.get(closing.collector.round - self._fragments)
         return [
             *await whole(self, closing),
             *(ref.key for ref in (before.payloads if before else ())),
@@ -140,7 +138,7 @@ def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     async def make(node: Context, closing: Any, *rest: Any) -> Any:
         collector = closing.collector
         for number, learner in await node.exchange.snapshots():
-            if number == collector.number and learner not in collector.accepted:
+            if number == collector.round and learner not in collector.accepted:
                 raw = await node.exchange.snapshot(number, learner)
                 if raw is not None:
                     collector.accepted[learner] = collecting.SnapshotRecord.from_bytes(raw)

@@ -27,7 +27,7 @@ def test_the_wait_for_the_next_round_begins_again(monkeypatch):
     look_around = SnapshotWaiter._look_around
 
     async def find_the_newcomer(self, collector):
-        if (collector.number, world.archive.rounds()) == (SLOW + 1, SLOW):
+        if (collector.round, world.archive.rounds()) == (SLOW + 1, SLOW):
             await newcomer.join()
             await self._watch.refresh_leases()
         await look_around(self, collector)

@@ -13,7 +13,7 @@ from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.learner.handoff import Outgoing
 from gradientmail.run import Fragment, Run, arrays_over
-from gradientmail.syncer.closing.outer_state import Held
+from gradientmail.syncer.closing.outer_state import CommittedState
 from gradientmail.verification.reading import memory
 
 LENGTHENING = {"F8_E4M3": 1.0 + 2.0**-4, "F4": 1.2}
@@ -75,8 +75,8 @@ def buffer_faults(
     run: Run,
     record: RoundRecord,
     deltas: Mapping[str, Payload],
-    before: Held,
-    after: Held,
+    before: CommittedState,
+    after: CommittedState,
 ) -> Iterator[str]:
     """Describe each buffer whose master did not move by the weighted mean of ``deltas``."""
     fragment = run.fragments[record.fragment]

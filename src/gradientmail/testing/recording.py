@@ -26,7 +26,7 @@ from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.run import Run, read_run
 from gradientmail.syncer.closing.collecting import judge
-from gradientmail.syncer.closing.outer_state import Held
+from gradientmail.syncer.closing.outer_state import CommittedState
 from gradientmail.syncer.retention import Retention
 from gradientmail.testing.reading_back import read_back
 from gradientmail.testing.recomputing import (
@@ -109,7 +109,7 @@ class RecordingMailbox(MemoryMailbox):
         self._foreign: set[str] = set()
         self._exchange: Exchange | None = None
         self._commits: CommitChecker | None = None
-        self._states: dict[int, Held | None] = {}
+        self._states: dict[int, CommittedState | None] = {}
         self._restarted: set[str] = set()
         self._counted: dict[tuple[str, int], int] = {}
         """By learner and fragment: the local step up to which commits hold its training."""
@@ -249,7 +249,7 @@ class RecordingMailbox(MemoryMailbox):
         for fragment in self.run.fragments:
             self._keep_state(fragment.index, at_once(self._commits.initial(fragment)))
 
-    def _keep_state(self, fragment: int, state: Held | None) -> None:
+    def _keep_state(self, fragment: int, state: CommittedState | None) -> None:
         """Keep ``state`` as the newest committed version of ``fragment``."""
         self._states[fragment] = state
         if state is not None and state.theta.ref.key.endswith(layout.ZSTD_EXT):

@@ -32,7 +32,7 @@ from gradientmail.exchange.records import Participant, RoundRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, Run, arrays_over, payload_arrays
 from gradientmail.schema import TensorSpec
-from gradientmail.syncer.closing.outer_state import Held
+from gradientmail.syncer.closing.outer_state import CommittedState
 from gradientmail.verification.reading import memory
 
 ROUNDING_TOLERANCE = 2.0**-21
@@ -82,7 +82,12 @@ class Arithmetic:
         return None
 
     def merged(
-        self, record: RoundRecord, deltas: Sequence[Payload], old: Held | None, *, final: bool
+        self,
+        record: RoundRecord,
+        deltas: Sequence[Payload],
+        old: CommittedState | None,
+        *,
+        final: bool,
     ) -> Merged:
         """The merge of the ``deltas`` that a record lists. Without ``old``, use only its cosine."""
         run = self._run
@@ -101,7 +106,7 @@ class Arithmetic:
         return Merged(tensors, cosine, final)
 
     def step_faults(
-        self, record: RoundRecord, old: Held, new: Held, merged: Merged
+        self, record: RoundRecord, old: CommittedState, new: CommittedState, merged: Merged
     ) -> Iterator[str]:
         """Recompute the outer step from ``old`` and ``merged``, and describe how ``new`` differs.
 
@@ -145,7 +150,9 @@ class Arithmetic:
 
     # Old and new state, compared without the deltas
 
-    def trace_faults(self, record: RoundRecord, old: Held, new: Held) -> Iterator[str]:
+    def trace_faults(
+        self, record: RoundRecord, old: CommittedState, new: CommittedState
+    ) -> Iterator[str]:
         """Describe how ``new`` contradicts ``old``, without knowing the deltas.
 
         The momentum reveals the merged delta, ``Δ = m' − β·m``, which must lead from the old master
@@ -257,7 +264,12 @@ class Arithmetic:
         return Payload(record.theta, buffer, fragment.theta.slots)
 
     def theta_faults(
-        self, fragment: Fragment, old: Held | None, new: Held, update: Payload | None, digest: str
+        self,
+        fragment: Fragment,
+        old: CommittedState | None,
+        new: CommittedState,
+        update: Payload | None,
+        digest: str,
     ) -> Iterator[str]:
         """Describe where the new theta differs from what it must be.
 
@@ -291,7 +303,7 @@ class Arithmetic:
                 yield f"{name}: theta is not what {'the update' if update else 'its master'} gives"
 
     def _update_faults(
-        self, fragment: Fragment, old: Held, new: Held, update: Payload
+        self, fragment: Fragment, old: CommittedState, new: CommittedState, update: Payload
     ) -> Iterator[str]:
         """Describe where ``update`` differs from ``new master − old theta``.
 

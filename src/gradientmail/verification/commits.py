@@ -11,7 +11,7 @@ from gradientmail.exchange.records import Participant, Ref, RoundRecord, Snapsho
 from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, Run
 from gradientmail.syncer.closing.collecting import judge
-from gradientmail.syncer.closing.outer_state import Held
+from gradientmail.syncer.closing.outer_state import CommittedState
 from gradientmail.verification.arithmetic import COSINE_TOLERANCE, Arithmetic, Merged
 from gradientmail.verification.reading import read_snapshot
 from gradientmail.verification.report import Violation
@@ -43,11 +43,11 @@ class CommitChecker:
         self.counts = Counter[str]()
         """Counts of the checked objects. The keys are names of fields of ``Report``."""
 
-    async def initial(self, fragment: Fragment) -> Held | None:
+    async def initial(self, fragment: Fragment) -> CommittedState | None:
         """A fragment's initial parameters. If unreadable, report a violation and return None."""
         ref = self._run.manifest.init[fragment.index]
         theta = await self._operand(ref, fragment.theta, "manifest")
-        return None if theta is None else Held(0, theta, None)
+        return None if theta is None else CommittedState(0, theta, None)
 
     async def _operand(
         self, ref: Ref, payload_layout: PayloadLayout, invariant: str
@@ -79,7 +79,9 @@ class CommitChecker:
             self._on_violation(Violation(invariant, ref.key, fault))
         return payload
 
-    async def check(self, record: RoundRecord, old: Held | None, *, complete: bool) -> Held | None:
+    async def check(
+        self, record: RoundRecord, old: CommittedState | None, *, complete: bool
+    ) -> CommittedState | None:
         """Check a commit against the previous version ``old``, if that is still known.
 
         Returns the new version, or None if it cannot be read. With ``complete`` every listed delta
@@ -97,7 +99,7 @@ class CommitChecker:
         merged = await self._merge(record, fragment, old, complete=complete)
         if theta is None or outer is None or self._arithmetic is None:
             return None
-        new = Held(record.version, theta, outer)
+        new = CommittedState(record.version, theta, outer)
         arithmetic = self._arithmetic
 
         def report(invariant: str, faults: Iterable[str]) -> None:
@@ -174,7 +176,7 @@ class CommitChecker:
                 return
 
     async def _merge(
-        self, record: RoundRecord, fragment: Fragment, old: Held | None, *, complete: bool
+        self, record: RoundRecord, fragment: Fragment, old: CommittedState | None, *, complete: bool
     ) -> Merged | None:
         """Merge the deltas that ``record`` lists; None if one is unusable, or without a backend."""
         arithmetic = self._arithmetic

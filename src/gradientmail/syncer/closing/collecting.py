@@ -48,7 +48,7 @@ class Collector:
     def __init__(self, context: Context, round_number: int) -> None:
         """An empty collection for ``round_number``."""
         run = context.run
-        self.number = round_number
+        self.round = round_number
         self.fragment: Fragment = run.fragments[run.schedule.fragment(round_number)]
         self.base_version = run.schedule.version(round_number) - 1
         self.accepted: dict[str, SnapshotRecord] = {}
@@ -105,7 +105,7 @@ class Collector:
         """Judge the snapshots that the watch has newly found; return whether there were any."""
         fresh = [
             (learner, raw)
-            for learner, raw in sorted(self._context.watch.snapshots.of(self.number).items())
+            for learner, raw in sorted(self._context.watch.snapshots.of(self.round).items())
             if learner not in self.accepted and self._judged.get(learner) != raw
             if learner not in self._context.watch.roster.out
         ]
@@ -117,7 +117,7 @@ class Collector:
         self._judged[learner] = raw
         try:
             record = SnapshotRecord.from_bytes(raw)
-            expect_key(record, layout.snapshot_key(self.number, learner))
+            expect_key(record, layout.snapshot_key(self.round, learner))
         except ProtocolError as error:
             self._reject(learner, "corrupt", str(error))
             return
@@ -135,9 +135,9 @@ class Collector:
         reason, detail = verdict
         if record.kept and reason == "missing":  # a former closer may yet upload it
             del self._judged[learner]
-            self._context.watch.snapshots.forget(self.number, learner)
+            self._context.watch.snapshots.forget(self.round, learner)
         # If another node has committed the round, its sweep explains a missing payload.
-        elif reason != "missing" or not await self._context.exchange.readable_round(self.number):
+        elif reason != "missing" or not await self._context.exchange.readable_round(self.round):
             self._reject(learner, reason, detail)
 
     async def _hold(self, record: SnapshotRecord) -> tuple[str, str] | None:
@@ -196,5 +196,5 @@ class Collector:
     def _reject(self, learner: str, reason: str, detail: str) -> None:
         self.rejected[learner] = reason
         self._context.announce(
-            SnapshotRejected(round=self.number, learner=learner, reason=reason, detail=detail)
+            SnapshotRejected(round=self.round, learner=learner, reason=reason, detail=detail)
         )

@@ -17,7 +17,7 @@ from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.schema import TensorSpec
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.full_versions import FullVersionUploader
-from gradientmail.syncer.closing.outer_state import Held
+from gradientmail.syncer.closing.outer_state import CommittedState
 from gradientmail.syncer.context import Context
 from gradientmail.timing.policy import RoundPlan
 
@@ -40,13 +40,14 @@ class CollectedRound:
 
 @dataclass(frozen=True, slots=True)
 class ComputedStep:
-    """An outer step that is computed."""
+    """The result of a round's merge and outer step, before it is stored."""
 
     payloads: Mapping[str, Sealing]
     """The commit's payloads by name: ``theta``, ``outer``, and in some runs ``update``."""
     clamped: tuple[str, ...]
     """The tensors that were clamped to the range of their dtype."""
     cosine: float | None
+    """The mean cosine between the deltas. This field and those below go into the record."""
     momentum: float | None
     without_momentum: bool
     mean: bool
@@ -57,17 +58,16 @@ async def make_commit(
     collected: CollectedRound,
     step: ComputedStep,
     full_versions: FullVersionUploader,
-) -> tuple[RoundRecord, Held]:
+) -> tuple[RoundRecord, CommittedState]:
     """Store the payloads of an outer step; return the record and the new state."""
     collector = collected.collector
-    round_number = collected.collector.number
+    round_number = collector.round
     schedule = context.run.schedule
     payloads = await _send(context, round_number, step.payloads)
     update = None
     if "update" in payloads:
-        update = Update(
-            payloads["update"].ref, await context.exchange.plain_sha256(payloads["theta"])
-        )
+        theta_digest = await context.exchange.plain_sha256(payloads["theta"])
+        update = Update(payloads["update"].ref, theta_digest)
     whole = full_versions.newest(schedule.fragment(round_number))
     if step.clamped and "theta" not in context.run.storage.stored:  # no update shows a clamp
         await full_versions.store(schedule.fragment(round_number), payloads["theta"])
@@ -103,7 +103,7 @@ async def make_commit(
     )
     if step.clamped:
         context.announce(ParametersOutOfRange(round=round_number, tensors=step.clamped))
-    return record, Held(record.version, payloads["theta"], payloads["outer"])
+    return record, CommittedState(record.version, payloads["theta"], payloads["outer"])
 
 
 def takes_mean(context: Context, collector: Collector) -> bool:
@@ -120,7 +120,9 @@ def takes_mean(context: Context, collector: Collector) -> bool:
     return is_ending or rules.takes_mean(samples, steps, done=done, total=total)
 
 
-def compute(context: Context, collector: Collector, state: Held, mean: bool) -> ComputedStep:
+def compute(
+    context: Context, collector: Collector, state: CommittedState, mean: bool
+) -> ComputedStep:
     """Merge each tensor and take its outer step, straight into the new payloads. On a worker."""
     run = context.run
     backend = context.arithmetic
@@ -133,14 +135,16 @@ def compute(context: Context, collector: Collector, state: Held, mean: bool) -> 
     }
     old = state.arrays(backend)
     new = FragmentState(out["theta"], out["outer"])
-    beta = run.momentum(backend, collector.number, old, participants)
+    beta = run.momentum(backend, collector.round, old, participants)
     outer_step = run.outer_step(state.version, beta)
     final = collector.all_final
     clamped = list[str]()
 
     def move(spec: TensorSpec, delta: Combination) -> None:
         change = Transition(old, {spec.name: delta}, new, out.get("update", {}), final)
-        clamped.extend(step_of(outer_step, spec, run.averaged)(backend, [spec], change, take))
+        take_step = step_of(outer_step, spec, run.averaged)
+        clamped_now = take_step(backend, [spec], change, take)
+        clamped.extend(clamped_now)
 
     deltas = (
         (participant, collector.payloads[participant.learner]) for participant in participants
@@ -159,7 +163,7 @@ def compute(context: Context, collector: Collector, state: Held, mean: bool) -> 
     return ComputedStep(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum, mean)
 
 
-def _buffers(context: Context, collector: Collector, state: Held) -> dict[str, Sealing]:
+def _buffers(context: Context, collector: Collector, state: CommittedState) -> dict[str, Sealing]:
     """The new payloads. The outer state overwrites the old one, if nothing else reads that."""
     fragment = collector.fragment
     old = state.outer

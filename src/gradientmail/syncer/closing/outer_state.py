@@ -17,7 +17,7 @@ from gradientmail.syncer.scratch.folder import Scratch
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class CommittedState:
     """A committed version of a fragment, with its outer state."""
 
     version: int
@@ -46,18 +46,18 @@ class OuterStateCache:
         """True in thin runs, whose mailbox has no copy of the outer state."""
         self._outers: dict[int, Payload] = {}
         """By fragment, the outer state of this node's last commit."""
-        self._ready: Held | None = None
+        self._ready: CommittedState | None = None
         self._reported_until = 0
         self._damaged: set[int] = set()
         """Rounds whose outer state failed to load. If it fails again, the momentum is reset."""
 
-    def put(self, record: RoundRecord, state: Held) -> None:
+    def put(self, record: RoundRecord, state: CommittedState) -> None:
         """Hold what this node has committed."""
         self._context.versions.put(record, state.theta)
         if state.outer is not None:
             self._outers[record.fragment] = state.outer
 
-    def pop(self, fragment: int) -> Held:
+    def pop(self, fragment: int) -> CommittedState:
         """Remove and return the fragment's state, which ``read`` has loaded."""
         state = self._ready
         self._ready = None
@@ -100,7 +100,7 @@ class OuterStateCache:
             await context.watch.progress.read_next()
             return False
         spare = None if outer and outer.sole else await self._spare(fragment)
-        self._ready = Held(record.version if record else 0, theta, outer, spare)
+        self._ready = CommittedState(record.version if record else 0, theta, outer, spare)
         return True
 
     async def _outer(self, record: RoundRecord, fragment: Fragment) -> Payload | None:

@@ -48,7 +48,7 @@ class Sweeper:
         """Begin the sweep of a commit, once that of the commit before has ended."""
         if self._task is not None:
             await self._task
-        round_number = collected.collector.number
+        round_number = collected.collector.round
         sweep = self._context.attempt("sweep", lambda: self._sweep(collected), round_number)
         self._task = asyncio.ensure_future(sweep)
 
@@ -65,7 +65,7 @@ class Sweeper:
     async def _sweep(self, collected: CollectedRound) -> None:
         """Sweep after a commit. If this fails, a later thorough sweep deletes what is left."""
         context = self._context
-        round_number = collected.collector.number
+        round_number = collected.collector.round
         try:
             await context.exchange.delete(await self._known_keys(collected))
         except Exception:
@@ -81,7 +81,7 @@ class Sweeper:
     async def _known_keys(self, collected: CollectedRound) -> list[str]:
         """The round's inputs, and the payloads that its commit has made stale."""
         collector = collected.collector
-        round_number = collected.collector.number
+        round_number = collected.collector.round
         keys = [
             layout.snapshot_key(round_number, learner) for learner in sorted(collector.reported)
         ]

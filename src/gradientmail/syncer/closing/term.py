@@ -174,7 +174,7 @@ class Term:
 
     def _plan(self, collector: Collector) -> RoundPlan:
         run = self._context.run
-        previous = self._watch.progress.history.get(collector.number - 1)
+        previous = self._watch.progress.history.get(collector.round - 1)
         samples = previous.samples_so_far if previous else run.manifest.samples
         return self._controller.plan(
             previous,
@@ -199,7 +199,7 @@ class Term:
         """Upload, create the record; then claim the next round and sweep."""
         context = self._context
         began = self._context.clock.now() - merged.merge_seconds
-        round_number = merged.collector.number
+        round_number = merged.collector.round
         plan = self._plan(merged.collector)
         collected = CollectedRound(
             merged.collector, attempt, merged.quorum_seconds, merged.grace_seconds, plan

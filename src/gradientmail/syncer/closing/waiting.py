@@ -44,7 +44,7 @@ class SnapshotWaiter:
     async def collect(self, collector: Collector) -> tuple[float, float] | None:
         """Collect until the round may close. Return the seconds before and after its quorum."""
         watch = self._watch
-        round_number = collector.number
+        round_number = collector.round
         began = self._context.clock.now()
         quorum_at = None
         while (
@@ -89,7 +89,7 @@ class SnapshotWaiter:
     async def _finish(self, collector: Collector, *, everyone: bool) -> None:
         """Take the last snapshots in, unless ``everyone`` has reported, and end the collection."""
         if not everyone:  # a poll requests only some of the snapshots
-            await self._watch.snapshots.ask_for_all(collector.number)
+            await self._watch.snapshots.ask_for_all(collector.round)
             await collector.take_new()
         await collector.settle()
 
@@ -99,14 +99,14 @@ class SnapshotWaiter:
         accepted = collector.accepted.keys()
         rejected = collector.rejected.keys()
         fact = QuorumLacking(
-            collector.number, accepted, rejected, live, durations.gap * durations.step
+            collector.round, accepted, rejected, live, durations.gap * durations.step
         )
         self._context.observe(fact)
 
     async def _look_around(self, collector: Collector) -> None:
         """Before closing, find other snapshots of the round, and learners that have just joined."""
         watch = self._watch
-        round_number = collector.number
+        round_number = collector.round
         if len(collector.accepted) < self._quorum_size or self._is_new(round_number):
             await watch.list_snapshots(round_number)
             await watch.refresh_leases()
@@ -122,7 +122,7 @@ class SnapshotWaiter:
         return self._controller.expected(self._watch.roster.live - collector.reported)
 
     def _grace(self, collector: Collector) -> float:
-        round_number = collector.number
+        round_number = collector.round
         options = self._context.run.algorithm
         accepted = collector.accepted
         is_new = self._is_new(round_number)
