@@ -136,7 +136,9 @@ class Round:
         """The value that all elements of the merge have."""
         out = np.zeros(SHAPE, np.float32)
         parts = ((x, self.collector.payloads[x.learner]) for x in self.collector.participants())
-        merge = self.run.merge(BACKEND, parts, HOST.take)
+        merge = self.run.merge(
+            BACKEND, parts, HOST.take, theta={}, commits=0, mean=False, bounded=False
+        )
         merge.run(self.fragment.specs, lambda _, delta: BACKEND.combine(delta, out))
         assert (out == out[0, 0]).all()
         return float(out[0, 0])

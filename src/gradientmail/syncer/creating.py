@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from gradientmail.algorithm.diloco import DiLoCo, Spectral
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.merge_rules import Spectral
 from gradientmail.backend.fingerprints import fitting
 from gradientmail.clock import Clock
 from gradientmail.events import Callback, Event, WaitingForCreator
