@@ -31,6 +31,7 @@ PATIENCE_SECONDS = 1800
 SETTINGS = {
     "CUDA_VISIBLE_DEVICES": "",
     "DO_NOT_TRACK": "1",
+    "DS_ACCELERATOR": "cpu",
     "GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo",
     "GRADIO_ANALYTICS_ENABLED": "False",
     "HF_HUB_DISABLE_TELEMETRY": "1",
@@ -47,6 +48,12 @@ TRAINER_FLAGS = (
 )
 TRL_FLAGS = f"--model_name_or_path model --dataset_name texts {TRAINER_FLAGS}"
 TRL = ("trl==1.20.0", "transformers==5.27.1", "accelerate==1.16.0")
+ZERO2 = {
+    "zero_optimization": {"stage": 2, "reduce_bucket_size": 10000, "allgather_bucket_size": 10000},
+    "bf16": {"enabled": True},
+    "train_micro_batch_size_per_gpu": "auto",
+    "gradient_accumulation_steps": "auto",
+}
 LIGHTNING = ("lightning==2.6.6", "jsonargparse[signatures]==4.55.0", "safetensors==0.8.0")
 LIGHTNING_CLI = (
     "python {here}/lightning_cli.py fit --model.examples {examples} --trainer.max_epochs 1 "
@@ -67,10 +74,10 @@ class Trial:
 TRIALS = {
     "trl": Trial(f"trl sft {TRL_FLAGS}", TRL),
     "trl-preempted": Trial(f"trl sft {TRL_FLAGS}", TRL, signal.SIGTERM),
-    "trl-torchrun-preempted": Trial(
+    "trl-zero2-preempted": Trial(
         "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 -m trl.scripts.sft "
-        f"{TRL_FLAGS}",
-        TRL,
+        f"{TRL_FLAGS} --bf16 true --deepspeed zero2.json",
+        ("deepspeed==0.20.4", *TRL),
         signal.SIGTERM,
     ),
     "llamafactory": Trial(
@@ -137,6 +144,7 @@ def write_inputs(folder: Path, examples: int) -> None:
         "texts/train.json": [{"text": f"say {word} say"} for word in words],
         "pairs.json": [{"instruction": "say", "input": "", "output": word} for word in words],
         "dataset_info.json": {"pairs": {"file_name": "pairs.json"}},
+        "zero2.json": ZERO2,
     }
     for name, content in files.items():
         (folder / name).write_text(json.dumps(content))
