@@ -3,12 +3,14 @@
     uv run --group trainers benchmarks/tools/trials.py [TRIAL ...]
 
 Each tool gets an environment of its own, with a wheel of this checkout. A trial passes if the nodes
-read 97 % of an epoch between them, and save the same weights.
+read 97 % of an epoch between them, and save the same weights. A node that leaves the run a few
+rounds before the other lacks its last steps; the weights may then differ by those steps.
 """
 
 import argparse
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -28,6 +30,8 @@ from transformers.utils.logging import disable_progress_bar
 HERE = Path(__file__).absolute().parent
 NODES = ("a", "b")
 PATIENCE_SECONDS = 1800
+LAST_STEPS_DIFFERENCE = 0.01
+"""Ten steps of Adam at the trials' rate of 1e-3 move a weight about this far."""
 SETTINGS = {
     "CUDA_VISIBLE_DEVICES": "",
     "DO_NOT_TRACK": "1",
@@ -110,12 +114,16 @@ class Outcome:
     """The share of the examples that any node has trained on."""
     epochs: float
     """The examples that the nodes have trained on, with repeats, in epochs."""
-    has_equal_weights: bool
+    weight_difference: float
+    """The largest difference between the two saved models."""
+    rounds_apart: int
+    """How many rounds later the second node has left the run than the first."""
 
     @property
     def has_passed(self) -> bool:
         """Whether the nodes have shared one epoch, and have ended with one model."""
-        return self.share_read >= 0.97 and self.epochs < 1.5 and self.has_equal_weights
+        allowed = LAST_STEPS_DIFFERENCE if self.rounds_apart else 0.0
+        return self.share_read >= 0.97 and self.epochs < 1.5 and self.weight_difference <= allowed
 
 
 def write_inputs(folder: Path, examples: int) -> None:
@@ -173,10 +181,12 @@ class Nodes:
             self._wait(processes, lambda: all(process.poll() == 0 for process in processes))
         read = [*read_before_restart, *self._read_by("a"), *self._read_by("b")]
         first, second = map(self._saved_by, NODES)
+        differences = [(first[name] - second[name]).flatten() for name in first]
         return Outcome(
             share_read=len(set(read)) / self.examples,
             epochs=len(read) / self.examples,
-            has_equal_weights=all(torch.equal(first[name], second[name]) for name in first),
+            weight_difference=float(torch.cat(differences).abs().max()),
+            rounds_apart=abs(self._last_round_of("a") - self._last_round_of("b")),
         )
 
     @contextmanager
@@ -237,6 +247,10 @@ class Nodes:
         log = self.folder / f"{node}.tokens"
         tokens = map(int, log.read_text().split()) if log.exists() else ()
         return [token for token in tokens if token < self.examples]
+
+    def _last_round_of(self, node: str) -> int:
+        output = (self.folder / f"{node}.log").read_text("utf-8")
+        return int(re.findall(rf"\b{node} left the run.*? at round (\d+)", output)[-1])
 
     def _saved_by(self, node: str) -> dict[str, torch.Tensor]:
         files = (self.folder / node).rglob("model.safetensors")
