@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from tests.promises.dealing import record_dealing
 from tests.promises.interface import described, flags, to_implement
 from tests.promises.programs import (
     PROGRAMS,
@@ -104,5 +105,6 @@ if __name__ == "__main__":
     for name, program in PROGRAMS.items():
         record_run(program, target / name)
     take_units(target / "queue", "node-0", 3)
+    record_dealing(target / "dealing")
     record_interface(target / "interface.jsonl")
     (target / "values.pickle").write_bytes(pickle.dumps(list(values()), protocol=0))
