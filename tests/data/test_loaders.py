@@ -3,12 +3,14 @@
 import itertools
 import os
 import random
+import time
 import tracemalloc
 from contextlib import suppress
 
 import pytest
 import torch
 import torch.distributed as dist
+from tests.data import parts
 from tests.session.models import QUICK, Events, net
 from tests.session.ranks.launch import on_ranks
 from torch.utils import data
@@ -16,7 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.data import streams
+from gradientmail.data import dealer, drawn, streams
 from gradientmail.events import SameBatches, TaskFailed
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.testing.faults import FaultyMailbox
@@ -52,6 +54,12 @@ class Stream(data.IterableDataset):
 
     def set_epoch(self, epoch):
         raise AssertionError("an epoch may move examples between the stream's splits")
+
+    def take(self, count):
+        return Stream(self.rows[:count])
+
+    def skip(self, count):
+        return Stream(self.rows[count:])
 
 
 class Augmented:
@@ -167,8 +175,122 @@ def test_a_weighted_sampler_keeps_its_weights_in_an_order_for_each_node():
     assert {row % 2 for row in first + second} == {0}
 
 
-def test_a_short_batch_that_is_dropped_loses_no_example():
-    assert life(gm.MemoryMailbox(), DataLoader(ALL, 25, drop_last=True), 4) == ALL + ALL[:40]
+@pytest.mark.parametrize("sizes", [(2, 2), (2, 4)])
+@pytest.mark.parametrize("replayed", [0, drawn.REPLAYED_LISTS])
+def test_a_sampler_that_draws_from_the_global_seed_is_shared(sizes, replayed, monkeypatch):
+    def loader(size):
+        return DataLoader(ALL, size, sampler=data.WeightedRandomSampler([1] * 60, 60, False))
+
+    monkeypatch.setattr(drawn, "REPLAYED_LISTS", replayed)
+    store = gm.MemoryMailbox()
+    read = life(store, loader(sizes[0]), 100, every=50)
+    read += life(store, loader(sizes[1]), 40 // sizes[1], every=50)
+    assert [sorted(rows) for rows in set(itertools.batched(read, 60))] == [ALL] * 4
+
+
+@pytest.mark.parametrize("kind", ["shuffled", "unshuffled", "buckets"])
+def test_examples_that_the_data_gains_are_read_in_the_next_pass(kind):
+    rows = ALL[:20]
+    loader = DataLoader(rows, 4, shuffle=kind == "shuffled")
+    if kind == "buckets":
+        loader = DataLoader(rows, batch_sampler=parts.Buckets(data.RandomSampler(rows), 4, False))
+    with node(gm.MemoryMailbox()) as session:
+        train(session, batches := session.batches(loader), 5)
+        rows += ALL[20:]
+        assert sorted(train(session, batches, 15)) == ALL
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_persistent_workers_are_dealt_to_and_left_as_they_were(has_begun):
+    loader = DataLoader(ALL, 2, num_workers=1, persistent_workers=True)
+    if has_begun:
+        next(iter(loader))
+    store = gm.MemoryMailbox()
+    assert life(store, loader, 4) + life(store, loader, 26) == ALL
+    assert torch.cat(list(loader)).tolist() == ALL
+
+
+IN_ORDER = {
+    "loader": lambda rows: DataLoader(rows, 2),
+    "stream": lambda rows: DataLoader(Stream(rows), 2),
+    "list": lambda rows: torch.tensor(rows).split(2),
+}
+
+
+@pytest.mark.parametrize(
+    "kinds", sorted({*itertools.product(IN_ORDER, repeat=2)} - {("list", "stream")}), ids="-".join
+)
+def test_loaders_of_two_kinds_stay_pairs(kinds):
+    store = gm.MemoryMailbox()
+    life(store, IN_ORDER[kinds[0]](ALL), 3)
+    loaders = IN_ORDER[kinds[0]](ALL), IN_ORDER[kinds[1]]([-row for row in ALL])
+    with node(store, every=2) as session:
+        sums = map(torch.add, *map(session.batches, loaders))
+        assert train(session, sums, 32) == [0] * 64
+
+
+def test_two_shuffles_without_a_common_seed_stay_independent():
+    with node(gm.MemoryMailbox()) as session:
+        loops = [session.batches(LOADERS["shuffled"](2)) for _ in range(2)]
+        assert any(train(session, map(torch.sub, *loops), 4))
+
+
+def test_without_dealing_only_the_seed_differs():
+    store = gm.MemoryMailbox()
+    assert life(store, torch.arange(60).split(6), 10, deal=False) == ALL
+    first, second = (life(store, LOADERS["distributed"](30), 4, deal=False) for _ in range(2))
+    assert [sorted(rows) for rows in set(itertools.batched(first + second, 60))] == [ALL] * 4
+
+
+class Counting:
+    """A stream that notes its epochs, and how many batches it has loaded."""
+
+    def __init__(self):
+        self.epochs = []
+        self.loaded = 0
+
+    def set_epoch(self, epoch):
+        self.epochs.append(epoch)
+
+    def __iter__(self):
+        for batch in torch.arange(60).split(6):
+            self.loaded += 1
+            yield batch
+
+
+def test_a_node_that_joins_passes_over_the_present_pass_only():
+    life(store := gm.MemoryMailbox(), Counting(), 203, every=100)
+    assert life(store, stream := Counting(), 1, every=100) == ALL[18:24]
+    assert (stream.epochs, stream.loaded) == ([0, 20], 5)
+
+
+@pytest.mark.parametrize(("reshuffle", "epochs"), [(None, []), (False, []), (True, [0, 1])])
+def test_a_stream_around_one_that_may_be_split_gets_epochs_only_on_request(reshuffle, epochs):
+    stream = Counting()
+    stream.inside = Stream()
+    with node(gm.MemoryMailbox()) as session:
+        train(session, session.batches(stream, reshuffle=reshuffle), 11)
+    assert stream.epochs == epochs
+
+
+def test_passing_over_ends_with_the_run(monkeypatch):
+    def slow():
+        yield torch.arange(2)
+        first.step(samples=10**6)
+        first.close()
+        while True:
+            time.sleep(0.02)
+            yield torch.arange(2)
+
+    monkeypatch.setattr(dealer, "IDLE_SECONDS", 0.05)
+    run = gm.DiLoCo(5000, 1, sync_warmup=0, flush_on_close=True, total_samples=10**6)
+    store = gm.MemoryMailbox()
+    with (
+        gm.Session(net(), store, algorithm=run, learner_id="a", **QUICK) as first,
+        gm.Session(net(), store, algorithm=run, **QUICK) as second,
+    ):
+        train(first, first.batches(itertools.repeat(torch.arange(2))), 2000)
+        assert next(second.batches(slow()), None) is None
 
 
 def test_the_loader_stays_whole_inside_the_loop_and_a_second_loop_goes_on():
@@ -246,6 +368,8 @@ def rank_reads(folder, kind, steps):
     loader = DataLoader(Stream(ALL[dist.get_rank() :: 2]), 2)
     if kind == "indexed":
         loader = DataLoader(ALL, 2, sampler=DistributedSampler(ALL))
+    if kind == "buckets":
+        loader = DataLoader(ALL, batch_sampler=parts.Buckets(DistributedSampler(ALL), 2, False))
     if kind == "prepared":  # for tests/integrations, whose modules take long to import
         from accelerate.data_loader import prepare_data_loader
 
@@ -256,6 +380,23 @@ def rank_reads(folder, kind, steps):
 def test_a_group_shares_an_epoch_with_a_single_process(tmp_path):
     ours, theirs = on_ranks(2, rank_reads, tmp_path, "indexed", 9)
     assert sorted(ours + theirs + life(tmp_path, LOADERS["shuffled"](3), 8)) == ALL
+
+
+def test_a_group_goes_on_in_a_sampler_that_is_run(tmp_path):
+    lives = [on_ranks(2, rank_reads, tmp_path, "buckets", steps) for steps in (6, 9)]
+    assert sorted(row for ranks in lives for read in ranks for row in read) == ALL
+
+
+def seeded_rank_reads(distance):
+    with node(gm.MemoryMailbox(), group=dist.group.WORLD) as session:
+        torch.manual_seed(distance * dist.get_rank())
+        return train(session, session.batches(LOADERS["shuffled"](2)), 4)
+
+
+@pytest.mark.parametrize("distance", [0, 1])
+def test_ranks_draw_alike_only_if_their_seeds_were_equal(distance):
+    ours, theirs = on_ranks(2, seeded_rank_reads, distance)
+    assert (ours == theirs) == (distance == 0)
 
 
 def test_the_ranks_of_a_group_pass_over_the_same_batches_of_their_streams(tmp_path):

@@ -45,7 +45,7 @@ class Loop:
             change=move,
         )
         self.view = fleet.world.store.views[-1]
-        self.source = Source(data, fleet.length, batch, advice="Name it")
+        self.source = Source(data, fleet.length, batch)
         self.read = []
         self.ungranted = 0
         self.is_reading = True
@@ -230,16 +230,6 @@ def test_what_a_killed_node_had_not_committed_is_read_again_and_nothing_else():
     first, second = (one.read for one in fleet.loops)
     assert second[:28] == first[160:]
     assert not set(first[:160]) & set(second)
-
-
-@pytest.mark.parametrize(("data", "told"), [(NAME, 0), ("1" * 32, 2)])
-def test_nodes_whose_data_looks_different_are_told_once(data, told, caplog):
-    async def story():
-        fleet.start("a")
-        fleet.start("b", data=data)
-
-    (fleet := Fleet(1000)).run(story)
-    assert caplog.text.count("Name it") == told
 
 
 def test_nodes_train_through_an_outage_and_are_dealt_to_again():

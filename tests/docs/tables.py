@@ -20,7 +20,7 @@ from gradientmail.commands import COMMANDS
 from gradientmail.commands.runs.bill import Workload
 from gradientmail.commands.runs.links import choices
 from gradientmail.events.base import shown_seconds
-from gradientmail.exchange import cursors, records
+from gradientmail.exchange import catalog, cursors, records
 
 DOCS = Path(__file__).parents[2] / "docs"
 MARKED = re.compile(r"^(<!-- generated: (\w+) -->\n).*?(?=^<!-- end -->)", re.MULTILINE | re.DOTALL)
@@ -132,6 +132,10 @@ def record_fields() -> str:
         "start": records.Start,
         "cursor": cursors.Cursor,
         "a cursor's grant": cursors.Grant,
+        "catalog entry": catalog.CatalogEntry,
+        "its data": catalog.DataDescription,
+        "a field of that": catalog.FieldDigest,
+        "its difference": catalog.Difference,
     }
 
     def names(kind: type, *, required: bool) -> str:

@@ -33,6 +33,7 @@ from gradientmail.data.departed import cursors_at
 from gradientmail.errors import GradientMailError
 from gradientmail.events import CursorDamaged
 from gradientmail.exchange import layout
+from gradientmail.exchange.catalog import Catalog
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.fields import canonical
 from gradientmail.exchange.records import SMALL_LIMIT, Parent, Ref
@@ -191,6 +192,9 @@ async def _copy_cursors(source: Exchange, target: Exchange, old: Run, number: in
     await target.delete(await target.keys(layout.CURSORS))  # of a fork that was killed
     for name, cursor in (await cursors_at(source, len(old.fragments), number, report)).items():
         await target.mailbox.put_if_absent(layout.cursor_key(name, 0), canonical(cursor))
+    catalog = Catalog(target.mailbox)
+    for entry in await Catalog(source.mailbox).read():
+        await catalog.append(entry)
 
 
 async def _same_fragments(commits: Commits) -> AsyncGenerator[tuple[Fragment, memoryview]]:

@@ -1,5 +1,6 @@
-"""Deals the data out: all nodes share one endless order, and read other positions of it.
+"""Deals the data out: all nodes share one endless order, and each reads other positions of it.
 
-A ``Feed`` turns positions into batches, on the training thread. It takes them from a ``Hand``,
-which the ``Dealer`` fills on the loop's thread, by grants from a cursor in the mailbox.
+A ``Feed`` describes its loader's data, and the run's catalog names the cursor of that data. The
+``Dealer`` claims grants of positions from that cursor on the loop's thread, and puts them into a
+``Hand``. On the training thread, the feed cuts them into ``Assignments`` and loads their batches.
 """

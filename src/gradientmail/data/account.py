@@ -9,10 +9,11 @@ from gradientmail.exchange.cursors import Chain, Grant, Spans
 from gradientmail.learner.counts import Counts
 from gradientmail.learner.length import ALMOST
 
-GRANT_ROUNDS, GRANT_SECONDS = 8, 2.0
+GRANT_ROUNDS = 8
+GRANT_SECONDS = 2.0
 """A grant lasts at least so long, so that claims are a small part of a node's requests."""
 TURNS = 4
-"""It also lasts while each node could claim so many times, since only one can do so at once."""
+"""A grant also lasts while each node could claim so many times, since they must take turns."""
 GROWTH = 8
 """While a node's speed is uncertain, a grant is at most so many times what it has read."""
 LAST_GRANTS = 3
@@ -29,22 +30,28 @@ class Moment(NamedTuple):
 
 
 class Account:
-    """Used on the loop's thread."""
+    """The dealer's record of one hand. It is used on the loop's thread."""
 
     def __init__(self, hand: Hand, chain: Chain, loop: int, opened: Moment) -> None:
-        self.hand, self.chain, self.loop, self.opened = hand, chain, loop, opened
+        self.hand = hand
+        self.chain = chain
+        self.loop = loop
+        self.opened = opened
         self.held: Spans = ()
         """The positions whose fate is open."""
         self.unread: Spans = ()
         self.dropped: Spans = ()
         """Like ``unread``, these go back with the next record. The commits lack their steps."""
-        self.granted = self.highest = 0
-        """The number of all positions that were granted, and the end of the last grant."""
+        self.granted = 0
+        """The number of all positions that were granted."""
+        self.highest = 0
+        """The end of the last grant."""
         self._settled = 0
 
     def settle(self, counts: Counts, *, is_last: bool) -> None:
         """Sort out the positions whose fate is known. If this ``is_last``, that is all of them."""
-        hand, committed = self.hand, counts.committed()
+        hand = self.hand
+        committed = counts.committed()
         while hand.marks:
             step, positions = hand.marks[0]
             is_dropped = counts.dropped_among(step - 1, step) > 0
@@ -69,11 +76,14 @@ class Account:
 
         All durations are taken as multiples of the time so far, in which ``drawn`` were read.
         """
-        hand, opened, per_batch = self.hand, self.opened, self.hand.source.per_batch
+        hand = self.hand
+        opened = self.opened
+        per_batch = hand.source.per_batch
         seconds = max(now.seconds - opened.seconds, 1e-9)
         turns = TURNS * live * claim_seconds / seconds
         usual = max(GRANT_ROUNDS / max(now.round - opened.round, 1), GRANT_SECONDS / seconds)
-        usual, last = max(min(usual, GROWTH), min(turns, GROWTH * live)), math.inf
+        usual = max(min(usual, GROWTH), min(turns, GROWTH * live))
+        last = math.inf
         if opened.progress < now.progress < ALMOST:  # from then on, all steps are beyond the end
             last = (1 - now.progress) / (now.progress - opened.progress) / LAST_GRANTS
             if now.round - opened.round < 2:  # the progress lacks the other nodes' samples
@@ -89,14 +99,24 @@ class Account:
         step, positions = self.hand.stepped
         per_step = positions / max(step - self.hand.began.step, 1)
         if positions < self._settled:  # a commit holds the step that was made just now
-            step, positions = step + 1, self._settled
-        spans, trained = self.held + claimed, positions - self._settled
-        since = self.opened.round
-        return Grant(learner, token, self.loop, spans, since, number, step, trained, per_step)
+            step += 1
+            positions = self._settled
+        return Grant(
+            learner=learner,
+            token=token,
+            loop=self.loop,
+            spans=self.held + claimed,
+            since=self.opened.round,
+            round=number,
+            step=step,
+            trained=positions - self._settled,
+            per_step=per_step,
+        )
 
     def receive(self, claimed: Spans) -> None:
         """The record is written: pass ``claimed`` on, and claim again when half of it is left."""
-        self.unread = self.dropped = ()
+        self.unread = ()
+        self.dropped = ()
         self.held += claimed
         self.granted += size_of(claimed)
         self.hand.refill_at = self.granted - size_of(claimed) // 2

@@ -10,8 +10,6 @@ from typing import Any
 
 VALUES = 1024
 """Only about so many values of an array are looked at."""
-PROBES = 24
-"""Indexed data is known by its length and so many examples."""
 
 
 def digest(value: object) -> str:
@@ -25,7 +23,7 @@ def _leaves(value: Any) -> Iterator[object]:
     elif isinstance(value, str | bytes | int | None):
         yield value
     elif isinstance(value, (Mapping, list, tuple)):
-        for field in _fields(value):
+        for field in fields_of(value):
             yield from _leaves(field)
     else:
         try:
@@ -35,37 +33,19 @@ def _leaves(value: Any) -> Iterator[object]:
             yield secrets.token_hex()
 
 
-def _fields(value: object) -> Sequence[Any]:
+def fields_of(value: object) -> Sequence[Any]:
+    """The members of a mapping by their keys, the items of a list, or else ``value`` alone."""
     if isinstance(value, Mapping):
         return [value[key] for key in sorted(value, key=str)]
     return value if isinstance(value, (list, tuple)) else [value]
 
 
-def probed(length: int) -> list[int]:
-    """The indices that ``name_of_indexed`` needs: spread over the data, and each one twice."""
-    return 2 * sorted({length * number // PROBES for number in range(PROBES)})
-
-
-def field_digests(example: object) -> list[str]:
-    """A digest for each field, such as the image and the label."""
-    return [digest(field) for field in _fields(example)[:VALUES]]
-
-
-def name_of_indexed(probes: Sequence[Sequence[str]]) -> str:
-    """Names data by the ``field_digests`` of its ``probed`` examples.
-
-    A field that differs between the two readings, as by random augmentation, does not count.
-    """
-    half, columns = len(probes) // 2, itertools.zip_longest(*probes)
-    return digest([column for column in columns if column[:half] == column[half:]])
-
-
 def example_hashes(batch: object) -> list[int]:
     """A hash of 32 bits for each row of a batch; none if it has no arrays with rows."""
-    if isinstance(batch, list) and all(isinstance(one, (Mapping, str)) for one in batch):
-        return [zlib.crc32(digest(one).encode()) for one in batch]
+    if isinstance(batch, list) and all(isinstance(row, (Mapping, str)) for row in batch):
+        return [zlib.crc32(digest(row).encode()) for row in batch]
     columns = list[list[list[Any]]]()
-    for array in _fields(batch):
+    for array in fields_of(batch):
         with suppress(Exception):  # no dense array
             rows = array.reshape(len(array), -1)
             columns.append(rows[:, :: rows.shape[1] // VALUES | 1].tolist())

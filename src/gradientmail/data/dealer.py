@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import queue
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
@@ -10,13 +11,13 @@ from statistics import median_low
 
 from gradientmail.clock import Signal, wait_or_sleep
 from gradientmail.data.account import Account, Moment
-from gradientmail.data.departed import SILENT_PERIODS, Commits
+from gradientmail.data.departed import SILENT_PERIODS, CommittedSteps
 from gradientmail.data.hand import Hand, Source
 from gradientmail.data.order import POSITIONS, random_epoch
+from gradientmail.data.recognizing import CursorQuery, FoundCursor, Recognizer
 from gradientmail.data.spans import claim, with_returned
 from gradientmail.errors import ProtocolError
 from gradientmail.events import CursorDamaged
-from gradientmail.events.reporting import logger
 from gradientmail.exchange import layout
 from gradientmail.exchange.cursors import Chain, Cursor, Grant, Spans
 from gradientmail.learner.handoff import Handoff
@@ -25,10 +26,8 @@ from gradientmail.syncer.node import Node
 
 IDLE_SECONDS = 5.0
 """Unless a hand wakes it, the dealer looks at its accounts this often. That takes no request."""
-UNSHARED = (
-    "this node reads all of its data, since that of %s looks different. If each has its own, that "
-    'is right, and another deal="name" on each node says so. %s'
-)
+CATALOG_SECONDS = 15.0
+"""A loop waits this long for the catalog. Then it names its cursor as the first node would."""
 
 
 class Dealer:
@@ -43,22 +42,53 @@ class Dealer:
         notify: Callable[[Callable[[], None]], None],
     ) -> None:
         """``notify`` has the loop's thread call a function."""
-        self._node, self._token = node.context, node.token
-        self._learner, self._handoff = learner, handoff
-        self._random, self._notify = random, notify
-        self._fragments = len(node.context.run.fragments)
+        self._node = node.context
+        self._token = node.token
+        self._learner = learner
+        self._handoff = handoff
+        self._random = random
+        self._notify = notify
+        self._fragments = len(self._node.run.fragments)
         self._accounts: list[Account] = []
-        self._loops, self._woken, self._turn = itertools.count(), Signal(), asyncio.Lock()
+        self._loops = itertools.count()
+        self._woken = Signal()
+        self._turn = asyncio.Lock()
         self._claim_seconds = deque[float](maxlen=5)
-        self._has_compared = False
+        self._queries = deque[tuple[CursorQuery, queue.SimpleQueue[FoundCursor | None]]]()
+        self._recognizer = Recognizer(
+            self._node.exchange.mailbox, self._node.learner, self._node.announce
+        )
+        self._has_run_ended = False
+        manifest = self._node.run.manifest
+        ancestors = manifest.parent.lineage if manifest.parent else ()
+        self.first_run_id = ancestors[-1] if ancestors else manifest.checkpoint_id
+        """The id of this run, or of the first that it descends from by forks."""
+
+    def find_cursor(self, query: CursorQuery) -> FoundCursor:
+        """Look the data up in the run's catalog. Call it on the training thread, which waits."""
+        answers = queue.SimpleQueue[FoundCursor | None]()
+        self._queries.append((query, answers))
+        self._wake()
+        try:
+            found = answers.get(timeout=CATALOG_SECONDS)
+        except queue.Empty:
+            found = None
+        return found or FoundCursor(query.new_name(), query.data.batch_size)
+
+    def has_run_ended(self) -> bool:
+        """Whether the records show the run's end, even if no step has loaded them. Any thread."""
+        return self._has_run_ended
 
     def open(self, source: Source) -> Hand:
         """Begin to deal ``source`` to a loop. Call it on the training thread."""
         hand = Hand(source, self._learner.counts, self._random, self._wake)
-        chain = Chain(self._node.exchange.mailbox, source.name, self._fragments)
+        chain = self._chain(source.name)
         self._accounts.append(Account(hand, chain, next(self._loops), self._now()))
         self._wake()
         return hand
+
+    def _chain(self, name: str) -> Chain:
+        return Chain(self._node.exchange.mailbox, name, self._fragments)
 
     def _wake(self) -> None:
         self._notify(self._woken.set)
@@ -71,12 +101,33 @@ class Dealer:
         """Work until the node ends."""
         while self._handoff.failure is None:  # otherwise the mailbox may hold another run
             woken = self._woken.next
+            queries = len(self._queries)  # first, loops that have ended write their last records
             async with self._turn:
                 for account in self._accounts.copy():
                     account.settle(self._learner.counts, is_last=False)
                     if account.is_due():
                         await self._serve(account)
+            self._has_run_ended = self._is_at_end()
+            for _ in range(queries):
+                query, answers = self._queries.popleft()
+                answers.put(await self._answer(query))
             await wait_or_sleep(self._node.clock, IDLE_SECONDS, woken)
+
+    def _is_at_end(self) -> bool:
+        watch = self._node.watch
+        record = watch.progress.latest
+        if record is None:
+            return False
+        total = self._node.run.algorithm.total_samples
+        is_stopped = watch.stops.round is not None and record.round >= watch.stops.round
+        return is_stopped or (total is not None and record.samples_so_far >= total)
+
+    async def _answer(self, query: CursorQuery) -> FoundCursor | None:
+        try:
+            return await self._recognizer.find(query, self._chain)
+        except Exception as error:  # the loop names its cursor itself
+            self._node.failures.failed("deal", error)
+            return None
 
     async def close(self) -> None:
         """Return all that the last commits lack. Without this call, other nodes do it."""
@@ -88,14 +139,16 @@ class Dealer:
 
     async def _serve(self, account: Account) -> None:
         """Write the account's next record. After a lost race, pause for a random time."""
-        node, hand = self._node, account.hand
+        node = self._node
+        hand = account.hand
         try:
             if not account.granted and await self._comes_from_queue(hand.source):
                 account.receive(((0, POSITIONS),))
                 hand.marks = deque(maxlen=0)
                 self._accounts.remove(account)
                 return
-            commits, rivals = Commits(node.record, self._fragments, node.watch.next_round), 1
+            commits = CommittedSteps(node.record, self._fragments, node.watch.next_round)
+            rivals = 1
             while not await self._try_to_write(account, commits):
                 rivals = min(4 * rivals, len(node.watch.roster.live))
                 share = self._random.random()
@@ -112,14 +165,17 @@ class Dealer:
 
     async def _comes_from_queue(self, source: Source) -> bool:
         """A queue deals a stream already. What a node passed over would count as finished."""
-        return source.length is None and bool(await self._node.exchange.keys(layout.QUEUE_OPEN))
+        return source.is_stream and bool(await self._node.exchange.keys(layout.QUEUE_OPEN))
 
     def _usual_seconds(self) -> float:
         return median_low(self._claim_seconds or [0.0])
 
-    async def _try_to_write(self, account: Account, commits: Commits) -> bool:
-        node, source, now = self._node, account.hand.source, self._now()
-        if (cursor := await account.chain.newest(self._report)) is None:
+    async def _try_to_write(self, account: Account, commits: CommittedSteps) -> bool:
+        node = self._node
+        source = account.hand.source
+        now = self._now()
+        cursor = await account.chain.newest(self._report)
+        if cursor is None:
             first = random_epoch(source.length, self._random) if source.length else 0
             cursor = Cursor(first + source.start)
         live = len(node.watch.roster.present)
@@ -130,31 +186,21 @@ class Dealer:
         self._claim_seconds.append(min(node.clock.now() - now.seconds, IDLE_SECONDS))
         if is_written:
             account.hand.readers = max(len(cursor.grants), 1)
-            self._handoff.shares_data |= any(one.token != self._token for one in cursor.grants)
-            if claimed and not self._has_compared:
-                self._tell_if_unshared(account)
+            if any(grant.token != self._token for grant in cursor.grants):
+                self._handoff.shares_data = True
             account.receive(claimed)
             if not account.held:
                 self._accounts.remove(account)
             await account.chain.sweep(cursor)
         return is_written
 
-    def _tell_if_unshared(self, account: Account) -> None:
-        """Data that only looks different on each node is read many times. Nothing else shows it."""
-        node, advice = self._node, account.hand.source.advice
-        self._has_compared = not advice or self._handoff.shares_data
-        record = node.watch.progress.latest
-        if self._has_compared or record is None or record.round <= account.opened.round:
-            return
-        if others := [one for one in node.watch.roster.others if record.part_of(one)]:
-            self._has_compared = True
-            logger.warning(UNSHARED, others[0], advice)
-
     def _changed(self, cursor: Cursor, account: Account, wanted: int) -> tuple[Spans, Cursor]:
         """The claimed positions, and the next record. It claims before it returns anything."""
-        node, hand, own = self._node, account.hand, (self._token, account.loop)
-        grants = tuple(one for one in cursor.grants if (one.token, one.loop) != own)
-        least = 0 if hand.source.length else max(hand.reached, account.highest)
+        node = self._node
+        hand = account.hand
+        own = (self._token, account.loop)
+        grants = tuple(grant for grant in cursor.grants if (grant.token, grant.loop) != own)
+        least = max(hand.reached, account.highest) if hand.is_forward_only else 0
         claimed, cursor = claim(cursor, wanted, least)
         if grants != cursor.grants:  # otherwise another node has revoked this one's grant
             # A slow node that is alone with its data would never get past what was dropped.
@@ -162,23 +208,25 @@ class Dealer:
         number = max(node.watch.next_round, cursor.round)
         if account.held or claimed:
             grants += (account.grant(node.learner, self._token, claimed, number),)
-        return claimed, replace(cursor, round=number, grants=grants)
+        last_pass = max(filter(None, (cursor.last_pass, hand.last_pass)), default=None)
+        return claimed, replace(cursor, round=number, grants=grants, last_pass=last_pass)
 
     async def _abandoned(self, cursor: Cursor, *, is_ending: bool) -> list[Grant]:
         """The grants of nodes that are gone. Near the run's end, no lease is waited for."""
-        node, watch = self._node, self._node.watch
-        others = [one for one in cursor.grants if one.token != self._token]
-        if not all(watch.roster.lives(one.learner) for one in others):
+        node = self._node
+        watch = node.watch
+        others = [grant for grant in cursor.grants if grant.token != self._token]
+        if not all(watch.roster.lives(grant.learner) for grant in others):
             await watch.refresh_leases()  # it may have joined since the last listing
         records = watch.progress.history.values()
         heard = {part.learner for record in records for part in record.participants}
         long_ago = watch.next_round - SILENT_PERIODS * self._fragments
         return [
-            one
-            for one in others
-            if one.learner == node.learner  # an earlier process
-            or not watch.roster.lives(one.learner)
-            or (is_ending and one.round < long_ago and one.learner not in heard)
+            grant
+            for grant in others
+            if grant.learner == node.learner  # an earlier process
+            or not watch.roster.lives(grant.learner)
+            or (is_ending and grant.round < long_ago and grant.learner not in heard)
         ]
 
     def _report(self, error: ProtocolError) -> None:

@@ -15,31 +15,36 @@ SILENT_PERIODS = 3
 """A node that has been in no commit for so many periods has stopped training."""
 
 
-class Commits:
-    """The records before round ``end``. It reads each one once."""
+class CommittedSteps:
+    """Tells from the records before round ``end`` how far each node's steps are committed."""
 
     def __init__(
         self, read: Callable[[int], Awaitable[RoundRecord | None]], fragments: int, end: int
     ) -> None:
-        self._read, self._fragments, self._end = read, fragments, end
+        self._read = read
+        self._fragments = fragments
+        self._end = end
         self._periods: dict[int, list[RoundRecord]] = {}
 
     async def revoke(self, cursor: Cursor, grants: Collection[Grant]) -> Cursor:
         """``cursor`` without ``grants``. What has not reached all fragments is dealt again."""
         for grant in grants:
-            cursor = with_returned(cursor, split(grant.spans, await self._done(grant))[1])
-        return replace(cursor, grants=tuple(one for one in cursor.grants if one not in grants))
+            _, rest = split(grant.spans, await self._done(grant))
+            cursor = with_returned(cursor, rest)
+        return replace(cursor, grants=tuple(kept for kept in cursor.grants if kept not in grants))
 
     async def _done(self, grant: Grant) -> int:
         """How many of the grant's positions the commits hold."""
-        steps, done = [0] * self._fragments, 0
+        steps = [0] * self._fragments
+        done = 0
         heard = grant.round // self._fragments
         period = max(heard - 1, 0)
         while period <= heard + SILENT_PERIODS and done < size_of(grant.spans):
             for record in await self._period(period):
                 part = record.part_of(grant.learner)
                 if part and part.merged_steps and record.round >= grant.since:
-                    steps[record.fragment], heard = part.local_step, max(heard, period)
+                    steps[record.fragment] = part.local_step
+                    heard = max(heard, period)
             if all(steps):
                 later = (min(steps) - grant.step) * grant.per_step
                 done = grant.trained + round(min(max(later, -grant.trained), size_of(grant.spans)))
@@ -51,7 +56,9 @@ class Commits:
             first = period * self._fragments
             reads = map(self._read, range(first, min(first + self._fragments, self._end)))
             found = filter(None, await asyncio.gather(*reads))
-            self._periods[period] = [one for one in found if one.fragment < self._fragments]
+            self._periods[period] = [
+                record for record in found if record.fragment < self._fragments
+            ]
         return self._periods[period]
 
 
@@ -59,7 +66,8 @@ async def cursors_at(
     exchange: Exchange, fragments: int, last: int, on_damage: Callable[[ProtocolError], None]
 ) -> dict[str, Cursor]:
     """By data set, where a run goes on that begins from the commits up to round ``last``."""
-    commits, found = Commits(exchange.readable_round, fragments, last + 1), dict[str, Cursor]()
+    commits = CommittedSteps(exchange.readable_round, fragments, last + 1)
+    found = dict[str, Cursor]()
     keys = filter(None, map(layout.parse_cursor_key, await exchange.keys(layout.CURSORS)))
     for name, kind, number in sorted(keys, key=lambda key: (key[1] == "past", -key[2])):
         if name in found or (kind == "past" and number > last + 1):

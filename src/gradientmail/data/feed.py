@@ -1,54 +1,133 @@
 """The interface of a loader as one node reads it, and the loaders that are not dealt."""
 
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Iterator
 from contextlib import ExitStack
-from random import Random
+from dataclasses import dataclass
 from typing import Any
 
 from gradientmail.data import samplers
-from gradientmail.data.positions import Reader
-from gradientmail.data.reseeding import shift_sampler_seeds
+from gradientmail.data.assignments import Bookmark
+from gradientmail.data.generators import SEEDS, generators_of
+from gradientmail.data.parts import parts_of
+from gradientmail.data.reader import Reader
+from gradientmail.data.reshuffling import set_stream_epoch
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FeedOptions:
+    """How a script or a trainer wants a loader to be read."""
+
+    deal: bool | str = True
+    reshuffle: bool | None = None
+    """Whether a stream gets ``set_epoch``. None does that where it is safe."""
+    done: int = 0
+    """If no node has read this data yet, the run begins after so many batches."""
+    limit: int | None = None
+    """A pass ends after so many batches."""
+
+    @property
+    def name(self) -> str:
+        """The user's name for the data; empty if there is none."""
+        return self.deal if isinstance(self.deal, str) else ""
 
 
 class Feed:
-    """Reads all of a loader, in an order of the node's own. Subclasses read only what is dealt."""
+    """A loader as one node reads it."""
 
-    name = ""
-    """That of the data's cursor; empty while there is none."""
+    is_dealt = True
     advice = (
-        "This loader is not dealt out among the nodes. Use a DataLoader with shuffle=True, or with "
-        "a DistributedSampler over the node's ranks, or give each node a shard of its own"
+        "Nodes share a data set only if it has the same examples at the same indices, and the same "
+        "kind of sampler. Prepare it with one seed on all nodes"
     )
     """What to do if another node reads the same examples."""
 
-    def __init__(self, loader: Any, reader: Reader) -> None:
-        self.loader, self._reader, self._undo = loader, reader, ExitStack()
-        self._random = Random(reader.seed + reader.samples_seen)
-        # Another seed or epoch would move examples between the parts of the user's split.
-        self._may_reorder = samplers.has_sampler(loader) and not samplers.is_split(
-            loader, reader.ranks
-        )
-        self._passes = 0
-        if self._may_reorder:
-            # A node that resumes has its old seed again. Unless it also has its old position, it
-            # must not repeat its first epochs.
-            has_position = reader.is_trainer or samplers.has_state(loader)
-            seed = reader.seed if has_position else reader.seed + reader.samples_seen
-            shift_sampler_seeds(loader, seed, reader.samples_seen, self._undo)
+    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+        self.loader = loader
+        self._reader = reader
+        self._options = options
+        self._bookmark: Bookmark | None = None
+        self._undo = ExitStack()
+
+    @property
+    def name(self) -> str:
+        """The name of the data's cursor; empty while there is none."""
+        return "" if self._bookmark is None else self._bookmark.assignments.cursor
 
     def epoch(self) -> Iterator[Any]:
         """One pass over the loader. The node's next step trains on each batch."""
-        loader = self.loader
-        if isinstance(loader, Sequence):
-            return (loader[index] for index in self._random.sample(range(len(loader)), len(loader)))
-        is_restored = samplers.has_state(loader) and not self._passes
-        if self._may_reorder and not is_restored:
-            for part in samplers.parts_of(loader):
-                if hasattr(part, "set_epoch"):
-                    part.set_epoch(self._passes)
-        self._passes += 1
-        return iter(loader)
+        raise NotImplementedError
+
+    def deal_next_pass(self) -> None:
+        """Prepare a pass for a trainer that iterates the loader itself, in place of ``epoch``."""
+
+    def count_batch(self) -> None:
+        """Note that the next step trains on the next batch. ``epoch`` does that by itself."""
+        if self._bookmark is not None:
+            self._bookmark.advance()
 
     def close(self) -> None:
         """Give the unread positions back, and leave the loader as it was."""
+        self._close_bookmark()
         self._undo.close()
+
+    def _close_bookmark(self) -> None:
+        if self._bookmark is not None:
+            self._bookmark.close()
+            self._bookmark = None
+
+
+class UndealtFeed(Feed):
+    """Reads all of a loader as one machine would, but with the node's seed."""
+
+    is_dealt = False
+    advice = (
+        "This loader is not dealt out among the nodes, since it has deal=False or a state of its "
+        "own. Shuffle it with session.seed, or give each node a shard"
+    )
+
+    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+        super().__init__(loader, reader, options)
+        self._inner = samplers.indexed_loader(loader)
+        self._passes = 0
+        self._sampler: Any = None
+        """None for a stream, and where another seed would move examples between nodes' shards."""
+        if self._inner is not None:
+            sampler = samplers.index_sampler(self._inner)
+            parts = parts_of(sampler, without=self._inner.dataset)
+            if not any(_divides_among_nodes(part, reader.ranks) for part in parts):
+                self._sampler = sampler
+                self._shift_seeds([self._inner.generator, *parts])
+
+    def _shift_seeds(self, parts: list[Any]) -> None:
+        """A node that resumes has its old seed again, but must not repeat its first epochs.
+
+        Only where its position is restored too does a seed by epochs have to stay the same.
+        """
+        reader = self._reader
+        shift = reader.seed + reader.samples_seen
+        for generator in generators_of(parts):
+            generator.seed((generator.fingerprint() + shift) % SEEDS)
+        if reader.is_trainer or samplers.has_state(self.loader):
+            shift = reader.seed
+        for part in parts:
+            if attribute := samplers.seed_attribute(part):
+                seed = getattr(part, attribute)
+                self._undo.callback(setattr, part, attribute, seed)
+                setattr(part, attribute, (seed + shift) % 2**31)
+
+    def epoch(self) -> Iterator[Any]:
+        """All batches of the loader. The first pass has the epoch that the script has left."""
+        if self._passes and self._inner is None:
+            set_stream_epoch(self.loader, self._passes, self._options.reshuffle)
+        elif self._passes and self._inner is not None:
+            samplers.set_epoch(self._sampler, self._inner.dataset, self._passes)
+        self._passes += 1
+        return iter(self.loader)
+
+
+def _divides_among_nodes(sampler: Any, ranks: int) -> bool:
+    if isinstance(sampler, sys.modules["torch.utils.data"].DistributedSampler):
+        return sampler.num_replicas > ranks
+    is_shard = samplers.class_of(sampler) == "accelerate.BatchSamplerShard"
+    return is_shard and sampler.num_processes > ranks

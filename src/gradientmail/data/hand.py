@@ -27,15 +27,15 @@ class Source:
     """A data set, as one node reads it."""
 
     name: str
-    """The same on all nodes that have this data."""
+    """The name of its cursor, which is the same on all nodes that have this data."""
     length: int | None
-    """None for a stream, which cannot go back."""
+    """The positions in a pass of a keyed shuffle; None for an order that begins at 0."""
     per_batch: int
     """The positions in one batch of all ranks. A grant is a multiple of that."""
     start: int = 0
     """How far into its first epoch a new cursor begins."""
-    advice: str = ""
-    """What to do if no other node has this data; empty if the user has named it."""
+    is_stream: bool = False
+    """A stream cannot go back to positions that other nodes return."""
 
 
 class Piece(NamedTuple):
@@ -59,11 +59,21 @@ class Hand:
     def __init__(
         self, source: Source, counts: Counts, random: Random, wake: Callable[[], None]
     ) -> None:
-        self.source, self._counts, self._random, self._wake = source, counts, random, wake
-        self.began = self.stepped = self._newest = Mark(counts.step, 0)
-        """``stepped`` is the mark of the last step that is known to be complete."""
+        self.source = source
+        self._counts = counts
+        self._random = random
+        self._wake = wake
+
+        # From the training thread
+        self.began = Mark(counts.step, positions=0)
+        self._newest = self.began
+        self.stepped = self.began
+        """The mark of the last step that is known to be complete."""
+        self.is_forward_only = source.is_stream
+        self.last_pass: tuple[int, Span] | None = None
+        """The number and the positions of the newest pass that was read to its end."""
         self.marks = deque[Mark]()
-        """One for each batch. The dealer removes those whose fate is known."""
+        """A mark for each batch. The dealer removes those whose fate is known."""
         self.drawn = 0
         """The granted positions that the loader has asked for. It works ahead of the steps."""
         self.reached = 0
@@ -84,11 +94,13 @@ class Hand:
         """The granted positions, without end. While there are none, the node chooses its own."""
         spare: Iterator[Piece] | None = None
         while True:
-            if (span := self._next_grant(0 if spare else patience)) is None:
+            span = self._next_grant(0 if spare else patience)
+            if span is None:
                 spare = spare or self._spare()
                 piece = next(spare)
             else:
-                spare, piece = None, Piece(*span, is_granted=True)
+                spare = None
+                piece = Piece(*span, is_granted=True)
                 self._taken += piece.stop - piece.start
             self.reached = piece.stop
             yield piece
@@ -103,7 +115,8 @@ class Hand:
 
     def _spare(self) -> Iterator[Piece]:
         """Pieces that other nodes in the same outage are unlikely to choose."""
-        length, size = self.source.length, FEW_BATCHES * self.source.per_batch
+        length = self.source.length
+        size = FEW_BATCHES * self.source.per_batch
         start = self.reached
         if length is not None:
             start = random_epoch(length, self._random) + self._random.randrange(length)
@@ -115,7 +128,8 @@ class Hand:
 
     def train_on(self, granted: int, ahead: int) -> None:
         """The next step trains on so many more ``granted`` positions; the loader is ``ahead``."""
-        step, positions = self._counts.step + 1, self._newest.positions + granted
+        step = self._counts.step + 1
+        positions = self._newest.positions + granted
         if step > self._newest.step:
             self.stepped = self._newest
         self._newest = Mark(step, positions)
@@ -124,7 +138,8 @@ class Hand:
         self._draw(min(positions + ahead, self._taken))
 
     def _draw(self, drawn: int) -> None:
-        before, self.drawn = self.drawn, max(self.drawn, drawn)
+        before = self.drawn
+        self.drawn = max(self.drawn, drawn)
         if before < self.refill_at <= drawn:
             self._wake()
 

@@ -23,8 +23,10 @@ def shuffled(position: int, length: int) -> int:
         for key in _keys(epoch):
             mixed = (right + key) * 0x9E3779B97F4A7C15 & _WORD
             mixed = (mixed ^ mixed >> 32) * 0xBF58476D1CE4E5B9 & _WORD
-            left, right = right, left ^ mixed >> (64 - bits)
-        if (index := left << bits | right) < length:
+            left ^= mixed >> (64 - bits)
+            left, right = right, left
+        index = left << bits | right
+        if index < length:
             return index
 
 

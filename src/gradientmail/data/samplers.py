@@ -1,19 +1,118 @@
-"""Finds out whether the sampler of a PyTorch loader can be dealt, and what it would have done.
+"""Finds the sampler of a PyTorch loader, and tells a plain one from one that must be run.
 
-Only the samplers named here are replaced. Any other may weigh or leave out examples.
+A plain sampler gives each example once, in order or shuffled. Only the classes named here count as
+plain. Any other may weigh, group or leave out examples.
 """
 
+import itertools
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache, partial
 from typing import Any
 
 from gradientmail.data.order import shuffled
+from gradientmail.data.parts import has_method, length_of, parts_of
 
-LENGTH_GROUP = 1024
-"""Where a sampler groups by length, so many consecutive examples are sorted."""
+
+def is_dataloader(loader: object) -> bool:
+    """Whether this is a ``DataLoader`` itself, and not a wrapper that only claims its class."""
+    data = sys.modules.get("torch.utils.data")
+    return data is not None and issubclass(type(loader), data.DataLoader)
+
+
+def indexed_loader(loader: Any) -> Any | None:
+    """The ``DataLoader`` over indexed data that ``loader`` is, or wraps as a progress bar does.
+
+    None for a stream, and for a loader whose length shows that it does not follow its sampler.
+    """
+    inner = _wrapped_loader(loader, depth=3)
+    if inner is None or isinstance(inner.dataset, sys.modules["torch.utils.data"].IterableDataset):
+        return None
+    if inner is not loader and not has_method(loader, "__len__"):
+        return None
+    if type(loader) is sys.modules["torch.utils.data"].DataLoader:
+        return inner
+    return inner if length_of(loader) == length_of(index_sampler(inner)) else None
+
+
+def _wrapped_loader(loader: object, depth: int) -> Any | None:
+    if is_dataloader(loader):
+        return loader
+    if not depth or not isinstance(loader, Iterable):
+        return None
+    members = getattr(loader, "__dict__", {}).values()
+    found = (_wrapped_loader(member, depth - 1) for member in members)
+    inside = {id(inner): inner for inner in found if inner is not None}
+    return inside.popitem()[1] if len(inside) == 1 else None
+
+
+def sampler_attribute(loader: Any) -> str:
+    """The attribute of a ``DataLoader`` whose items each become one batch."""
+    return "sampler" if loader.batch_sampler is None else "batch_sampler"
+
+
+def index_sampler(loader: Any) -> Any:
+    """The sampler of a ``DataLoader`` whose items each become one batch."""
+    return getattr(loader, sampler_attribute(loader))
+
+
+def has_state(loader: object) -> bool:
+    """Whether the loader saves and restores its own position."""
+    return has_method(loader, "state_dict")
+
+
+def set_epoch(sampler: object, dataset: object, epoch: int) -> None:
+    """Call ``set_epoch`` on a sampler and on those inside it, but not on their data."""
+    parts = parts_of(sampler, without=dataset)
+    for part in reversed(parts):  # an outer sampler may give those inside it another epoch
+        if has_method(part, "__iter__") and has_method(part, "set_epoch"):
+            part.set_epoch(epoch)
+
+
+def class_of(sampler: object) -> str:
+    """The package and the class whose ``__iter__`` a sampler has."""
+    owner = next((base for base in type(sampler).__mro__ if "__iter__" in vars(base)), object)
+    return f"{owner.__module__.partition('.')[0]}.{owner.__name__}"
+
+
+@dataclass(frozen=True, slots=True)
+class Batching:
+    """How PyTorch's ``BatchSampler``, and Accelerate around it, cut a sampler's indices."""
+
+    sampler: Any
+    size: int
+    """The indices that the sampler yields for one batch of the loader."""
+    drop_last: bool
+    shares: int = 1
+    share: int = 0
+    """Accelerate cuts those indices into so many ``shares``, of which this rank gets this one."""
+
+    def own(self, indices: list[int]) -> list[int]:
+        """This rank's batch. If ranks share a short one, it is filled up from its beginning."""
+        if self.shares == 1:
+            return indices
+        size = self.size // self.shares
+        start = self.share * size
+        return list(itertools.islice(itertools.cycle(indices), start, start + size))
+
+
+def batching_of(batcher: Any, ranks: int) -> Batching | None:
+    """None unless ``batcher`` only cuts its sampler's indices, and divides them among the ranks."""
+    shard = None
+    if class_of(batcher) == "accelerate.BatchSamplerShard" and batcher.num_processes <= ranks:
+        shard = batcher
+        batcher = shard.batch_sampler
+    if class_of(batcher) != "torch.BatchSampler" or not length_of(batcher):
+        return None
+    sampler = batcher.sampler
+    if shard is not None:
+        shares = shard.num_processes
+        size = batcher.batch_size if shard.split_batches else batcher.batch_size * shares
+        return Batching(sampler, size, batcher.drop_last, shares, shard.process_index)
+    # Ranks that nothing divides may differ by their seeds alone, and must go on differing.
+    if ranks > 1 and class_of(sampler) != "torch.DistributedSampler":
+        return None
+    return Batching(sampler, batcher.batch_size, batcher.drop_last)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,136 +129,41 @@ class Sampling:
     picks: Sequence[int] = (0,)
     """Of each ``chunk`` positions, the sampler yields these."""
 
-
-def parts_of(loader: object) -> list[Any]:
-    """The loader and the samplers inside it, each once."""
-    found, waiting = dict[int, object](), [loader]
-    while waiting:
-        if (part := waiting.pop()) is not None and id(part) not in found:
-            found[id(part)] = part
-            waiting += (getattr(part, name, None) for name in ("sampler", "batch_sampler"))
-    return list(found.values())
+    def positions_in(self, indices: int) -> int:
+        """The number of positions from which the sampler makes so many indices."""
+        return indices // len(self.picks) * self.chunk
 
 
-def has_sampler(loader: object) -> bool:
-    """Whether this is a ``DataLoader`` over indexed data, or has the attributes of one."""
-    data = sys.modules.get("torch.utils.data")
-    if data is None or not hasattr(loader, "batch_sampler"):
-        return False
-    return not isinstance(getattr(loader, "dataset", None), data.IterableDataset | None)
-
-
-def unwrapped(loader: Any) -> Any:
-    """The ``DataLoader`` inside a wrapper of the same length, such as a progress bar."""
-    attributes = getattr(loader, "__dict__", {}).items()
-    inside = [one for name, one in attributes if not name.startswith("_") and has_sampler(one)]
-    with suppress(TypeError):  # it has no length
-        if len(inside) == 1 and not has_sampler(loader) and len(loader) == len(inside[0]):
-            return inside[0]
-    return loader
-
-
-def has_state(loader: object) -> bool:
-    """Whether the loader can be restored. A wrapper may name the class of the loader inside."""
-    return hasattr(loader.__class__, "state_dict")
-
-
-def is_split(loader: object, ranks: int) -> bool:
-    """Whether a sampler divides the data among more processes than this node has."""
-    names = "num_replicas", "num_processes"
-    return any((getattr(one, name, 0) or 0) > ranks for one in parts_of(loader) for name in names)
-
-
-def dealable(loader: Any, ranks: int) -> tuple[Any, int, Sampling] | None:
-    """The ``BatchSampler``, how many of its batches make one of the node, and its sampling."""
-    batcher = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    batches, is_divided = 1, ranks == 1
-    if _kind(batcher) == "accelerate.BatchSamplerShard" and not is_split(loader, ranks):
-        batches, is_divided = 1 if batcher.split_batches else batcher.num_processes, True
-        batcher = batcher.batch_sampler
-    if _kind(batcher) != "torch.BatchSampler" or has_state(loader) or not len(batcher):
-        return None
-    if _kind(batcher.sampler) == "torch.DistributedSampler":
-        return batcher, batches, _distributed(batcher.sampler, ranks)
-    # Ranks that nothing divides may differ by their seeds alone, and must go on differing.
-    sampling = _sampling(batcher.sampler) if is_divided else None
-    return None if sampling is None else (batcher, batches, sampling)
-
-
-def _kind(sampler: object) -> str:
-    """The package and the class whose ``__iter__`` a sampler has."""
-    owner = next((one for one in type(sampler).__mro__ if "__iter__" in vars(one)), object)
-    return f"{owner.__module__.partition('.')[0]}.{owner.__name__}"
-
-
-def _sampling(sampler: Any) -> Sampling | None:
-    match _kind(sampler):
+def sampling_of(sampler: Any, ranks: int) -> Sampling | None:
+    """What a plain sampler does; None for any other."""
+    match class_of(sampler):
         case "torch.SequentialSampler":
-            return _plain(range(len(sampler)), shuffle=False)
+            return plain_sampling(range(len(sampler)), shuffle=False)
         case "torch.RandomSampler" | "accelerate.SeedableRandomSampler" if not sampler.replacement:
-            return _plain(range(len(sampler.data_source)), shuffle=True)
+            return plain_sampling(range(len(sampler.data_source)), shuffle=True)
         case "torch.SubsetRandomSampler":
-            return _plain(sampler.indices, shuffle=True)
-        case "transformers.LengthGroupedSampler":
-            return Sampling("by length", range(len(sampler)), _by_length(sampler.lengths))
-        case "trl.RepeatSampler":
-            size, shuffle = sampler.batch_size, getattr(sampler, "shuffle", True)
-            picks = sorted([*range(size)] * sampler.mini_repeat_count) * sampler.repeat_count
-            return _plain(range(sampler.num_samples), size, picks, shuffle=shuffle)
+            return plain_sampling(sampler.indices, shuffle=True)
+        case "torch.DistributedSampler" if sampler.num_replicas > ranks:  # this node's shard
+            return plain_sampling(list(sampler), shuffle=sampler.shuffle)
+        case "torch.DistributedSampler":
+            examples = range(len(sampler.dataset))
+            replicas = sampler.num_replicas
+            return plain_sampling(examples, replicas, [sampler.rank], shuffle=sampler.shuffle)
         case _:
             return None
 
 
-def _distributed(sampler: Any, ranks: int) -> Sampling:
-    if sampler.num_replicas > ranks:  # the user's shard for this node
-        return _plain(list(sampler), shuffle=sampler.shuffle)
-    examples = range(len(sampler.dataset))
-    return _plain(examples, sampler.num_replicas, [sampler.rank], shuffle=sampler.shuffle)
-
-
-def _plain(
+def plain_sampling(
     examples: Sequence[int], chunk: int = 1, picks: Sequence[int] = (0,), *, shuffle: bool
 ) -> Sampling:
+    """The sampling that gives each of ``examples`` once in a pass."""
     if shuffle:
         return Sampling("shuffled", examples, shuffled, chunk, picks)
     return Sampling("sequential", examples, lambda position, size: position % size, chunk, picks)
 
 
-def _by_length(lengths: Sequence[int]) -> Callable[[int, int], int]:
-    """The shuffled order, with the longest first in each group. An epoch has four at least."""
-
-    @lru_cache(maxsize=2)
-    def group(first: int, size: int) -> list[int]:
-        indices = map(partial(shuffled, length=len(lengths)), range(first, first + size))
-        return sorted(indices, key=lambda index: -lengths[index])
-
-    def place(position: int, length: int) -> int:
-        size = max(min(LENGTH_GROUP, length // 4), 1)
-        number, offset = divmod(position % length, size)
-        return group(position - offset, min(size, length - number * size))[offset]
-
-    return place
-
-
-class StandIn:
-    """Takes a sampler's place until the loader has begun its pass. Then the sampler is back."""
-
-    def __init__(self, batcher: Any, indices: Callable[[], Iterator[int]]) -> None:
-        self._batcher, self._sampler, self._indices = batcher, batcher.sampler, indices
-        batcher.sampler = self
-
-    def withdraw(self) -> None:
-        """Put the sampler back."""
-        if self._batcher.sampler is self:
-            self._batcher.sampler = self._sampler
-
-    def __iter__(self) -> Iterator[int]:
-        self.withdraw()
-        yield from self._indices()
-
-    def __len__(self) -> int:
-        return len(self._sampler)
-
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        """A spawned worker gets the loader too, if its data set refers to the trainer."""
-        return next, (iter([self._sampler]),)
+def seed_attribute(sampler: object) -> str | None:
+    """Where a plain shuffle that goes by epochs has its seed; None for other samplers."""
+    if isinstance(sampler, sys.modules["torch.utils.data"].DistributedSampler):
+        return "seed"
+    return "initial_seed" if class_of(sampler) == "accelerate.SeedableRandomSampler" else None

@@ -9,13 +9,14 @@ MOST_RETURNED = 256
 
 
 def size_of(spans: Spans) -> int:
-    """The number of positions."""
+    """The number of positions in ``spans``."""
     return sum(stop - start for start, stop in spans)
 
 
 def split(spans: Spans, count: int) -> tuple[Spans, Spans]:
     """The first ``count`` positions, and the rest."""
-    first, rest = list[Span](), list[Span]()
+    first = list[Span]()
+    rest = list[Span]()
     for start, stop in spans:
         cut = min(start + max(count, 0), stop)
         if start < cut:
@@ -43,7 +44,8 @@ def claim(cursor: Cursor, count: int, least: int) -> tuple[Spans, Cursor]:
     behind, ahead = split(cursor.returned, below)
     claimed, ahead = split(ahead, count)
     end = cursor.end
-    if lacking := count - size_of(claimed):
+    lacking = count - size_of(claimed)
+    if lacking:
         end = max(end, least) + lacking
         claimed += ((end - lacking, end),)
     return claimed, replace(cursor, end=end, returned=behind + ahead)

@@ -1,6 +1,6 @@
 """Finds learners that read the same examples, however far apart they have started.
 
-Each learner describes its first batches once, by their digest or by their losses: a batch that is
+Each learner describes its first batches once, by their digest and by their losses: a batch that is
 hard for a young model is hard for an older one too. Hashes of its first examples also show the same
 data in another order.
 """
@@ -38,15 +38,19 @@ class Description(NamedTuple):
 class FirstBatches:
     """Collects the descriptions on the training thread, and sends each when it is complete."""
 
-    cursor = advice = ""
-    """The name under which the batches are dealt, and what to do if another node has the same."""
+    cursor = ""
+    """The name under which the batches are dealt."""
+    advice = ""
+    """What to do if another node has the same batches."""
 
     def __init__(self, own: Parameters, send: Callable[[Description], None]) -> None:
-        self._own, self._send = own, send
+        self._own = own
+        self._send = send
         self._losses: list[Any] = []
         self._examples: list[int] = []
         self._batches = 0
-        self.is_open, self.wants_examples, self._has_digest = True, True, False
+        self.is_open = True
+        self.wants_examples = True
 
     def add_examples(self, hashes: Sequence[int]) -> None:
         """Note the examples of a batch. Call it while ``wants_examples``."""
@@ -62,13 +66,12 @@ class FirstBatches:
         if self.is_open:
             self._losses.append(self._own.add_number(None, loss))
             self.is_open = len(self._losses) < FIRST_LOSSES
-            if not (self.is_open or self._has_digest):
-                self._send(Description(losses=[self._own.readable(one) for one in self._losses]))
+            if not self.is_open:
+                self._send(Description(losses=list(map(self._own.readable, self._losses))))
 
     def add_digest(self, digest: str) -> None:
-        """Describe the batches by their contents, in place of the losses."""
+        """Describe the batches by their contents. Augmented ones show only in the losses."""
         if self.is_open:
-            self._has_digest = True
             self._send(Description(digest))
 
 
@@ -97,23 +100,24 @@ def _kind(start: Start) -> tuple[bool, bool]:
     return bool(start.digest), bool(start.examples)
 
 
-def _overlap(one: Sequence[int], other: Sequence[int]) -> bool:
+def _overlap(own: Sequence[int], other: Sequence[int]) -> bool:
     """Data with duplicates has them within a learner, and about twice as many between two."""
-    duplicates = max(1 - len(set(each)) / len(each) for each in (one, other))
-    return len(set(one) & set(other)) / min(len(one), len(other)) > OVERLAP + 3 * duplicates
+    duplicates = max(1 - len(set(hashes)) / len(hashes) for hashes in (own, other))
+    return len(set(own) & set(other)) / min(len(own), len(other)) > OVERLAP + 3 * duplicates
 
 
-def are_alike(one: Start, other: Start) -> bool:
+def are_alike(own: Start, other: Start) -> bool:
     """Whether two learners began with the same batches.
 
     The standard error is Bartlett's, ``√((1 + 2·Σ ρ₁(k)·ρ₂(k)) / n)`` over the autocorrelations.
     It is large for smooth or periodic losses, which resemble each other on any data.
     """
-    if one.examples and other.examples:
-        return _overlap(one.examples, other.examples)
-    if not len(one.losses) == len(other.losses) == FIRST_LOSSES:
-        return one.digest == other.digest != ""
-    a, b = _ups_and_downs(one.losses), _ups_and_downs(other.losses)
+    if own.examples and other.examples:
+        return _overlap(own.examples, other.examples)
+    if not len(own.losses) == len(other.losses) == FIRST_LOSSES:
+        return own.digest == other.digest != ""
+    a = _ups_and_downs(own.losses)
+    b = _ups_and_downs(other.losses)
     lags = range(1, len(a) // 2)
     shared = sum(math.sumprod(a[k:], a[:-k]) * math.sumprod(b[k:], b[:-k]) for k in lags)
     return math.sumprod(a, b) > SIGMAS * math.sqrt((1 + 2 * max(shared, 0.0)) / len(a))
@@ -125,7 +129,7 @@ def _ups_and_downs(losses: Sequence[float]) -> list[float]:
     windows = (losses[i : i + width] for i in range(len(losses) - width + 1))
     distances = [window[NEIGHBORS] - sum(window) / width for window in windows]
     ordered = sorted(distances)
-    ranks = [bisect_left(ordered, one) for one in distances]
+    ranks = [bisect_left(ordered, distance) for distance in distances]
     mean = fmean(ranks)
     norm = math.hypot(*(rank - mean for rank in ranks)) or 1.0
     return [(rank - mean) / norm for rank in ranks]

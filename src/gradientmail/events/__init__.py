@@ -9,6 +9,7 @@ A callback should return soon. If it raises, the error is logged and the session
 """
 
 from gradientmail.events.base import Callback, Event
+from gradientmail.events.data import DataDiffers
 from gradientmail.events.lifecycle import (
     Aligned,
     BuffersStayLocal,
@@ -98,6 +99,7 @@ __all__ = [
     "ClosingWaits",
     "Contribution",
     "CursorDamaged",
+    "DataDiffers",
     "DeltaTooLong",
     "DeltasParallel",
     "DeltasUnequal",

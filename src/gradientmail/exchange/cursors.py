@@ -32,7 +32,8 @@ type Spans = tuple[Span, ...]
 
 _Count = Annotated[int, integer()]
 _Round = Annotated[int, integer(0, layout.MAX_ROUND)]
-_Spans = Annotated[Spans, sequence(pair(integer(), integer()))]
+_span = pair(integer(), integer())
+_Spans = Annotated[Spans, sequence(_span)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,11 +42,11 @@ class Grant:
 
     learner: Annotated[str, any_text]
     token: Annotated[str, any_text]
-    """That of the learner's lease."""
+    """The token of the learner's lease."""
     loop: _Count
     """Numbers the loops over data in that session."""
     spans: _Spans
-    """In the order of reading."""
+    """The positions, in the order of reading."""
     since: _Round
     """The round in which the loop began. Earlier ones may hold another process with this id."""
     round: _Round
@@ -65,10 +66,13 @@ class Cursor:
     """The round that was open when the record was written."""
     returned: _Spans = ()
     grants: Annotated[tuple[Grant, ...], sequence(annotated(Grant))] = ()
+    last_pass: Annotated[tuple[int, Span] | None, pair(integer(), _span)] = None
+    """The number and the positions of the newest pass of a stream or a sampler that a node has read
+    to its end. With it, a node that joins leaves out the earlier passes."""
 
     def __post_init__(self) -> None:
         """Refuse empty spans."""
-        for spans in (self.returned, *(one.spans for one in self.grants)):
+        for spans in (self.returned, *(grant.spans for grant in self.grants)):
             if any(start >= stop for start, stop in spans):
                 raise ValueError("a span does not end after its start")
 
@@ -86,7 +90,9 @@ class Chain:
     """The records of one data set. Call ``newest`` before each ``append``."""
 
     def __init__(self, mailbox: Mailbox, name: str, fragments: int) -> None:
-        self._mailbox, self._name, self._fragments = mailbox, name, fragments
+        self._mailbox = mailbox
+        self._name = name
+        self._fragments = fragments
         self._numbers: list[int] = []
         self._previous: Cursor | None = None
 
@@ -120,7 +126,8 @@ class Chain:
 
     async def sweep(self, appended: Cursor) -> None:
         """Delete old records. The last one of each period is copied first, for forks."""
-        previous, fragments = self._previous, self._fragments
+        previous = self._previous
+        fragments = self._fragments
         if previous and previous.round // fragments < appended.round // fragments:
             key = layout.cursor_key(self._name, previous.round, "past")
             await self._mailbox.put_if_absent(key, canonical(previous))

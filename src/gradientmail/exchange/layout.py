@@ -46,6 +46,7 @@ UPLOADS = "starts/uploads/"
 WANTED = "starts/uploads/wanted.json"
 SEEDS = "seeds/"
 CURSORS = "cursors/"
+CATALOG = "cursors/catalog/"
 UNITS = "units/"
 QUEUE = "queue/"
 QUEUE_OPEN = "queue/open/"
@@ -272,6 +273,11 @@ def parse_seed_key(key: str) -> tuple[int, str] | None:
     """The seed and the learner in a seed's key."""
     match = _SEED.fullmatch(key)
     return (int(match[1]), match[2]) if match else None
+
+
+def catalog_key(slot: int) -> str:
+    """The key of an entry in the run's list of data."""
+    return f"{CATALOG}{slot:04d}.json"
 
 
 def cursor_prefix(name: str) -> str:

@@ -1,13 +1,14 @@
 """Deals a Lightning trainer's data. The trainer iterates its loaders itself."""
 
 import itertools
+import math
 import operator
 from collections.abc import Iterator
 from typing import Any
 
-from gradientmail.data.feed import Feed
-from gradientmail.data.indexed import SamplerFeed
-from gradientmail.data.samplers import has_sampler, has_state, unwrapped
+from gradientmail.data.feed import Feed, FeedOptions
+from gradientmail.data.parts import length_of
+from gradientmail.data.samplers import has_state, indexed_loader
 from gradientmail.data.streams import StreamFeed
 from gradientmail.events.reporting import logger
 from gradientmail.integrations import lightning_internals as internals
@@ -24,7 +25,8 @@ class Stream:
     """A loader of which a node reads only its part, once it has joined."""
 
     def __init__(self, loader: Any) -> None:
-        self.loader, self.batch_size = loader, getattr(loader, "batch_size", None)
+        self.loader = loader
+        self.batch_size = getattr(loader, "batch_size", None)
         self.feed: StreamFeed | None = None
 
     def __iter__(self) -> Iterator[Any]:
@@ -43,14 +45,17 @@ class Stream:
 
 
 def _is_bare(loader: object) -> bool:
-    return not (isinstance(loader, Stream) or has_sampler(unwrapped(loader)))
+    """Whether this is a stream that the user has not wrapped."""
+    return not isinstance(loader, Stream) and indexed_loader(loader) is None
 
 
 class Loaders:
     """The feeds of one training."""
 
     def __init__(self, trainer: Any, session: Session, deal: bool | str) -> None:
-        self._trainer, self._member, self._deal = trainer, member_of(session), deal
+        self._trainer = trainer
+        self._member = member_of(session)
+        self._deal = deal
         self._loaders: list[Any] = []
         self.feeds: list[Feed] = []
         self._has_begun = False
@@ -63,44 +68,51 @@ class Loaders:
         loaders = internals.train_loaders(self._trainer)
         if list(map(id, loaders)) != list(map(id, self._loaders)):
             self.close()
-            self._loaders, self.feeds = [*loaders], [*map(self._open, loaders, range(len(loaders)))]
-            if not self._has_begun:
-                self._restart()
+            self._loaders = list(loaders)
+            restarts = self._must_restart()
+            if restarts:
+                internals.stop_workers(self._trainer)
+            self.feeds = [self._open(loader, number) for number, loader in enumerate(loaders)]
+            if restarts:
+                self._deal_next_pass()
+                internals.restart_loaders(self._trainer)
         self._deal_next_pass()
 
-    def _restart(self) -> None:
+    def _must_restart(self) -> bool:
         """The trainer has fetched its first batches already, so the loaders begin again.
 
         A bare stream could lose those batches, and a resumed loader with a state its place.
         """
         is_restored = self._trainer.global_step and any(map(has_state, self._loaders))
-        if not (is_restored or any(map(_is_bare, self._loaders))):
-            self._deal_next_pass()
-            internals.restart_loaders(self._trainer)
+        return not (self._has_begun or is_restored or any(map(_is_bare, self._loaders)))
 
     def _deal_next_pass(self) -> None:
         for feed in self.feeds:
-            if isinstance(feed, SamplerFeed):
-                feed.deal_next_pass()
+            feed.deal_next_pass()
 
     def _open(self, loader: Any, number: int) -> Feed:
-        deal = f"{self._deal} {number}" if number and isinstance(self._deal, str) else self._deal
-        if isinstance(loader, Stream):
-            feed = open_feed(self._member, loader.loader, deal, 0)
-            loader.feed = feed if isinstance(feed, StreamFeed) else None
-        elif not _is_bare(loader):
-            feed = open_feed(self._member, loader, deal, 0)
-        else:
-            feed = open_feed(self._member, loader, deal=False, done=0)
+        deal = self._deal
+        if _is_bare(loader):
+            deal = False
+        elif number and isinstance(deal, str):
+            deal = f"{deal} {number}"
+        batches = self._trainer.num_training_batches
+        limit = batches if batches < (length_of(loader) or math.inf) else None
+        # Lightning gives a stream no epoch.
+        options = FeedOptions(deal=deal, reshuffle=False, limit=limit)
+        inner = loader.loader if isinstance(loader, Stream) else loader
+        feed = open_feed(self._member, inner, options, accumulation=1)
+        if isinstance(loader, Stream) and isinstance(feed, StreamFeed):
+            loader.feed = feed
+        if _is_bare(loader):
             feed.advice = UNWRAPPED
         return feed
 
     def count_batch(self) -> None:
-        """The node's next step trains on one more batch of each loader."""
+        """Note that the node's next step trains on one more batch of each loader."""
         self._has_begun = True
         for feed in self.feeds:
-            if isinstance(feed, SamplerFeed | StreamFeed):
-                feed.count_batch()
+            feed.count_batch()
 
     def close(self) -> None:
         """Leave the loaders as they were."""

@@ -10,7 +10,6 @@ from typing import Any
 
 from torch import Tensor
 
-from gradientmail.data.feed import Feed
 from gradientmail.data.loaders import checked_deal
 from gradientmail.integrations import lightning_internals as internals
 from gradientmail.integrations import lightning_run
@@ -192,7 +191,7 @@ class LightningHooks:
         undo.callback(self._loaders.close)
         # Data that is not dealt would begin again after a shortened epoch, and its end would never
         # be read. A stream without a length ends its pass with the run's anyway.
-        is_dealt = all(type(feed) is not Feed for feed in self._loaders.feeds)
+        is_dealt = all(feed.is_dealt for feed in self._loaders.feeds)
         if is_dealt and math.isfinite(trainer.num_training_batches):
             self._epochs = LightningEpochs(trainer, position)
             undo.callback(self._epochs.restore_interval)

@@ -21,6 +21,11 @@ def train_loaders(trainer: Any) -> list[Any]:
     return trainer.fit_loop._combined_loader.flattened
 
 
+def stop_workers(trainer: Any) -> None:
+    """End the loaders' persistent workers, which keep the sampler that they began with."""
+    trainer.fit_loop._combined_loader.reset()
+
+
 def restart_loaders(trainer: Any) -> None:
     """Make new iterators, as at the start of an epoch."""
     iter(trainer.fit_loop._data_fetcher)

@@ -27,8 +27,7 @@ except ModuleNotFoundError as error:
     raise MissingExtra("transformers", _package) from error
 
 from gradientmail.algorithm.diloco import Rda
-from gradientmail.data.feed import Feed
-from gradientmail.data.indexed import SamplerFeed
+from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.loaders import checked_deal
 from gradientmail.data.streams import StreamFeed
 from gradientmail.events.metrics import PREFIX
@@ -158,7 +157,7 @@ class GradientMailCallback(TrainerCallback):
         self._open_feed(session, loader, plan)
         # A stream's pass ends with the run's anyway. Data that is not dealt would begin again
         # after a shortened epoch, and its end would never be read.
-        is_dealt = type(self._feed) is not Feed
+        is_dealt = self._feed is not None and self._feed.is_dealt
         epoch_steps = math.ceil(operator.length_hint(loader) / plan.accumulation)
         if is_dealt and epoch_steps and not isinstance(self._feed, StreamFeed):
             self._run_epochs = TransformersEpochs(position, epoch_steps, self._trainer.state)
@@ -170,12 +169,10 @@ class GradientMailCallback(TrainerCallback):
 
     def _open_feed(self, session: Session, loader: Any, plan: Plan) -> None:
         done = 0 if self._trainer.args.ignore_data_skip else plan.done * plan.accumulation
-        self._feed = feed = open_feed(
-            member_of(session), loader, self._deal, done, plan.accumulation
-        )
-        self._wrapped.callback(feed.close)
-        if isinstance(feed, StreamFeed) and hasattr(loader, "set_epoch"):
-            feed.before_pass = loader.set_epoch  # as the trainer does, but by the run's epochs
+        # The trainer gives its loader each epoch, if that takes one.
+        options = FeedOptions(deal=self._deal, reshuffle=hasattr(loader, "set_epoch"), done=done)
+        self._feed = open_feed(member_of(session), loader, options, plan.accumulation)
+        self._wrapped.callback(self._feed.close)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Count the optimizer step; after the last one, leave the run."""
@@ -336,7 +333,7 @@ class GradientMailCallback(TrainerCallback):
 
     def _get_batch_samples(self, method: Method, batches: Any, *a: Any, **kw: Any) -> Any:
         """Read dealt data from the feed. A resumed trainer's own iterator would discard some."""
-        if isinstance(self._feed, SamplerFeed | StreamFeed) and self.session is not None:
+        if self._feed is not None and self._feed.is_dealt and self.session is not None:
             if self._epoch is None or self._epoch[0] is not batches:
                 self._epoch = batches, self._feed.epoch()
             batches = self._epoch[1]

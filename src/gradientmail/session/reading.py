@@ -2,48 +2,55 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
+from weakref import WeakKeyDictionary
 
+from gradientmail.data.assignments import Assignments
 from gradientmail.data.contents import example_hashes
-from gradientmail.data.feed import Feed
+from gradientmail.data.feed import Feed, FeedOptions
+from gradientmail.data.generators import shift_global_seeds
 from gradientmail.data.loaders import feed_for, until_stopping
-from gradientmail.data.positions import Reader
-from gradientmail.data.reseeding import shift_global_seeds
+from gradientmail.data.reader import Reader
 from gradientmail.session.member import Member
+
+_open_assignments = WeakKeyDictionary[Member, list[Assignments]]()
 
 
 def open_feed(
-    member: Member, loader: object, deal: bool | str, done: int | None = None, accumulation: int = 1
+    member: Member, loader: object, options: FeedOptions, accumulation: int | None = None
 ) -> Feed:
-    """All ranks call it. A trainer passes the batches that its checkpoint has ``done``."""
-    seed, samples = member.outlook.seed, member.outlook.samples_seen
-    shift_global_seeds(seed + samples)  # a node that resumes has its old seed again
+    """Begin to read ``loader``, on all ranks. Only a trainer passes its ``accumulation``."""
+    outlook = member.outlook
+    shift_global_seeds(outlook.seed + outlook.samples_seen)  # a node that resumes has its old seed
     reader = Reader(
         dealer=member.dealer,
         board=member.board,
-        seed=seed,
-        samples_seen=samples,
+        seed=outlook.seed,
+        samples_seen=outlook.samples_seen,
         is_stopping=lambda: member.outlook.stopping,
-        is_trainer=done is not None,
-        accumulation=accumulation,
+        open_assignments=_open_assignments.setdefault(member, []),
+        is_trainer=accumulation is not None,
+        accumulation=accumulation or 1,
     )
-    return feed_for(loader, reader, deal, done or 0)
+    return feed_for(loader, reader, options)
 
 
 def note_batch(member: Member, batch: object, feed: Feed | None) -> None:
     """Have the node's first examples compared with those of other nodes."""
-    if (first := member.first_batches).wants_examples and member.dealer is not None:
+    first = member.first_batches
+    if first.wants_examples and member.dealer is not None:
         if feed is not None:
-            first.cursor, first.advice = feed.name, feed.advice
+            first.cursor = feed.name
+            first.advice = feed.advice
         first.add_examples(example_hashes(batch))
 
 
 def batches[T](
-    member: Member, loader: Iterable[T], deal: bool | str, is_stopping: Callable[[], bool]
+    member: Member, loader: Iterable[T], options: FeedOptions, is_stopping: Callable[[], bool]
 ) -> Iterator[T]:
     """The node's batches, epoch after epoch, until ``is_stopping``."""
     if is_stopping():
         return
-    with closing(open_feed(member, loader, deal)) as feed:
+    with closing(open_feed(member, loader, options)) as feed:
         for batch in until_stopping(feed, is_stopping):
             note_batch(member, batch, feed)
             yield batch

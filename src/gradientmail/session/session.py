@@ -13,6 +13,7 @@ from typing import Any, Literal, NoReturn, Self
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend
+from gradientmail.data.feed import FeedOptions
 from gradientmail.data.loaders import checked_deal
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Callback, log_events
@@ -181,18 +182,22 @@ class Session:
 
     # Training
 
-    def batches[T](self, loader: Iterable[T], *, deal: bool | str = True) -> Iterator[T]:
+    def batches[T](
+        self, loader: Iterable[T], *, deal: bool | str = True, reshuffle: bool | None = None
+    ) -> Iterator[T]:
         """Yield this node's batches of ``loader``, epoch after epoch, until it is ``stopping``.
 
         Nodes that have the same data share it, so that an epoch reads each example once. A node
-        that joins or restarts goes on where the commits are. A loader that cannot be dealt, such as
-        one with a weighted sampler, gets an order of the node's own. The global generators of
-        Python, NumPy and PyTorch are shifted by ``seed``. In a group, all ranks call it.
+        that joins or restarts goes on where the commits are. Two loaders that have one order
+        keep one order, so you may zip their batches. The global generators of Python, NumPy and
+        PyTorch are shifted by ``seed``. In a group, all ranks call it.
 
         Args:
             loader: a ``DataLoader``, a sequence of batches, or any other iterable of batches.
             deal: True recognizes the same data by some of its examples. Where that fails, pass a
                 name: nodes share the data that they name alike. False reads all of the loader.
+            reshuffle: whether a stream gets ``set_epoch`` before each pass. By default it does,
+                unless it offers ``take`` and ``skip``, whose split another epoch would change.
 
         Raises:
             ValueError: the loader is empty, or cannot start again.
@@ -204,7 +209,8 @@ class Session:
             self._check_open()
             return self.stopping
 
-        return reading.batches(self._member, loader, checked_deal(deal), is_stopping)
+        options = FeedOptions(deal=checked_deal(deal), reshuffle=reshuffle)
+        return reading.batches(self._member, loader, options, is_stopping)
 
     def step(
         self, *, samples: int, loss: object = None, metrics: Mapping[str, object] | None = None

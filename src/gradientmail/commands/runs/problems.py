@@ -35,15 +35,23 @@ class Problem:
 def problems_of(status: Status, now: float) -> list[Problem]:
     """The problems of a run at the time ``now``; none for a healthy run."""
     if status.progress == 1:
-        return [*_damage(status), *_guarded(status)]
+        return [*_damage(status), *_data(status), *_guarded(status)]
     return [
         *_damage(status),
+        *_data(status),
         *_attendance(status),
         *_guarded(status),
         *_stragglers(status),
         *_stall(status, now),
         *_training(status),
     ]
+
+
+def _data(status: Status) -> Iterator[Problem]:
+    """The newest difference of each kind. It is a notice, since shards differ on purpose."""
+    newest = {difference.kind: str(difference) for difference in status.data_differences}
+    for text in newest.values():
+        yield Problem(text[0].upper() + text[1:], is_notice=True)
 
 
 def _damage(status: Status) -> Iterator[Problem]:

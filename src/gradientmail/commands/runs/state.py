@@ -16,6 +16,8 @@ from gradientmail.commands.runs.records import (
     read_records,
     step_metrics,
 )
+from gradientmail.data.recognizing import read_differences
+from gradientmail.events import DataDiffers
 from gradientmail.exchange import layout
 from gradientmail.exchange.curves import mean_loss, period_limit, period_steps
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss
@@ -86,6 +88,8 @@ class Status:
     """The share of ``total_samples`` that is committed; None without that option."""
     seconds_left: float | None
     """The time to ``total_samples`` at the present speed."""
+    data_differences: tuple[DataDiffers, ...]
+    """The warnings of the nodes whose data differs from what the run had read before."""
     evaluations: tuple[Evaluation, ...]
     """The newest value of each rare metric, held-out losses first."""
 
@@ -157,6 +161,7 @@ async def read_status(
         passed_stop=None if stop else request,
         progress=progress,
         seconds_left=seconds_left,
+        data_differences=await read_differences(exchange.mailbox),
         evaluations=tuple(newest_values(evaluations)),
     )
 

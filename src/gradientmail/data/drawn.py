@@ -1,0 +1,190 @@
+"""Deals a loader with any sampler, by running that sampler.
+
+Every node draws the sampler's own lists of indices, under the same global seeds and epochs, and
+keeps those that it is dealt. Passing over a list loads nothing.
+"""
+
+import copy
+import itertools
+import numbers
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from gradientmail.data import samplers
+from gradientmail.data.assignments import BY_NUMBER, Assignment, Bookmark, Pairing, numbered
+from gradientmail.data.contents import digest
+from gradientmail.data.describing import read_example
+from gradientmail.data.feed import FeedOptions
+from gradientmail.data.generators import RandomScope, generators_of, global_generators
+from gradientmail.data.hand import Piece, Source
+from gradientmail.data.parts import length_of, parts_of
+from gradientmail.data.passes import END, Passes
+from gradientmail.data.probing import PROBES, probe_loader, spread
+from gradientmail.data.reader import Reader
+from gradientmail.data.recognizing import CursorQuery, FoundCursor
+from gradientmail.data.samplers import Sampling
+from gradientmail.exchange.catalog import DataDescription
+
+FIRST_LISTS = 4
+"""Nodes compare so many lists, to see whether their samplers draw the same."""
+MOST_REPEATS = 1024
+REPLAYED_LISTS = 20_000
+"""A node that is further behind leaves out whole passes. Up to here it draws them all, which also
+brings a sampler with a generator of its own to the state that it has on the other nodes."""
+KEPT_INDICES = 2**20
+"""The newest lists are kept up to about so many indices, for positions that other nodes return."""
+
+
+class DrawnOrder:
+    """A list counts as so many positions as the first list of all ranks has indices.
+
+    Nodes with unequal batch sizes thus move through a pass together. If a sampler repeats each
+    list, so that a trainer can reuse what it has generated, the repeats go to one node.
+    """
+
+    bookmark: Bookmark
+
+    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+        """Unless it ``has_joined`` another loader, call ``find_cursor`` and then ``open``."""
+        self._loader = loader
+        self._reader = reader
+        self._options = options
+        self._sampler = samplers.index_sampler(loader)
+        self._pairing = Pairing(BY_NUMBER, self._batches(), loader)
+        joined = reader.join(self._pairing)
+        self.has_joined = joined is not None
+        if joined is not None:
+            self.bookmark = joined
+        self._seed_pass = reader.pass_seeder((options.name, joined.number if joined else 0))
+        parts = parts_of(self._sampler, without=loader.dataset)
+        self._shares_generator = any(part is loader.generator for part in parts)
+        self._scope = RandomScope(global_generators() + generators_of(parts))
+        self._passes = Passes(self._begin_pass)
+        self._kept = deque[Any]()
+        self._kept_indices = 0
+        self._first_lists, repeats = self._look_ahead()
+        size = len(self._indices_in(self._first_lists[0])) if self._first_lists else 1
+        shape = (max(size, 1) * reader.ranks, repeats)
+        self._size, self._repeats = reader.ask_first_rank(lambda _: shape)
+
+    def find_cursor(self, imitation: Sampling | None) -> FoundCursor:
+        """The data's cursor. It may be one of version 0.5.0, if that had an ``imitation``."""
+        return self._reader.find_cursor(lambda: self._query(imitation))
+
+    def open(self, cursor: FoundCursor) -> None:
+        """Begin to claim lists."""
+        per_step = max(self._reader.accumulation // self._repeats, 1) * self._size
+        start = self._options.done // self._repeats * self._size
+        source = Source(cursor.name, length=None, per_batch=per_step, start=start)
+        self.bookmark = self._reader.open(source, self._cut, self._pairing)
+        self._passes.connect(cursor, self.bookmark.assignments.hand, self._size, self._repeats)
+
+    def is_outdated(self) -> bool:
+        """Always False, since the sampler itself follows a change of its data."""
+        return False
+
+    def keys(self) -> Iterator[Any]:
+        """The lists for one pass of the loader: as many as it has, or up to the sampler's end."""
+        batches = self._batches()
+        examples = length_of(self._loader.dataset)
+        for count, number in enumerate(itertools.islice(self.bookmark.upcoming(), batches)):
+            # Running workers do not know the examples that the data set has gained.
+            may_end = batches is None or length_of(self._loader.dataset) != examples
+            with self._scope.entered():
+                key = self._list(number, stops_at_end=may_end and count > 0)
+            if key is END:
+                return
+            yield key
+
+    def _batches(self) -> int | None:
+        return self._options.limit or length_of(self._sampler)
+
+    def _begin_pass(self, number: int) -> Iterable[Any]:
+        self._seed_pass(number)
+        samplers.set_epoch(self._sampler, self._loader.dataset, number)
+        if number and self._shares_generator and not self._loader.persistent_workers:
+            torch = sys.modules["torch"]  # before each pass, the loader draws its workers' seed
+            torch.empty((), dtype=torch.int64).random_(generator=self._loader.generator)
+        lists = map(self._detached, self._sampler)
+        return itertools.islice(lists, self._options.limit)
+
+    def _detached(self, key: Any) -> Any:
+        """A copy of ``key``, since a sampler may fill the same list again."""
+        return list(key) if isinstance(key, Iterator) else copy.copy(key)
+
+    def _look_ahead(self) -> tuple[list[Any], int]:
+        """The first lists, and how often the first one comes in a row."""
+        lists = list[Any]()
+        repeats = 0
+        with self._scope.entered():
+            while len(lists) < FIRST_LISTS or len(lists) == repeats < MOST_REPEATS:
+                key = self._passes.peek()
+                if key is END:
+                    break
+                if repeats == len(lists) and (not lists or digest(key) == digest(lists[0])):
+                    repeats += 1
+                lists.append(key)
+        return lists[:FIRST_LISTS], max(repeats, 1)
+
+    def _list(self, number: int, *, stops_at_end: bool) -> Any:
+        passes = self._passes
+        while passes.position <= number:
+            before = passes.position
+            passes.leap_towards(number, REPLAYED_LISTS)
+            if passes.position != before:
+                self._kept.clear()
+                self._kept_indices = 0
+            key = passes.read()
+            if key is not END:
+                self._keep(key)
+            elif stops_at_end or passes.is_used_up:
+                return END
+        # A list that is no longer kept is replaced by a later one.
+        return self._kept[(number - passes.position) % len(self._kept)]
+
+    def _keep(self, key: Any) -> None:
+        self._kept.append(key)
+        self._kept_indices += length_of(key) or 1
+        while self._kept_indices > KEPT_INDICES and len(self._kept) > 1:
+            self._kept_indices -= length_of(self._kept.popleft()) or 1
+
+    def _cut(self, pieces: Iterator[Piece]) -> Iterator[Assignment]:
+        for group, granted in numbered(pieces, self._size):
+            *repeats, last = range(group * self._repeats, (group + 1) * self._repeats)
+            for number in repeats:
+                yield Assignment(number, 0)
+            yield Assignment(last, granted)
+
+    def _indices_in(self, key: Any) -> list[Any]:
+        """The indices for which the loader asks its data set, to make one batch."""
+        return [key] if self._loader.batch_sampler is None else list(key)
+
+    def _query(self, imitation: Sampling | None) -> CursorQuery:
+        length = length_of(self._loader.dataset)
+        drawn = [index for key in self._first_lists for index in self._indices_in(key)]
+        probe = probe_loader(self._loader, _probed_keys(drawn, length))
+        name = self._options.name
+        data = DataDescription(
+            order="drawn",
+            length=length or 1,
+            fields=probe.fields,
+            name=name,
+            batch_size=self._size,
+            ranks=self._reader.ranks,
+            draws=digest(read_example({"indices": drawn})),
+        )
+        if imitation is None:
+            return CursorQuery(data)
+        legacy_name = digest([name or probe.legacy_name, imitation.order, len(imitation.examples)])
+        return CursorQuery(data, legacy_name, has_legacy_order=False)
+
+
+def _probed_keys(drawn: list[Any], length: int | None) -> list[Any]:
+    """Keys of the form that the sampler has ``drawn``. If possible, no seed changes them."""
+    if length and drawn and isinstance(drawn[0], numbers.Integral):
+        return spread(range(length))
+    if length and drawn and isinstance(drawn[0], list):
+        return [[index] for index in spread(range(length))]
+    return drawn[:PROBES]

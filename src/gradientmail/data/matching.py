@@ -1,0 +1,96 @@
+"""Decides which of a run's data is the same as a node's, and in what other data differs.
+
+In doubt, data counts as the same. Shards that share a cursor repeat some examples early, but the
+same data under two cursors may be read in the same order twice.
+"""
+
+from collections.abc import Sequence
+
+from gradientmail.exchange.catalog import CatalogEntry, DataDescription, Difference, FieldDigest
+
+FLOAT_TOLERANCE = 0.1
+"""This share of the examples may differ in a field of floats, as CPUs round differently."""
+
+
+def partner_of(data: DataDescription, entries: Sequence[CatalogEntry]) -> CatalogEntry | None:
+    """The entry whose cursor deals ``data`` too; None if the data needs a cursor of its own."""
+    alike = [
+        entry
+        for entry in entries
+        if entry.data.order == data.order and is_same_data(data, entry.data)
+    ]
+    # Equal batch sizes and other draws mean other seeds or shards. Other sizes show nothing.
+    comparable = [
+        entry
+        for entry in alike
+        if (entry.data.batch_size, entry.data.ranks) == (data.batch_size, data.ranks)
+    ]
+    if comparable and data.draws:
+        alike = [entry for entry in comparable if entry.data.draws == data.draws]
+    return alike[0] if alike else None
+
+
+def is_same_data(ours: DataDescription, theirs: DataDescription) -> bool:
+    """Whether both have the same length, and the same name or else the same examples."""
+    if (ours.name, ours.length) != (theirs.name, theirs.length):
+        return False
+    return bool(ours.name) or _examples_agree(ours, theirs)
+
+
+def _examples_agree(ours: DataDescription, theirs: DataDescription) -> bool:
+    """The largest field decides. Fields that only one side could read do not count."""
+    compared = _compared(ours, theirs)
+    varied = [field for field in compared if field.size]
+    if not varied:
+        return all(compared.values())
+    largest = max(varied, key=lambda field: field.size)
+    if compared[largest]:
+        return True
+    # A stream is read only once, so its floats may be augmented by a generator out of our reach.
+    exact = [field for field in varied if field.kind != "floats"]
+    return not ours.length and bool(exact) and all(compared[field] for field in exact)
+
+
+def _compared(ours: DataDescription, theirs: DataDescription) -> dict[FieldDigest, bool]:
+    """For each field of ``ours`` that ``theirs`` has too, whether the two agree."""
+    their_hashes = {field.name: field.hashes for field in theirs.fields}
+    compared = dict[FieldDigest, bool]()
+    for field in ours.fields:
+        if field.name in their_hashes:
+            pairs = zip(field.hashes, their_hashes[field.name], strict=False)
+            unequal = [pair for pair in pairs if pair[0] != pair[1]]
+            tolerance = FLOAT_TOLERANCE if field.kind == "floats" else 0.0
+            compared[field] = len(unequal) <= tolerance * len(field.hashes)
+    if ours.fields and theirs.fields and not compared:
+        return dict.fromkeys(ours.fields, False)
+    return compared
+
+
+def difference_from_partner(data: DataDescription, partner: CatalogEntry) -> Difference | None:
+    """What the user should know about data that shares the cursor of ``partner``."""
+    if not _examples_agree(data, partner.data):  # only the user's name has joined them
+        return Difference("examples", partner.learner) if data.length else None
+    differing = [field for field, agrees in _compared(data, partner.data).items() if not agrees]
+    if not data.length:  # a stream's floats may be augmented
+        differing = [field for field in differing if field.kind != "floats"]
+    if not differing:
+        return None
+    return Difference("fields", partner.learner, tuple(field.name for field in differing))
+
+
+def difference_from_others(
+    data: DataDescription, entries: Sequence[CatalogEntry]
+) -> Difference | None:
+    """What the user should know about data that shares no cursor with ``entries``."""
+    others = [entry for entry in entries if entry.data.name == data.name]
+    if not others:
+        return None
+    if not data.length:
+        return Difference("stream", others[0].learner)
+    for entry in others:
+        if is_same_data(data, entry.data):
+            return Difference("order", entry.learner)
+    for entry in others:
+        if entry.data.length == data.length:
+            return Difference("examples", entry.learner)
+    return Difference("length", others[0].learner)

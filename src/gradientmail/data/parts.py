@@ -1,0 +1,51 @@
+"""Finds the objects that a sampler or a data set is made of, whatever they are called."""
+
+from types import ModuleType
+from typing import Any
+
+DEPTH = 6
+MOST_PARTS = 2000
+MOST_ITEMS = 64
+"""A longer list or dict holds examples, and is not searched."""
+
+
+def parts_of(whole: object, without: object = None) -> list[Any]:
+    """``whole`` and the objects in its attributes, nearest first, and each once.
+
+    The search does not enter ``without``, such as the data set that a sampler refers to.
+    """
+    found = {id(whole): whole}
+    level = [whole]
+    for _ in range(DEPTH):
+        members = [member for part in level for member in _members(part) if member is not without]
+        level = []
+        for member in members:
+            is_value = isinstance(member, int | float | str | bytes | type | ModuleType | None)
+            if not is_value and id(member) not in found and len(found) < MOST_PARTS:
+                found[id(member)] = member
+                level.append(member)
+    return list(found.values())
+
+
+def _members(part: Any) -> list[object]:
+    if type(part) in (list, tuple, dict):
+        if len(part) > MOST_ITEMS:
+            return []
+        return list(part.values() if isinstance(part, dict) else part)
+    try:
+        return list(object.__getattribute__(part, "__dict__").values())
+    except AttributeError:
+        return []
+
+
+def has_method(part: object, name: str) -> bool:
+    """Whether the class of ``part`` has this method. A wrapper may name the class inside it."""
+    return callable(getattr(part.__class__, name, None))
+
+
+def length_of(part: Any) -> int | None:
+    """``len(part)``, or None if it has no length."""
+    try:
+        return len(part)
+    except (TypeError, NotImplementedError):
+        return None

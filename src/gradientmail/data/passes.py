@@ -1,0 +1,107 @@
+"""A stream or a sampler, read pass after pass as one endless row of numbered batches."""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from gradientmail.data.hand import Hand
+from gradientmail.data.recognizing import FoundCursor
+
+END = object()
+"""Stands between two passes."""
+
+
+class Pass(NamedTuple):
+    """A pass that was read to its end."""
+
+    number: int
+    start: int
+    """The number of its first batch."""
+    batches: int
+
+
+class Passes:
+    """Reads forwards. Once it knows where one pass lies, it can leave out whole passes."""
+
+    def __init__(self, begin: Callable[[int], Iterable[Any]]) -> None:
+        """``begin`` gets the number of a pass, and returns its batches."""
+        self._begin = begin
+        self.number = 0
+        """The present pass."""
+        self.position = 0
+        """The number of the next batch."""
+        self.is_used_up = False
+        """Whether a pass was empty."""
+        self._start = 0
+        self._known: Pass | None = None
+        self._batches: Iterator[Any] | None = None
+        self._peeked = deque[Any]()
+        self._hand: Hand | None = None
+        self._size = 1
+        self._repeats = 1
+
+    def connect(self, cursor: FoundCursor, hand: Hand | None, size: int, repeats: int = 1) -> None:
+        """Learn of other nodes' passes, and tell them of these.
+
+        The cursor counts ``size`` positions for ``repeats`` batches.
+        """
+        self._hand = hand
+        self._size = size
+        self._repeats = repeats
+        if cursor.last_pass is not None:
+            number, (start, stop) = cursor.last_pass
+            batches = max((stop - start) * repeats // size, 1)
+            self._known = Pass(number, start * repeats // size, batches)
+
+    def peek(self) -> Any:
+        """Look one batch further into the first pass. ``read`` still returns that batch."""
+        self._peeked.append(self._fetch())
+        return self._peeked[-1]
+
+    def read(self) -> Any:
+        """The next batch, or ``END``. Only the call after an ``END`` begins the next pass."""
+        batch = self._peeked.popleft() if self._peeked else self._fetch()
+        if batch is not END:
+            self.position += 1
+        elif self.position == self._start:
+            self.is_used_up = True
+        else:
+            self._note_pass()
+            self._move_to(self.number + 1, self.position)
+        return batch
+
+    def leap_towards(self, wanted: int, least: int = 0) -> None:
+        """Go to the pass of batch ``wanted``, if that is a pass and ``least`` batches away.
+
+        The passes in between are taken to be as long as the known one.
+        """
+        known = self._known
+        if known is not None and wanted - self.position >= max(known.batches, least):
+            later = (wanted - known.start) // known.batches
+            if known.number + later > self.number:
+                self._move_to(known.number + later, known.start + later * known.batches)
+
+    def close(self) -> None:
+        """Let go of the present pass, and so of a loader's workers."""
+        self._batches = None
+        self._peeked.clear()
+
+    def _fetch(self) -> Any:
+        if self._batches is None:
+            self._batches = iter(self._begin(self.number))
+        return next(self._batches, END)
+
+    def _move_to(self, number: int, start: int) -> None:
+        self.close()
+        self.number = number
+        self.position = start
+        self._start = start
+
+    def _note_pass(self) -> None:
+        if self._known is not None and self._known.number > self.number:
+            return
+        self._known = Pass(self.number, self._start, self.position - self._start)
+        if self._hand is not None:
+            start = self._start * self._size // self._repeats
+            stop = self.position * self._size // self._repeats
+            self._hand.last_pass = (self.number, (start, stop))

@@ -1,0 +1,156 @@
+"""Deals a loader whose sampler gives each example once. A position is one example.
+
+So nodes with unequal batch sizes share a pass exactly, and a shuffle takes no memory.
+"""
+
+import itertools
+import math
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from gradientmail.data import samplers
+from gradientmail.data.assignments import BY_NUMBER, Assignment, Bookmark, Pairing, numbered
+from gradientmail.data.contents import digest
+from gradientmail.data.feed import FeedOptions
+from gradientmail.data.hand import Piece, Source
+from gradientmail.data.probing import probe_loader, spread
+from gradientmail.data.reader import Reader
+from gradientmail.data.recognizing import CursorQuery, FoundCursor
+from gradientmail.data.samplers import Batching, Sampling
+from gradientmail.exchange.catalog import DataDescription
+
+
+class PlainOrder:
+    """The keyed shuffle, or the data's own order.
+
+    An unshuffled loader keeps its very batches, since its user may have sorted the data for them.
+    Only a node with another batch size than the cursor's first node cuts them anew.
+    """
+
+    def __init__(
+        self,
+        loader: Any,
+        reader: Reader,
+        options: FeedOptions,
+        batching: Batching,
+        sampling: Sampling,
+        cursor: FoundCursor | None = None,
+    ) -> None:
+        self._loader = loader
+        self._reader = reader
+        self._options = options
+        self._batching = batching
+        self._sampling = sampling
+        self._sizes = self._present_sizes()
+        self._is_sequential = sampling.order == "sequential"
+        self._batches = len(loader)
+        self._batch_positions = max(sampling.positions_in(batching.size), sampling.chunk)
+        self._length = len(sampling.examples)
+        if self._is_sequential and options.limit:
+            self._batches = min(self._batches, options.limit)
+            self._length = min(self._length, options.limit * self._batch_positions)
+        self._pass_indices = min(len(batching.sampler), self._batches * batching.size)
+        """The number of indices that the loader takes from its sampler in a pass."""
+        joined = None if cursor else reader.join(*self._pairings())
+        self.bookmark = joined or self._open(cursor or reader.find_cursor(self._query))
+
+    def is_outdated(self) -> bool:
+        """Whether the data set or the batch size has changed, and with it the order."""
+        return self._sizes != self._present_sizes()
+
+    def keys(self) -> Iterator[list[Any]]:
+        """The lists of indices for one pass of the loader."""
+        examples = self._sampling.examples
+        is_numbered = self.bookmark.assignments.pairing.order == BY_NUMBER
+        for batch in itertools.islice(self.bookmark.upcoming(), self._batches):
+            places = self._places_in(batch) if is_numbered else batch
+            yield [examples[place] for place in self._batching.own(places)]
+
+    def _present_sizes(self) -> tuple[int, int]:
+        return len(self._batching.sampler), len(self._loader)
+
+    def _pairings(self) -> list[Pairing]:
+        """The ways in which this loader can be dealt: by examples, and perhaps by batches."""
+        sampler = self._batching.sampler
+        shape = (self._sampling.order, self._length, self._batching.size)
+        pairing = partial(Pairing, batches=self._batches, loader=self._loader)
+        if self._is_sequential:
+            return [pairing(shape), pairing(BY_NUMBER)]
+        if attribute := samplers.seed_attribute(sampler):
+            return [pairing((shape, getattr(sampler, attribute)))]
+        if sampler.generator is None:
+            return [pairing(None)]
+        return [pairing((shape, sampler.generator.initial_seed()), generator=sampler.generator)]
+
+    def _query(self) -> CursorQuery:
+        keys: list[Any] = spread(self._sampling.examples)
+        if self._loader.batch_sampler is None:  # the data set is indexed by lists
+            keys = [[key] for key in keys]
+        probe = probe_loader(self._loader, keys)
+        name = self._options.name
+        order = self._sampling.order
+        size = self._batch_positions if self._is_sequential else 1
+        data = DataDescription(order, self._length, probe.fields, name, size)
+        return CursorQuery(data, digest([name or probe.legacy_name, order, self._length]))
+
+    def _open(self, cursor: FoundCursor) -> Bookmark:
+        done = self._options.done % self._batches
+        source = Source(
+            cursor.name,
+            length=None if self._is_sequential else self._length,
+            per_batch=self._batch_positions,
+            start=self._sampling.positions_in(done * self._batching.size),
+        )
+        by_examples, *by_batches = self._pairings()
+        if cursor.is_inherited:
+            return self._reader.open(source, partial(self._recut, block=1), by_examples)
+        if by_batches and cursor.batch_size == self._batch_positions:
+            return self._reader.open(source, self._whole_batches, by_batches[0])
+        return self._reader.open(source, partial(self._recut, block=cursor.batch_size), by_examples)
+
+    def _whole_batches(self, pieces: Iterator[Piece]) -> Iterator[Assignment]:
+        return numbered(pieces, self._batch_positions, self._length, self._batches)
+
+    def _places_in(self, number: int) -> list[int]:
+        """The places that the sampler yields for the unshuffled loader's batch ``number``."""
+        start = number % self._batches * self._batching.size
+        stop = min(start + self._batching.size, self._pass_indices)
+        [rank] = self._sampling.picks
+        return [
+            (index * self._sampling.chunk + rank) % self._length for index in range(start, stop)
+        ]
+
+    def _recut(self, pieces: Iterator[Piece], block: int) -> Iterator[Assignment]:
+        """Batches of this loader's sizes. The cursor deals ``block`` examples at a time."""
+        picked = self._picked(self._examples(pieces, block))
+        while True:
+            one_pass = itertools.islice(picked, self._pass_indices)
+            for batch in itertools.batched(one_pass, self._batching.size):
+                places = [place for place, _ in batch]
+                yield Assignment(places, sum(granted for _, granted in batch))
+
+    def _examples(self, pieces: Iterator[Piece], block: int) -> Iterator[tuple[int, int]]:
+        """The position of each example, with the granted positions that it uses up."""
+        kept = self._length
+        if self._batching.drop_last and kept > self._batch_positions:
+            kept -= kept % self._batch_positions
+        blocks = math.ceil(kept / block)
+        for number, granted in numbered(pieces, block, self._length, blocks):
+            pass_number, index = divmod(number, blocks)
+            start = pass_number * self._length + index * block
+            stop = min(start + block, (pass_number + 1) * self._length)
+            for position in range(start, stop - 1):
+                yield position, 0
+            yield stop - 1, granted
+
+    def _picked(self, examples: Iterator[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+        """The places that this rank's sampler yields, each with its granted positions."""
+        sampling = self._sampling
+        for chunk in itertools.batched(examples, sampling.chunk):
+            *places, last = (
+                sampling.place(chunk[pick][0], self._length) for pick in sampling.picks
+            )
+            for place in places:
+                yield place, 0
+            yield last, sum(granted for _, granted in chunk)

@@ -1,0 +1,103 @@
+"""Finds the cursor of a node's data in the run's catalog, or enters the data there."""
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from gradientmail.data import matching
+from gradientmail.data.contents import digest
+from gradientmail.events import DataDiffers, Event
+from gradientmail.exchange import layout
+from gradientmail.exchange.catalog import Catalog, CatalogEntry, DataDescription
+from gradientmail.exchange.cursors import Chain, Span
+from gradientmail.exchange.fields import canonical
+from gradientmail.mailbox.base import Mailbox
+
+
+class CursorQuery(NamedTuple):
+    """The data for which a loop needs a cursor."""
+
+    data: DataDescription
+    legacy_name: str = ""
+    """The name of the cursor that version 0.5.0 would use; empty if it would use none."""
+    has_legacy_order: bool = True
+    """Whether that version reads a new cursor's positions as this one does."""
+
+    def new_name(self, taken: Sequence[str] = ()) -> str:
+        """The name for a new cursor. Where possible, nodes of version 0.5.0 find it too."""
+        if self.legacy_name and self.has_legacy_order and self.legacy_name not in taken:
+            return self.legacy_name
+        return digest(canonical(self.data))
+
+
+class FoundCursor(NamedTuple):
+    """The cursor that deals a loop's data."""
+
+    name: str
+    batch_size: int
+    """The batch size of the node that has begun the cursor."""
+    is_inherited: bool = False
+    """Whether version 0.5.0 has begun it."""
+    last_pass: tuple[int, Span] | None = None
+    """As in ``Cursor``."""
+
+
+class Recognizer:
+    """Answers the queries of one node, on the loop's thread."""
+
+    def __init__(self, mailbox: Mailbox, learner: str, announce: Callable[[Event], None]) -> None:
+        self._mailbox = mailbox
+        self._learner = learner
+        self._announce = announce
+        self._catalog = Catalog(mailbox)
+        self._own_cursors = set[str]()
+        self._told_kinds = set[str]()
+
+    async def find(self, query: CursorQuery, chain_of: Callable[[str], Chain]) -> FoundCursor:
+        """Find or name the cursor, and warn if the data differs from what the run has read."""
+        while True:
+            entries = await self._catalog.read()
+            stored = next((entry for entry in entries if entry.data == query.data), None)
+            entry = stored or await self._new_entry(query, entries)
+            if stored or await self._catalog.append(entry):
+                break
+        self._own_cursors.add(entry.cursor)
+        event = event_of(entry, self._learner)
+        if event is not None and event.kind not in self._told_kinds:
+            self._told_kinds.add(event.kind)
+            self._announce(event)
+        first = next((other for other in entries if other.cursor == entry.cursor), entry)
+        cursor = await chain_of(entry.cursor).newest(lambda _: None)  # the first claim reports it
+        last_pass = None if cursor is None else cursor.last_pass
+        return FoundCursor(entry.cursor, first.data.batch_size, entry.inherited, last_pass)
+
+    async def _new_entry(self, query: CursorQuery, entries: Sequence[CatalogEntry]) -> CatalogEntry:
+        data = query.data
+        taken = [entry.cursor for entry in entries]
+        partner = matching.partner_of(data, entries)
+        if partner is not None:
+            difference = None
+            if partner.cursor not in self._own_cursors:
+                difference = matching.difference_from_partner(data, partner)
+            return CatalogEntry(self._learner, data, partner.cursor, partner.inherited, difference)
+        may_inherit = query.legacy_name and query.legacy_name not in taken
+        if may_inherit and await self._mailbox.list(layout.cursor_prefix(query.legacy_name)):
+            return CatalogEntry(self._learner, data, query.legacy_name, inherited=True)
+        others = [entry for entry in entries if entry.cursor not in self._own_cursors]
+        difference = matching.difference_from_others(data, others)
+        if difference and await self._mailbox.list(layout.QUEUE_OPEN):
+            difference = None  # a queue gives each node other files
+        return CatalogEntry(self._learner, data, query.new_name(taken), difference=difference)
+
+
+def event_of(entry: CatalogEntry, learner: str) -> DataDiffers | None:
+    """The warning for a ``learner`` that has the data of ``entry``, if that data draws one."""
+    found = entry.difference
+    if found is None:
+        return None
+    return DataDiffers(learner=learner, other=found.other, kind=found.kind, fields=found.fields)
+
+
+async def read_differences(mailbox: Mailbox) -> tuple[DataDiffers, ...]:
+    """The warnings that the run's catalog records, oldest first."""
+    entries = await Catalog(mailbox).read()
+    return tuple(filter(None, (event_of(entry, entry.learner) for entry in entries)))

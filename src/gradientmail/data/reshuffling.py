@@ -1,0 +1,32 @@
+"""Gives a stream its epoch, unless that may move examples between its splits."""
+
+import sys
+from typing import Any
+
+from gradientmail.data.parts import has_method, parts_of
+
+
+def set_stream_epoch(loader: Any, epoch: int, reshuffle: bool | None) -> None:
+    """Call ``set_epoch`` as a script would. With ``reshuffle=None``, only where that is safe."""
+    data = sys.modules.get("torch.utils.data")
+    stream = loader
+    if data is not None and isinstance(loader, data.DataLoader):
+        if hasattr(loader, "set_epoch"):  # a prepared loader would set an epoch of its own
+            loader.set_epoch(epoch)
+            return
+        stream = loader.dataset
+    if not has_method(stream, "set_epoch"):
+        return
+    if reshuffle is None:
+        reshuffle = not _may_be_split(stream)
+    if reshuffle:
+        stream.set_epoch(epoch)
+
+
+def _may_be_split(stream: object) -> bool:
+    """Whether a part of ``stream`` can be cut by position, after it was shuffled by epoch.
+
+    Its interface does not tell whether it was. If so, each epoch would cut off other examples.
+    """
+    methods = ("set_epoch", "take", "skip")
+    return any(all(has_method(part, name) for name in methods) for part in parts_of(stream))

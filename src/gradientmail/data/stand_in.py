@@ -1,0 +1,80 @@
+"""Makes one pass of a ``DataLoader`` read our lists of indices, and leaves the loader as it was.
+
+A ``DataLoader`` refuses a new sampler, since its running iterators would not follow. So a stand-in
+is written into its ``__dict__``, only until the pass has begun.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+from weakref import WeakValueDictionary
+
+from gradientmail.data.samplers import sampler_attribute
+
+
+class StandIn:
+    """Behaves as the loader's sampler, except in the one pass for which it is installed."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+        self._attribute = sampler_attribute(loader)
+        self._sampler = getattr(loader, self._attribute)
+        self._keys: Callable[[], Iterator[Any]] | None = None
+        self._overrides: dict[str, object] = {self._attribute: self}
+        self._replaced: dict[str, object] = {}
+        if loader.persistent_workers and not self._reaches_workers():
+            self._overrides["persistent_workers"] = False
+
+    def _reaches_workers(self) -> bool:
+        """Start the persistent workers. If they run already, they keep their own sampler."""
+        self.install(lambda: iter(()))
+        try:
+            next(iter(self._loader), None)
+            return self._keys is None
+        finally:
+            self.withdraw()
+
+    def install(self, keys: Callable[[], Iterator[Any]]) -> None:
+        """Let the loader's next pass make one batch from each item of ``keys()``."""
+        self.withdraw()
+        attributes = vars(self._loader)
+        self._keys = keys
+        self._replaced = {name: attributes[name] for name in self._overrides}
+        attributes.update(self._overrides)
+
+    def withdraw(self) -> None:
+        """Put the loader's own sampler back."""
+        vars(self._loader).update(self._replaced)
+        self._replaced = {}
+        self._keys = None
+
+    def __iter__(self) -> Iterator[Any]:
+        keys = self._keys
+        self.withdraw()
+        yield from self._sampler if keys is None else keys()
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sampler, name)
+
+    @property
+    def __class__(self) -> type:
+        """Wrappers ask ``isinstance`` which of a loader's samplers makes its batches."""
+        return type(self._sampler)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """A spawned worker gets the loader too, if its data set refers to the trainer."""
+        return next, (iter([self._sampler]),)
+
+
+_by_loader = WeakValueDictionary[int, StandIn]()
+
+
+def stand_in_for(loader: Any) -> StandIn:
+    """The loader's one stand-in. Persistent workers keep theirs from one loop to the next."""
+    stand_in = _by_loader.get(id(loader))
+    if stand_in is None:
+        stand_in = StandIn(loader)
+        _by_loader[id(loader)] = stand_in
+    return stand_in

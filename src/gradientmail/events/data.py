@@ -1,0 +1,43 @@
+"""The warning for data that differs between nodes."""
+
+from logging import WARNING
+
+from gradientmail.events.base import Event, event_class, shown_names
+
+_OWN_SHARD = 'If each node has data of its own, say so by another deal="name" on each'
+_LEAK = (
+    "If the script splits off a validation set, nodes may train on each other's, and its metrics "
+    "are too good: sort the files, give the split one seed, and begin a new run"
+)
+_EXPLANATIONS = {
+    "fields": "has the same examples, but other values in the field {fields}. If that holds labels "
+    "or tokens, the nodes teach the model different things: number them alike, as by "
+    "sorted(names), and begin a new run. A field that the model does not see is harmless",
+    "examples": f"has as many examples, but others or in another order. {_LEAK}. {_OWN_SHARD}",
+    "length": f"has another number of examples, so it is not shared. {_LEAK}. {_OWN_SHARD}",
+    "order": "has the same examples, but its sampler draws other batches, so some come twice. Give "
+    f"all nodes the same sampler and seed. {_LEAK}. {_OWN_SHARD}",
+    "stream": "is a stream that begins otherwise, so this node reads all of it from its start. "
+    "Give it one seed, and its loader the same workers, ranks and batch size. In place of a "
+    "generator around a DataLoader, pass the DataLoader itself. If only its augmentation differs, "
+    f'pass the same deal="name" everywhere. {_OWN_SHARD}',
+}
+
+
+@event_class(WARNING)
+class DataDiffers(Event):
+    """This node's data differs from what the run has read: in its labels, examples or order."""
+
+    learner: str
+    other: str
+    """The node that has read the other data. It may be an earlier process of ``learner``."""
+    kind: str
+    """``fields``, ``examples``, ``length``, ``order`` or ``stream``."""
+    fields: tuple[str, ...] = ()
+    """With the kind ``fields``, their keys, or their indices in an example that is a tuple."""
+
+    def __str__(self) -> str:
+        explanation = _EXPLANATIONS.get(self.kind, "differs")
+        fields = shown_names([ascii(name) for name in self.fields]) if self.fields else ""
+        subject = f"compared with what {self.other} has read before, the data of {self.learner}"
+        return f"{subject} {explanation.format(fields=fields)}"

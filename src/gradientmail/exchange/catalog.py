@@ -1,0 +1,124 @@
+"""The run's list of the data that its nodes have read, and of the cursor that deals each.
+
+Entries are numbered, and each is created once. So of two nodes that bring the same data at the same
+time, one names the cursor and the other finds that name. An entry holds hashes, never examples.
+"""
+
+import asyncio
+from dataclasses import dataclass
+from typing import Annotated
+
+from gradientmail.errors import ProtocolError
+from gradientmail.exchange import layout
+from gradientmail.exchange.fields import (
+    annotated,
+    any_text,
+    boolean,
+    canonical,
+    integer,
+    parse,
+    sequence,
+    text,
+)
+from gradientmail.exchange.records import ROUND_LIMIT
+from gradientmail.mailbox.base import Mailbox, get_at_most
+
+SLOTS = 64
+"""A run keeps so many entries. Further data is shared only if it looks exactly the same."""
+
+_Text = Annotated[str, any_text]
+_Count = Annotated[int, integer()]
+
+
+@dataclass(frozen=True, slots=True)
+class FieldDigest:
+    """One field of the probed examples, such as the image or the label."""
+
+    name: _Text
+    kind: _Text
+    """``text``, ``integers`` or ``floats``."""
+    size: _Count
+    """The bytes of its values when compressed; 0 if it is the same in all examples."""
+    hashes: Annotated[tuple[int, ...], sequence(integer())]
+    """One for each probed example."""
+
+
+@dataclass(frozen=True, slots=True)
+class DataDescription:
+    """A loader's data, and how it is read."""
+
+    order: _Text
+    """How positions become batches. Nodes share a cursor only if they agree on this."""
+    length: _Count
+    """The number of examples; 0 for a stream."""
+    fields: Annotated[tuple[FieldDigest, ...], sequence(annotated(FieldDigest))]
+    name: _Text = ""
+    """The user's argument ``deal``, if that is a name."""
+    batch_size: Annotated[int, integer(1)] = 1
+    """The positions in a batch of all ranks, where the order depends on that."""
+    ranks: _Count = 1
+    draws: _Text = ""
+    """A digest of the first indices of a sampler that is run, at this batch size and ranks."""
+
+
+def _is_cursor_name(name: str) -> bool:
+    return layout.parse_cursor_key(layout.cursor_key(name, 0)) is not None
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """How an entry's data differs from that of an earlier entry. ``DataDiffers`` has the kinds."""
+
+    kind: _Text
+    other: _Text
+    """The learner of the earlier entry."""
+    fields: Annotated[tuple[str, ...], sequence(any_text)] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class CatalogEntry:
+    """Data that ``learner`` was the first to bring."""
+
+    learner: _Text
+    data: Annotated[DataDescription, annotated(DataDescription)]
+    cursor: Annotated[str, text(_is_cursor_name, "32 hexadecimal digits")]
+    inherited: Annotated[bool, boolean] = False
+    """Whether the cursor is older than the catalog, and so has the order of version 0.5.0."""
+    difference: Annotated[Difference | None, annotated(Difference)] = None
+
+
+_read = annotated(CatalogEntry)
+
+
+class Catalog:
+    """Reads each entry once, and ignores damaged ones. Call ``read`` before each ``append``."""
+
+    def __init__(self, mailbox: Mailbox) -> None:
+        self._mailbox = mailbox
+        self._keys = [layout.catalog_key(slot) for slot in range(SLOTS)]
+        self._entries: dict[str, CatalogEntry | None] = {}
+
+    async def read(self) -> list[CatalogEntry]:
+        """All entries, oldest first."""
+        stored = set(await self._mailbox.list(layout.CATALOG))
+        new = [key for key in self._keys if key in stored and key not in self._entries]
+        await asyncio.gather(*map(self._fetch, new))
+        return list(filter(None, map(self._entries.get, self._keys)))
+
+    async def append(self, entry: CatalogEntry) -> bool:
+        """Store ``entry``, unless the catalog is full. False if another node was quicker."""
+        free = [key for key in self._keys if key not in self._entries]
+        if not free:
+            return True
+        if await self._mailbox.put_if_absent(free[0], canonical(entry)):
+            self._entries[free[0]] = entry
+            return True
+        await self._fetch(free[0])
+        return False
+
+    async def _fetch(self, key: str) -> None:
+        try:
+            data = await get_at_most(self._mailbox, key, ROUND_LIMIT)
+            self._entries[key] = None if data is None else _read(parse(data, key, ROUND_LIMIT), key)
+        except ProtocolError:
+            self._entries[key] = None

@@ -1,0 +1,106 @@
+"""Which data counts as the same, and what nodes and ``status`` say about data that differs."""
+
+import random
+
+import numpy as np
+import pytest
+import torch
+from tests.data.test_loaders import ALL, Stream, life
+from tests.session.models import Events
+from torch.utils.data import DataLoader
+
+import gradientmail as gm
+from gradientmail.commands import main
+from gradientmail.data.probing import probe
+from gradientmail.events import DataDiffers
+from gradientmail.exchange import layout
+
+INPUTS = torch.randn(120, 8, generator=torch.Generator().manual_seed(0))
+
+
+def table(rows=ALL, labels=(0, 1, 2), folder="here"):
+    return [
+        {"row": row, "x": INPUTS[row], "label": labels[row % 3], "path": f"{folder}/{row}.png"}
+        for row in rows
+    ]
+
+
+class Noisy(list):
+    """Its largest fields tell nothing about it."""
+
+    def __getitem__(self, index):
+        return {
+            "row": super().__getitem__(index),
+            "noise": torch.rand(99),
+            "places": torch.arange(99),
+        }
+
+
+def second_node(store, first, second, deals=(True, True)):
+    """The first batch of a node that comes after another has read two, and its warnings."""
+    life(store, DataLoader(first, 2), 2, deals[0], learner_id="a")
+    events = Events()
+    read = life(store, DataLoader(second, 2), 1, deals[1], learner_id="b", callbacks=[events])
+    return read, [(event.kind, *event.fields) for event in events.of(DataDiffers)]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "read", "told"),
+    [
+        (table(), table(folder="/mnt/other disk"), [4, 5], []),
+        (table(), table(labels=(2, 0, 1)), [4, 5], [("fields", "label")]),
+        (table(), table(range(60, 120)), [60, 61], [("examples",)]),
+        (table(), table(range(60, 99)), [60, 61], [("length",)]),
+        (Noisy(ALL), Noisy(range(60, 120)), [60, 61], [("examples",)]),
+        (Stream(table()), Stream(table(labels=(2, 0, 1))), [4, 5], [("fields", "label")]),
+        (Stream(table()), Stream(table(range(60, 120))), [60, 61], [("stream",)]),
+    ],
+    ids=["paths", "labels", "split", "length", "noise", "labels of a stream", "another stream"],
+)
+def test_a_node_and_status_say_what_differs(first, second, read, told, tmp_path, capsys):
+    assert second_node(tmp_path, first, second) == (read, told)
+    main(["status", str(tmp_path)])
+    assert capsys.readouterr().out.count("what a has read") == len(told)
+
+
+@pytest.mark.parametrize(
+    ("deals", "expected"), [("xx", ([64, 65], [("examples",)])), ("xy", ([60, 61], []))]
+)
+def test_one_name_hides_no_other_split_and_two_names_declare_shards(deals, expected):
+    assert second_node(gm.MemoryMailbox(), table(), table(range(60, 120)), deals) == expected
+
+
+def test_a_fork_still_recognizes_the_data(tmp_path):
+    life(tmp_path / "old", DataLoader(table(), 2), 2)
+    assert main(["fork", str(tmp_path / "old"), str(tmp_path / "new")]) == 0
+    assert life(tmp_path / "new", DataLoader(table(folder="there"), 2), 1) == [4, 5]
+
+
+def test_a_damaged_entry_is_passed_over(tmp_path):
+    life(tmp_path, DataLoader(table(), 2), 2)
+    (tmp_path / layout.catalog_key(0)).unlink()
+    (tmp_path / layout.catalog_key(0)).write_text("{")
+    assert life(tmp_path, DataLoader(table(), 2), 1) == [4, 5]
+
+
+def test_an_example_that_cannot_be_probed_stops_nothing():
+    class Broken(list):
+        def __getitem__(self, index):
+            return index // (index < 30)
+
+    assert second_node(gm.MemoryMailbox(), Broken(ALL), Broken(ALL)) == ([4, 5], [])
+
+
+def test_probing_changes_no_generator():
+    class Drawing:
+        def __init__(self):
+            self.own = np.random.default_rng(5)
+            random.seed(5)
+            torch.manual_seed(5)
+
+        def __getitem__(self, index):
+            return self.own.random(), random.random(), torch.rand(1).item()
+
+    expected = Drawing()[0]
+    assert len(probe(data := Drawing(), range(5)).fields) == 3
+    assert data[0] == expected
