@@ -29,13 +29,6 @@ def test_the_snippet_trains(heading, monkeypatch, wandb):
     module, loader = Module(), DataLoader(rows(40), 2)
     optimizer = module.configure_optimizers()
 
-    def train(session):
-        for batch in loader:
-            loss = module.model(**batch).loss
-            loss.backward()
-            optimizer.step()
-            session.step(samples=2, loss=loss)
-
     names = {
         "model": module.model,
         "module": module,
@@ -44,7 +37,6 @@ def test_the_snippet_trains(heading, monkeypatch, wandb):
         "dataset": Dataset.from_list(rows(32)),
         "texts": Dataset.from_list([{"text": "a b c"}] * 32),
         "tokenizer": kit.tokenizer(),
-        "train": train,
     }
     exec(kit.snippet(heading).replace("100_000", "100"), names)
 
