@@ -80,7 +80,7 @@ class GradientMailCallback(TrainerCallback):
 
     _deal: bool | str = True
     _feed: Feed | None = None
-    _epoch: tuple[object, Iterator[Any]] | None = None
+    _iterators: tuple[object, Iterator[Any]] | None = None
     """The trainer's iterator over this epoch, and the one that is read in its place."""
     _run_epochs: TransformersEpochs | None = None
     _own_epoch = 0.0
@@ -101,8 +101,9 @@ class GradientMailCallback(TrainerCallback):
         self._deal = checked_deal(deal)
         self._trainer: Any = None
         self._wrapped = ExitStack()
+        """Takes back what a training has changed in the trainer."""
         self._loss: torch.Tensor | None = None
-        self._uncounted = False
+        self._is_batch_uncounted = False
         """Whether the present micro-batch has yet to be counted."""
         self._stop_postponed = False
         self._may_break_off = False
@@ -299,7 +300,7 @@ class GradientMailCallback(TrainerCallback):
         self._loss = None
         self._saved_at = -1
         self._own_epoch = 0.0
-        self._uncounted = False
+        self._is_batch_uncounted = False
         self._stop_postponed = False
         # Put this callback after the others, so that it sees their requests to stop, but before
         # those that print. Make a new list, because the trainer is iterating over the old one.
@@ -326,28 +327,30 @@ class GradientMailCallback(TrainerCallback):
     def _detach(self) -> None:
         self._trainer = None
         self._feed = None
-        self._epoch = None
+        self._iterators = None
         self._run_epochs = None
         self._wrapped.close()
         self._member.abandon()
 
-    def _get_batch_samples(self, method: Method, batches: Any, *a: Any, **kw: Any) -> Any:
+    def _get_batch_samples(self, method: Method, batches: Any, *args: Any, **kwargs: Any) -> Any:
         """Read dealt data from the feed. A resumed trainer's own iterator would discard some."""
         if self._feed is not None and self._feed.is_dealt and self.session is not None:
-            if self._epoch is None or self._epoch[0] is not batches:
-                self._epoch = batches, self._feed.epoch()
-            batches = self._epoch[1]
-        return method(batches, *a, **kw)
+            if self._iterators is None or self._iterators[0] is not batches:
+                self._iterators = batches, self._feed.epoch()
+            batches = self._iterators[1]
+        return method(batches, *args, **kwargs)
 
-    def _training_step(self, method: Method, model: Any, inputs: Any, *a: Any, **kw: Any) -> Any:
+    def _training_step(
+        self, method: Method, model: Any, inputs: Any, *args: Any, **kwargs: Any
+    ) -> Any:
         """Count a micro-batch, and add its share of the step's loss."""
         try:
             # A trainer that generates completions gets a list of prompts here. It builds the batch
             # later, so counting must wait.
-            self._uncounted = not isinstance(inputs, Mapping)
-            if not self._uncounted:
+            self._is_batch_uncounted = not isinstance(inputs, Mapping)
+            if not self._is_batch_uncounted:
                 self._member.count(inputs, self._feed)
-            loss = method(model, inputs, *a, **kw)
+            loss = method(model, inputs, *args, **kwargs)
             self._count_late(inputs)
         except BaseException as error:  # the trainer does not notify callbacks of exceptions
             self._member.abandon(error)
@@ -356,45 +359,47 @@ class GradientMailCallback(TrainerCallback):
         self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
         return loss
 
-    def _compute_loss(self, method: Method, model: Any, inputs: Any, *a: Any, **kw: Any) -> Any:
+    def _compute_loss(
+        self, method: Method, model: Any, inputs: Any, *args: Any, **kwargs: Any
+    ) -> Any:
         self._count_late(inputs)
-        return method(model, inputs, *a, **kw)
+        return method(model, inputs, *args, **kwargs)
 
     def _count_late(self, inputs: object) -> None:
-        if self._uncounted:
-            self._uncounted = False
+        if self._is_batch_uncounted:
+            self._is_batch_uncounted = False
             self._member.count(inputs, self._feed)
 
-    def _log(self, method: Method, logs: dict[str, float], *a: Any, **kw: Any) -> Any:
+    def _log(self, method: Method, logs: dict[str, float], *args: Any, **kwargs: Any) -> Any:
         """Add the run's metrics to the trainer's logs, before any logger gets them."""
         metrics = self._member.metrics() if "loss" in logs or "train_loss" in logs else {}
         logs.update(metrics)
-        result = method(logs, *a, **kw)
+        result = method(logs, *args, **kwargs)
         logs.update(metrics)  # ``train`` returns this dict, which ``on_log`` has shortened
         return result
 
-    def _evaluate(self, method: Method, *a: Any, **kw: Any) -> Any:
+    def _evaluate(self, method: Method, *args: Any, **kwargs: Any) -> Any:
         """Evaluate until a signal comes. All metrics are then NaN, which is never the best."""
         self._has_checked_weights = False
         if self._may_break_off:  # one of several data sets
-            return method(*a, **kw)
+            return method(*args, **kwargs)
         self._may_break_off = True
         try:
-            return method(*a, **kw)
+            return method(*args, **kwargs)
         except _Preempted:
             self._save_and_leave(self._trainer.args, self._trainer.state, self._trainer.control)
             return defaultdict[str, float](lambda: math.nan)
         finally:
             self._may_break_off = False
 
-    def _save_checkpoint(self, method: Method, *a: Any, **kw: Any) -> Any:
+    def _save_checkpoint(self, method: Method, *args: Any, **kwargs: Any) -> Any:
         """Write the session's state first, so that a complete checkpoint has it."""
         trainer = self._trainer
         self._saved_at = trainer.state.global_step
         state = None if trainer.args.save_only_model else self._member.state()
         if trainer.is_world_process_zero():
             _write(Path(trainer.args.output_dir, f"checkpoint-{self._saved_at}", STATE_FILE), state)
-        result = method(*a, **kw)
+        result = method(*args, **kwargs)
         if trainer.control.should_training_stop and not self.stop_signal:
             # If the session is still open, ``enable_jit_checkpoint`` is saving after SIGTERM.
             # There is no time to wait for rounds.
