@@ -5,6 +5,7 @@
 
 import itertools
 import math
+import os
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +20,7 @@ from tests.evaluations import evaluations_in
 from tests.integrations import kit, test_lightning, test_transformers
 from tests.integrations.kit import RUN
 from tests.integrations.modules import QUIET
+from tests.session.ranks.launch import on_ranks
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
@@ -315,3 +317,27 @@ def test_a_node_resumes_after_an_epoch_that_the_run_has_ended(train, limit):
     assert second.epochs == [1, 2]
     assert first.examples() + second.examples() == Counter(range(EXAMPLES))
     assert progress() == 1
+
+
+def late_ranks(folder, cases):
+    rank = str(torch.distributed.get_rank())
+    os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
+    evaluations = []
+    for number, (train, total, arguments) in enumerate(cases):
+        os.chdir(folder / str(number))
+        evaluations.append(train(node(total_samples=total), size=1, **arguments).evaluations)
+    return evaluations
+
+
+def test_the_ranks_of_a_node_end_their_epochs_together(tmp_path, monkeypatch):
+    cases = [
+        (lightning, "trainer", {"devices": 2, "strategy": "ddp"}),
+        (transformers, 3 * EXAMPLES, {}),
+    ]
+    for number, (_, total, _) in enumerate(cases):
+        (tmp_path / str(number)).mkdir()
+        monkeypatch.chdir(tmp_path / str(number))
+        lightning(node(total_samples=total, fits=2), size=8, max_epochs=12)  # makes no step
+        lightning(node(total_samples=total, dies_at=8))
+    assert on_ranks(2, late_ranks, tmp_path, cases) == [[[4, 16, 28]] * 2] * 2
