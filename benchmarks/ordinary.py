@@ -24,8 +24,7 @@ from ordinary_model import Trainer, held_out_loss
 
 import gradientmail as gm
 from gradientmail.events import RoundCommitted
-from gradientmail.session.arguments import QUICK_POLL
-from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.settings import QUICK_POLL, Settings
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode, Training

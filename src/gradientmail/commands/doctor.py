@@ -50,10 +50,10 @@ from gradientmail.mailbox.base import RESERVED, Mailbox
 from gradientmail.mailbox.cloud import soft_delete
 from gradientmail.mailbox.urls import CLOUD_OPTIONS, cloud_address, open_with_key, path_of
 from gradientmail.schema import PARAMETER_DTYPES, Schema, TensorSpec
-from gradientmail.session.arguments import scratch_of
 from gradientmail.syncer.scratch.budget import Budget, default_folder, estimate
 from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.syncer.scratch.mapped_files import MappedFiles
+from gradientmail.syncer.settings import scratch_of
 
 type Scratch = Path | Literal["auto"] | None
 type Link = tuple[float, float] | None
@@ -368,7 +368,7 @@ def _schema_in(path: Path) -> Schema:
 
 def _scratch(text: str) -> Scratch:
     """The value of ``--scratch``, as a session would have it."""
-    where = scratch_of(None if text.lower() == "none" else text)
+    where = scratch_of("scratch", None if text.lower() == "none" else text)
     if isinstance(where, Path) and not _existing(where).is_dir():
         raise ValueError(f"--scratch must be a folder, and {_existing(where)} is none")
     return where

@@ -31,7 +31,7 @@ from gradientmail.backend.keras import refuse_replicas
 from gradientmail.events.reporting import logger
 from gradientmail.integrations import length
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.session.arguments import count_of
+from gradientmail.runtime.checks import count_of
 from gradientmail.session.session import Session
 
 __all__ = ["GradientMailCallback"]

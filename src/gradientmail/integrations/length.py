@@ -21,7 +21,7 @@ from gradientmail.exchange.scale import propose_scale, read_scale
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
 from gradientmail.run import lengthening
-from gradientmail.session.arguments import check_arguments
+from gradientmail.session.arguments import check_algorithm
 from gradientmail.session.session import Session
 from gradientmail.syncer.creating import Counting
 
@@ -189,7 +189,7 @@ def with_total(options: Mapping[str, Any], total_samples: TotalSamples) -> dict[
     """Check ``total_samples``, and return the options of ``Session`` with it, if it is a number."""
     if total_samples is None:
         return dict(options)
-    check_arguments(options.get("algorithm"), None)
+    check_algorithm(options.get("algorithm"))
     algorithm = options.get("algorithm") or DiLoCo.auto()
     automatic = algorithm.automatic
     if algorithm.total_samples is not None:

@@ -18,11 +18,9 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
 from gradientmail.patterns.spelling import if_storable
 from gradientmail.runtime import open_sessions
+from gradientmail.runtime.checks import MOST_SECONDS, count_of, seconds_of
 from gradientmail.session.arguments import (
-    MOST_SECONDS,
-    count_of,
     reopened,
-    seconds_of,
     store_at,
     store_in_use,
 )

@@ -24,9 +24,10 @@ from gradientmail.mailbox.blocking import STOP_SECONDS, Store
 from gradientmail.patterns.fleet import Fleet
 from gradientmail.patterns.ledger import Ledger
 from gradientmail.runtime import exiting, open_sessions
+from gradientmail.runtime.checks import count_of
 from gradientmail.runtime.loop_thread import WAKE_SECONDS
 from gradientmail.runtime.open_sessions import Board, OpenSession, Peers
-from gradientmail.session.arguments import count_of, reopened, store_at, store_in_use
+from gradientmail.session.arguments import reopened, store_at, store_in_use
 
 CLOSED = "this shared queue is closed; take items inside its `with` block"
 LOAD_SECONDS = 120.0

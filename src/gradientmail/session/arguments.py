@@ -15,8 +15,6 @@ from gradientmail.backend.base import Backend, Parameters
 from gradientmail.errors import MissingExtra, SchemaMismatch
 from gradientmail.events import Callback, StoreOverdue, log_events
 from gradientmail.events.base import shown_names
-from gradientmail.exchange.compression import require_zstandard
-from gradientmail.exchange.layout import check_learner_id, default_learner_id
 from gradientmail.exchange.records import MOST_METRICS, is_metric
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.listing import located
@@ -26,17 +24,10 @@ from gradientmail.mailbox.overdue import reported_if_overdue
 from gradientmail.mailbox.urls import open_mailbox, path_of
 from gradientmail.runtime import open_sessions
 from gradientmail.schema import Schema
-from gradientmail.syncer.scratch.budget import Where
 from gradientmail.syncer.settings import Settings
 
 MOST_SAMPLES = 2**40
 """A step may have at most this many samples. Sums of larger counts would not fit into a record."""
-
-QUICK_POLL = 0.02
-"""The shortest default time between polls."""
-
-MOST_SECONDS = 1e300
-"""A duration may be at most this many seconds, so that sums of durations stay finite."""
 
 
 def refusing_run_options[**P](init: Callable[P, None]) -> Callable[P, None]:
@@ -72,30 +63,6 @@ def positive_integer(samples: object, *, least: int = 1) -> int:
     return count
 
 
-def count_of(name: str, value: int) -> int:
-    """Return ``value`` if it is a positive integer; else raise an error that names ``name``."""
-    try:
-        count = operator.index(value)
-    except TypeError:
-        raise TypeError(f"{name} must be an integer, not {value!r}") from None
-    if isinstance(value, bool):
-        raise TypeError(f"{name} must be an integer, not {value!r}")
-    if count < 1:
-        raise ValueError(f"{name} must be 1 or more, not {value!r}")
-    return count
-
-
-def seconds_of(name: str, value: float) -> float:
-    """Return ``value`` as positive, finite seconds; else raise an error that names ``name``."""
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"{name} must be a number of seconds, not {value!r}")
-    if not 0 < value <= MOST_SECONDS:
-        raise ValueError(
-            f"{name} must be a positive number of seconds, 1e300 at most, not {value!r}"
-        )
-    return float(value)
-
-
 def numbers_of(loss: object, metrics: object) -> dict[str, object]:
     """Return one step's loss and metrics in one dict. ``add_metrics`` checks the values later."""
     named = {} if loss is None else {"loss": loss}
@@ -125,31 +92,14 @@ def values_of(metrics: object) -> dict[str, float | None]:
     return values
 
 
-def share_of(name: str, value: float) -> float:
-    """Return ``value`` if it is a number from 0 to 1; else raise an error that names ``name``."""
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"{name} must be a number from 0 to 1, not {value!r}")
-    if not 0 <= value <= 1:
-        raise ValueError(f"{name} must be from 0 to 1, not {value!r}")
-    return float(value)
-
-
-def scratch_of(scratch: object) -> Where:
-    """Return ``scratch`` as an absolute path, ``"auto"`` or None; raise if it is unusable."""
-    if scratch is None:
-        return None
-    if not isinstance(scratch, str | Path):
-        raise TypeError(f'scratch must be a folder, "auto", or None for memory, not {scratch!r}')
-    name = str(scratch)
-    if not name or "://" in name or "\0" in name:
-        raise ValueError(f"scratch must be the path of a local folder, not {name!r}")
-    return "auto" if scratch == "auto" else Path(name).expanduser().absolute()
+def is_free(store: Mailbox) -> bool:
+    """Whether ``store`` is a folder or memory. Requests to other stores may cost money."""
+    return isinstance(store, FilesystemMailbox | MemoryMailbox)
 
 
 def for_store(settings: Settings, store: Mailbox) -> Settings:
-    """Only a folder or memory is polled quickly. Requests to other stores may cost money."""
-    is_free = isinstance(store, FilesystemMailbox | MemoryMailbox)
-    return settings if is_free else replace(settings, quick_poll=None, is_billed=True)
+    """Return ``settings`` without quick polls, unless the store's requests are free."""
+    return settings if is_free(store) else replace(settings, quick_poll=None)
 
 
 def options_for(parameters: Parameters, wanted: DiLoCo | None = None) -> DiLoCo:
@@ -206,18 +156,11 @@ def store_in_use(address: object) -> Mailbox | None:
     return found if isinstance(found, Mailbox) else None
 
 
-def check_arguments(algorithm: object, backend: object, billed: object = None) -> None:
-    """Raise ``TypeError`` or ``ValueError`` if one of these arguments is unusable."""
-    if not isinstance(billed, bool | None):
-        raise TypeError(f"billed must be True, False or None, not {billed!r}")
+def check_algorithm(algorithm: object) -> None:
+    """Raise ``TypeError`` unless ``algorithm`` is a ``DiLoCo`` or None."""
     if algorithm is not None and not isinstance(algorithm, DiLoCo):
         given = "the class: write DiLoCo()" if algorithm is DiLoCo else type(algorithm).__name__
         raise TypeError(f"algorithm must be a DiLoCo, not {given}")
-    if backend is not None and not isinstance(backend, Backend):
-        raise TypeError(
-            "backend must be None, or a backend such as NumpyBackend() of gradientmail.backend, "
-            f"not {backend!r}"
-        )
 
 
 def check_formats(backend: Backend, schema: Schema, algorithm: DiLoCo) -> None:
@@ -277,35 +220,3 @@ def in_the_runs_names[T](parameters: Parameters, attempt: Callable[[], T]) -> T:
                 with suppress(SchemaMismatch):
                     return attempt()
         raise
-
-
-def settings_of(
-    learner_id: str | None,
-    poll_interval: float | None,
-    lease_every: float,
-    lease_timeout: float,
-    compression: str,
-    carry: float,
-    scratch: object,
-    stop_timeout: float | None,
-    threads: int | None,
-) -> Settings:
-    """Check this node's own settings, and return them as ``Settings``."""
-    if not isinstance(compression, str) or compression not in ("off", "zstd"):
-        raise ValueError(f'compression must be "off" or "zstd", not {compression!r}')
-    if compression == "zstd":
-        require_zstandard()  # fail now, not when the node first publishes
-    timeout = seconds_of("lease_timeout", lease_timeout)
-    return Settings(
-        learner=default_learner_id() if learner_id is None else check_learner_id(learner_id),
-        poll_interval=1.0 if poll_interval is None else seconds_of("poll_interval", poll_interval),
-        quick_poll=QUICK_POLL if poll_interval is None else None,
-        # A lease that is renewed too late would look like a crash.
-        lease_every=min(seconds_of("lease_every", lease_every), timeout / 2),
-        lease_timeout=timeout,
-        threads=None if threads is None else count_of("threads", threads),
-        compressed=compression == "zstd",
-        carry=share_of("carry", carry),
-        scratch=scratch_of(scratch),
-        stop_timeout=None if stop_timeout is None else seconds_of("stop_timeout", stop_timeout),
-    )

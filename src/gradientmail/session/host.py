@@ -30,7 +30,7 @@ from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.runtime.open_sessions import Board, Peers
 from gradientmail.session.arguments import (
     bound,
-    check_arguments,
+    check_algorithm,
     for_store,
     reopened,
     store_at,
@@ -43,6 +43,7 @@ from gradientmail.session.ranks.membership import suggest_group
 from gradientmail.session.seeds import claim_seed
 from gradientmail.syncer.node import TrainingNode
 from gradientmail.syncer.scratch.machine import cores, spare_cores
+from gradientmail.syncer.settings import Settings
 
 if TYPE_CHECKING:
     from gradientmail.session.ranks.leader import Leader
@@ -142,25 +143,18 @@ class Host:
     def _start(self, request: Request) -> Joiner:
         """Check the arguments, bind the model, and start the loop thread."""
         leader, announce = self._leader, self._announce
-        check_arguments(request.algorithm, request.backend, request.billed)
-        settings = request.settings(None if leader is None else leader.link.members.learner_id)
-        self.store = store = reopened(
-            store_at(request.mailbox, announce=announce), announce=announce
-        )
-        ranks = () if leader is None else leader.link.members.processes
-        processes = open_sessions.process_tag(), *ranks
-        here = 1 if leader is None else leader.link.members.on_this_machine
+        check_algorithm(request.algorithm)
+        settings = self._settings(request.options)
+        store = reopened(store_at(request.mailbox, announce=announce), announce=announce)
+        self.store = store
         if leader is None:
             backend = backend_for(request.model)
             self.parameters = bound(backend, request.model, request.buffers)
             suggest_group(request.model)
         else:
             backend, self.parameters = leader.bind()
-        has_threads = request.backend is not None and request.backend.has_threads
-        threads = settings.threads or (1 if has_threads else spare_cores(cores(), here))
-        settings = replace(for_store(settings, store), processes=processes, threads=threads)
         self.identity |= self.parameters.identity
-        self.thread = thread = LoopThread(f"gradientmail-{settings.learner}", threads)
+        self.thread = thread = LoopThread(f"gradientmail-{settings.learner}", settings.threads or 1)
         self.handoff = handoff = Handoff(
             wake=lambda: thread.notify(self.node.woken.set),
             tell_here=announce if leader is None else leader.parameters.announce,
@@ -168,12 +162,26 @@ class Host:
         thread.gives_way = lambda: handoff.is_copying
         call = partial(inline, thread.call)
         machine = Machine(offload=thread.offload, hashing=thread.hash, call=call)
-        joiner = Joiner(store, settings, backend, handoff, machine, announce)
-        joiner.merging, joiner.billed = request.backend, request.billed
+        joiner = Joiner(store, for_store(settings, store), backend, handoff, machine, announce)
         self._presence = joiner.presence
         self._pool = backend.pool()
         self._is_running = True
         return joiner
+
+    def _settings(self, options: Mapping[str, object]) -> Settings:
+        """Check the node's options, and add what depends on its ranks and its machine."""
+        processes = [open_sessions.process_tag()]
+        local_ranks = 1
+        if self._leader is not None:
+            members = self._leader.link.members
+            processes += members.processes
+            local_ranks = members.on_this_machine
+            if options["learner_id"] is None:
+                options = {**options, "learner_id": members.learner_id}
+        settings = Settings.from_arguments(options)
+        has_own_threads = settings.merge_backend is not None and settings.merge_backend.has_threads
+        threads = settings.threads or (1 if has_own_threads else spare_cores(cores(), local_ranks))
+        return replace(settings, processes=tuple(processes), threads=threads)
 
     # Training
 

@@ -40,6 +40,7 @@ from gradientmail.session.arguments import (
     check_finite,
     check_formats,
     in_the_runs_names,
+    is_free,
     options_for,
 )
 from gradientmail.session.lifecycle import Lifecycle, Machine
@@ -84,8 +85,6 @@ class Joiner:
         self._machine = machine
         self._clock = machine.clock
         self._announce = announce
-        self.merging: Backend | None = None
-        self.billed: bool | None = None
         self.presence = Presence(
             store,
             settings,
@@ -149,9 +148,7 @@ class Joiner:
             self._tell_if_resumed(parameters, context)
         for version in self._handoff.anchors:
             parameters.apply(parameters.stage(version.arrays))
-        starting = inline(
-            TrainingNode, self.presence, context, self._handoff, self.merging, parameters
-        )
+        starting = inline(TrainingNode, self.presence, context, self._handoff, parameters)
         node = await self._on_loop(starting)
         learner = make_learner(
             parameters,
@@ -169,9 +166,7 @@ class Joiner:
         await self._prepare(run.fragments, run.algorithm)
         context = await self._read_run(run, None)
         await self._on_loop(self.presence.hold_lease())
-        node = await self._on_loop(
-            inline(Node, self.presence, context, self._handoff, self.merging)
-        )
+        node = await self._on_loop(inline(Node, self.presence, context, self._handoff))
         self._handoff.anchors.clear()  # no learner would ever replace them
         return node
 
@@ -197,7 +192,7 @@ class Joiner:
 
     def _check_formats(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
         schema = tuple(spec for fragment in fragments for spec in fragment.specs)
-        for backend in {self._backend, self.merging or self._backend}:
+        for backend in {self._backend, self._settings.merge_backend or self._backend}:
             check_formats(backend, schema, algorithm)
 
     # While there is no run
@@ -292,10 +287,9 @@ class Joiner:
         """Get the run's newest records and parameters, from the model if it has them."""
         self._check_formats(run.fragments, run.algorithm)
         arithmetic = arithmetic_for(self._backend, run.schema, run.algorithm)
-        is_billed = self.billed
-        if is_billed is None:  # only a store that has answered knows its address
-            is_billed = self._settings.is_billed and not is_private(self._store)
-        self._settings = replace(self._settings, is_billed=is_billed)
+        if self._settings.is_billed is None:  # only a store that has answered knows its address
+            is_billed = not (is_free(self._store) or is_private(self._store))
+            self._settings = replace(self._settings, is_billed=is_billed)
         observe = diagnostics.observer(
             run,
             self._settings,

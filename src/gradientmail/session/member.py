@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.backend.base import Backend
 from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.same_batches import FirstBatches
 from gradientmail.events import Callback
@@ -20,7 +19,6 @@ from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime.open_sessions import Board, Peers
 from gradientmail.syncer.creating import Counting
-from gradientmail.syncer.settings import Settings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,13 +28,11 @@ class Request:
     model: object
     mailbox: Mailbox | str | Path
     algorithm: DiLoCo | None
-    backend: Backend | None
     buffers: str
-    billed: bool | None
     counting: Counting
     callbacks: tuple[Callback, ...]
-    settings: Callable[[str | None], Settings]
-    """Checks the node's own settings, given the learner id to use if the session has none."""
+    options: Mapping[str, object]
+    """The arguments that become the node's ``Settings``, by name."""
 
 
 class Terms(NamedTuple):

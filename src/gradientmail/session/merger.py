@@ -8,12 +8,12 @@ from gradientmail.learner.handoff import Handoff
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import read_run
 from gradientmail.runtime.pool import Pool
-from gradientmail.session.arguments import QUICK_POLL, for_store
+from gradientmail.session.arguments import for_store
 from gradientmail.session.joiner import Joiner
 from gradientmail.session.lifecycle import Machine
 from gradientmail.syncer.joining import find_manifest
 from gradientmail.syncer.node import Node
-from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.settings import QUICK_POLL, Settings
 
 BEAT_SECONDS = 10.0
 """A closer hands its role to a merger at a new beat, so these come often."""
@@ -36,7 +36,7 @@ class Merger:
         self._announce, self._clock = announce, machine.clock
         self._settings = settings
         self._handoff = Handoff(wake=lambda: None)
-        self.joiner = Joiner(store, settings, backend, self._handoff, machine, self._note)
+        self._joiner = Joiner(store, settings, backend, self._handoff, machine, self._note)
         self._node: Node | None = None
         self._missed = list[float]()
         """When others have closed rounds since this node's turn came.
@@ -59,9 +59,9 @@ class Merger:
 
     async def run(self) -> None:
         """Work until cancelled or taken out. The caller then calls ``leave`` or ``abandon``."""
-        while (manifest := await find_manifest(self.joiner.presence.exchange)) is None:
+        while (manifest := await find_manifest(self._joiner.presence.exchange)) is None:
             await self._clock.sleep(self._settings.poll_interval)
-        self._node = await self.joiner.join_without_model(read_run(manifest))
+        self._node = await self._joiner.join_without_model(read_run(manifest))
         while self._handoff.failure is None and len(self._missed) < TURNS:
             if self._node.watch.roster.is_out:
                 return
@@ -74,7 +74,7 @@ class Merger:
     async def leave(self) -> None:
         """Finish a commit that is under way, and delete the lease."""
         if self._node is None:
-            await self.joiner.presence.leave(patience=LEAVE_SECONDS, finish=False)
+            await self._joiner.presence.leave(patience=LEAVE_SECONDS, finish=False)
             return
         await self._node.leave(patience=LEAVE_SECONDS, finish=self._handoff.failure is None)
         last_round = self._node.watch.next_round - 1
@@ -82,7 +82,7 @@ class Merger:
 
     async def abandon(self) -> None:
         """Cancel all tasks at once, as if the process were killed."""
-        await self.joiner.presence.abandon()
+        await self._joiner.presence.abandon()
 
 
 async def merge(
@@ -96,11 +96,15 @@ async def merge(
     """Be the merger of the run in ``store`` until cancelled."""
     name = layout.merger_id()
     settings = Settings(
-        name, lease_every=BEAT_SECONDS, scratch="auto", quick_poll=QUICK_POLL, threads=threads
+        name,
+        lease_every=BEAT_SECONDS,
+        scratch="auto",
+        quick_poll=QUICK_POLL,
+        threads=threads,
+        is_billed=billed,
     )
     machine = Machine(offload=Pool(threads, f"gradientmail-{name}").offload)
     merger = Merger(store, for_store(settings, store), backend, machine, announce)
-    merger.joiner.billed = billed
     try:
         await merger.run()
     finally:

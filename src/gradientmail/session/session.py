@@ -31,7 +31,6 @@ from gradientmail.session.arguments import (
     numbers_of,
     positive_integer,
     refusing_run_options,
-    settings_of,
     values_of,
 )
 from gradientmail.session.group_members import FollowingMember, LeadingMember
@@ -39,7 +38,6 @@ from gradientmail.session.host import CLOSED, Host
 from gradientmail.session.member import Member, Request
 from gradientmail.session.ranks.membership import connect
 from gradientmail.syncer.creating import Counting
-from gradientmail.syncer.settings import Settings
 
 GAVE_WAY = "this session was closed: another Session was made with its model"
 FORKED = "a child made by fork cannot use its parent's session; make a new one with another id"
@@ -132,21 +130,28 @@ class Session:
         """Join the run. Blocks until the model holds its newest parameters."""
         require_posix()
 
-        def settings(default_id: str | None) -> Settings:
-            times = poll_interval, lease_every, lease_timeout
-            others = compression, carry, scratch, stop_timeout, threads
-            return settings_of(default_id if learner_id is None else learner_id, *times, *others)
+        options = {
+            "learner_id": learner_id,
+            "poll_interval": poll_interval,
+            "backend": backend,
+            "compression": compression,
+            "lease_every": lease_every,
+            "lease_timeout": lease_timeout,
+            "carry": carry,
+            "scratch": scratch,
+            "stop_timeout": stop_timeout,
+            "threads": threads,
+            "billed": billed,
+        }
 
         request = Request(
             model=model,
             mailbox=mailbox,
             algorithm=algorithm,
-            backend=backend,
             buffers=buffers,
-            billed=billed,
             counting=self._counting,
             callbacks=checked(callbacks),
-            settings=settings,
+            options=options,
         )
         signals, self._model = stop_signals.checked(stop_on), model  # no other object gets its id
         self._closed_because = ""

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import override
 
-from gradientmail.backend.base import Backend, Parameters
+from gradientmail.backend.base import Parameters
 from gradientmail.clock import Signal
 from gradientmail.errors import GradientMailError
 from gradientmail.events import Joined, MailboxCaution, TaskFailed
@@ -37,9 +37,7 @@ CAUTIONS_SECONDS = 2.0
 class Node:
     """Watches the run, and closes its rounds in turn. Made and used on the loop's thread."""
 
-    def __init__(
-        self, presence: Presence, context: Context, handoff: Handoff, merging: Backend | None
-    ) -> None:
+    def __init__(self, presence: Presence, context: Context, handoff: Handoff) -> None:
         """Start the tasks that a node needs even if it trains nothing."""
         self.presence = presence
         self.context = context
@@ -48,7 +46,8 @@ class Node:
         self.watch = context.watch
         self.token = presence.token
         self._own_deltas = OwnDeltas()
-        closers_context = replace(context, arithmetic=merging or context.arithmetic)
+        merge_backend = self.settings.merge_backend or context.arithmetic
+        closers_context = replace(context, arithmetic=merge_backend)
         self.closer = Closer(
             closers_context, self._own_deltas, presence.identity, presence.stop_closing
         )
@@ -108,11 +107,10 @@ class TrainingNode(Node):
         presence: Presence,
         context: Context,
         handoff: Handoff,
-        merging: Backend | None,
         parameters: Parameters,
     ) -> None:
         """Start all background tasks. ``parameters`` hold the handoff's anchors."""
-        super().__init__(presence, context, handoff, merging)
+        super().__init__(presence, context, handoff)
         self.woken = Signal()
         """To be set whenever the learner has changed the handoff."""
         run = context.run

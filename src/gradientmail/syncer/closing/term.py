@@ -83,7 +83,7 @@ class Term:
             context.run, context.learner, context.watch.roster, predecessor
         )
         self._controller = PeriodController(
-            context.run.timing, context.learner, latest, is_billed=context.settings.is_billed
+            context.run.timing, context.learner, latest, is_billed=bool(context.settings.is_billed)
         )
         self._waiter = SnapshotWaiter(
             context,

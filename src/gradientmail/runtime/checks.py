@@ -1,0 +1,39 @@
+"""Checks of the numbers that users pass. Each raises ``TypeError`` or ``ValueError``."""
+
+import operator
+
+MOST_SECONDS = 1e300
+"""A duration may be at most this many seconds, so that sums of durations stay finite."""
+
+
+def count_of(name: str, value: int) -> int:
+    """Return ``value`` if it is a positive integer; else raise an error that names ``name``."""
+    try:
+        count = operator.index(value)
+    except TypeError:
+        raise TypeError(f"{name} must be an integer, not {value!r}") from None
+    if isinstance(value, bool):
+        raise TypeError(f"{name} must be an integer, not {value!r}")
+    if count < 1:
+        raise ValueError(f"{name} must be 1 or more, not {value!r}")
+    return count
+
+
+def seconds_of(name: str, value: float) -> float:
+    """Return ``value`` as positive, finite seconds; else raise an error that names ``name``."""
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise TypeError(f"{name} must be a number of seconds, not {value!r}")
+    if not 0 < value <= MOST_SECONDS:
+        raise ValueError(
+            f"{name} must be a positive number of seconds, 1e300 at most, not {value!r}"
+        )
+    return float(value)
+
+
+def share_of(name: str, value: float) -> float:
+    """Return ``value`` if it is a number from 0 to 1; else raise an error that names ``name``."""
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise TypeError(f"{name} must be a number from 0 to 1, not {value!r}")
+    if not 0 <= value <= 1:
+        raise ValueError(f"{name} must be from 0 to 1, not {value!r}")
+    return float(value)
