@@ -21,7 +21,6 @@ from gradientmail.events import CursorDamaged
 from gradientmail.exchange import layout
 from gradientmail.exchange.cursors import Chain, Cursor, Grant, Spans
 from gradientmail.learner.handoff import Handoff
-from gradientmail.learner.learner import Learner
 from gradientmail.syncer.node import Node
 
 IDLE_SECONDS = 5.0
@@ -36,19 +35,17 @@ class Dealer:
     def __init__(
         self,
         node: Node,
-        learner: Learner,
         handoff: Handoff,
         random: Random,
         notify: Callable[[Callable[[], None]], None],
     ) -> None:
         """``notify`` has the loop's thread call a function."""
-        self._node = node.context
+        self._context = node.context
         self._token = node.token
-        self._learner = learner
         self._handoff = handoff
         self._random = random
         self._notify = notify
-        self._fragments = len(self._node.run.fragments)
+        self._fragments = len(self._context.run.fragments)
         self._accounts: list[Account] = []
         self._loops = itertools.count()
         self._woken = Signal()
@@ -56,10 +53,10 @@ class Dealer:
         self._claim_seconds = deque[float](maxlen=5)
         self._queries = deque[tuple[CursorQuery, queue.SimpleQueue[FoundCursor | None]]]()
         self._recognizer = Recognizer(
-            self._node.exchange.mailbox, self._node.learner, self._node.announce
+            self._context.exchange.mailbox, self._context.learner, self._context.announce
         )
         self._has_run_ended = False
-        manifest = self._node.run.manifest
+        manifest = self._context.run.manifest
         ancestors = manifest.parent.lineage if manifest.parent else ()
         self.first_run_id = ancestors[-1] if ancestors else manifest.checkpoint_id
         """The id of this run, or of the first that it descends from by forks."""
@@ -81,21 +78,21 @@ class Dealer:
 
     def open(self, source: Source) -> Hand:
         """Begin to deal ``source`` to a loop. Call it on the training thread."""
-        hand = Hand(source, self._learner.counts, self._random, self._wake)
+        hand = Hand(source, self._handoff.counts, self._random, self._wake)
         chain = self._chain(source.name)
         self._accounts.append(Account(hand, chain, next(self._loops), self._now()))
         self._wake()
         return hand
 
     def _chain(self, name: str) -> Chain:
-        return Chain(self._node.exchange.mailbox, name, self._fragments)
+        return Chain(self._context.exchange.mailbox, name, self._fragments)
 
     def _wake(self) -> None:
         self._notify(self._woken.set)
 
     def _now(self) -> Moment:
-        progress = self._learner.outlook().progress or 0.0
-        return Moment(self._node.clock.now(), self._node.watch.next_round, progress)
+        progress = self._handoff.progress() or 0.0
+        return Moment(self._context.clock.now(), self._context.watch.next_round, progress)
 
     async def run(self) -> None:
         """Work until the node ends."""
@@ -104,21 +101,21 @@ class Dealer:
             queries = len(self._queries)  # first, loops that have ended write their last records
             async with self._turn:
                 for account in self._accounts.copy():
-                    account.settle(self._learner.counts, is_last=False)
+                    account.settle(self._handoff.counts, is_last=False)
                     if account.is_due():
                         await self._serve(account)
             self._has_run_ended = self._is_at_end()
             for _ in range(queries):
                 query, answers = self._queries.popleft()
                 answers.put(await self._answer(query))
-            await wait_or_sleep(self._node.clock, IDLE_SECONDS, woken)
+            await wait_or_sleep(self._context.clock, IDLE_SECONDS, woken)
 
     def _is_at_end(self) -> bool:
-        watch = self._node.watch
+        watch = self._context.watch
         record = watch.progress.latest
         if record is None:
             return False
-        total = self._node.run.algorithm.total_samples
+        total = self._context.run.algorithm.total_samples
         is_stopped = watch.stops.round is not None and record.round >= watch.stops.round
         return is_stopped or (total is not None and record.samples_so_far >= total)
 
@@ -126,7 +123,7 @@ class Dealer:
         try:
             return await self._recognizer.find(query, self._chain)
         except Exception as error:  # the loop names its cursor itself
-            self._node.failures.failed("deal", error)
+            self._context.failures.failed("deal", error)
             return None
 
     async def close(self) -> None:
@@ -134,12 +131,12 @@ class Dealer:
         async with self._turn:
             for account in self._accounts.copy():
                 account.hand.is_released = True
-                account.settle(self._learner.counts, is_last=True)
+                account.settle(self._handoff.counts, is_last=True)
                 await self._serve(account)
 
     async def _serve(self, account: Account) -> None:
         """Write the account's next record. After a lost race, pause for a random time."""
-        node = self._node
+        context = self._context
         hand = account.hand
         try:
             if not account.granted and await self._comes_from_queue(hand.source):
@@ -147,43 +144,43 @@ class Dealer:
                 hand.marks = deque(maxlen=0)
                 self._accounts.remove(account)
                 return
-            commits = CommittedSteps(node.record, self._fragments, node.watch.next_round)
+            commits = CommittedSteps(context.record, self._fragments, context.watch.next_round)
             rivals = 1
             while not await self._try_to_write(account, commits):
-                rivals = min(4 * rivals, len(node.watch.roster.live))
+                rivals = min(4 * rivals, len(context.watch.roster.live))
                 share = self._random.random()
                 for _ in range(rivals):
                     hand.grants.put(None)
-                    await node.clock.sleep(share * self._usual_seconds())
+                    await context.clock.sleep(share * self._usual_seconds())
         except Exception as error:  # the node reads on in an order of its own
-            node.failures.failed("deal", error)
+            context.failures.failed("deal", error)
             hand.has_failed = True
             hand.grants.put(None)
         else:
-            node.failures.worked("deal")
+            context.failures.worked("deal")
             hand.has_failed = False
 
     async def _comes_from_queue(self, source: Source) -> bool:
         """A queue deals a stream already. What a node passed over would count as finished."""
-        return source.is_stream and bool(await self._node.exchange.keys(layout.QUEUE_OPEN))
+        return source.is_stream and bool(await self._context.exchange.keys(layout.QUEUE_OPEN))
 
     def _usual_seconds(self) -> float:
         return median_low(self._claim_seconds or [0.0])
 
     async def _try_to_write(self, account: Account, commits: CommittedSteps) -> bool:
-        node = self._node
+        context = self._context
         source = account.hand.source
         now = self._now()
         cursor = await account.chain.newest(self._report)
         if cursor is None:
             first = random_epoch(source.length, self._random) if source.length else 0
             cursor = Cursor(first + source.start)
-        live = len(node.watch.roster.present)
+        live = len(context.watch.roster.present)
         wanted, is_ending = account.wanted(now, self._usual_seconds(), max(live, 1))
         cursor = await commits.revoke(cursor, await self._abandoned(cursor, is_ending=is_ending))
         claimed, cursor = self._changed(cursor, account, 0 if account.hand.is_released else wanted)
         is_written = await account.chain.append(cursor)
-        self._claim_seconds.append(min(node.clock.now() - now.seconds, IDLE_SECONDS))
+        self._claim_seconds.append(min(context.clock.now() - now.seconds, IDLE_SECONDS))
         if is_written:
             account.hand.readers = max(len(cursor.grants), 1)
             if any(grant.token != self._token for grant in cursor.grants):
@@ -196,7 +193,7 @@ class Dealer:
 
     def _changed(self, cursor: Cursor, account: Account, wanted: int) -> tuple[Spans, Cursor]:
         """The claimed positions, and the next record. It claims before it returns anything."""
-        node = self._node
+        context = self._context
         hand = account.hand
         own = (self._token, account.loop)
         grants = tuple(grant for grant in cursor.grants if (grant.token, grant.loop) != own)
@@ -205,16 +202,16 @@ class Dealer:
         if grants != cursor.grants:  # otherwise another node has revoked this one's grant
             # A slow node that is alone with its data would never get past what was dropped.
             cursor = with_returned(cursor, account.unread + (account.dropped if grants else ()))
-        number = max(node.watch.next_round, cursor.round)
+        number = max(context.watch.next_round, cursor.round)
         if account.held or claimed:
-            grants += (account.grant(node.learner, self._token, claimed, number),)
+            grants += (account.grant(context.learner, self._token, claimed, number),)
         last_pass = max(filter(None, (cursor.last_pass, hand.last_pass)), default=None)
         return claimed, replace(cursor, round=number, grants=grants, last_pass=last_pass)
 
     async def _abandoned(self, cursor: Cursor, *, is_ending: bool) -> list[Grant]:
         """The grants of nodes that are gone. Near the run's end, no lease is waited for."""
-        node = self._node
-        watch = node.watch
+        context = self._context
+        watch = context.watch
         others = [grant for grant in cursor.grants if grant.token != self._token]
         if not all(watch.roster.lives(grant.learner) for grant in others):
             await watch.refresh_leases()  # it may have joined since the last listing
@@ -224,10 +221,10 @@ class Dealer:
         return [
             grant
             for grant in others
-            if grant.learner == node.learner  # an earlier process
+            if grant.learner == context.learner  # an earlier process
             or not watch.roster.lives(grant.learner)
             or (is_ending and grant.round < long_ago and grant.learner not in heard)
         ]
 
     def _report(self, error: ProtocolError) -> None:
-        self._node.announce(CursorDamaged(error=str(error)))
+        self._context.announce(CursorDamaged(error=str(error)))

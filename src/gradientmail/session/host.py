@@ -105,7 +105,7 @@ class Host:
         )
         self.step, self.note, self._has_joined = learner.step, learner.note, True
         self.peers = self._peers(run)
-        self.dealer = Dealer(node, learner, handoff, Random(), self.thread.notify)
+        self.dealer = Dealer(node, handoff, Random(), self.thread.notify)
         self.thread.submit(self.dealer.run())
         own = self.parameters if self._leader is None else self._leader.part.own
         self.first_batches = FirstBatches(own, self._compare_start)
@@ -191,24 +191,25 @@ class Host:
         return self.learner.outlook()
 
     def _compare_start(self, described: Description) -> None:
+        """Have the loop compare this node's first batches with those of other nodes."""
+        node = self.node
+        has_resumed = self._has_resumed
+        cursor = self.first_batches.cursor
+        advice = self.first_batches.advice
+
         def counts(other: str) -> bool:  # a node that resumes may repeat its earlier process
-            return not self._has_resumed or self.node.watch.roster.lives(other)
+            return not has_resumed or node.watch.roster.lives(other)
 
         async def work() -> None:
-            read = await self.thread.offload(lambda: [float(one) for one in described.losses])
-            losses, first = tuple(filter(math.isfinite, read)), self.first_batches
-            own = Start(
-                self.node.settings.learner,
-                described.digest,
-                losses,
-                described.examples,
-                first.cursor,
-            )
-            if (event := await compare(self.node.exchange, own, counts)) and not self._has_warned:
+            losses = await self.thread.offload(lambda: [float(loss) for loss in described.losses])
+            finite = tuple(filter(math.isfinite, losses))
+            own = Start(node.settings.learner, described.digest, finite, described.examples, cursor)
+            event = await compare(node.exchange, own, counts)
+            if event and not self._has_warned:
                 self._has_warned = True
-                self._announce(replace(event, advice=first.advice))
+                self._announce(replace(event, advice=advice))
 
-        self.thread.notify(lambda: self.node.advise(work))
+        self.thread.notify(partial(node.advise, work))
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
         """Store evaluations in the background. After leaving, wait for the store."""

@@ -134,7 +134,7 @@ class SimulatedNode:
         """Begin to claim positions in ``source``, as ``Session.batches`` does."""
         if self._dealer is None:
             random = Random(self.seed)
-            self._dealer = Dealer(self.node, self.learner, self.handoff, random, operator.call)
+            self._dealer = Dealer(self.node, self.handoff, random, operator.call)
             self._dealing = asyncio.ensure_future(self._dealer.run())
         return self._dealer.open(source)
 
