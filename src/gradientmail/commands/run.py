@@ -20,7 +20,7 @@ from gradientmail.exchange.layout import check_learner_id
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.urls import open_with_key, path_of
 from gradientmail.run import matching_run, read_run
-from gradientmail.session.arguments import seconds_of
+from gradientmail.runtime.checks import seconds_of
 from gradientmail.syncer.joining import find_manifest
 
 

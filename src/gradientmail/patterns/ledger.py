@@ -5,8 +5,8 @@ Markers do. A reader writes one before it claims a unit. It goes once the claim 
 is finished or taken over. So every unfinished unit has a marker.
 
 A reader's *notes* name the node that trains on its units, and that marks them as finished
-(``session/loans.py``). A marker is an *orphan* if that node has no live lease, or if the reader has
-given the unit up. Whoever creates the claim of the next generation gets the unit.
+(``session/queue_units.py``). A marker is an *orphan* if that node has no live lease, or if the
+reader has given the unit up. Whoever creates the claim of the next generation gets the unit.
 
 Before a reader yields a unit, it creates the unit's *start*. A reader with nothing left to do may
 create the start first, and so withdraws a unit that the other has only prefetched.

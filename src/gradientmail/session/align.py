@@ -86,13 +86,15 @@ def _load(
     store = Store(mailbox, "gradientmail-align", slow_prefixes=(BLOBS,))
     try:
         exchange = Exchange(store.mailbox, offload=store.hash, take=backend.pool().take)
-        if (manifest := store.call(find_manifest(exchange))) is None:
+        manifest = store.call(find_manifest(exchange))
+        if manifest is None:
             log_events(_no_run(mailbox))
             return -1
         run = in_the_runs_names(
             parameters, lambda: matching_run(manifest, parameters.schema, None, parameters.averaged)
         )
-        exchange.run_id, progress = manifest.run_id, Progress(exchange, len(run.fragments))
+        exchange.run_id = manifest.run_id
+        progress = Progress(exchange, len(run.fragments))
         store.call(progress.find_end())
         arithmetic = arithmetic_for(backend, run.schema, run.algorithm)
         chains = Chains(run, exchange, lambda: arithmetic, store.hash)
@@ -100,7 +102,8 @@ def _load(
             download_versions(chains, progress, backend, clock=store.clock, announce=log_events)
         )
         for event in model_warnings(parameters, run, buffers):
-            if isinstance(event, BuffersStayLocal) and (names := local_statistics(parameters)):
+            names = local_statistics(parameters) if isinstance(event, BuffersStayLocal) else ()
+            if names:
                 logger.warning(missing_statistics(names, "align cannot load"))
             else:
                 log_events(event)
@@ -112,9 +115,11 @@ def _load(
 
 
 def _no_run(mailbox: Mailbox) -> MailboxCaution:
-    near = other_runs(folder) if (folder := folder_of(mailbox)) else ""
+    folder = folder_of(mailbox)
+    nearby = other_runs(folder) if folder else ""
+    detail = f"align found no run in {mailbox!r} and loaded nothing"
     return MailboxCaution(
         subject="address",
-        detail=f"align found no run in {mailbox!r} and loaded nothing{near and f'; {near}'}",
+        detail=f"{detail}; {nearby}" if nearby else detail,
         advice="pass the address that the run's sessions have, after the first has started",
     )

@@ -39,7 +39,8 @@ def refusing_run_options[**P](init: Callable[P, None]) -> Callable[P, None]:
 
     @wraps(init)
     def checked(*args: P.args, **kwargs: P.kwargs) -> None:
-        if given := ", ".join(f"{key}={value!r}" for key, value in kwargs.items() if key in names):
+        given = ", ".join(f"{key}={value!r}" for key, value in kwargs.items() if key in names)
+        if given:
             raise TypeError(f"these are options of the run: pass algorithm=gm.DiLoCo.auto({given})")
         init(*args, **kwargs)
 
@@ -115,7 +116,9 @@ def store_at(
     If opening hangs, as on a mount whose server is away, ``announce`` gets ``StoreOverdue``.
     """
     if isinstance(mailbox, str | Path):
-        with reported_if_overdue(lambda s: announce(StoreOverdue(operation="open", seconds=s))):
+        with reported_if_overdue(
+            lambda seconds: announce(StoreOverdue(operation="open", seconds=seconds))
+        ):
             return open_mailbox(mailbox, create=create)
     if isinstance(mailbox, type):
         raise TypeError(f"mailbox must be a store, not the class {mailbox.__name__}: call it")
@@ -128,13 +131,15 @@ def store_at(
 
 
 def reopened(store: Mailbox, *, create: bool = True, announce: Callback = log_events) -> Mailbox:
-    """``store``, or a new mailbox at its path if it is a folder that has been deleted.
+    """Return ``store``, or a new mailbox at its path if it is a folder that has been deleted.
 
     The old one would take that for an outage, and wait for ever.
     """
     if type(store) is not FilesystemMailbox:
         return store
-    with reported_if_overdue(lambda s: announce(StoreOverdue(operation="open", seconds=s))):
+    with reported_if_overdue(
+        lambda seconds: announce(StoreOverdue(operation="open", seconds=seconds))
+    ):
         return FilesystemMailbox(store.path, create=create) if store.was_deleted() else store
 
 
@@ -173,8 +178,9 @@ def check_formats(backend: Backend, schema: Schema, algorithm: DiLoCo) -> None:
 def arithmetic_for(backend: Backend, schema: Schema, algorithm: DiLoCo) -> Backend:
     """The backend that computes beside a model of ``backend``."""
     with suppress(MissingExtra):
-        check_formats(other := backend.background(), schema, algorithm)
-        return other
+        background = backend.background()
+        check_formats(background, schema, algorithm)
+        return background
     return backend
 
 

@@ -28,9 +28,11 @@ class FollowingMember:
     peers: Peers | None = None
 
     def __init__(self, request: Request, rank: "Rank") -> None:
-        self._rank, self.identity = rank, frozenset({id(request.model)})
+        self._rank = rank
+        self.identity = frozenset({id(request.model)})
         self.board: Board | None = rank.board
-        self.step, self.note = rank.step, rank.part.note
+        self.step = rank.step
+        self.note = rank.part.note
 
     def join(self) -> Terms:
         """Load the run's newest commits into this rank's part of the model."""
@@ -46,7 +48,7 @@ class FollowingMember:
         return self._rank.outlook
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
-        """Only the leader's evaluations count."""
+        """Do nothing, since only the leader's evaluations count."""
 
     def save(self) -> dict[str, Any]:
         """Send this rank's part of the state to the leader."""
@@ -63,7 +65,7 @@ class FollowingMember:
         self._rank.part.signal = signal
 
     def check_closable(self) -> None:
-        """A follower waits for no thread of its own."""
+        """Do nothing, since a follower waits for no thread of its own."""
 
     def close(self) -> None:
         """Take part in the leader's last rounds."""
@@ -76,7 +78,7 @@ class FollowingMember:
         self._rank.let_go()
 
     def check_lease(self) -> None:
-        """The leader holds the lease."""
+        """Do nothing, since the leader holds the lease."""
 
 
 class LeadingMember:
@@ -88,16 +90,21 @@ class LeadingMember:
     peers: Peers | None = None
 
     def __init__(self, request: Request, rank: "Leader") -> None:
-        self._rank, self._host = rank, Host(request, rank)
+        self._rank = rank
+        self._host = Host(request, rank)
         self.board: Board | None = rank.board
-        self.step, self.note = rank.step, rank.part.note
-        self.identity, self.store = self._host.identity, self._host.store
+        self.step = rank.step
+        self.note = rank.part.note
+        self.identity = self._host.identity
+        self.store = self._host.store
 
     def join(self) -> Terms:
         """Create the run, or load its newest commits into the models of all ranks."""
         terms = self._rank.meet("Session", self._lead)
-        self.identity, self.store = self._host.identity, self._host.store
-        self.peers, self.first_batches = self._host.peers, self._host.first_batches
+        self.identity = self._host.identity
+        self.store = self._host.store
+        self.peers = self._host.peers
+        self.first_batches = self._host.first_batches
         self.dealer = self._host.dealer
         return terms
 
@@ -142,7 +149,7 @@ class LeadingMember:
         self._rank.meet("close", self._host.close)
 
     def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
-        """Delete the lease first: ``torchrun`` kills all ranks when one exits."""
+        """Leave at once. The lease goes first: ``torchrun`` kills all ranks when one exits."""
         try:
             self._host.abort(error, never_closed=never_closed)
         finally:

@@ -37,8 +37,8 @@ from gradientmail.session.arguments import (
 )
 from gradientmail.session.joiner import Joiner
 from gradientmail.session.lifecycle import Machine
-from gradientmail.session.loans import Loans
 from gradientmail.session.member import Request, Terms
+from gradientmail.session.queue_units import PendingUnits
 from gradientmail.session.ranks.membership import suggest_group
 from gradientmail.session.seeds import claim_seed
 from gradientmail.syncer.node import TrainingNode
@@ -54,7 +54,7 @@ ABANDON_SECONDS = 0.8
 """Seconds that an exit by exception waits for the store to delete the lease."""
 BLOCKED_SECONDS = 0.3
 """A loop thread that is overdue by this much counts as blocked, and is left behind."""
-LOANS_SECONDS = 10.0
+SETTLE_DATA_SECONDS = 10.0
 """Seconds that a clean exit waits for the store to note which data is done."""
 EVALUATION_SECONDS = 10.0
 """Seconds that a closed session waits for the store to take an evaluation."""
@@ -77,16 +77,21 @@ class Host:
     def __init__(self, request: Request, leader: "Leader | None" = None) -> None:
         """Nothing runs yet. With a ``leader``, the model is that of all its ranks."""
         self._request: Request | None = request
-        self._leader, self._announce = leader, Announcer(request.callbacks)
+        self._leader = leader
+        self._announce = Announcer(request.callbacks)
         self.identity = frozenset({id(request.model)})
         self.store: Mailbox | None = None
-        self._is_running = self._has_joined = self._has_resumed = self._has_warned = False
+        self._is_running = False
+        self._has_joined = False
+        self._has_resumed = False
+        self._has_warned_of_same_batches = False
 
     # Joining
 
     def join(self) -> Terms:
         """Create the run, or load its newest commits into the model."""
-        request, self._request = self._request, None  # a closed session must not hold the model
+        request = self._request
+        self._request = None  # a closed session must not hold the model
         if request is None:
             raise RuntimeError("a host joins once")
         joining = self._start(request).join(
@@ -98,12 +103,16 @@ class Host:
         self._life = at_once(joining)
         self.node = self._life.node
         self.learner = self._life.learner
-        node, learner, handoff = self.node, self.learner, self.handoff
+        node = self.node
+        learner = self.learner
+        handoff = self.handoff
         run = node.context.run
         self._checkpoint = Checkpoint(
             run, learner, handoff.anchors, self.parameters, node.context.backend
         )
-        self.step, self.note, self._has_joined = learner.step, learner.note, True
+        self.step = learner.step
+        self.note = learner.note
+        self._has_joined = True
         self.peers = self._peers(run)
         self.dealer = Dealer(node, handoff, Random(), self.thread.notify)
         self.thread.submit(self.dealer.run())
@@ -116,8 +125,8 @@ class Host:
     def _peers(self, run: Run) -> Peers:
         """What shared queues and barriers may ask of this node, and tell it."""
         handoff = self.handoff
-        self._loans = Loans(self.node, handoff, self.thread.notify)
-        self.thread.submit(self._loans.run())
+        self._pending_units = PendingUnits(self.node, handoff, self.thread.notify)
+        self.thread.submit(self._pending_units.run())
 
         def is_ending() -> bool:
             if handoff.is_out or handoff.failure is not None or handoff.signal is not None:
@@ -131,18 +140,19 @@ class Host:
             return latest.samples_so_far >= (run.algorithm.total_samples or math.inf)
 
         idle = self._idle if self._leader is None else None
-        return Peers(is_ending=is_ending, has_read=self._loans.add, idle=idle)
+        return Peers(is_ending=is_ending, has_read=self._pending_units.add, idle=idle)
 
     def _idle(self, reader: str | None) -> None:
         """Publish all steps while ``reader`` waits at its queue's end. None ends the wait."""
         self.handoff.is_idle = reader is not None
         if reader is not None and not self.learner.has_left:
-            self._loans.drain(reader)
+            self._pending_units.drain(reader)
             self.learner.publish_ahead()
 
     def _start(self, request: Request) -> Joiner:
         """Check the arguments, bind the model, and start the loop thread."""
-        leader, announce = self._leader, self._announce
+        leader = self._leader
+        announce = self._announce
         check_algorithm(request.algorithm)
         settings = self._settings(request.options)
         store = reopened(store_at(request.mailbox, announce=announce), announce=announce)
@@ -154,11 +164,13 @@ class Host:
         else:
             backend, self.parameters = leader.bind()
         self.identity |= self.parameters.identity
-        self.thread = thread = LoopThread(f"gradientmail-{settings.learner}", settings.threads or 1)
-        self.handoff = handoff = Handoff(
+        thread = LoopThread(f"gradientmail-{settings.learner}", settings.threads or 1)
+        handoff = Handoff(
             wake=lambda: thread.notify(self.node.woken.set),
             tell_here=announce if leader is None else leader.parameters.announce,
         )
+        self.thread = thread
+        self.handoff = handoff
         thread.gives_way = lambda: handoff.is_copying
         call = partial(inline, thread.call)
         machine = Machine(offload=thread.offload, hashing=thread.hash, call=call)
@@ -205,8 +217,8 @@ class Host:
             finite = tuple(filter(math.isfinite, losses))
             own = Start(node.settings.learner, described.digest, finite, described.examples, cursor)
             event = await compare(node.exchange, own, counts)
-            if event and not self._has_warned:
-                self._has_warned = True
+            if event and not self._has_warned_of_same_batches:
+                self._has_warned_of_same_batches = True
                 self._announce(replace(event, advice=advice))
 
         self.thread.notify(partial(node.advise, work))
@@ -233,18 +245,23 @@ class Host:
         """Resume from a saved state, taking into account the commits made since it was saved."""
 
         def load() -> None:
-            own = self._checkpoint.adopted(state)
-            history = self.thread.call(self.node.history(self._checkpoint.replacing(own)))
-            if (seed := own.get("seed")) is not None:  # states of 0.2.0 have none
+            adopted = self._checkpoint.adopted(state)
+            history = self.thread.call(self.node.history(self._checkpoint.replacing(adopted)))
+            seed = adopted.get("seed")
+            if seed is not None:  # states of 0.2.0 have none
                 is_free = self.thread.call(
                     claim_seed(
-                        self.node.exchange, self.node.watch, self.learner.name, seed, own["learner"]
+                        self.node.exchange,
+                        self.node.watch,
+                        self.learner.name,
+                        seed,
+                        adopted["learner"],
                     )
                 )
-                own = {**own, "seed": seed if is_free else self.learner.seed}
-            self.handoff.announce(self._checkpoint.restore(own, history))
+                adopted = {**adopted, "seed": seed if is_free else self.learner.seed}
+            self.handoff.announce(self._checkpoint.restore(adopted, history))
             self._has_resumed = True
-            if warning := self._checkpoint.outdated(own):
+            if warning := self._checkpoint.outdated(adopted):
                 self.handoff.announce(warning)
 
         self._undisturbed(load)
@@ -276,14 +293,15 @@ class Host:
         """Wait for the rounds in flight, write the newest commits into the model, and leave."""
         if not self._is_running:  # a signal handler has closed the session just now
             return
-        learner, run = self.learner, self._checkpoint.run
+        learner = self.learner
+        run = self._checkpoint.run
         self.parameters.end_training()
         self.parameters.check()  # so that no commit goes into tensors that the model has dropped
         moved_unseen = self._checkpoint.has_moved_unseen()
         wait = partial(inline, self.handoff.wait)
         given_up = at_once(self._life.finish(wait, self._announce.unless_blocked))
         with suppress(Exception):  # at worst, some data is trained on twice
-            patience = ABANDON_SECONDS if learner.signal or given_up else LOANS_SECONDS
+            patience = ABANDON_SECONDS if learner.signal or given_up else SETTLE_DATA_SECONDS
             self.thread.call(self._settle_data(), patience)
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
         if event and learner.outlook().progress != 1 and not self._is_left_out():
@@ -299,7 +317,7 @@ class Host:
         return self.handoff.is_out or any(part.scale == 0 for part in parts)
 
     async def _settle_data(self) -> None:
-        await self._loans.close()
+        await self._pending_units.close()
         if self.dealer is not None:
             await self.dealer.close()
 
@@ -312,7 +330,8 @@ class Host:
         if never_closed:
             self.handoff.events.append(NeverClosed(learner=self.learner.name))
         elif self._has_joined and isinstance(error, SystemExit | GeneratorExit):
-            learner, run = self.learner, self._checkpoint.run
+            learner = self.learner
+            run = self._checkpoint.run
             self.handoff.events.extend(skipped_flush(learner.name, run, learner.counts))
         self._stop(clean=False, at_exit=error is None)
 
@@ -338,7 +357,7 @@ class Host:
             try:
                 self._say_goodbye(clean=clean, at_exit=at_exit)
             finally:
-                self._let_go()
+                self._release()
 
     def _say_goodbye(self, *, clean: bool, at_exit: bool) -> None:
         """Announce the last events. A callback that hangs must not keep the program from ending."""
@@ -377,7 +396,7 @@ class Host:
             leaving = leaver.leave(patience=patience, finish=finish)
             self.thread.call(leaving, patience + BLOCKED_SECONDS)
 
-    def _let_go(self) -> None:
+    def _release(self) -> None:
         """Free the payloads now: the session outlives its block."""
         self.thread.stop(BLOCKED_SECONDS)
         if self._has_joined:

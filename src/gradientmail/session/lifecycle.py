@@ -67,14 +67,17 @@ class Lifecycle:
 
     def _hurried_seconds(self) -> tuple[float, float]:
         """After a signal, the time for the rounds, and for each of the two calls that follow."""
-        if (whole := self.node.settings.stop_timeout) is None:
+        stop_timeout = self.node.settings.stop_timeout
+        if stop_timeout is None:
             return HURRIED_SECONDS, HURRIED_CALL_SECONDS
-        call = min(HURRIED_CALL_SECONDS, 0.08 * whole)
-        return whole - 2.5 * call, call
+        # Two calls, and half of one to spare, take a fifth of the timeout at most.
+        for_call = min(HURRIED_CALL_SECONDS, 0.08 * stop_timeout)
+        return stop_timeout - 2.5 * for_call, for_call
 
     def limited(self, seconds: float) -> float:
         """How long a leaving node waits for a call that may usually take ``seconds``."""
-        return min(seconds, self._hurried_seconds()[1]) if self.learner.signal else seconds
+        _, for_call = self._hurried_seconds()
+        return min(seconds, for_call) if self.learner.signal else seconds
 
     async def finish(
         self, wait: Callable[[float], Awaitable[object]], warn: Callback
@@ -83,8 +86,11 @@ class Lifecycle:
 
         ``wait`` returns when the handoff has news, or after so many seconds.
         """
-        learner, handoff, failed = self.learner, self.handoff, None
-        if gave_up := await self._finish_rounds(wait):
+        learner = self.learner
+        handoff = self.handoff
+        failed = None
+        gave_up = await self._finish_rounds(wait)
+        if gave_up:
             warn(gave_up)
         if not gave_up or handoff.unreadable >= 0:
             patience = self.limited(handoff.patience)
@@ -100,27 +106,37 @@ class Lifecycle:
         return gave_up.rounds if gave_up else ()
 
     async def _finish_rounds(self, wait: Callable[[float], Awaitable[object]]) -> GaveUp | None:
-        learner, handoff, now = self.learner, self.handoff, self._machine.clock.now
+        learner = self.learner
+        handoff = self.handoff
+        now = self._machine.clock.now
         learner.begin_to_leave()
-        since, seen, has_warned = now(), learner.rounds_seen, False
-        began, reports = since, itertools.accumulate(report_pauses())
-        report_at = next(reports)
+        last_commit_at = now()
+        seen = learner.rounds_seen
+        has_warned = False
+        began = last_commit_at
+        report_times = itertools.accumulate(report_pauses())
+        report_at = next(report_times)
         while rounds := learner.publish_last():
-            if (seconds := now() - began) >= report_at:
-                report_at = next(later for later in reports if later > seconds)
+            seconds = now() - began
+            if seconds >= report_at:
+                report_at = next(later for later in report_times if later > seconds)
                 handoff.announce(Closing(rounds_left=learner.rounds_left(), seconds=seconds))
             if learner.signal:
                 self._signalled_at = min(self._signalled_at, now())
-            if now() > self._signalled_at + (limit := self._hurried_seconds()[0]):
+            limit, _ = self._hurried_seconds()
+            if now() > self._signalled_at + limit:
                 return GaveUp(rounds=rounds, waited_seconds=limit, signalled=True)
             if learner.rounds_seen != seen:
-                since, seen = now(), learner.rounds_seen
-            waited, most, unread = now() - since, handoff.patience, rounds[0] <= handoff.unreadable
-            if waited > most:
-                return GaveUp(rounds=rounds, waited_seconds=most, unreadable=unread)
-            if waited > WARN_SHARE * most and not has_warned:
+                last_commit_at = now()
+                seen = learner.rounds_seen
+            waited = now() - last_commit_at
+            patience = handoff.patience
+            unreadable = rounds[0] <= handoff.unreadable
+            if waited > patience:
+                return GaveUp(rounds=rounds, waited_seconds=patience, unreadable=unreadable)
+            if waited > WARN_SHARE * patience and not has_warned:
                 has_warned = True
-                event = ClosingWaits(rounds=rounds, at_most_seconds=most, unreadable=unread)
+                event = ClosingWaits(rounds=rounds, at_most_seconds=patience, unreadable=unreadable)
                 handoff.announce(event)
             await wait(0.05 if learner.signal else 0.5)
             learner.take_news()

@@ -54,7 +54,7 @@ class Member(Protocol):
     peers: Peers | None
     """What the node knows of the run, if this process uses the mailbox."""
     dealer: Dealer | None
-    """None if this process does not use the mailbox."""
+    """Claims the node's share of the data; None if this process does not use the mailbox."""
     board: Board | None
     first_batches: FirstBatches
     least_samples: int

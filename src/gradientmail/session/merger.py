@@ -33,7 +33,8 @@ class Merger:
         machine: Machine,
         announce: Callback,
     ) -> None:
-        self._announce, self._clock = announce, machine.clock
+        self._announce = announce
+        self._clock = machine.clock
         self._settings = settings
         self._handoff = Handoff(wake=lambda: None)
         self._joiner = Joiner(store, settings, backend, self._handoff, machine, self._note)
@@ -44,15 +45,17 @@ class Merger:
         Two beats apart at least, so that the closer had reason to hand over in between.
         """
         self._has_turn = False
-        """False while it is a spare, or has given the role to a quicker link."""
+        """Whether this node should close rounds: not as a spare, nor after it has handed over."""
 
     def _note(self, event: Event) -> None:
+        """Count the turns that this node misses, and pass the event on."""
         is_later = not self._missed or self._clock.now() - self._missed[-1] > 2 * BEAT_SECONDS
         latest = self._node.watch.progress.latest if self._node else None
         if isinstance(event, RoundClaimed | TookOver):
             self._has_turn = True
         elif isinstance(event, RoundSeen) and latest and latest.merger:
-            self._has_turn, self._missed = False, list[float]()
+            self._has_turn = False
+            self._missed = list[float]()
         elif isinstance(event, RoundSeen) and is_later and self._has_turn:
             self._missed.append(self._clock.now())
         self._announce(event)

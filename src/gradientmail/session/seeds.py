@@ -19,15 +19,25 @@ async def claim_seed(
 
     Each node writes before it lists, so of two that claim at once, at least one gives way.
     """
-    own = layout.seed_key(seed, learner)
+    own_key = layout.seed_key(seed, learner)
     if saved_by in watch.roster.others:
         return False
-    await exchange.mailbox.put_if_absent(own, b"")
+    await exchange.mailbox.put_if_absent(own_key, b"")
     keys = await exchange.keys(layout.SEEDS)
     await watch.refresh_leases()  # after the listing, so that it shows the lease of each claimant
-    claims = {key: claim for key in keys if key != own and (claim := layout.parse_seed_key(key))}
-    others = {key: claim for key, claim in claims.items() if claim[1] in watch.roster.others}
-    is_free = all(claimed != seed for claimed, _ in others.values())
+    is_free = True
+    unneeded: list[str] = []
+    for key in keys:
+        claim = layout.parse_seed_key(key)
+        if claim is None or key == own_key:
+            continue
+        claimed_seed, claimant = claim
+        if claimant not in watch.roster.others:
+            unneeded.append(key)
+        elif claimed_seed == seed:
+            is_free = False
+    if not is_free:
+        unneeded.append(own_key)
     with suppress(GradientMailError, OSError):  # the next node that resumes deletes them
-        await exchange.delete([*(claims.keys() - others.keys()), *([] if is_free else [own])])
+        await exchange.delete(unneeded)
     return is_free

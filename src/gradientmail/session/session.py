@@ -153,7 +153,8 @@ class Session:
             callbacks=checked(callbacks),
             options=options,
         )
-        signals, self._model = stop_signals.checked(stop_on), model  # no other object gets its id
+        signals = stop_signals.checked(stop_on)
+        self._model = model  # held so that no other object gets its id
         self._closed_because = ""
         self._member = _member_for(request, group)
         self._join(mailbox, signals)
@@ -259,14 +260,15 @@ class Session:
             ValueError, TypeError: a metric is not one number, or ``commit`` is not a round.
 
         """
-        number = self.rounds_seen if commit is None else commit
-        if type(number) is not int or not -1 <= number <= MAX_ROUND:
+        round_number = self.rounds_seen if commit is None else commit
+        if type(round_number) is not int or not -1 <= round_number <= MAX_ROUND:
             raise ValueError(f"commit must be the round that gm.align has returned, not {commit!r}")
         model = "commit" if commit is not None or self._holds_commit else "node"
-        if evaluations := [
-            Evaluation(name, value, self.learner_id, number, time.time(), model)
+        evaluations = [
+            Evaluation(name, value, self.learner_id, round_number, time.time(), model)
             for name, value in values_of(metrics).items()
-        ]:
+        ]
+        if evaluations:
             self._member.log(evaluations)
 
     @property
@@ -399,7 +401,8 @@ class Session:
         self._refuse_from_now(why)
         open_sessions.closed(self._entry)
         atexit.unregister(self._end_at_exit)
-        self._model = self._entry = None  # the session outlives its block
+        self._entry = None
+        self._model = None  # the session outlives its block
         try:
             self._member.abort(error, never_closed=never_closed)
         finally:

@@ -25,7 +25,7 @@ DROPPED_SHARE = 0.25
 """A unit is given out again, whole, if the commits lack more than this share of its steps."""
 
 
-class Loans:
+class PendingUnits:
     """The units that a node has read, and whose steps no commits hold yet.
 
     Only the loop's thread touches this state. ``add`` and ``drain`` pass their news to it.
@@ -47,9 +47,9 @@ class Loans:
         self._steps: dict[Marker, tuple[int, int]] = {}
         """The steps at which each unit was begun, and read to its end."""
         self._newest: dict[str, tuple[int, int]] = {}
-        """By reader, those of its last unit."""
+        """By reader, the steps at which its last unit was begun, and read to its end."""
         self._notes: list[Note] = []
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     def add(self, marker: Marker) -> None:
         """The training thread has read a unit to its end."""
@@ -83,15 +83,21 @@ class Loans:
 
     async def run(self) -> None:
         """Work until the node ends. Without a queue, the time between listings doubles."""
-        clock, counts, settings = self._clock, self._counts, self._settings
-        began, listed_step, due = None, counts.step, 0.0
+        clock = self._clock
+        counts = self._counts
+        settings = self._settings
+        began = None
+        listed_step = counts.step
+        due = 0.0
         while True:
             await clock.sleep(max(settings.shortest_poll, 0 if self._handoff.has_queue else 0.1))
             if self._handoff.failure is not None:  # the mailbox may hold another run
                 return
             with suppress(Exception):  # the next turn retries, and other tasks report the store
-                if counts.step != listed_step and (now := clock.now()) >= due:
-                    began, listed_step = began or now, counts.step
+                now = clock.now()
+                if counts.step != listed_step and now >= due:
+                    began = began or now
+                    listed_step = counts.step
                     pause = (now - began) * (LISTING_SHARE if self._handoff.has_queue else 1)
                     due = now + min(pause, settings.lease_every)
                     await self._list()
@@ -104,9 +110,9 @@ class Loans:
         # If no step has followed the request for the next unit, nothing was fetched early.
         just_now = self._counts.step + LOOKAHEAD_STEPS
         ended = {
-            one.holder
-            for one, at in self._last_steps.items()
-            if at == just_now and one not in noted
+            marker.holder
+            for marker, last_step in self._last_steps.items()
+            if last_step == just_now and marker not in noted
         }
         if not self._handoff.is_stopping():
             ended |= {note.reader for note in self._notes if note.state == "idle"}
@@ -115,10 +121,12 @@ class Loans:
         await self._settle()
 
     async def _list(self) -> None:
-        async with self._turn:
+        async with self._lock:
             keys = await self._mailbox.list(self._prefix)
-            self._notes = notes = list(filter(None, map(layout.parse_note_key, keys)))
-            self._handoff.has_queue |= bool(notes)
+            notes = list(filter(None, map(layout.parse_note_key, keys)))
+            self._notes = notes
+            if notes:
+                self._handoff.has_queue = True
             ahead = LOOKAHEAD_STEPS + WORKER_STEPS * len({note.reader for note in notes})
             for marker in filter(None, (note.marker for note in notes)):
                 if marker not in self._last_steps:
@@ -126,18 +134,21 @@ class Loans:
 
     async def _settle(self) -> None:
         """Mark units as finished or free, then delete the markers and notes that have served."""
-        async with self._turn:
-            step, number = self._counts.committed(), self._handoff.rounds_seen
+        async with self._lock:
+            committed_step = self._counts.committed()
+            round_number = self._handoff.rounds_seen
             read = self._last_steps
             dropped = set(filter(self._is_dropped, read))
-            done = {one for one, last in read.items() if last <= step} - dropped
-            put, body, settled = self._mailbox.put_if_absent, str(number).encode(), done | dropped
+            done = {marker for marker, last in read.items() if last <= committed_step} - dropped
+            put = self._mailbox.put_if_absent
+            body = str(round_number).encode()
+            settled = done | dropped
             await asyncio.gather(
-                *(put(layout.done_key(one.unit), body) for one in done),
-                *(put(layout.marker_key(one, free=True), b"") for one in dropped),
+                *(put(layout.done_key(marker.unit), body) for marker in done),
+                *(put(layout.marker_key(marker, free=True), b"") for marker in dropped),
             )
             gone = {note.reader for note in self._notes if note.state == "left"}
-            gone -= {one.holder for one in self._last_steps.keys() - settled}
+            gone -= {marker.holder for marker in self._last_steps.keys() - settled}
             served = {note for note in self._notes if note.marker in settled or note.reader in gone}
             if done or served:
                 await self._mailbox.delete(
