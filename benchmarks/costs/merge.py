@@ -23,7 +23,7 @@ from gradientmail.clock import inline
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Beat, SnapshotRecord
-from gradientmail.exchange.sealing import Sealing
+from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.run import arrays_over, read_run
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.loop_thread import LoopThread
@@ -61,7 +61,7 @@ async def publish(mailbox: gm.MemoryMailbox, deltas: int) -> None:
             low, high = (115, 118) if name.endswith(".scale") else (0, 256)
             array[:] = random.integers(low, high, array.size, np.uint8)
         key_of = partial(layout.snapshot_blob_key, number, learner)
-        stored = await exchange.store(await exchange.seal(Sealing(buffer, form), key_of))
+        stored = await exchange.store(await exchange.seal(PayloadBuffer(buffer, form), key_of))
         counts = 10 * (number + 1), 10, 80, number // FRAGMENTS, number - 1, 0.1
         record = SnapshotRecord(learner, number, *counts, run.digest, False, stored.ref)
         await exchange.put_snapshot(record)

@@ -15,7 +15,7 @@ from gradientmail import ByBytes
 from gradientmail.algorithm.partition import partition
 from gradientmail.algorithm.spectral import flatten
 from gradientmail.backend import NumpyBackend
-from gradientmail.exchange.sealing import Sealing
+from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.schema import TensorSpec
 
 ARITHMETIC = {
@@ -135,7 +135,7 @@ class SlowHost(NumpyBackend):
 
     async def hashing(self, work: Callable[..., Any], /, *args: Any) -> Any:
         """Hash a payload, and take as long as the large model's would."""
-        subject = next(arg for arg in args if isinstance(arg, Sealing | memoryview))
+        subject = next(arg for arg in args if isinstance(arg, PayloadBuffer | memoryview))
         async with self._hash_threads:
             seconds = getattr(subject, "buffer", subject).nbytes * HASH * self._nanosecond
             return await asyncio.sleep(seconds, work(*args))

@@ -13,7 +13,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import CREATE_ATTEMPTS, Exchange
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Estimates, Manifest, Ref, RoundRecord
-from gradientmail.exchange.sealing import Sealing
+from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.schema import TensorSpec
 
@@ -56,7 +56,7 @@ def test_a_payload_that_is_there_and_damaged_is_replaced(there: str) -> None:
         def key_of(digest: str, extension: str) -> str:
             return layout.round_blob_key(0, digest, extension)
 
-        sealed = await one.seal(Sealing(buffer, payload_layout), key_of)
+        sealed = await one.seal(PayloadBuffer(buffer, payload_layout), key_of)
         await mailbox.put_if_absent(sealed.ref.key, found)
         payload = await one.store(sealed)
         data = await mailbox.get(sealed.ref.key)
@@ -84,12 +84,12 @@ def test_a_view_that_was_kept_by_a_call_that_failed_counts_as_kept(*, keeps: boo
         payload_layout = PayloadLayout([TensorSpec("w", "F32", (4,))])
         buffer = payload_layout.blank(lambda nbytes: memoryview(bytearray(nbytes)))
         sealed = await one.seal(
-            Sealing(buffer, payload_layout), lambda d, e: layout.round_blob_key(0, d, e)
+            PayloadBuffer(buffer, payload_layout), lambda d, e: layout.round_blob_key(0, d, e)
         )
         with pytest.raises(OSError, match="lost"):
             await one.store(sealed)
         payload = await one.store(sealed)
-        return payload.sole, bool(kept)
+        return payload.is_exclusive, bool(kept)
 
     assert asyncio.run(main()) == (not keeps, keeps)
 

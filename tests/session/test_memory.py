@@ -24,7 +24,7 @@ from gradientmail.clock import MonotonicClock, inline
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Manifest, Ref, SnapshotRecord
-from gradientmail.exchange.sealing import Payload, Sealing
+from gradientmail.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.run import arrays_over, planned, read_run
 from gradientmail.runtime.buffers import HOST, BufferPool
@@ -111,7 +111,7 @@ class Round:
         dtype = self.run.algorithm.delta_dtype
         encode_tensors(BACKEND, values, self.fragment.specs, dtype, arrays)
         key_of = partial(layout.snapshot_blob_key, 0, learner)
-        sealed = await self.exchange.seal(Sealing(buffer, layout_of), key_of)
+        sealed = await self.exchange.seal(PayloadBuffer(buffer, layout_of), key_of)
         return await self.exchange.store(sealed)
 
     async def take(self, learner: str, payload: Payload, *, accepted: bool = True) -> None:

@@ -38,7 +38,7 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.fields import canonical
 from gradientmail.exchange.records import SMALL_LIMIT, Parent, Ref
 from gradientmail.exchange.scale import propose_scale, read_scale
-from gradientmail.exchange.sealing import Sealing
+from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.urls import open_with_key
@@ -155,7 +155,7 @@ async def _copy(
     async with aclosing(buffers):
         async for fragment, buffer in buffers:
             key_of = partial(layout.init_blob_key, fragment.index)
-            sealed = await target.seal(Sealing(buffer, fragment.theta), key_of)
+            sealed = await target.seal(PayloadBuffer(buffer, fragment.theta), key_of)
             refs[fragment.index] = sealed.ref
             await target.store(sealed)
             del buffer, sealed

@@ -33,7 +33,7 @@ from gradientmail.exchange.records import (
     Start,
     Wanted,
 )
-from gradientmail.exchange.sealing import Payload, Sealed, Sealing
+from gradientmail.exchange.sealing import Payload, PayloadBuffer, Sealed
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.download import Download, downloading
 from gradientmail.runtime.buffers import Take, show
@@ -77,28 +77,32 @@ class Exchange:
     # Payloads
 
     async def seal(
-        self, sealing: Sealing, key_of: Callable[[str, str], str], take: Take | None = None
+        self, unsealed: PayloadBuffer, key_of: Callable[[str, str], str], take: Take | None = None
     ) -> Sealed:
         """Compress if asked to, hash, and make the key: ``key_of(sha256, ext)``.
 
         The payload must be complete. If given, ``take`` supplies the buffers for compression.
         """
-        return await self._offload(self._seal, sealing, key_of, take or self.take)
+        return await self._offload(self._seal, unsealed, key_of, take or self.take)
 
-    def keep(self, sealing: Sealing, key_of: Callable[[str, str], str], digest: str) -> Payload:
+    def keep(
+        self, unsealed: PayloadBuffer, key_of: Callable[[str, str], str], digest: str
+    ) -> Payload:
         """Hold a payload under ``digest`` without storing it."""
-        ref = Ref(key_of(digest, layout.RAW_EXT), digest, sealing.buffer.nbytes)
-        payload = self.hold(ref, sealing.buffer, sealing.layout)
-        payload.sole = True
+        ref = Ref(key_of(digest, layout.RAW_EXT), digest, unsealed.buffer.nbytes)
+        payload = self.hold(ref, unsealed.buffer, unsealed.layout)
+        payload.is_exclusive = True
         return payload
 
-    def _seal(self, sealing: Sealing, key_of: Callable[[str, str], str], take: Take) -> Sealed:
-        stored = sealing.buffer
+    def _seal(
+        self, unsealed: PayloadBuffer, key_of: Callable[[str, str], str], take: Take
+    ) -> Sealed:
+        stored = unsealed.buffer
         if self._extension == layout.ZSTD_EXT:
-            stored = compression.compress(sealing.layout, stored, take)
+            stored = compression.compress(unsealed.layout, stored, take)
         digest = sha256_hex(stored)
         ref = Ref(key=key_of(digest, self._extension), sha256=digest, size=stored.nbytes)
-        return Sealed(ref, sealing.buffer, stored, sealing.layout)
+        return Sealed(ref, unsealed.buffer, stored, unsealed.layout)
 
     async def sha256(self, buffer: memoryview) -> str:
         """The sha256 of ``buffer`` in hexadecimal digits."""
@@ -121,7 +125,7 @@ class Exchange:
         else:
             raise PayloadCorrupt(f"{sealed.ref.key} is damaged, and cannot be replaced")
         payload = self.hold(sealed.ref, sealed.buffer, sealed.layout)
-        payload.sole = all(ended() for ended in sealed.shown)
+        payload.is_exclusive = all(ended() for ended in sealed.shown)
         return payload
 
     async def _put(self, sealed: Sealed) -> bool:
@@ -172,17 +176,17 @@ class Exchange:
                 payload = await self._open(stored, ref, payload_layout, download.take or self.take)
         return payload
 
-    async def recognize(self, sealing: Sealing, keys: Iterable[str]) -> Payload | None:
+    async def recognize(self, unsealed: PayloadBuffer, keys: Iterable[str]) -> Payload | None:
         """Hold a complete payload that is in memory, if one of ``keys`` has its hash."""
         for key in keys:
-            stored = sealing.buffer
+            stored = unsealed.buffer
             if key.endswith(layout.ZSTD_EXT):
                 stored = await self._offload(
-                    compression.compress, sealing.layout, stored, self.take
+                    compression.compress, unsealed.layout, stored, self.take
                 )
             digest = await self.sha256(stored)
             if digest in key:
-                return self.hold(Ref(key, digest, stored.nbytes), sealing.buffer, sealing.layout)
+                return self.hold(Ref(key, digest, stored.nbytes), unsealed.buffer, unsealed.layout)
         return None
 
     async def prefetch(

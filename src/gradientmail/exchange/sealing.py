@@ -16,7 +16,7 @@ class Payload:
     slots: Mapping[str, Slot]
     squares: Mapping[str, float] | None = None
     """Each tensor's sum of squares, if that was computed when the payload was made."""
-    sole: bool = False
+    is_exclusive: bool = False
     """Whether this process made the buffer and the store holds no view of it."""
 
     def data(self, name: str) -> memoryview:
@@ -38,7 +38,7 @@ class Sealed:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Sealing:
+class PayloadBuffer:
     """A payload that is written, but has no key yet."""
 
     buffer: memoryview

@@ -27,7 +27,7 @@ from gradientmail.events.reporting import called
 from gradientmail.exchange import layout
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.exchange.records import Manifest, Wanted
-from gradientmail.exchange.sealing import Payload, Sealing
+from gradientmail.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.learner.checkpoint import differs
 from gradientmail.learner.handoff import Handoff, SnapshotBuffer, rounds_held
 from gradientmail.learner.learner import Learner
@@ -225,8 +225,8 @@ class Joiner:
         self, upload: FirstUpload, parameters: Parameters, fragment: Fragment
     ) -> bool:
         """Help to upload a fragment; return whether the model has the creator's parameters."""
-        sealing = seal_initial(self._exchange, fragment.index, self._copy(parameters, fragment))
-        return await self._keep(fragment, upload.contribute(await self._on_loop(sealing)))
+        unsealed = seal_initial(self._exchange, fragment.index, self._copy(parameters, fragment))
+        return await self._keep(fragment, upload.contribute(await self._on_loop(unsealed)))
 
     async def _prefetch(
         self, key: str, parameters: Parameters, fragments: Sequence[Fragment]
@@ -371,11 +371,11 @@ class Joiner:
 
     # Parameters that need no download
 
-    def _copy(self, parameters: Parameters, fragment: Fragment) -> Sealing:
+    def _copy(self, parameters: Parameters, fragment: Fragment) -> PayloadBuffer:
         buffer = fragment.theta.blank(self._pool.take)
         wait_for_copy = parameters.capture(arrays_over(self._backend, buffer, fragment.theta))
         wait_for_copy()
-        return Sealing(buffer, fragment.theta)
+        return PayloadBuffer(buffer, fragment.theta)
 
     async def _take_from_model(
         self, parameters: Parameters, fragment: Fragment, keys: list[str]

@@ -30,7 +30,7 @@ from gradientmail.exchange.records import (
     Unit,
     Wanted,
 )
-from gradientmail.exchange.sealing import Payload, Sealed, Sealing
+from gradientmail.exchange.sealing import Payload, PayloadBuffer, Sealed
 from gradientmail.run import Fragment, planned
 from gradientmail.schema import Schema
 from gradientmail.syncer.first_upload import FirstUpload
@@ -177,8 +177,8 @@ async def create_run(
     is_shared = max(buffer.nbytes for buffer in draft.buffers) >= CHECKED_BYTES
 
     async def seal(index: int) -> Sealed:
-        sealing = Sealing(draft.buffers[index], fragments[index].theta)
-        sealed = ready.get(index) or await seal_initial(exchange, index, sealing)
+        unsealed = PayloadBuffer(draft.buffers[index], fragments[index].theta)
+        sealed = ready.get(index) or await seal_initial(exchange, index, unsealed)
         if sealed.stored is sealed.buffer or not is_shared:  # or large copies would pile up
             ready[index] = sealed
         return sealed
@@ -210,9 +210,9 @@ async def create_run(
     return stored, list(map(exchange.hold, refs, draft.buffers, layouts))
 
 
-async def seal_initial(exchange: Exchange, fragment: int, sealing: Sealing) -> Sealed:
+async def seal_initial(exchange: Exchange, fragment: int, unsealed: PayloadBuffer) -> Sealed:
     """A fragment's initial parameters, ready for upload."""
-    return await exchange.seal(sealing, partial(layout.init_blob_key, fragment))
+    return await exchange.seal(unsealed, partial(layout.init_blob_key, fragment))
 
 
 def _manifest(

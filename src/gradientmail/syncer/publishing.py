@@ -11,7 +11,7 @@ from gradientmail.errors import ProtocolError
 from gradientmail.events import SnapshotPublished
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Ref, SnapshotRecord, expect_key
-from gradientmail.exchange.sealing import Sealed, Sealing
+from gradientmail.exchange.sealing import PayloadBuffer, Sealed
 from gradientmail.learner.handoff import Handoff, Outgoing, Repair
 from gradientmail.syncer.closing.collecting import judge
 from gradientmail.syncer.context import Context
@@ -116,9 +116,11 @@ class Publisher:
         async def upload() -> None:
             nonlocal sealed
             if sealed is None:
-                sealing = Sealing(delta.buffer, context.run.fragments[outgoing.fragment].delta)
+                unsealed = PayloadBuffer(
+                    delta.buffer, context.run.fragments[outgoing.fragment].delta
+                )
                 key_of = partial(layout.snapshot_blob_key, round_number, context.learner)
-                sealed = await context.exchange.seal(sealing, key_of)
+                sealed = await context.exchange.seal(unsealed, key_of)
             await self._upload(outgoing, sealed, delta)
 
         if not await self._while_open(round_number, upload):

@@ -11,7 +11,7 @@ from gradientmail.events import ParametersOutOfRange
 from gradientmail.exchange import layout
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.records import RoundRecord, Update
-from gradientmail.exchange.sealing import Payload, Sealing
+from gradientmail.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.run import arrays_over
 from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.schema import TensorSpec
@@ -42,7 +42,7 @@ class CollectedRound:
 class ComputedStep:
     """The result of a round's merge and outer step, before it is stored."""
 
-    payloads: Mapping[str, Sealing]
+    payloads: Mapping[str, PayloadBuffer]
     """The commit's payloads by name: ``theta``, ``outer``, and in some runs ``update``."""
     clamped: tuple[str, ...]
     """The tensors that were clamped to the range of their dtype."""
@@ -163,17 +163,19 @@ def compute(
     return ComputedStep(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum, mean)
 
 
-def _buffers(context: Context, collector: Collector, state: CommittedState) -> dict[str, Sealing]:
+def _buffers(
+    context: Context, collector: Collector, state: CommittedState
+) -> dict[str, PayloadBuffer]:
     """The new payloads. The outer state overwrites the old one, if nothing else reads that."""
     fragment = collector.fragment
     old = state.outer
     reused = {"outer": state.spare}
-    if old and old.sole and old.slots == fragment.outer.slots and not collector.all_final:
+    if old and old.is_exclusive and old.slots == fragment.outer.slots and not collector.all_final:
         context.exchange.forget(old)
         reused["outer"] = old.buffer
     layouts = {"outer": fragment.outer, "theta": fragment.theta, "update": fragment.update}
     return {
-        name: Sealing(
+        name: PayloadBuffer(
             reused.get(name) or payload_layout.blank(context.take_for_round), payload_layout
         )
         for name, payload_layout in layouts.items()
@@ -182,7 +184,7 @@ def _buffers(context: Context, collector: Collector, state: CommittedState) -> d
 
 
 async def _send(
-    context: Context, round_number: int, payloads: Mapping[str, Sealing]
+    context: Context, round_number: int, payloads: Mapping[str, PayloadBuffer]
 ) -> dict[str, Payload]:
     """Upload the payloads that the run stores, and hold the others."""
     exchange = context.exchange

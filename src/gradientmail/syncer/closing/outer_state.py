@@ -99,7 +99,7 @@ class OuterStateCache:
         if theta is None:
             await context.watch.progress.read_next()
             return False
-        spare = None if outer and outer.sole else await self._spare(fragment)
+        spare = None if outer and outer.is_exclusive else await self._spare(fragment)
         self._ready = CommittedState(record.version if record else 0, theta, outer, spare)
         return True
 

@@ -96,7 +96,7 @@ class Scratch:
         copied = await self.copy(buffer)
         if copied is not buffer:
             payload.buffer = copied
-            payload.sole = False
+            payload.is_exclusive = False
         return is_mapped(payload.buffer)
 
     async def blank(self, nbytes: int) -> memoryview | None:
