@@ -26,6 +26,7 @@ from gradientmail.commands.base import (
     find_run,
     open_exchange,
     round_number,
+    run_option,
     warn,
 )
 from gradientmail.commands.models.commits import Commits
@@ -47,7 +48,7 @@ from gradientmail.syncer.joining import find_manifest
 from gradientmail.verification.reading import memory, reading_exchange
 
 AT_ONCE = 32
-"""So many of a queue's marks are copied at a time."""
+"""This many of a queue's marks are copied at a time."""
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -66,7 +67,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--set",
-        type=_option,
+        type=run_option,
         nargs="+",
         action="extend",
         default=[],
@@ -74,19 +75,6 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         help="options of DiLoCo to change, as in sync_every=200 commit_dtype=F4 merge=WeightedMean",
     )
     return parser
-
-
-def _option(text: str) -> tuple[str, object]:
-    name, equals, value = text.partition("=")
-    names = [one.name for one in fields(DiLoCo)]
-    if not equals or name not in names:
-        raise argparse.ArgumentTypeError(f"{text!r} is not NAME=VALUE of: {', '.join(names)}")
-    for choice in CHOICES.get(name, ()):
-        if choice.__name__ == value.removesuffix("()"):
-            return name, choice()
-    with suppress(ValueError, SyntaxError):
-        return name, ast.literal_eval(value.capitalize() if value.isalpha() else value)
-    return name, value
 
 
 async def run(arguments: argparse.Namespace) -> int:
@@ -115,14 +103,15 @@ async def run(arguments: argparse.Namespace) -> int:
             await _copy_cursors(source, target, old, parent.round)
             manifest = replace(
                 old.manifest,
-                plan=tuple(tuple(spec.name for spec in one.specs) for one in fragments),
+                plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in fragments),
                 algorithm=options.to_json(has_buffers=bool(old.averaged)),
                 init=tuple(ref for _, ref in sorted(refs.items())),
                 created_at=time.time(),
                 parent=parent,
                 bounded=isinstance(options.merge, Spectral),
             )
-            if (await target.create_manifest(manifest)).run_id != manifest.run_id:
+            stored = await target.create_manifest(manifest)
+            if stored.run_id != manifest.run_id:
                 raise taken
         except BaseException:
             await _remove_unused(target, list(refs.values()))
@@ -141,16 +130,19 @@ def _changed(options: DiLoCo, changes: dict[str, Any]) -> DiLoCo:
 
 
 async def _parent(source: Exchange, old: Run, number: int) -> Parent:
-    manifest, record = old.manifest, await source.round(number) if number >= 0 else None
-    lineage = manifest.checkpoint_id, *(manifest.parent.lineage if manifest.parent else ())
-    return Parent(number, manifest.samples if record is None else record.samples_so_far, lineage)
+    manifest = old.manifest
+    record = await source.round(number) if number >= 0 else None
+    samples = manifest.samples if record is None else record.samples_so_far
+    ancestors = manifest.parent.lineage if manifest.parent else ()
+    return Parent(number, samples, lineage=(manifest.checkpoint_id, *ancestors))
 
 
 async def _copy(
     commits: Commits, old: Run, new: Sequence[Fragment], target: Exchange, refs: dict[int, Ref]
 ) -> None:
     """Store the initial parameters of each new fragment. ``refs`` gets each before its upload."""
-    is_cut_alike = [one.theta.slots for one in old.fragments] == [one.theta.slots for one in new]
+    old_slots = [fragment.theta.slots for fragment in old.fragments]
+    is_cut_alike = old_slots == [fragment.theta.slots for fragment in new]
     buffers = _same_fragments(commits) if is_cut_alike else _other_fragments(commits, new)
     async with aclosing(buffers):
         async for fragment, buffer in buffers:
@@ -166,9 +158,10 @@ async def _copy_finished(source: Exchange, target: Exchange, number: int) -> Non
     is_newest = await source.readable_round(number + 1) is None
 
     async def copy(key: str) -> None:
-        at = bytes(await get_at_most(source.mailbox, key, SMALL_LIMIT) or b"")
-        # Version 0.2.0 has not noted the round.
-        if int(at) <= number if at.removeprefix(b"-").isdigit() else is_newest:
+        finished_at = bytes(await get_at_most(source.mailbox, key, SMALL_LIMIT) or b"")
+        has_round = finished_at.removeprefix(b"-").isdigit()  # version 0.2.0 noted none
+        is_committed = int(finished_at) <= number if has_round else is_newest
+        if is_committed:
             await target.mailbox.put_if_absent(key, b"-1")
 
     await target.delete(await target.keys(layout.QUEUE_DONE))  # of a fork that was killed
@@ -211,7 +204,7 @@ async def _same_fragments(commits: Commits) -> AsyncGenerator[tuple[Fragment, me
 async def _other_fragments(
     commits: Commits, new: Sequence[Fragment]
 ) -> AsyncGenerator[tuple[Fragment, memoryview]]:
-    """The tensors wait in a temporary file, since each new fragment may need all old ones."""
+    """Yield the ``new`` fragments by way of a temporary file, since each may need all old ones."""
     with tempfile.TemporaryFile() as file:
         places: dict[str, int] = {}
         async for old, payload in commits.fragments():
@@ -231,7 +224,8 @@ async def _other_fragments(
 async def _remove_unused(target: Exchange, refs: Sequence[Ref]) -> None:
     """Delete the uploads, unless a manifest names them: its creation may have gone unanswered."""
     with suppress(GradientMailError, OSError):
-        if (manifest := await target.manifest()) is None:
+        manifest = await target.manifest()
+        if manifest is None:
             for prefix in (layout.QUEUE_DONE, layout.CURSORS, layout.STARTS):
                 await target.delete(await target.keys(prefix))
         await target.delete(ref.key for ref in refs if not (manifest and ref in manifest.init))
