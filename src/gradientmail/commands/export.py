@@ -23,7 +23,7 @@ from gradientmail.commands.base import (
     warn,
 )
 from gradientmail.commands.models import target
-from gradientmail.commands.models.commits import Commits
+from gradientmail.commands.models.commits import CommittedModel
 from gradientmail.commands.models.fingerprints import differs
 from gradientmail.commands.models.like import (
     ADAPTER_CONFIG,
@@ -77,7 +77,7 @@ async def run(arguments: argparse.Namespace) -> int:
     target.check_target(out, folder, arguments.like)
     changes = None if is_one_file else target.changes_to(folder, like)
 
-    commits = Commits(exchange, found, arguments.round)
+    commits = CommittedModel(exchange, found, arguments.round)
     await commits.find()
     tensors = [
         TensorEntry(like.names.get(spec.name, spec.name), spec.dtype, spec.shape, spec.nbytes)
@@ -145,7 +145,7 @@ def _staging(out: Path, folder: Path) -> Generator[Path]:
 
 
 async def _write(
-    files: dict[Path, list[TensorEntry]], commits: Commits, like: Like, manifest: Manifest
+    files: dict[Path, list[TensorEntry]], commits: CommittedModel, like: Like, manifest: Manifest
 ) -> None:
     """Write the run's tensors, and those of ``like``. Warn if these are of another model."""
     fingerprints = dict(manifest.untrained)

@@ -1,13 +1,12 @@
 """``gradientmail fork URL NEW_URL``: a new run that begins from a kept state of another."""
 
 import argparse
-import ast
 import asyncio
 import tempfile
 import time
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import fields, replace
+from dataclasses import replace
 from functools import partial
 from itertools import batched
 from random import Random
@@ -15,7 +14,6 @@ from typing import Any
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge_rules import Spectral
-from gradientmail.algorithm.option_codec import CHOICES
 from gradientmail.clock import MonotonicClock
 from gradientmail.commands.base import (
     FINE,
@@ -29,7 +27,7 @@ from gradientmail.commands.base import (
     run_option,
     warn,
 )
-from gradientmail.commands.models.commits import Commits
+from gradientmail.commands.models.commits import CommittedModel
 from gradientmail.data.departed import cursors_at
 from gradientmail.errors import GradientMailError
 from gradientmail.events import CursorDamaged
@@ -83,7 +81,7 @@ async def run(arguments: argparse.Namespace) -> int:
     old = await find_run(source, arguments.url)
     options = _changed(old.algorithm, dict(arguments.set))
     fragments = planned(old.schema, options)
-    commits = Commits(source, old, arguments.round)
+    commits = CommittedModel(source, old, arguments.round)
     await commits.find()
     commits.go_back()
     parent = await _parent(source, old, commits.round)
@@ -138,7 +136,11 @@ async def _parent(source: Exchange, old: Run, number: int) -> Parent:
 
 
 async def _copy(
-    commits: Commits, old: Run, new: Sequence[Fragment], target: Exchange, refs: dict[int, Ref]
+    commits: CommittedModel,
+    old: Run,
+    new: Sequence[Fragment],
+    target: Exchange,
+    refs: dict[int, Ref],
 ) -> None:
     """Store the initial parameters of each new fragment. ``refs`` gets each before its upload."""
     old_slots = [fragment.theta.slots for fragment in old.fragments]
@@ -190,7 +192,7 @@ async def _copy_cursors(source: Exchange, target: Exchange, old: Run, number: in
         await catalog.append(entry)
 
 
-async def _same_fragments(commits: Commits) -> AsyncGenerator[tuple[Fragment, memoryview]]:
+async def _same_fragments(commits: CommittedModel) -> AsyncGenerator[tuple[Fragment, memoryview]]:
     async for fragment, payload in commits.fragments():
         buffer = payload.buffer
         if payload.slots != fragment.theta.slots:  # another version's order of the tensors
@@ -202,7 +204,7 @@ async def _same_fragments(commits: Commits) -> AsyncGenerator[tuple[Fragment, me
 
 
 async def _other_fragments(
-    commits: Commits, new: Sequence[Fragment]
+    commits: CommittedModel, new: Sequence[Fragment]
 ) -> AsyncGenerator[tuple[Fragment, memoryview]]:
     """Yield the ``new`` fragments by way of a temporary file, since each may need all old ones."""
     with tempfile.TemporaryFile() as file:

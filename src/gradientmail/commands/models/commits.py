@@ -17,7 +17,7 @@ from gradientmail.syncer.chains import Chains, Missing
 from gradientmail.syncer.watch.progress import Progress
 
 
-class Commits:
+class CommittedModel:
     """The model after the round ``wanted``, or after the newest. Call ``find``, then ``read``."""
 
     def __init__(self, exchange: Exchange, run: Run, wanted: int | None) -> None:
