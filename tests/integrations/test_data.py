@@ -202,15 +202,16 @@ def test_a_restored_loader_goes_on_at_its_position(kind):
 
 
 def test_the_recipe_for_a_large_corpus_reads_each_file_once():
-    def train_on(session, loader):
+    def train_step(rows):
         if len(read) == 20 and not left:
-            left.append(session.close())
+            left.append(names["session"].close())
             raise ZeroDivisionError
-        read.extend(train(session, loader, None))
+        read.extend(rows.tolist())
 
     page, read, left = (kit.ROOT / "docs/data.md").read_text("utf-8"), [], []
     recipe = re.search(r"## Large corpora.*?```python\n(.*?)```", page, re.DOTALL)[1]
-    names = {"gm": gm, "model": net(), "mailbox": RUN, "stream": files(), "train": train_on}
+    recipe = recipe.replace('"text"', '"row"')
+    names = {"model": net(), "mailbox": RUN, "stream": files(), "train_step": train_step}
     with pytest.raises(ZeroDivisionError):
         exec(recipe, names)
     exec(recipe, names)
