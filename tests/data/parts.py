@@ -114,7 +114,7 @@ class Packing:
 class Buckets(BatchSampler):
     def __iter__(self):
         indices = sorted(self.sampler, key=lambda index: index % 2)
-        return iter(BatchSampler(indices, self.batch_size, self.drop_last))
+        yield from BatchSampler(indices, self.batch_size, self.drop_last)
 
 
 def seeded():

@@ -33,9 +33,9 @@ recipes = st.builds(
 
 
 @contextmanager
-def node(store, recipe, is_zipped, name):
+def node(store, recipe, is_zipped, name, flushes=True):
     """Gives a function that trains so many steps, and returns their batches."""
-    run = gm.DiLoCo(1000, 1, sync_warmup=0, flush_on_close=True)
+    run = gm.DiLoCo(1000, 1, sync_warmup=0, flush_on_close=flushes)
     with gm.Session(net(), store, algorithm=run, learner_id=name, **QUICK) as session:
         loops = [session.batches(recipe.build(name)[0])]
         if is_zipped and recipe.order != "stream by global seed":
@@ -102,7 +102,9 @@ def test_three_nodes_at_once_read_no_example_twice(order):
     recipe = Recipe(order=order, field="path", length=4000, size=3)
     store = gm.MemoryMailbox()
     with ExitStack() as nodes:
-        trains = [nodes.enter_context(node(store, recipe, True, name)) for name in "abc"]
+        trains = [
+            nodes.enter_context(node(store, recipe, True, name, flushes=False)) for name in "abc"
+        ]
         read = flat(train(3) for _ in range(4) for train in trains)
     [alone] = recipe.alone(1)
     assert Counter(flat(read)) <= Counter(flat(alone))
