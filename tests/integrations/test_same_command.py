@@ -251,7 +251,8 @@ def test_the_progress_of_the_run_can_be_read_in_any_hook():
     hooks = "on_fit_start", "on_train_epoch_start", "on_train_end"
     note = dict.fromkeys(hooks, lambda *_: seen.append(callback.progress))
     test_lightning.fitted(callback, L.pytorch.callbacks.LambdaCallback(**note), max_epochs=4)
-    assert seen == [0, 0.5, 0.75, 1]
+    # Its first steps show the node how long an epoch is. It then begins epochs 1 and 2 at once.
+    assert seen == [0, 0.5, 2 / 3, 2 / 3, 0.75, 1]
 
 
 @pytest.mark.parametrize(("total", "told"), [(24, "epoch 4 of 5"), (30, None)])
