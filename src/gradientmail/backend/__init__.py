@@ -33,7 +33,7 @@ __all__ = [
     "backend_for",
 ]
 
-_NAMES = {
+_BACKEND_MODULES = {
     "JaxBackend": "gradientmail.backend.jax",
     "KerasBackend": "gradientmail.backend.keras",
     "MlxBackend": "gradientmail.backend.mlx",
@@ -43,7 +43,7 @@ _NAMES = {
 }
 """The module of each backend."""
 
-_BACKENDS = {
+_BACKEND_BY_PACKAGE = {
     "torch": "TorchBackend",
     "mlx": "MlxBackend",
     "flax": "JaxBackend",
@@ -54,9 +54,9 @@ _BACKENDS = {
 
 def __getattr__(name: str) -> Any:
     """Import a backend. Raises ``MissingExtra`` if its framework is not installed."""
-    if name not in _NAMES:
+    if name not in _BACKEND_MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_NAMES[name]), name)
+    return getattr(import_module(_BACKEND_MODULES[name]), name)
 
 
 def backend_for(model: object) -> Backend:
@@ -68,34 +68,34 @@ def backend_for(model: object) -> Backend:
     if isinstance(model, Tree):
         return __getattr__("JaxBackend")()
     for base in type(model).__mro__:
-        found = _BACKENDS.get(base.__module__.partition(".")[0])
-        if found:
-            return __getattr__(found)()
-    if isinstance(model, Mapping) and any(map(_is_numpys, model.values())):
+        package = base.__module__.partition(".")[0]
+        if package in _BACKEND_BY_PACKAGE:
+            return __getattr__(_BACKEND_BY_PACKAGE[package])()
+    if isinstance(model, Mapping) and any(map(_is_numpy_value, model.values())):
         return __getattr__("NumpyBackend")()
     raise TypeError(
         "a model is a torch.nn.Module, an mlx.nn.Module, a keras.Model, a flax.nnx.Module, a "
         "gm.Tree(pytree) of JAX or a dict of NumPy arrays, not a "
-        f"{_class_of(model)}{_held_by(model)}"
+        f"{_class_name(model)}{_describe_values(model)}"
     )
 
 
-def _is_numpys(value: object) -> bool:
+def _is_numpy_value(value: object) -> bool:
     """Whether ``value`` is a NumPy array or scalar. Does not import NumPy."""
     numpy = sys.modules.get("numpy")
     return numpy is not None and isinstance(value, numpy.ndarray | numpy.generic)
 
 
-def _held_by(model: object) -> str:
+def _describe_values(model: object) -> str:
     """For an error message: the types of the values in ``model``, if it is a mapping."""
     if not isinstance(model, Mapping):
         return ""
-    kinds = sorted({_class_of(value) for value in model.values()})
+    kinds = sorted({_class_name(value) for value in model.values()})
     return f" of {', '.join(kinds[:3])}" if kinds else " that is empty"
 
 
-def _class_of(value: object) -> str:
+def _class_name(value: object) -> str:
     """The qualified name of the value's class, such as ``dict`` or ``torch.Tensor``."""
     kind = type(value)
-    within = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
-    return f"{within}{kind.__qualname__}"
+    package = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
+    return f"{package}{kind.__qualname__}"

@@ -23,7 +23,8 @@ class AssignedParameters(Parameters):
         self.averaged = frozenset(buffers if averaged else ())
         self.local_buffers = () if averaged else tuple(sorted(buffers))
         self._frozen = arrays.keys() - {*trained, *buffers}
-        self._specs = {n: spec_of(n, arrays[n]) for n in sorted(self.averaged.union(trained))}
+        exchanged = sorted(self.averaged.union(trained))
+        self._specs = {name: spec_of(name, arrays[name]) for name in exchanged}
         self.schema = tuple(self._specs.values())
 
     @abstractmethod
@@ -47,9 +48,10 @@ class AssignedParameters(Parameters):
         """Fingerprints of the frozen arrays, except scalars."""
         entries: dict[str, str] = {}
         for name, array in self._read(self._frozen).items():
-            if (x := self._to_numpy(array)).ndim:
-                bits = x.flat[sampled(x.size)].astype(bfloat16()).view(np.int16)
-                entries |= fingerprints(name, x.shape, bits.tolist(), x.dtype)
+            values = self._to_numpy(array)
+            if values.ndim:
+                bits = values.flat[sampled(values.size)].astype(bfloat16()).view(np.int16)
+                entries |= fingerprints(name, values.shape, bits.tolist(), values.dtype)
         return entries
 
     def stage(self, arrays: Arrays) -> Arrays:
@@ -58,23 +60,28 @@ class AssignedParameters(Parameters):
 
     def apply(self, staged: Arrays, *, mixing: float = 0.0) -> None:
         """Assign ``Θ + mixing·(θ − Θ)``."""
-        self._write(staged, staged if mixing else {}, mixing)
+        origin: Arrays = staged if mixing else {}
+        self._write(staged, origin, mixing)
 
     def carry_over(self, staged: Arrays, origin: Arrays, share: float) -> bool:
         """Assign ``Θ + share·(θ − origin)``, and Θ to the buffers."""
-        self._write(staged, {n: origin[n] for n in staged if n not in self.averaged}, share)
+        trained_origin = {name: origin[name] for name in staged if name not in self.averaged}
+        self._write(staged, trained_origin, share)
         return True
 
     @quiet
     def not_finite(self) -> list[str]:
         """Names of the arrays with a NaN or an infinity."""
         arrays = self._read(self._specs)
-        return [name for name, x in arrays.items() if not np.isfinite(self._to_numpy(x)).all()]
+        return [
+            name for name, array in arrays.items() if not np.isfinite(self._to_numpy(array)).all()
+        ]
 
 
 def spec_of(name: str, array: Array) -> TensorSpec:
     """Describe an array. Raises ``ValueError`` if a run cannot hold its dtype."""
-    if (dtype := _DTYPES.get(str(array.dtype))) is None:
+    dtype = _DTYPES.get(str(array.dtype))
+    if dtype is None:
         raise ValueError(
             f"the parameter {name!r} is {array.dtype}; exchanged parameters can be float32, "
             "float16 or bfloat16. Convert it, or do not train it"

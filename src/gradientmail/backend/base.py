@@ -53,7 +53,10 @@ class Parameters(ABC):
         """Raise if a step must not be counted. Training thread, at every step: it must be quick."""
 
     def finish_steps(self) -> None:  # noqa: B027 - optional
-        """Wait for queued steps if a copy would, so that its time is its own. Training thread."""
+        """Wait for the device's queued steps, if a copy would wait for them. Training thread.
+
+        The time of those steps then does not count as the cost of the copy.
+        """
 
     def end_training(self) -> None:  # noqa: B027 - most frameworks have no use for it
         """Note that no step follows, so that the user may freeze the model. Training thread."""
@@ -62,7 +65,7 @@ class Parameters(ABC):
         """Drop all references to the model, so that the user can free it. No exchange follows."""
 
     def fingerprints(self) -> Mapping[str, str]:
-        """The entries of ``fingerprints.py`` for the model's constants. Training thread."""
+        """Short hashes of the model's constants (see ``fingerprints.py``). Training thread."""
         return {}
 
     def bind_as_before(self) -> bool:
@@ -243,7 +246,9 @@ class Backend(ABC):
         is undefined.
         """
         squares = self.sum_of_squares(y)
-        return (self.dot(x, y) if math.isfinite(squares) else math.nan), squares
+        if not math.isfinite(squares):
+            return math.nan, squares
+        return self.dot(x, y), squares
 
     @abstractmethod
     def accumulate(self, out: Array, x: Array, *, keep: float, scale: float) -> None:
@@ -312,7 +317,8 @@ class Backend(ABC):
 
         ``blank`` allocates an F32 scratch array for the elements. The padding of ``F4`` may count.
         """
-        self.decode(data, dtype, scale, decoded := blank())
+        decoded = blank()
+        self.decode(data, dtype, scale, decoded)
         return self.sum_of_squares(decoded)
 
     def encode_difference(

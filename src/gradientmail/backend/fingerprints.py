@@ -17,12 +17,20 @@ Only the entries that both sides have are compared.
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 
-SPACED, SCATTERED, LAST = 1024, 256, 16
-"""The numbers of sampled elements. The evenly spaced ones may all lie in one column, and an
-embedding holds added tokens at its end."""
+SPACED = 1024
+"""A sample has this many evenly spaced elements."""
+SCATTERED = 256
+"""A sample has this many scattered elements, as the evenly spaced ones may lie in one column."""
+LAST = 16
+"""A sample has this many elements from the end, where an embedding holds added tokens."""
 GOLDEN = 0x9E3779B97F4A7C15
 """2**64 divided by the golden ratio. Its multiples scatter evenly (Fibonacci hashing)."""
-END, SKETCH, ALIAS, STATISTIC = "[+]", "[~]", "[=]", "[s]"
+
+# The suffixes of entries, which the module's docstring explains.
+END = "[+]"
+SKETCH = "[~]"
+ALIAS = "[=]"
+STATISTIC = "[s]"
 
 
 def sampled(count: int) -> list[int]:
@@ -43,10 +51,12 @@ def fingerprints(
     tensor has the same hashes.
     """
     entries = {name: _hashed(shape, values[:SPACED])}
-    if rest := values[SPACED:]:
-        entries[name + END] = _hashed(shape, rest)
-    if (kind := str(dtype).rpartition(".")[2]) in ("float16", "bfloat16", "float32", "float64"):
-        entries[name + SKETCH] = f"{kind} {_hashed(shape, [bits < 0 for bits in values])}"
+    if len(values) > SPACED:
+        entries[name + END] = _hashed(shape, values[SPACED:])
+    dtype_name = str(dtype).rpartition(".")[2]
+    if dtype_name in ("float16", "bfloat16", "float32", "float64"):
+        signs = [bits < 0 for bits in values]
+        entries[name + SKETCH] = f"{dtype_name} {_hashed(shape, signs)}"
     return entries
 
 
@@ -67,8 +77,9 @@ def differing(ours: Mapping[str, str], theirs: Mapping[str, str]) -> tuple[str, 
 
 def _is_float16_copy(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) -> bool:
     """Whether just one side is float16, and the signs agree. That side was rounded twice."""
-    own, other = (side.get(name + SKETCH, "").split(" ") for side in (ours, theirs))
-    return (own[0] == "float16") != (other[0] == "float16") and own[1:2] == other[1:2]
+    our_dtype, _, our_signs = ours.get(name + SKETCH, "").partition(" ")
+    their_dtype, _, their_signs = theirs.get(name + SKETCH, "").partition(" ")
+    return [our_dtype, their_dtype].count("float16") == 1 and our_signs == their_signs
 
 
 def _hashed(shape: Sequence[int], values: Sequence[int]) -> str:
@@ -76,7 +87,10 @@ def _hashed(shape: Sequence[int], values: Sequence[int]) -> str:
 
 
 def fitting(entries: Mapping[str, str], limit: int) -> tuple[tuple[str, str], ...]:
-    """The sorted entries, in about ``limit`` bytes of JSON: all, the first of each name or none."""
+    """The sorted entries that fit into about ``limit`` bytes of JSON.
+
+    If not all of them fit, each tensor keeps only its first. If those do not fit, none is left.
+    """
     first = {key: value for key, value in entries.items() if not key.endswith((END, SKETCH))}
     for chosen in (entries, first):
         if sum(len(key) + len(value) + 8 for key, value in chosen.items()) <= limit:

@@ -32,7 +32,7 @@ _trace_state = getattr(core, "get_opaque_trace_state", None) or jax.core.get_opa
 
 UNTRAINED_STEPS = 3
 """If the model gets no new array in this many first steps, the loop trains a copy of it."""
-_LOOP = (
+_LOOP_ADVICE = (
     "Train the session's own model: tree.value = train_step(tree.value, ...), then "
     "session.step(...). If you split an NNX module, give the session gm.Tree(state)"
 )
@@ -62,24 +62,28 @@ class JaxParameters(AssignedParameters):
             raise TypeError(
                 f"a model is a gm.Tree(parameters) or a flax.nnx.Module, not a {type(model)}"
             )
-        self._cell, self._trace = tree.cell, _trace_state()
+        self._cell = tree.cell
+        self._trace = _trace_state()
         self._module = self._cell.value if _is_nnx(self._cell.value, "Module") else None
         self.identity = frozenset({id(self._cell if self._module is None else self._module)})
         self._structure: Any = None
-        self._places: dict[str, int] = {}
+        self._leaf_indices: dict[str, int] = {}
         self._written = WeakValueDictionary[str, Any]()
-        self._steps, self._is_trained = 0, False
-        arrays, trained, buffers = dict[str, Array](), list[str](), list[str]()
+        self._steps = 0
+        self._is_trained = False
+        arrays: dict[str, Array] = {}
+        trained: list[str] = []
+        buffers: list[str] = []
         for path, leaf in jax.tree.leaves_with_path(self._root(), _is_leaf):
-            if not _is_float(array := _array_of(leaf)):
+            array = _array_of(leaf)
+            if not _is_float(array):
                 continue
-            name, is_variable = _name(path), _is_nnx(leaf, "Variable")
-            is_parameter = not is_variable or _is_nnx(leaf, "Param")
-            if _matches(
-                tree.buffers, name, leaf, _is_nnx(leaf, "BatchStat") or "batch_stats" in name
-            ):
+            name = _name(path)
+            is_parameter = not _is_nnx(leaf, "Variable") or _is_nnx(leaf, "Param")
+            is_statistic = _is_nnx(leaf, "BatchStat") or "batch_stats" in name
+            if _matches(tree.buffers, name, leaf, default=is_statistic):
                 buffers.append(name)
-            elif _matches(tree.trained, name, leaf, is_parameter):
+            elif _matches(tree.trained, name, leaf, default=is_parameter):
                 trained.append(name)
             elif not is_parameter:  # a cache or a metric is no constant
                 continue
@@ -93,7 +97,9 @@ class JaxParameters(AssignedParameters):
 
     def let_go(self) -> None:
         """Drop the model."""
-        self._cell, self._module, self._structure = Cell(None), None, None
+        self._cell = Cell(None)
+        self._module = None
+        self._structure = None
 
     # Reading and writing
 
@@ -105,29 +111,34 @@ class JaxParameters(AssignedParameters):
         return nnx.state(self._cell.value, nnx.Variable)
 
     def _leaves(self) -> list[Any]:
-        """The current leaves, which ``_places`` then indexes. Naming them is slow, and cached."""
+        """Return the current leaves. ``_leaf_indices`` caches their names, which are slow to find."""
         root = self._root()
         leaves, structure = jax.tree.flatten(root, _is_leaf)
         if self._structure is None or structure != self._structure:
             names = [_name(path) for path, _ in jax.tree.leaves_with_path(root, _is_leaf)]
-            if twice := [name for name, count in Counter(names).items() if count > 1]:
+            twice = [name for name, count in Counter(names).items() if count > 1]
+            if twice:
                 raise ValueError(f"two leaves are both called {twice[0]!r}; rename one")
-            self._places, self._structure = {name: i for i, name in enumerate(names)}, structure
+            self._leaf_indices = {name: index for index, name in enumerate(names)}
+            self._structure = structure
         return leaves
 
     def _array(self, leaves: list[Any], name: str) -> Array:
-        array = _array_of(leaves[self._places[name]]) if name in self._places else None
+        array = _array_of(leaves[self._leaf_indices[name]]) if name in self._leaf_indices else None
         if not _is_float(array):
             raise ValueError(f"the parameter {name!r} has left the model since the session began")
-        if (spec := self._specs.get(name)) and spec != (now := spec_of(name, array)):
+        spec = self._specs.get(name)
+        if spec is not None and spec != spec_of(name, array):
             raise ValueError(
-                f"the parameter {name!r} was {spec} when the session began and is {now}; the "
-                "training step must keep its dtype and shape"
+                f"the parameter {name!r} was {spec} when the session began and is "
+                f"{spec_of(name, array)}; the training step must keep its dtype and shape"
             )
         if not isinstance(array, jax.Array):
             return jax.device_put(np.array(array))
         if array.is_deleted():
-            raise ValueError(f"the parameter {name!r} was donated, and not replaced. {_LOOP}")
+            raise ValueError(
+                f"the parameter {name!r} was donated, and not replaced. {_LOOP_ADVICE}"
+            )
         if not array.is_fully_addressable:
             raise ValueError(
                 f"the parameter {name!r} spans several processes. Make each process a node, with "
@@ -158,9 +169,9 @@ class JaxParameters(AssignedParameters):
         return copy
 
     def _write(self, staged: Arrays, origin: Arrays, share: float) -> None:
-        leaves, cell = self._leaves(), self._cell
+        leaves = self._leaves()
         for name, values in staged.items():
-            old, place = self._array(leaves, name), self._places[name]
+            old = self._array(leaves, name)
             # An uncommitted array must stay on its device without being committed to it.
             sharding = old.sharding if old.committed else None
             with jax.default_device(next(iter(old.devices()))):
@@ -169,11 +180,14 @@ class JaxParameters(AssignedParameters):
                     new = _moved(new, old, jax.device_put(origin[name], sharding), share)
                 if old.weak_type:
                     new = old.at[...].set(new)
-                self._written[name] = new = jax.device_put(new, sharding)
-            leaves[place] = _holding(leaves[place], new)
+                new = jax.device_put(new, sharding)
+            self._written[name] = new
+            index = self._leaf_indices[name]
+            leaves[index] = _leaf_with(leaves[index], new)
         if self._module is None:
-            cell.value = jax.tree.unflatten(self._structure, leaves)
-            cell.is_unread, cell.was_overwritten = True, False
+            self._cell.value = jax.tree.unflatten(self._structure, leaves)
+            self._cell.is_unread = True
+            self._cell.was_overwritten = False
 
     # Every step
 
@@ -190,12 +204,15 @@ class JaxParameters(AssignedParameters):
         """Raise ``RuntimeError`` inside ``jit``, and in a loop that loses its commits."""
         self._check_trace()
         if self._cell.was_overwritten:
-            raise RuntimeError(f"the loop overwrote a commit that it had not read. {_LOOP}")
+            raise RuntimeError(f"the loop overwrote a commit that it had not read. {_LOOP_ADVICE}")
         if not self._is_trained:
-            arrays, self._steps = self._read(self._specs), self._steps + 1
-            self._is_trained = any(x is not self._written.get(n) for n, x in arrays.items())
+            arrays = self._read(self._specs)
+            self._steps += 1
+            self._is_trained = any(arrays[name] is not self._written.get(name) for name in arrays)
             if not self._is_trained and self._steps >= UNTRAINED_STEPS:
-                raise RuntimeError(f"the model got no new array in {self._steps} steps. {_LOOP}")
+                raise RuntimeError(
+                    f"the model got no new array in {self._steps} steps. {_LOOP_ADVICE}"
+                )
 
     def _check_trace(self) -> None:
         if _trace_state() != self._trace:
@@ -207,8 +224,8 @@ class JaxParameters(AssignedParameters):
 
 @jax.jit
 def _moved(committed: Array, theta: Array, origin: Array, share: float) -> Array:
-    way = theta.astype(jnp.float32) - origin.astype(jnp.float32)
-    return (committed.astype(jnp.float32) + share * way).astype(committed.dtype)
+    progress = theta.astype(jnp.float32) - origin.astype(jnp.float32)
+    return (committed.astype(jnp.float32) + share * progress).astype(committed.dtype)
 
 
 @jax.jit
@@ -222,7 +239,10 @@ def _is_nnx(node: object, kind: str) -> bool:
 
 
 def _is_leaf(node: object) -> bool:
-    """An optimizer's state is opaque: an outer step could make Adam's variance negative."""
+    """Whether to treat ``node`` as one leaf.
+
+    That keeps an optimizer's state local: an outer step could make Adam's variance negative.
+    """
     return _is_nnx(node, "Variable") or type(node).__module__.startswith("optax.")
 
 
@@ -232,7 +252,7 @@ def _array_of(leaf: Any) -> Any:
     return leaf.get_value() if hasattr(leaf, "get_value") else leaf.value  # Flax 0.11
 
 
-def _holding(leaf: Any, array: Array) -> Any:
+def _leaf_with(leaf: Any, array: Array) -> Any:
     """The leaf for ``array``: an NNX variable, which is set in place, or the array itself."""
     if not _is_nnx(leaf, "Variable"):
         return array
@@ -243,8 +263,8 @@ def _holding(leaf: Any, array: Array) -> Any:
     return leaf
 
 
-def _is_float(x: Any) -> bool:
-    return isinstance(x, (jax.Array, np.ndarray)) and jnp.issubdtype(x.dtype, jnp.inexact)
+def _is_float(leaf: Any) -> bool:
+    return isinstance(leaf, (jax.Array, np.ndarray)) and jnp.issubdtype(leaf.dtype, jnp.inexact)
 
 
 def _name(path: Any) -> str:

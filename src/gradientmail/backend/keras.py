@@ -41,7 +41,7 @@ class KerasBackend(Arithmetic):
         return KerasParameters(model, averaged=False)
 
     def bind_with_buffers(self, model: object) -> "KerasParameters":
-        """Those, and the weights of trainable layers whose names begin with ``moving_``."""
+        """The trainable weights of ``model``, and the ``moving_*`` weights of trainable layers."""
         return KerasParameters(model, averaged=True)
 
 
@@ -53,13 +53,16 @@ class KerasParameters(AssignedParameters):
         if not isinstance(model, keras.Layer):
             raise TypeError(f"a model is a keras.Model, not a {type(model).__qualname__}")
         self._model: Any = model
-        self.identity, self._is_training = frozenset(map(id, model.trainable_weights)), True
+        self.identity = frozenset(map(id, model.trainable_weights))
+        self._is_training = True
         if not self.identity:
             raise ValueError(
                 "the model has no trainable weight. Build it first: give it a keras.Input, or call "
                 "it on a batch. To load a run for inference, call align before freezing the model"
             )
-        self._weights, trained, buffers = dict[str, Any](), list[str](), list[str]()
+        self._weights: dict[str, Any] = {}
+        trained: list[str] = []
+        buffers: list[str] = []
         for name, layer, weight in _named(model):
             if id(weight) in self.identity:
                 trained.append(name)
@@ -74,8 +77,12 @@ class KerasParameters(AssignedParameters):
         """On PyTorch, use the module's names, as versions up to 0.2.0 do."""
         if _ON_TORCH:
             names = {id(tensor): name for name, tensor in self._model.named_parameters()}
-            self._weights = {names.get(id(x.value), n): x for n, x in self._weights.items()}
-            trained = [name for name, x in self._weights.items() if id(x) in self.identity]
+            self._weights = {
+                names.get(id(weight.value), name): weight for name, weight in self._weights.items()
+            }
+            trained = [
+                name for name, weight in self._weights.items() if id(weight) in self.identity
+            ]
             super().__init__(self._weights, trained, (), averaged=False)
         return _ON_TORCH
 
@@ -85,11 +92,13 @@ class KerasParameters(AssignedParameters):
 
     def let_go(self) -> None:
         """Drop the model."""
-        self._model, self._weights = None, dict[str, Any]()
+        self._model = None
+        self._weights = {}
 
     def _read(self, names: Collection[str]) -> Arrays:
         # On JAX, ``fit`` takes the values out of the weights, and would ignore an assignment.
-        getattr(self._model, "jax_state_sync", lambda: None)()
+        if hasattr(self._model, "jax_state_sync"):
+            self._model.jax_state_sync()
         if self._is_training and set(map(id, self._model.trainable_weights)) != self.identity:
             raise ValueError(
                 "weights were added, frozen or unfrozen since the session began. All nodes of a "
@@ -102,7 +111,7 @@ class KerasParameters(AssignedParameters):
         return ops.convert_to_numpy(ops.copy(array.value) if _ON_JAX else array.value)
 
     def check_step(self) -> None:
-        """``fit`` may replicate the model after the session has begun."""
+        """Raise ``ValueError`` if ``fit`` has replicated the model since the session began."""
         refuse_replicas(self._model)
 
     def finish_steps(self) -> None:
@@ -128,13 +137,14 @@ class KerasParameters(AssignedParameters):
             weight.assign(ops.cast(ops.convert_to_tensor(new), weight.dtype))
 
 
-def _fp32(x: Array) -> Array:
-    return ops.cast(ops.convert_to_tensor(x), "float32")
+def _fp32(array: Array) -> Array:
+    return ops.cast(ops.convert_to_tensor(array), "float32")
 
 
 def _named(model: Any) -> Iterator[tuple[str, Any, Any]]:
     """Each weight once, with its name and its layer. Only layers with weights are numbered."""
-    seen, number = set[int](), 0
+    seen: set[int] = set()
+    number = 0
     for layer in _layers(model):
         prefix = "" if layer is model else f"layers.{number}.{type(layer).__name__}."
         counts = Counter[str]()
@@ -142,15 +152,18 @@ def _named(model: Any) -> Iterator[tuple[str, Any, Any]]:
             if id(weight) not in seen:
                 seen.add(id(weight))
                 stem = re.sub(r"(_\d+)+$", "", weight.name)  # Keras numbers unnamed weights
-                yield prefix + (f"{stem}_{counts[stem]}" if counts[stem] else stem), layer, weight
+                suffix = f"_{counts[stem]}" if counts[stem] else ""
+                yield prefix + stem + suffix, layer, weight
                 counts[stem] += 1
-        number += bool(counts)
+        if counts:
+            number += 1
 
 
 def _layers(layer: Any) -> Iterator[Any]:
     """The layers of nested models, each before its model."""
-    for inner in layer.layers if isinstance(layer, keras.Model) else ():
-        yield from _layers(inner)
+    if isinstance(layer, keras.Model):
+        for inner in layer.layers:
+            yield from _layers(inner)
     yield layer
 
 

@@ -64,10 +64,12 @@ class MlxParameters(Parameters):
         """Check the parameters. Raises ``ValueError`` if one cannot be exchanged."""
         self._model = model
         self.local_buffers = tuple(sorted(_statistics(model)))
-        trainable = list(self._once(model.trainable_parameters()))
-        _check_ties(one for one in trainable if _name(one[0]) not in self.local_buffers)
+        trainable = list(self._unique_arrays(model.trainable_parameters()))
+        _check_ties(
+            (path, array) for path, array in trainable if _name(path) not in self.local_buffers
+        )
         self._trainable = {_name(path): path for path, _ in trainable}
-        """With the statistics of batch norm, if ``unfreeze`` of a parent has reached them."""
+        """Each trainable array's path. After ``unfreeze``, batch norm's statistics count too."""
         self._select(self._trainable.keys() - set(self.local_buffers))
         if not self.schema:
             raise ValueError(
@@ -90,24 +92,27 @@ class MlxParameters(Parameters):
         """Drop the model."""
         self._model = nn.Module()
 
-    def _once(self, tree: Any) -> Iterator[tuple[Path, Any]]:
-        """The arrays of ``tree``. Those of a module with several places have only their first."""
+    def _unique_arrays(self, tree: Any) -> Iterator[tuple[Path, Any]]:
+        """The paths and arrays in ``tree``. A shared module appears only under its first path."""
         seen: set[tuple[int, Any]] = set()
         for path, array in _arrays(tree, ()):
-            if (place := (id(self._at(path[:-1])), path[-1])) not in seen:
+            owner = self._at(path[:-1])
+            place = id(owner), path[-1]
+            if place not in seen:
                 seen.add(place)
                 yield path, array
 
     def fingerprints(self) -> Mapping[str, str]:
         """Fingerprints of the frozen arrays, except scalars and the statistics of batch norm."""
         entries: dict[str, str] = {}
-        for path, x in self._once(self._model.parameters()):
+        for path, array in self._unique_arrays(self._model.parameters()):
             name = _name(path)
-            if x.ndim and name not in self._specs and name not in self.local_buffers:
-                entries[name] = ""
-                if x.dtype != mx.complex64:
-                    with suppress(RuntimeError, ValueError):  # lazy, from another thread or a trace
-                        entries |= fingerprints(name, x.shape, _sample(x), x.dtype)
+            if not array.ndim or name in self._specs or name in self.local_buffers:
+                continue
+            entries[name] = ""
+            if array.dtype != mx.complex64:
+                with suppress(RuntimeError, ValueError):  # lazy, from another thread or a trace
+                    entries |= fingerprints(name, array.shape, _sample(array), array.dtype)
         return entries
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
@@ -138,13 +143,16 @@ class MlxParameters(Parameters):
     def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
         """Replace each parameter θ with ``mixing·θ + (1−mixing)·Θ``."""
         old = {name: self._leaf(name) for name in staged}
-        self._put({n: _mixed(old[n], x, mixing) for n, x in staged.items()} if mixing else staged)
+        if mixing:
+            staged = {name: _mixed(old[name], staged[name], mixing) for name in staged}
+        self._put(staged)
 
     def carry_over(
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
     ) -> bool:
         """Replace each parameter θ with ``Θ + share·(θ − origin)``."""
-        self._put({n: _moved(x, self._leaf(n), origin[n], share) for n, x in staged.items()})
+        new = {name: _moved(staged[name], self._leaf(name), origin[name], share) for name in staged}
+        self._put(new)
         return True
 
     def add_number(self, total: Any, value: Any) -> Any:
@@ -207,7 +215,8 @@ def _arrays(tree: Any, path: Path) -> Iterator[tuple[Path, Any]]:
     if isinstance(tree, mx.array):
         yield path, tree
     elif isinstance(tree, (dict, list)):
-        for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
+        children = tree.items() if isinstance(tree, dict) else enumerate(tree)
+        for key, value in children:
             yield from _arrays(value, (*path, key))
 
 
@@ -224,20 +233,23 @@ def _statistics(model: nn.Module) -> Iterator[str]:
 
 
 def _sample(array: Any) -> list[int]:
-    some = array.reshape(-1)[mx.array(sampled(array.size), mx.int64)]
-    if mx.issubdtype(some.dtype, mx.floating):
-        some = some.astype(mx.bfloat16).view(mx.int16)
-    return some.astype(mx.int64).tolist()
+    sample = array.reshape(-1)[mx.array(sampled(array.size), mx.int64)]
+    if mx.issubdtype(sample.dtype, mx.floating):
+        sample = sample.astype(mx.bfloat16).view(mx.int16)
+    return sample.astype(mx.int64).tolist()
 
 
 def _check_ties(trainable: Iterable[tuple[Path, Any]]) -> None:
     """Raise ``ValueError`` if two parameters have one name, or are one array."""
-    taken, names = set[str](), dict[int, str]()
+    taken: set[str] = set()
+    first_names: dict[int, str] = {}
     for path, array in trainable:
-        if (name := _name(path)) in taken:
+        name = _name(path)
+        if name in taken:
             raise ValueError(f"two parameters are both called {name!r}; rename one")
         taken.add(name)
-        if (first := names.setdefault(id(array), name)) != name:
+        first = first_names.setdefault(id(array), name)
+        if first != name:
             raise ValueError(
                 f"the parameters {first!r} and {name!r} are one array, and MLX's first update "
                 "would separate them. Use one module in both places, as embedding.as_linear(x) does"
@@ -257,15 +269,16 @@ def _spec(name: str, array: Any) -> TensorSpec:
 
 def _mixed(theta: Any, committed: Any, mixing: float) -> Any:
     """``mixing·θ + (1−mixing)·Θ`` in fp32, cast to θ's dtype. It is exact where θ equals Θ."""
-    old, new = theta.astype(mx.float32), committed.astype(mx.float32)
+    old = theta.astype(mx.float32)
+    new = committed.astype(mx.float32)
     mean = mixing * old + (1.0 - mixing) * new
     return mx.where(old == new, new, mean).astype(theta.dtype)
 
 
 def _moved(committed: Any, theta: Any, origin: Any, share: float) -> Any:
     """``Θ + share·(θ − origin)`` in fp32, cast to θ's dtype."""
-    way = theta.astype(mx.float32) - origin.astype(mx.float32)
-    return (committed.astype(mx.float32) + share * way).astype(theta.dtype)
+    progress = theta.astype(mx.float32) - origin.astype(mx.float32)
+    return (committed.astype(mx.float32) + share * progress).astype(theta.dtype)
 
 
 def _evaluate(arrays: list[Any]) -> None:

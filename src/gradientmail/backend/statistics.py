@@ -12,7 +12,7 @@ def local_statistics(parameters: Parameters) -> set[str]:
 
 
 def missing_statistics(buffers: Collection[str], lack: str) -> str:
-    """The warning about these buffers. It begins with ``lack``."""
+    """The warning that ``buffers`` are missing. ``lack`` begins it, as in "align cannot load"."""
     return (
         f"{lack} the buffers {shown_names(sorted(buffers))}, which stay on each node. Without "
         "its running statistics a model predicts badly: copy them from a node's model, or pass "

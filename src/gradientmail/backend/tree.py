@@ -12,7 +12,7 @@ class Cell:
     is_unread: bool = False
     """The value holds a commit that the user's loop has not read."""
     was_overwritten: bool = False
-    """The user's loop has replaced such a value."""
+    """The user's loop has replaced a value without reading the commit in it."""
 
 
 class Tree[T]:
@@ -33,7 +33,9 @@ class Tree[T]:
     """
 
     def __init__(self, value: T, *, trained: object = None, buffers: object = None) -> None:
-        self.cell, self.trained, self.buffers = Cell(value), trained, buffers
+        self.cell = Cell(value)
+        self.trained = trained
+        self.buffers = buffers
 
     @property
     def value(self) -> T:
@@ -43,5 +45,6 @@ class Tree[T]:
 
     @value.setter
     def value(self, value: T) -> None:
-        self.cell.was_overwritten |= self.cell.is_unread
+        if self.cell.is_unread:
+            self.cell.was_overwritten = True
         self.cell.value = value

@@ -50,11 +50,13 @@ class HostArithmetic(Backend):
 
     def clamp(self, x: Values, limit: float) -> None:
         """Clamp to [−limit, limit] in place; NaN becomes 0."""
-        low, high = x.dtype.type(-limit), x.dtype.type(limit)
+        low = x.dtype.type(-limit)
+        high = x.dtype.type(limit)
 
         def clamp(piece: Values) -> None:
             piece[np.isnan(piece)] = 0
-            np.minimum(np.maximum(piece, low, out=piece), high, out=piece)
+            np.maximum(piece, low, out=piece)
+            np.minimum(piece, high, out=piece)
 
         in_pieces(clamp, x)
 
@@ -69,30 +71,31 @@ class HostArithmetic(Backend):
     def subtract_squares(self, left: Values, right: Values, out: Values) -> float:
         """``subtract``, then return ``sum_of_squares(out)``. It does both in one pass."""
 
-        def both(x: Values, y: Values, o: Values) -> float:
-            return _dot(_elementwise(np.subtract, x, y, o))
+        def both(x: Values, y: Values, target: Values) -> float:
+            _elementwise(np.subtract, x, y, target)
+            return _dot(target)
 
         return sum(in_pieces(both, left, right, out), 0.0)
 
     def accumulate(self, out: Values, x: Values, *, keep: float, scale: float) -> None:
         """``out = keep·out + scale·x``, each product rounded to fp32 before the sum."""
 
-        def accumulate(o: Values, v: Values) -> None:
+        def accumulate(target: Values, term: Values) -> None:
             if keep == 0.0:
-                _scaled(v, scale, o)
+                _scaled(term, scale, target)
                 return
             if keep != 1.0:
-                _scaled(o, keep, o)
+                _scaled(target, keep, target)
             if scale:
-                np.add(o, _scaled(v, scale, staging("wide", o.size)), out=o)
+                np.add(target, _scaled(term, scale, staging("wide", target.size)), out=target)
 
         in_pieces(accumulate, out, x)
 
     def combine(self, delta: Combination, out: Values) -> None:
         """``out = Σ cᵢ·xᵢ``, each product rounded to fp32 before the sum."""
 
-        def combine(o: Values, *terms: Values) -> None:
-            _combined(terms, [scale for scale, _ in delta], o)
+        def combine(target: Values, *terms: Values) -> None:
+            _combined(terms, [scale for scale, _ in delta], target)
 
         in_pieces(combine, out, *(x for _, x in delta))
 
@@ -108,26 +111,32 @@ class HostArithmetic(Backend):
         new_master: Values,
     ) -> bool:
         """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, in one pass."""
-        scales, decay = [scale for scale, _ in delta], np.float32(beta)
+        scales = [scale for scale, _ in delta]
+        decay = np.float32(beta)
 
         def move(base: Values, m: Values, new_m: Values, new: Values, *terms: Values) -> bool:
             step = _combined(terms, scales, staging("first", base.size))
             if momentum is None:
                 np.copyto(new_m, step)
             else:
-                np.add(np.multiply(m, decay, out=new_m), step, out=new_m)
-            np.add(step, np.multiply(new_m, decay, out=staging("wide", base.size)), out=step)
+                np.multiply(m, decay, out=new_m)
+                np.add(new_m, step, out=new_m)
+            lookahead = np.multiply(new_m, decay, out=staging("wide", base.size))
+            np.add(step, lookahead, out=step)
             np.multiply(step, np.float32(lr), out=step)
-            return _is_finite(np.subtract(fp32(base, "wide"), step, out=new))
+            np.subtract(fp32(base, "wide"), step, out=new)
+            return _is_finite(new)
 
-        old = new_momentum if momentum is None else momentum
-        return all(in_pieces(move, master, old, new_momentum, new_master, *(x for _, x in delta)))
+        old_momentum = new_momentum if momentum is None else momentum  # a stand-in is not read
+        terms = [term for _, term in delta]
+        return all(in_pieces(move, master, old_momentum, new_momentum, new_master, *terms))
 
     def encode(self, x: Values, dtype: str, data: Values, scale: Values | None) -> None:
         """Write the F32 ``x`` as ``dtype``, rounded to nearest even."""
 
         def read(start: int, stop: int) -> Values:
-            np.copyto(copy := staging("first", stop - start), x.reshape(-1)[start:stop])
+            copy = staging("first", stop - start)
+            np.copyto(copy, x.reshape(-1)[start:stop])
             return copy
 
         if scale is None:
@@ -140,7 +149,8 @@ class HostArithmetic(Backend):
         if scale is None:
             convert(data, out, dtype)
         else:
-            decode, flat = quiet(DECODERS[dtype]), out.reshape(-1)
+            decode = quiet(DECODERS[dtype])
+            flat = out.reshape(-1)
             each_piece(lambda start, stop: decode(data, scale, start, flat[start:stop]), out.size)
 
     def decoded_squares(
@@ -149,7 +159,8 @@ class HostArithmetic(Backend):
         """``Σ x²`` of quantized data. F4 takes a third of the time without decoding."""
         if dtype != "F4":
             return super().decoded_squares(data, dtype, scale, blank)
-        return sum(each_piece(quiet(partial(e2m1_squares, data, scale)), 2 * data.size), 0.0)
+        squares_of_piece = quiet(partial(e2m1_squares, data, scale))
+        return sum(each_piece(squares_of_piece, 2 * data.size), 0.0)
 
     def encode_difference(
         self,
@@ -162,12 +173,14 @@ class HostArithmetic(Backend):
     ) -> bool:
         """Encode ``left − right`` piece by piece; return whether the difference is finite."""
         del blank
-        x, y = left.reshape(-1), right.reshape(-1)
+        left = left.reshape(-1)
+        right = right.reshape(-1)
 
-        def read(i: int, j: int) -> Values:
-            return _elementwise(np.subtract, x[i:j], y[i:j], staging("first", j - i))
+        def read(start: int, stop: int) -> Values:
+            difference = staging("first", stop - start)
+            return _elementwise(np.subtract, left[start:stop], right[start:stop], difference)
 
-        return ENCODERS[dtype](read, x.size, data, scale)
+        return ENCODERS[dtype](read, left.size, data, scale)
 
     def add_decoded(
         self,
@@ -180,13 +193,15 @@ class HostArithmetic(Backend):
     ) -> None:
         """``out = base + decoded``, decoding piece by piece."""
         del blank
-        x, flat = base.reshape(-1), out.reshape(-1)
+        base = base.reshape(-1)
+        out = out.reshape(-1)
 
         def add(start: int, stop: int) -> None:
-            DECODERS[dtype](data, scale, start, decoded := staging("first", stop - start))
-            _elementwise(np.add, x[start:stop], decoded, flat[start:stop])
+            decoded = staging("first", stop - start)
+            DECODERS[dtype](data, scale, start, decoded)
+            _elementwise(np.add, base[start:stop], decoded, out[start:stop])
 
-        each_piece(quiet(add), x.size)
+        each_piece(quiet(add), base.size)
 
 
 class NumpyBackend(HostArithmetic):
@@ -208,7 +223,7 @@ def _elementwise(operation: np.ufunc, x: Values, y: Values, out: Values) -> Valu
 
 
 def _is_finite(x: Values) -> bool:
-    """If the sum is finite, no further check is needed."""
+    """Whether all elements are finite. If their sum is finite, no further check is needed."""
     has_finite_sum = x.dtype == np.float32 and math.isfinite(np.einsum("i->", x))
     return has_finite_sum or bool(np.isfinite(x).all())
 
@@ -220,10 +235,11 @@ def _dot(x: Values, y: Values | None = None) -> float:
     sum of the rows, it is computed again in float64.
     """
     left = fp32(x, "first")
-    right, whole = left if y is None else fp32(y, "wide"), x.size // ROW * ROW
+    right = left if y is None else fp32(y, "wide")
     if x.size >= SMALL:
-        rows = np.einsum("ij,ij->i", *(one[:whole].reshape(-1, ROW) for one in (left, right)))
-        total = float(rows.sum(dtype=np.float64)) + _exact_dot(left[whole:], right[whole:])
+        end = x.size // ROW * ROW  # of the last full row
+        rows = np.einsum("ij,ij->i", left[:end].reshape(-1, ROW), right[:end].reshape(-1, ROW))
+        total = float(rows.sum(dtype=np.float64)) + _exact_dot(left[end:], right[end:])
         if math.isfinite(total) and abs(total) > 1e-28 * x.size:
             return total
     return _exact_dot(left, right)

@@ -35,24 +35,31 @@ def bfloat16() -> np.dtype[Any]:
 
 
 def in_pieces[T](work: Callable[..., T], *arrays: Values) -> list[T]:
-    """``work`` of the matching flat pieces of contiguous arrays of equal size."""
+    """Call ``work`` on matching flat pieces of contiguous arrays of one size; list the results."""
     flat = [array.reshape(-1) for array in arrays]
-    return each_piece(quiet(lambda i, j: work(*(array[i:j] for array in flat))), flat[0].size)
+
+    def on_piece(start: int, stop: int) -> T:
+        return work(*(array[start:stop] for array in flat))
+
+    return each_piece(quiet(on_piece), flat[0].size)
 
 
 def staging(slot: str, count: int, dtype: Any = np.float32) -> Values:
     """This thread's buffer ``slot``, as ``count`` elements. Fresh pages cost several passes."""
-    nbytes, memory = count * np.dtype(dtype).itemsize, getattr(_staging, slot, None)
+    nbytes = count * np.dtype(dtype).itemsize
+    memory = getattr(_staging, slot, None)
     if memory is None or memory.size < nbytes:
-        setattr(_staging, slot, memory := np.empty(nbytes, np.uint8))
+        memory = np.empty(nbytes, np.uint8)
+        setattr(_staging, slot, memory)
     return memory[:nbytes].view(dtype)
 
 
-def fp32(x: Values, slot: str) -> Values:
-    """A piece in F32: itself, or a copy in a staging buffer."""
-    if x.dtype == np.float32:
-        return x
-    np.copyto(copy := staging(slot, x.size), x)
+def fp32(piece: Values, slot: str) -> Values:
+    """Return ``piece`` if it is F32, or else an F32 copy in the staging buffer ``slot``."""
+    if piece.dtype == np.float32:
+        return piece
+    copy = staging(slot, piece.size)
+    np.copyto(copy, piece)
     return copy
 
 

@@ -24,11 +24,12 @@ def convert(source: Values, target: Values, dtype: str) -> None:
 
 
 def _encode_e4m3(read: Read, count: int, data: Values, scale: Values) -> bool:
-    def most(start: int, stop: int) -> float:  # NaN or infinite if any element is
-        x = read(start, stop)
-        return float(np.abs(x, out=x).max())
+    def largest_magnitude(start: int, stop: int) -> float:  # NaN or infinite if any element is
+        piece = read(start, stop)
+        np.abs(piece, out=piece)
+        return float(piece.max())
 
-    maxima = each_piece(quiet(most), count)
+    maxima = each_piece(quiet(largest_magnitude), count)
     if not all(map(math.isfinite, maxima)):
         return False
     largest = max(maxima, default=0.0)
@@ -37,12 +38,17 @@ def _encode_e4m3(read: Read, count: int, data: Values, scale: Values) -> bool:
     scale.fill(2.0**exponent)
 
     def encode(start: int, stop: int) -> None:
-        x, target = read(start, stop), data.reshape(-1)[start:stop]
-        sign = np.signbit(x, out=staging("bytes", x.size, bool)).view(np.uint8)  # also of -0
-        np.abs(np.multiply(x, np.float32(2.0**-exponent), out=x), out=x)
-        codes = _e4m3_codes(x, *staging("wide", 2 * x.size, np.int32).reshape(2, -1))
+        piece = read(start, stop)
+        signs = staging("bytes", piece.size, np.uint8)
+        np.signbit(piece, out=signs.view(bool))  # also of -0
+        np.multiply(signs, 128, out=signs)
+        np.multiply(piece, np.float32(2.0**-exponent), out=piece)
+        np.abs(piece, out=piece)
+        scratch = staging("wide", 2 * piece.size, np.int32).reshape(2, -1)
+        codes = _e4m3_codes(piece, code=scratch[0], other=scratch[1])
+        target = data.reshape(-1)[start:stop]
         np.copyto(target, codes, casting="unsafe")
-        np.bitwise_or(target, np.multiply(sign, 128, out=sign), out=target)
+        np.bitwise_or(target, signs, out=target)
 
     each_piece(quiet(encode), count)
     return True
@@ -77,7 +83,8 @@ def _e4m3_codes(scaled: Values, code: Values, other: Values) -> Values:
 def _e4m3_values() -> Values:
     """A table of the value that each of the 256 bytes stands for in E4M3."""
     code = np.arange(128)
-    exponent, mantissa = code >> 3, code & 7
+    exponent = code >> 3
+    mantissa = code & 7
     leading = np.where(exponent > 0, 8, 0)
     values = np.ldexp((leading + mantissa).astype(np.float32), np.maximum(exponent, 1) - 10)
     values[127] = math.nan
@@ -91,11 +98,14 @@ def _decode_e4m3(data: Values, scale: Values, start: int, out: Values) -> None:
 
 def _encode_e2m1(read: Read, count: int, data: Values, scale: Values) -> bool:
     def encode(start: int, stop: int) -> bool:
-        x, padding = read(start, stop), -stop % BLOCK
-        x, stop = np.append(x, np.zeros(padding, np.float32)) if padding else x, stop + padding
-        return _encode_blocks(
-            x, data[start // 2 : stop // 2], scale[start // BLOCK : stop // BLOCK]
-        )
+        piece = read(start, stop)
+        padding = -stop % BLOCK
+        if padding:
+            piece = np.append(piece, np.zeros(padding, np.float32))
+            stop += padding
+        packed = data[start // 2 : stop // 2]
+        scales = scale[start // BLOCK : stop // BLOCK]
+        return _encode_blocks(piece, packed, scales)
 
     return all(each_piece(quiet(encode), count))
 
@@ -104,28 +114,39 @@ def _encode_e2m1(read: Read, count: int, data: Values, scale: Values) -> bool:
 # fp32 numbers from 2^22, 2^23 and 2^24 on. Adding such a number rounds a value to that spacing,
 # with ties to even, and leaves a candidate for its code in the lowest byte. The smallest is right.
 _ROUNDERS = np.array([[2.0**22], [2.0**23 + 2], [2.0**24 + 8]], np.float32)
-_STARTS = np.arange(0, PIECE, BLOCK)
+_BLOCK_STARTS = np.arange(0, PIECE, BLOCK)
 _INVERSE_SCALES = np.ldexp(np.float32(1), 127 - np.arange(254))
+_NOT_FINITE_SCALE = 255 - 2
+"""The scale's byte in a block with a NaN or an infinity: their exponent field, less 2."""
 
 
-def _encode_blocks(x: Values, packed: Values, scales: Values) -> bool:
-    """Encode one piece of whole blocks, and overwrite it; return whether all of it is finite."""
-    rows = staging("bytes", 4 * x.size, np.uint8).reshape(4, -1)
-    signs, candidates = rows[0], rows[1:]
-    np.less(x, 0.0, out=signs.view(bool))
-    largest = np.maximum.reduceat(np.abs(x, out=x).view(np.int32), _STARTS[: scales.size])
-    fields = np.where(largest, np.maximum((largest >> 23) - 2, 1), 127).astype(np.int32, copy=False)
+def _encode_blocks(piece: Values, packed: Values, scales: Values) -> bool:
+    """Encode a ``piece`` of whole blocks, and overwrite it; return whether all of it is finite."""
+    rows = staging("bytes", 4 * piece.size, np.uint8).reshape(4, -1)
+    signs = rows[0]
+    candidates = rows[1:]
+    np.less(piece, 0.0, out=signs.view(bool))
+    np.abs(piece, out=piece)
+
+    # Scale each block by the exponent field of its largest magnitude.
+    largest = np.maximum.reduceat(piece.view(np.int32), _BLOCK_STARTS[: scales.size])
+    fields = np.maximum((largest >> 23) - 2, 1)
+    fields = np.where(largest, fields, 127).astype(np.int32, copy=False)  # zeros get the scale 1
     np.copyto(scales, fields, casting="unsafe")
-    blocks = x.reshape(-1, BLOCK)
+    blocks = piece.reshape(-1, BLOCK)
     np.multiply(blocks, _INVERSE_SCALES[fields, None], out=blocks)
-    rounded = np.add(x, _ROUNDERS, out=staging("wide", 3 * x.size).reshape(3, -1))
+
+    # Round each magnitude to its code, and add the sign.
+    rounded = np.add(piece, _ROUNDERS, out=staging("wide", 3 * piece.size).reshape(3, -1))
     np.copyto(candidates, rounded.view(np.int32), casting="unsafe")
-    codes = np.minimum.reduce(candidates, out=x.view(np.uint8)[: x.size], initial=7)
-    np.bitwise_or(codes, np.multiply(signs, 8, out=signs), out=codes)
+    codes = np.minimum.reduce(candidates, out=piece.view(np.uint8)[: piece.size], initial=7)
+    np.multiply(signs, 8, out=signs)
+    np.bitwise_or(codes, signs, out=codes)
+
     pairs = codes.view(np.uint16)
     np.multiply(pairs, 0x110, out=pairs)  # puts both codes into the high byte
     np.right_shift(pairs, 8, out=packed, casting="unsafe")
-    return 255 - 2 not in scales.tobytes()
+    return _NOT_FINITE_SCALE not in scales.tobytes()
 
 
 @cache
@@ -146,15 +167,14 @@ def _e8m0_values() -> Values:
 
 def _decode_e2m1(data: Values, scale: Values, start: int, out: Values) -> None:
     padding = -out.size % BLOCK
-    values, stop = (
-        staging("wide", out.size + padding) if padding else out,
-        start + out.size + padding,
-    )
+    values = staging("wide", out.size + padding) if padding else out
+    stop = start + values.size
     indices = staging("bytes", values.size // 2, np.intp)  # or ``take`` would allocate them
     np.copyto(indices, data[start // 2 : stop // 2])
     np.take(_e2m1_pairs(), indices, out=values.view(np.uint64), mode="clip")
     factors = np.take(_e8m0_values(), scale[start // BLOCK : stop // BLOCK], mode="clip")
-    np.multiply(blocks := values.reshape(-1, BLOCK), factors[:, None], out=blocks)
+    blocks = values.reshape(-1, BLOCK)
+    np.multiply(blocks, factors[:, None], out=blocks)
     if padding:
         np.copyto(out, values[: out.size])
 
@@ -168,14 +188,14 @@ def _e2m1_squares() -> Values:
 
 def e2m1_squares(data: Values, scale: Values, start: int, stop: int) -> float:
     """``Σ x²`` of whole blocks; not finite if an element would not be, once it is decoded."""
-    words, scales = (
-        data[start // 2 : stop // 2].view(np.uint16),
-        scale[start // BLOCK : stop // BLOCK],
-    )
-    if scales.max() >= 255 - 2:
-        _decode_e2m1(data, scale, start, x := staging("first", stop - start))
-        return float(np.einsum("i,i", x, x, dtype=np.float64))
-    np.copyto(indices := staging("bytes", words.size, np.intp), words)
+    words = data[start // 2 : stop // 2].view(np.uint16)
+    scales = scale[start // BLOCK : stop // BLOCK]
+    if scales.max() >= _NOT_FINITE_SCALE:
+        decoded = staging("first", stop - start)
+        _decode_e2m1(data, scale, start, decoded)
+        return float(np.einsum("i,i", decoded, decoded, dtype=np.float64))
+    indices = staging("bytes", words.size, np.intp)
+    np.copyto(indices, words)
     squares = np.take(_e2m1_squares(), indices, out=staging("wide", words.size), mode="clip")
     blocks = np.einsum("ij->i", squares.reshape(scales.size, -1))
     return float(np.einsum("i,i", blocks, np.square(_e8m0_values(), dtype=np.float64)[scales]))

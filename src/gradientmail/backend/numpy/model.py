@@ -31,15 +31,15 @@ class NumpyParameters(Parameters):
                 f"{type(model).__qualname__}"
             )
         arrays = {name: _checked(model, name) for name in model}
-        found = {name: x for name, x in arrays.items() if x.dtype.kind not in "iub"}
-        if not found:
+        floats = {name: array for name, array in arrays.items() if array.dtype.kind not in "iub"}
+        if not floats:
             raise ValueError(
                 "the model has no floating-point array to train; pass at least one of float32, "
                 "float16 or bfloat16"
             )
-        _check_memory(found)
+        _check_memory(floats)
         self._model: Mapping[str, Any] = model
-        self._specs = {name: _spec(name, found[name]) for name in sorted(found)}
+        self._specs = {name: _spec(name, floats[name]) for name in sorted(floats)}
         self.schema = tuple(self._specs.values())
 
     def let_go(self) -> None:
@@ -49,10 +49,10 @@ class NumpyParameters(Parameters):
     def fingerprints(self) -> Mapping[str, str]:
         """Fingerprints of the integer and boolean arrays, except 0-d ones, which are counters."""
         entries: dict[str, str] = {}
-        for name, x in self._model.items():
-            if name not in self._specs and x.ndim:
-                values = np.asarray(x).flat[sampled(x.size)].astype(np.int64).tolist()
-                entries |= fingerprints(name, x.shape, values)
+        for name, array in self._model.items():
+            if name not in self._specs and array.ndim:
+                values = np.asarray(array).flat[sampled(array.size)].astype(np.int64).tolist()
+                entries |= fingerprints(name, array.shape, values)
         return entries
 
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
@@ -80,10 +80,11 @@ class NumpyParameters(Parameters):
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
     ) -> bool:
         """``Θ + share·(θ − origin)`` in place, computed in fp32."""
+        factor = np.float32(share)
         for name, source in staged.items():
-            array, factor = _writable(name, self._array(name)), np.float32(share)
-            all_three = array, source, origin[name]
-            for theta, new, old in _pieces(["readwrite", "readonly", "readonly"], *all_three):
+            array = _writable(name, self._array(name))
+            pieces = _pieces(["readwrite", "readonly", "readonly"], array, source, origin[name])
+            for theta, new, old in pieces:
                 moved = np.multiply(np.subtract(theta, old), factor)
                 np.add(new, moved, out=theta)
         return True
@@ -91,11 +92,7 @@ class NumpyParameters(Parameters):
     @quiet
     def not_finite(self) -> list[str]:
         """Names of arrays with a NaN or an infinity."""
-        return [
-            name
-            for name in self._specs
-            if not all(np.isfinite(x).all() for x in _pieces(["readonly"], self._array(name)))
-        ]
+        return [name for name in self._specs if not _is_finite(self._array(name))]
 
     def _array(self, name: str) -> Values:
         """The model's current array. Raises ``ValueError`` if it is gone or has changed.
@@ -106,7 +103,8 @@ class NumpyParameters(Parameters):
         spec = self._specs[name]
         if isinstance(value, np.generic) and isinstance(self._model, MutableMapping):
             # Arithmetic turns a 0-d array into a scalar, which cannot be written in place.
-            self._model[name] = value = np.array(value)
+            value = np.array(value)
+            self._model[name] = value
         if isinstance(value, np.ndarray):
             if (_DTYPES.get(value.dtype.name), value.shape) == (spec.dtype, spec.shape):
                 return np.asarray(value)
@@ -177,7 +175,8 @@ def _bounds(array: Values) -> tuple[int, int]:
     """The start and end addresses of an array's elements."""
     start = array.__array_interface__["data"][0]
     reach = [stride * (size - 1) for stride, size in zip(array.strides, array.shape, strict=True)]
-    low, high = sum(min(one, 0) for one in reach), sum(max(one, 0) for one in reach)
+    low = sum(offset for offset in reach if offset < 0)
+    high = sum(offset for offset in reach if offset > 0)
     return start + low, start + high + array.itemsize
 
 
@@ -189,7 +188,7 @@ def _pieces(access: Sequence[Literal["readonly", "readwrite"]], *arrays: Values)
     pieces: Any = np.nditer(
         arrays,
         flags=["external_loop", "buffered", "zerosize_ok"],
-        op_flags=[[each] for each in access],
+        op_flags=[[mode] for mode in access],
         op_dtypes=[np.float32] * len(arrays),
         casting="unsafe",
         buffersize=CHUNK,
@@ -198,16 +197,22 @@ def _pieces(access: Sequence[Literal["readonly", "readwrite"]], *arrays: Values)
         yield from pieces
 
 
+def _is_finite(array: Values) -> bool:
+    return all(np.isfinite(piece).all() for piece in _pieces(["readonly"], array))
+
+
 def _mix(array: Values, source: Values, mixing: float) -> None:
     """``array = mixing·array + (1−mixing)·source``, exact where the two are equal.
 
     It starts from the operand with the larger weight. It computes only half the difference between
     the two, which cannot overflow.
     """
-    half, share = np.float32(0.5), np.float32(2.0 * min(mixing, 1.0 - mixing))
-    for x, y in _pieces(["readwrite", "readonly"], array, source):
-        near, far = (y, x) if mixing < 0.5 else (x, y)
+    half = np.float32(0.5)
+    share = np.float32(2.0 * min(mixing, 1.0 - mixing))
+    for theta, commit in _pieces(["readwrite", "readonly"], array, source):
+        near = commit if mixing < 0.5 else theta
+        far = theta if mixing < 0.5 else commit
         difference = np.multiply(far, half)
         np.subtract(difference, np.multiply(near, half), out=difference)
         np.multiply(difference, share, out=difference)
-        np.add(near, difference, out=x)
+        np.add(near, difference, out=theta)

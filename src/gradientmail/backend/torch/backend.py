@@ -55,9 +55,9 @@ class TorchBackend(Backend):
         if not isinstance(model, torch.nn.Module):
             raise TypeError(f"a model is a torch.nn.Module, not a {type(model).__qualname__}")
         parameters = ModuleParameters(model, averaged=averaged)
-        gpu = next((one.device for one in parameters.tensors().values() if one.is_cuda), None)
-        if self._pinned is None and gpu is not None:
-            self._pinned = PinnedPool(torch, gpu)
+        gpus = [tensor.device for tensor in parameters.tensors().values() if tensor.is_cuda]
+        if self._pinned is None and gpus:
+            self._pinned = PinnedPool(torch, gpus[0])
         return parameters
 
     def pool(self) -> BufferPool:
@@ -66,7 +66,7 @@ class TorchBackend(Backend):
 
     @property
     def has_threads(self) -> bool:
-        """Each thread that calls PyTorch gets a team of its own."""
+        """True, since each thread that calls PyTorch gets a team of worker threads of its own."""
         return True
 
     def background(self) -> Backend:
@@ -119,17 +119,21 @@ class TorchBackend(Backend):
 
     def dot(self, x: Tensor, y: Tensor) -> float:
         """``Σ x·y`` in float64."""
-        return sum((piece_dot(a, a if x is y else b) for a, b in chunks(x, y)), 0.0)
+        if x is y:  # ``piece_dot`` is faster when it gets one object twice
+            return sum((piece_dot(piece, piece) for piece in pieces(x)), 0.0)
+        return sum((piece_dot(left, right) for left, right in chunks(x, y)), 0.0)
 
     def accumulate(self, out: Tensor, x: Tensor, *, keep: float, scale: float) -> None:
         """``out = keep·out + scale·x``, each product rounded to fp32 before the sum."""
-        kept = [(keep, out)] if keep else []
-        self.combine([*kept, (scale, x)] if scale or not keep else kept, out)
+        terms = [(keep, out)] if keep else []
+        if scale or not keep:
+            terms.append((scale, x))
+        self.combine(terms, out)
 
     def combine(self, delta: Combination, out: Tensor) -> None:
         """``out = Σ cᵢ·xᵢ``, each product rounded to fp32 before the sum."""
-        for o, *terms in chunks(out, *(x for _, x in delta)):
-            _combined(terms, [scale for scale, _ in delta], o)
+        for target, *terms in chunks(out, *(x for _, x in delta)):
+            _combined(terms, [scale for scale, _ in delta], target)
 
     def nesterov(
         self,
@@ -143,16 +147,20 @@ class TorchBackend(Backend):
         new_master: Tensor,
     ) -> bool:
         """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, in one pass."""
-        scales, finite, decay = [scale for scale, _ in delta], True, constant(beta)
-        old = new_momentum if momentum is None else momentum
-        arrays = (master, old, new_momentum, new_master, *(x for _, x in delta))
+        scales = [scale for scale, _ in delta]
+        decay = constant(beta)
+        old_momentum = new_momentum if momentum is None else momentum  # a stand-in is not read
+        arrays = (master, old_momentum, new_momentum, new_master, *(term for _, term in delta))
+        finite = True
         for base, m, new_m, new, *terms in chunks(*arrays):
             step = _combined(terms, scales, torch.empty_like(new))
             if momentum is None:
                 new_m.copy_(step)
             else:
                 torch.mul(m, decay, out=new_m).add_(step)
-            torch.sub(base, step.add_(new_m * decay).mul_(constant(lr)), out=new)
+            step.add_(new_m * decay)
+            step.mul_(constant(lr))
+            torch.sub(base, step, out=new)
             finite = finite and _is_finite(new)
         return finite
 
@@ -168,8 +176,8 @@ class TorchBackend(Backend):
         if scale is None:
             convert(data, out, dtype)
         else:
-            for o, decoded in zip(pieces(out), DECODERS[dtype](data, scale), strict=True):
-                o.copy_(decoded[: o.numel()])
+            for target, decoded in zip(pieces(out), DECODERS[dtype](data, scale), strict=True):
+                target.copy_(decoded[: target.numel()])
 
     def encode_difference(
         self,
@@ -199,8 +207,10 @@ class TorchBackend(Backend):
     ) -> None:
         """``out = base + decoded``, computed piece by piece."""
         del blank
-        for (x, o), decoded in zip(chunks(base, out), DECODERS[dtype](data, scale), strict=True):
-            torch.add(x, decoded[: o.numel()], out=o)
+        for (x, target), decoded in zip(
+            chunks(base, out), DECODERS[dtype](data, scale), strict=True
+        ):
+            torch.add(x, decoded[: target.numel()], out=target)
 
 
 def _is_finite(piece: Tensor) -> bool:
@@ -214,14 +224,15 @@ def _compute(operation: Callable[..., Tensor], left: Tensor, right: Tensor, out:
     if left.dtype == right.dtype == out.dtype:  # PyTorch itself does that
         operation(left, right, out=out)
         return
-    for x, y, o in chunks(left, right, out):
-        operation(x.float(), y, out=o)
+    for x, y, target in chunks(left, right, out):
+        operation(x.float(), y, out=target)
 
 
 def _scaled(x: Tensor, scale: float, out: Tensor | None = None) -> Tensor:
     """``scale·x`` in F32."""
     for factor in factors(scale):
-        x = out = torch.mul(x.float(), factor, out=out)
+        x = torch.mul(x.float(), factor, out=out)
+        out = x  # further factors apply in place
     return x
 
 

@@ -16,9 +16,9 @@ except ModuleNotFoundError as error:
     raise MissingExtra("torch", "torch") from error
 
 
-def pieces(x: Tensor, size: int = PIECE) -> tuple[Tensor, ...]:
+def pieces(array: Tensor, size: int = PIECE) -> tuple[Tensor, ...]:
     """Flat pieces of a contiguous array, in order. An empty array has none."""
-    return x.view(-1).split(size) if x.numel() else ()
+    return array.view(-1).split(size) if array.numel() else ()
 
 
 def chunks(*arrays: Tensor, size: int = PIECE) -> Iterator[tuple[Tensor, ...]]:

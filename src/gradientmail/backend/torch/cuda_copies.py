@@ -114,18 +114,20 @@ class PinnedPool(BufferPool):
 
     def __init__(self, torch: Any, device: Any) -> None:
         """``device`` is one that the process uses anyway, since pinning needs a context."""
-        super().__init__(allocate=_Pinning(torch, device).allocate)
+        super().__init__(allocate=_PinnedAllocator(torch, device).allocate)
 
     def footprint(self, nbytes: int) -> int:
-        """PyTorch rounds each pinned block up to a power of two."""
+        """The bytes that a block of ``nbytes`` takes: PyTorch rounds it up to a power of two."""
         return 1 << (nbytes - 1).bit_length()
 
 
-class _Pinning:
+class _PinnedAllocator:
     """Allocates a pool's blocks. It does not refer to the pool, which a cycle would keep alive."""
 
     def __init__(self, torch: Any, device: Any) -> None:
-        self._torch, self._device, self._pins = torch, device, True
+        self._torch = torch
+        self._device = device
+        self._can_pin = True
 
     def allocate(self, nbytes: int) -> memoryview:
         block = self._block(nbytes)
@@ -135,12 +137,12 @@ class _Pinning:
 
     def _block(self, nbytes: int) -> Any:
         empty = partial(self._torch.empty, nbytes, dtype=self._torch.uint8, device="cpu")
-        if self._pins:
+        if self._can_pin:
             try:
                 with self._torch.cuda.device(self._device):
                     return empty(pin_memory=True)
             except RuntimeError as error:
-                self._pins = False
+                self._can_pin = False
                 logger.warning(
                     "no more host memory can be pinned (%s). Training goes on with ordinary "
                     "memory, so step waits while a snapshot leaves the GPU",

@@ -1,7 +1,6 @@
 """Merging on a CUDA device: norms, sums and the outer step are computed there, piece by piece."""
 
 from collections.abc import Callable, Sequence
-from functools import reduce
 from typing import Any, override
 
 from gradientmail.backend.base import Combination
@@ -13,7 +12,7 @@ PIECE = 2**22
 """The device processes this many elements at a time. With intermediate results, that takes about
 100 MB."""
 
-type Found = Tensor | list[float] | None
+type PieceResult = Tensor | list[float] | None
 """The result of computing one piece: a tensor on the device, a list on the host, or None."""
 
 
@@ -47,27 +46,28 @@ class TorchDeviceBackend(TorchBackend):
     def dot(self, x: Tensor, y: Tensor) -> float:
         """``Σ x·y`` in float64."""
 
-        def there(a: Tensor, b: Tensor) -> Found:
-            left = self._there(a).double()
-            return (left * (left if x is y else self._there(b))).sum().view(1)
+        def on_device(x_piece: Tensor, y_piece: Tensor) -> PieceResult:
+            left = self._to_device(x_piece).double()
+            right = left if x is y else self._to_device(y_piece)
+            return (left * right).sum().view(1)
 
-        def here(a: Tensor, b: Tensor) -> Found:
-            return [exact_dot(a, b)]
+        def on_host(x_piece: Tensor, y_piece: Tensor) -> PieceResult:
+            return [exact_dot(x_piece, y_piece)]
 
-        return sum((total for (total,) in self._in_pieces(there, here, x, y)), 0.0)
+        return sum((total for (total,) in self._in_pieces(on_device, on_host, x, y)), 0.0)
 
     @override
     def combine(self, delta: Combination, out: Tensor) -> None:
         """``out = Σ cᵢ·xᵢ``, each product rounded to fp32 before the sum."""
         scales = [scale for scale, _ in delta]
 
-        def there(o: Tensor, *terms: Tensor) -> None:
-            o.copy_(self._combined(scales, terms, o), non_blocking=True)
+        def on_device(target: Tensor, *terms: Tensor) -> None:
+            target.copy_(self._combined(scales, terms, target), non_blocking=True)
 
-        def here(o: Tensor, *terms: Tensor) -> None:
-            self._host.combine(tuple(zip(scales, terms, strict=True)), o)
+        def on_host(target: Tensor, *terms: Tensor) -> None:
+            self._host.combine(tuple(zip(scales, terms, strict=True)), target)
 
-        self._in_pieces(there, here, out, *(x for _, x in delta))
+        self._in_pieces(on_device, on_host, out, *(x for _, x in delta))
 
     @override
     def nesterov(
@@ -84,16 +84,21 @@ class TorchDeviceBackend(TorchBackend):
         """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, in one pass on the device."""
         scales = [scale for scale, _ in delta]
 
-        def there(m: Tensor, base: Tensor, new_m: Tensor, new: Tensor, *terms: Tensor) -> Found:
+        def on_device(
+            m: Tensor, base: Tensor, new_m: Tensor, new: Tensor, *terms: Tensor
+        ) -> PieceResult:
             step = self._combined(scales, terms, new)
-            moved = step if momentum is None else self._there(m).mul_(beta).add_(step)
-            result = self._there(base).float().sub_(moved.mul(beta).add_(step).mul_(lr))
+            moved = step if momentum is None else self._to_device(m).mul_(beta).add_(step)
+            update = moved.mul(beta).add_(step).mul_(lr)
+            result = self._to_device(base).float().sub_(update)
             finite = result.isfinite().all().view(1)
             new_m.copy_(moved, non_blocking=True)
             new.copy_(result, non_blocking=True)
             return finite
 
-        def here(m: Tensor, base: Tensor, new_m: Tensor, new: Tensor, *terms: Tensor) -> Found:
+        def on_host(
+            m: Tensor, base: Tensor, new_m: Tensor, new: Tensor, *terms: Tensor
+        ) -> PieceResult:
             finite = self._host.nesterov(
                 tuple(zip(scales, terms, strict=True)),
                 None if momentum is None else m,
@@ -105,42 +110,47 @@ class TorchDeviceBackend(TorchBackend):
             )
             return [finite]
 
-        old = new_momentum if momentum is None else momentum
-        arrays = (old, master, new_momentum, new_master, *(x for _, x in delta))
-        return all(finite for (finite,) in self._in_pieces(there, here, *arrays))
+        old_momentum = new_momentum if momentum is None else momentum  # a stand-in is not read
+        arrays = (old_momentum, master, new_momentum, new_master, *(term for _, term in delta))
+        return all(finite for (finite,) in self._in_pieces(on_device, on_host, *arrays))
 
     def _in_pieces(
-        self, there: Callable[..., Found], here: Callable[..., Found], *arrays: Tensor
+        self,
+        on_device: Callable[..., PieceResult],
+        on_host: Callable[..., PieceResult],
+        *arrays: Tensor,
     ) -> list[list[float]]:
-        """Call ``there`` on each piece of ``arrays``, or ``here`` if the device has no memory.
+        """Call ``on_device`` on each piece of ``arrays``, or ``on_host`` if the device is full.
 
-        All results and outputs are in host memory when this returns. ``there`` must compute its
+        All results and outputs are in host memory when this returns. ``on_device`` must compute its
         whole piece before it writes any output.
         """
-        found: list[Found] = []
+        results: list[PieceResult] = []
         done = self._cuda.Event(blocking=True)  # the waiting thread does not spin
         with self._cuda.device(self._device), self._cuda.stream(self._stream):
             try:
                 for parts in chunks(*arrays, size=PIECE):
                     try:
-                        found.append(there(*parts))
+                        results.append(on_device(*parts))
                     except self._cuda.OutOfMemoryError:
-                        found.append(here(*parts))
+                        results.append(on_host(*parts))
             finally:  # wait even after an error: running copies write into memory that is reused
                 done.record(self._stream)
                 done.synchronize()
             # Read on this stream: on the training's stream a read would wait for the training.
             return [
-                one if isinstance(one, list) else one.tolist() for one in found if one is not None
+                result if isinstance(result, list) else result.tolist()
+                for result in results
+                if result is not None
             ]
 
-    def _there(self, x: Tensor) -> Tensor:
-        """A copy on the device."""
-        return torch.empty_like(x, device=self._device).copy_(x, non_blocking=True)
+    def _to_device(self, piece: Tensor) -> Tensor:
+        """Copy ``piece`` to the device, without waiting."""
+        return torch.empty_like(piece, device=self._device).copy_(piece, non_blocking=True)
 
     def _product(self, x: Tensor, scale: float) -> Tensor:
         """``scale·x``, on the device in F32."""
-        product = self._there(x).float()
+        product = self._to_device(x).float()
         for factor in factors(scale):
             product.mul_(factor)
         return product
@@ -149,4 +159,7 @@ class TorchDeviceBackend(TorchBackend):
         """``Σ cᵢ·xᵢ`` on the device, of the size of ``like``."""
         if not terms:
             return torch.zeros_like(like, device=self._device)
-        return reduce(lambda total, x: total.add_(x), map(self._product, terms, scales))
+        total = self._product(terms[0], scales[0])
+        for term, scale in zip(terms[1:], scales[1:], strict=True):
+            total.add_(self._product(term, scale))
+        return total

@@ -52,17 +52,26 @@ _ROUNDERS = torch.tensor([2.0**22, 2.0**23 + 2, 2.0**24 + 8], dtype=torch.float3
 def _encode_e2m1(read: Pieces, data: Tensor, scale: Tensor) -> bool:
     for piece, (packed, scales) in zip(read(), _blocks(data, scale), strict=True):
         padding = -piece.numel() % BLOCK
-        x = (torch.cat([piece, piece.new_zeros(padding)]) if padding else piece).view(-1, BLOCK)
-        magnitudes = x.abs()
+        padded = torch.cat([piece, piece.new_zeros(padding)]) if padding else piece
+        blocks = padded.view(-1, BLOCK)
+
+        # Scale each block by the exponent field of its largest magnitude.
+        magnitudes = blocks.abs()
         largest = magnitudes.view(torch.int32).amax(dim=1)
-        fields = ((largest >> 23) - 2).clamp_min_(1).masked_fill_(largest == 0, 127)
-        if fields.amax() >= 255 - 2:
+        fields = ((largest >> 23) - 2).clamp_min_(1)
+        fields.masked_fill_(largest == 0, 127)  # zeros get the scale 1
+        if fields.amax() >= 255 - 2:  # a NaN or an infinity
             return False
         scales.copy_(fields)
-        magnitudes.mul_(((254 - fields) << 23).view(torch.float32)[:, None])
+        inverse_scales = ((254 - fields) << 23).view(torch.float32)
+        magnitudes.mul_(inverse_scales[:, None])
+
+        # Round each magnitude to its code, and add the sign.
         candidates = (magnitudes + _ROUNDERS[:, None, None]).view(torch.int32).byte()
-        codes = candidates.amin(dim=0).clamp_max_(7).add_(x < 0, alpha=8).view(-1, 2)
-        torch.add(codes[:, 0], codes[:, 1], alpha=16, out=packed)
+        codes = candidates.amin(dim=0).clamp_max_(7)
+        codes.add_(blocks < 0, alpha=8)
+        pairs = codes.view(-1, 2)
+        torch.add(pairs[:, 0], pairs[:, 1], alpha=16, out=packed)
     return True
 
 
@@ -74,13 +83,16 @@ _E2M1_SIGNED = torch.cat([_E2M1, -_E2M1])
 _E2M1_PAIRS = torch.stack([_E2M1_SIGNED.repeat(16), _E2M1_SIGNED.repeat_interleave(16)], 1)
 _E2M1_WORDS = _E2M1_PAIRS.view(torch.int64).view(-1)
 _E8M0_VALUES = (torch.arange(256, dtype=torch.int32, device="cpu") << 23).view(torch.float32)
-_E8M0_VALUES[0], _E8M0_VALUES[255] = 2.0**-127, math.nan
+_E8M0_VALUES[0] = 2.0**-127
+_E8M0_VALUES[255] = math.nan
 
 
 def _decode_e2m1(data: Tensor, scale: Tensor) -> Iterator[Tensor]:
     for packed, scales in _blocks(data, scale):
         values = _E2M1_WORDS.index_select(0, packed.int()).view(torch.float32).view(-1, BLOCK)
-        yield values.mul_(_E8M0_VALUES.index_select(0, scales.int())[:, None]).view(-1)
+        factors = _E8M0_VALUES.index_select(0, scales.int())
+        values.mul_(factors[:, None])
+        yield values.view(-1)
 
 
 ENCODERS: dict[str, Callable[[Pieces, Tensor, Tensor], bool]] = {

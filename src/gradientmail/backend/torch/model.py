@@ -49,19 +49,21 @@ class TorchParameters(Parameters):
         self._select(parameters, buffers)
 
     def _select(self, parameters: Mapping[str, Array], buffers: Mapping[str, Place]) -> None:
-        self._parameters, self._buffers = dict(parameters), dict(buffers)
+        self._parameters = dict(parameters)
+        self._buffers = dict(buffers)
         self.averaged = frozenset(buffers)
         self.schema = tuple(
             tensor_spec(name, self._whole(name), "buffer" if name in buffers else "parameter")
             for name in sorted(parameters.keys() | buffers.keys())
         )
         names = {spec.name for spec in self.schema}
-        self._units = {name for name in buffers if is_spectral(name, names)}
+        self._unit_vectors = {name for name in buffers if is_spectral(name, names)}
         """Spectral norm's unit vectors. Their mean is shorter, so ``apply`` normalizes it."""
 
     def let_go(self) -> None:
         """Drop the tensors."""
-        self._parameters, self._buffers = dict[str, Array](), dict[str, Place]()
+        self._parameters = dict[str, Array]()
+        self._buffers = dict[str, Place]()
 
     def tensors(self) -> dict[str, Array]:
         """The elements that this process holds of each exchanged tensor."""
@@ -93,10 +95,10 @@ class TorchParameters(Parameters):
     def stage(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
         """Copy each array to its parameter's CUDA device if there is room; return others as is."""
         staged = dict(arrays)
-        moved: dict[Any, list[str]] = defaultdict(list)
+        names_by_device: dict[Any, list[str]] = defaultdict(list)
         for name in arrays:
-            moved[self._tensor(name).device].append(name)
-        for device, names in moved.items():
+            names_by_device[self._tensor(name).device].append(name)
+        for device, names in names_by_device.items():
             if device.type == "cuda":
                 uploaded = self._copies_of(device).upload([arrays[name] for name in names])
                 staged.update(zip(names, uploaded, strict=True))
@@ -110,7 +112,8 @@ class TorchParameters(Parameters):
         """Write ``mixing·θ + (1−mixing)·Θ`` in place."""
         for device, pairs in self._by_device(staged).items():
             self._keep_until_read(source for _, source in pairs)
-            written, sources = map(list, zip(*starmap(stored_once, pairs), strict=True))
+            writable_pairs = starmap(stored_once, pairs)
+            written, sources = map(list, zip(*writable_pairs, strict=True))
             if not mixing:
                 self._torch._foreach_copy_(written, sources)
                 continue
@@ -118,7 +121,7 @@ class TorchParameters(Parameters):
                 # ``lerp_`` needs both tensors on one device. Move the sources one at a time, since
                 # the device may have room for only one.
                 target.lerp_(source.to(device), 1.0 - mixing)
-        for name in self._units & staged.keys():
+        for name in self._unit_vectors & staged.keys():
             data = self._tensor(name).data
             data.div_(data.norm().clamp_min(1e-12))
 
@@ -126,17 +129,17 @@ class TorchParameters(Parameters):
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
     ) -> bool:
         """Write ``Θ + share·(θ − origin)``. The result does not depend on where the arrays are."""
-        trained = staged.keys() - self._buffers.keys()
-        new, old = (
-            self._by_device({name: arrays[name] for name in staged if name in trained})
-            for arrays in (staged, origin)
-        )
-        self.apply({name: staged[name] for name in staged if name not in trained})
-        for device, pairs in new.items():
-            self._keep_until_read(source for _, source in (*pairs, *old[device]))
+        trained = [name for name in staged if name not in self._buffers]
+        commits = self._by_device({name: staged[name] for name in trained})
+        origins = self._by_device({name: origin[name] for name in trained})
+        self.apply({name: staged[name] for name in staged if name in self._buffers})
+        for device, commit_pairs in commits.items():
+            origin_pairs = origins[device]
+            self._keep_until_read(source for _, source in (*commit_pairs, *origin_pairs))
             together = []
-            for pair, before in zip(pairs, old[device], strict=True):
-                (theta, commit), (_, start) = stored_once(*pair), stored_once(*before)
+            for commit_pair, origin_pair in zip(commit_pairs, origin_pairs, strict=True):
+                theta, commit = stored_once(*commit_pair)
+                _, start = stored_once(*origin_pair)
                 if start.device != device or commit.device != device:
                     self._carry_alone(theta, start, commit, share)
                 elif device.type == "cpu" and theta.numel() >= TWO_PASSES_FROM:
@@ -272,12 +275,13 @@ def _uninterrupted(*operations: Callable[[], object]) -> None:
     list(map(operator.call, operations))
 
 
-def stored_once(x: Any, source: Any) -> tuple[Any, Any]:
-    """Narrow ``x`` and ``source`` to size 1 in each dimension along which ``x`` is expanded.
+def stored_once(target: Any, source: Any) -> tuple[Any, Any]:
+    """Narrow ``target`` and ``source`` to size 1 in each expanded dimension of ``target``.
 
     Elements of an expanded tensor share memory, so PyTorch refuses to copy into it.
     """
-    for dim, stride in enumerate(x.stride()):
-        if not stride and x.shape[dim] > 1:
-            x, source = x.narrow(dim, 0, 1), source.narrow(dim, 0, 1)
-    return x, source
+    for dim, stride in enumerate(target.stride()):
+        if not stride and target.shape[dim] > 1:
+            target = target.narrow(dim, start=0, length=1)
+            source = source.narrow(dim, start=0, length=1)
+    return target, source

@@ -27,46 +27,51 @@ class ModuleParameters(TorchParameters):
         for engine in engines:
             zero.check_engine(engine)
         self._has_masters = bool(engines)
-        trained = [one for one in places(model, "parameter") if one.tensor.requires_grad]
+        trained = [place for place in places(model, "parameter") if place.tensor.requires_grad]
         if not trained:
             raise ValueError(
                 "the model has no trainable parameter: none has requires_grad=True. Create its "
                 "layers first. To load a run for inference, call align before freezing or "
                 "quantizing the model (with PEFT: from_pretrained(..., is_trainable=True))"
             )
-        floats = [one for one in places(model, "buffer") if one.tensor.is_floating_point()]
-        self._model, self._is_training = model, True
+        floats = [place for place in places(model, "buffer") if place.tensor.is_floating_point()]
+        self._model = model
+        self._is_training = True
         self._trained = _by_name(trained)
         self._averageable = _by_name(floats if averaged else [])
-        self._remember()
-        buffers = {n: one for n, one in self._averageable.items() if not _is_mask(one.tensor)}
-        super().__init__(torch, {one.name: one.tensor for one in trained}, buffers)
+        self._remember_structure()
+        buffers = {
+            name: place for name, place in self._averageable.items() if not _is_mask(place.tensor)
+        }
+        super().__init__(torch, {place.name: place.tensor for place in trained}, buffers)
         self._check_masters()
         check_memory(self.tensors())
-        # A buffer of infinities alone is no true mask: a running minimum or maximum begins so.
-        unsent = (one for one in floats if one.name not in buffers)
-        self.local_buffers = tuple(
-            sorted(one.name for one in unsent if not averaged or local(one.tensor).isinf().all())
-        )
+        unsent = [place for place in floats if place.name not in buffers]
+        if averaged:
+            # Only masks are left. A running minimum or maximum begins as infinities alone.
+            unsent = [place for place in unsent if local(place.tensor).isinf().all()]
+        self.local_buffers = tuple(sorted(place.name for place in unsent))
 
     def fingerprints(self) -> Mapping[str, str]:
-        """The entries of frozen parameters, buffers, tensor attributes and ties."""
+        """The fingerprints of frozen parameters, buffers, tensor attributes and ties."""
         entries = fingerprints_of(self._model, [self._whole(spec.name) for spec in self.schema])
         return entries | {name + ALIAS: first for name, first in aliases(self._model)}
 
     def average_only(self, names: frozenset[str]) -> None:
         """Average only the buffers and masks in ``names``; do nothing if the model lacks any."""
         if names <= self._averageable.keys():
-            finite = {name for name, one in self._buffers.items() if not _is_mask(one.tensor)}
+            finite = {name for name, place in self._buffers.items() if not _is_mask(place.tensor)}
             self.local_buffers = tuple(sorted(finite.union(self.local_buffers) - names))
             self._select(self._parameters, {name: self._averageable[name] for name in names})
 
     def bind_as_before(self) -> bool:
         """Use the old names and average all masks, as version 0.1.0; return whether it differs."""
         before = self.schema
-        self._trained = {one.old_name: one for one in self._trained.values()}
-        self._averageable = {one.old_name: one for one in self._averageable.values()}
-        self._select({name: one.tensor for name, one in self._trained.items()}, self._averageable)
+        self._trained = {place.old_name: place for place in self._trained.values()}
+        self._averageable = {place.old_name: place for place in self._averageable.values()}
+        self._select(
+            {name: place.tensor for name, place in self._trained.items()}, self._averageable
+        )
         return self.schema != before
 
     def end_training(self) -> None:
@@ -106,29 +111,32 @@ class ModuleParameters(TorchParameters):
         Modules may be wrapped or moved, and frozen parameters may come and go.
         """
         self._check_masters()
-        if self._outline() != self._checked:
+        if self._structure() != self._checked_structure:
             self._check_parameters()
             self._check_buffers()
-            self._remember()
+            self._remember_structure()
 
-    def _remember(self) -> None:
+    def _remember_structure(self) -> None:
         """Note the modules' tables, so that a snapshot need not walk an unchanged model."""
         found = [module for _, _, module in modules(self._model)]
         self._child_tables = [module._modules for module in found]  # noqa: SLF001
         self._parameter_tables = [module._parameters for module in found]  # noqa: SLF001
-        self._checked = self._outline()
+        self._checked_structure = self._structure()
 
-    def _outline(self) -> tuple[list[Any], list[str], list[int]]:
+    def _structure(self) -> tuple[list[Any], list[str], list[int]]:
         """The children in the tables, the parameters' keys, and the trainable parameters' ids."""
         parameters = chain.from_iterable(map(dict.values, self._parameter_tables))
         return (
             list(chain.from_iterable(map(dict.values, self._child_tables))),
             list(chain.from_iterable(self._parameter_tables)),
-            [id(one) for one in parameters if one is not None and one.requires_grad],
+            [id(tensor) for tensor in parameters if tensor is not None and tensor.requires_grad],
         )
 
     def _check_parameters(self) -> None:
-        """Compare keys too: pruning and parametrizations give a tensor another key and meaning."""
+        """Raise ``ValueError`` if the trainable parameters have changed.
+
+        Keys count too: pruning and parametrizations give a tensor another key and meaning.
+        """
         held = {
             (key, id(parameter)): (prefix + key, parameter)
             for prefix, _, module in modules(self._model)
@@ -138,8 +146,11 @@ class ModuleParameters(TorchParameters):
         for name, parameter in self._parameters.items():
             if (self._trained[name].key, id(parameter)) not in held:
                 raise _changed(f"the parameter {name!r} was removed, renamed or replaced")
-        for name, parameter in held.values() if self._is_training else ():
-            if parameter.requires_grad != (id(parameter) in self.identity):
+        if not self._is_training:
+            return
+        for name, parameter in held.values():
+            is_exchanged = id(parameter) in self.identity
+            if parameter.requires_grad != is_exchanged:
                 how = "added or unfrozen" if parameter.requires_grad else "frozen"
                 raise _changed(f"the parameter {name!r} was {how}")
 
@@ -153,18 +164,20 @@ class ModuleParameters(TorchParameters):
         """Drop the model."""
         super().let_go()
         self._model = torch.nn.Module()
-        self._trained = self._averageable = dict[str, Place]()
-        self._remember()
+        self._trained = dict[str, Place]()
+        self._averageable = dict[str, Place]()
+        self._remember_structure()
 
 
 def _by_name(found: list[Place]) -> dict[str, Place]:
     named: dict[str, Place] = {}
     for place in found:
-        if named.setdefault(place.name, place) is not place:
+        if place.name in named:
             raise ValueError(
                 f"two tensors are both called {place.name!r} once the wrappers around the model "
                 "are left out; rename one"
             )
+        named[place.name] = place
     return named
 
 

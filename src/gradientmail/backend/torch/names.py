@@ -73,12 +73,15 @@ def places(model: Any, kind: Kind) -> Iterator[Place]:
 
 def aliases(model: Any) -> Iterator[tuple[str, str]]:
     """Yield each further name that ``state_dict`` has for a tensor, and the tensor's first name."""
-    first: dict[int, str] = {}
+    first_names: dict[int, str] = {}
     for prefix, _, module in modules(model, repeats=True):
         for key, tensor in (module._parameters | module._buffers).items():  # noqa: SLF001
-            is_saved = tensor is not None and key not in module._non_persistent_buffers_set  # noqa: SLF001
-            if is_saved and first.setdefault(id(tensor), prefix + key) != prefix + key:
-                yield prefix + key, first[id(tensor)]
+            if tensor is None or key in module._non_persistent_buffers_set:  # noqa: SLF001
+                continue
+            name = prefix + key
+            first_name = first_names.setdefault(id(tensor), name)
+            if name != first_name:
+                yield name, first_name
 
 
 def modules(model: Any, *, repeats: bool = False) -> Iterator[tuple[str, str, Any]]:
@@ -87,7 +90,8 @@ def modules(model: Any, *, repeats: bool = False) -> Iterator[tuple[str, str, An
     With ``repeats``, a shared module comes once for each of its names.
     Scripted modules are left out. Raises ``ValueError`` as ``check_module`` does.
     """
-    always, later = _loaded(_WRAPPERS), _loaded(_LATER_WRAPPERS)
+    wrappers = _loaded(_WRAPPERS)
+    later_wrappers = _loaded(_LATER_WRAPPERS)
     seen: set[int] = set()
 
     def walk(prefix: str, old_prefix: str, module: Any) -> Iterator[tuple[str, str, Any]]:
@@ -96,8 +100,8 @@ def modules(model: Any, *, repeats: bool = False) -> Iterator[tuple[str, str, An
         if isinstance(module, torch.jit.ScriptModule):
             return
         yield prefix, old_prefix, module
-        hidden_before = {key for kind, key in always if isinstance(module, kind)}
-        hidden = hidden_before | {key for kind, key in later if isinstance(module, kind)}
+        hidden_before = {key for kind, key in wrappers if isinstance(module, kind)}
+        hidden = hidden_before | {key for kind, key in later_wrappers if isinstance(module, kind)}
         for key, child in module._modules.items():  # noqa: SLF001
             if child is not None and id(child) not in seen:
                 below = prefix if key in hidden else f"{prefix}{key}."
@@ -111,5 +115,9 @@ def modules(model: Any, *, repeats: bool = False) -> Iterator[tuple[str, str, An
 
 def _loaded(wrappers: Iterable[tuple[str, str, str]]) -> list[tuple[type, str]]:
     """The class and attribute of each wrapper that is imported. No other can be in a model."""
-    found = ((getattr(sys.modules.get(home), name, None), key) for home, name, key in wrappers)
-    return [(kind, key) for kind, key in found if isinstance(kind, type)]
+    loaded: list[tuple[type, str]] = []
+    for module_name, class_name, attribute in wrappers:
+        wrapper = getattr(sys.modules.get(module_name), class_name, None)
+        if isinstance(wrapper, type):
+            loaded.append((wrapper, attribute))
+    return loaded

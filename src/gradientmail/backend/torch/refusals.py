@@ -35,7 +35,7 @@ def check_module(prefix: str, module: Any) -> None:
     if isinstance(module, getattr(fsdp1, "FullyShardedDataParallel", ())):
         raise ValueError(f"{where} {_FSDP1}")  # noqa: TRY004 - like every refusal here
     is_scripted = isinstance(module, torch.jit.ScriptModule)
-    if is_scripted and any(one.requires_grad for one in module.parameters()):
+    if is_scripted and any(parameter.requires_grad for parameter in module.parameters()):
         raise ValueError(
             f"{where} is scripted (torch.jit) and has trainable parameters. Freeze them, or train "
             "or align the eager model and script it afterwards"
@@ -74,9 +74,14 @@ def check_memory(tensors: Mapping[str, Tensor]) -> None:
     Views of one storage may lie side by side, or interleave as the columns of a matrix do.
     """
     starts = sorted(
-        (str(x.device), storage_of(x), int(x.storage_offset()) * x.element_size(), name)
-        for name, x in tensors.items()
-        if x.numel() and storage_of(x)
+        (
+            str(tensor.device),
+            storage_of(tensor),
+            int(tensor.storage_offset()) * tensor.element_size(),
+            name,
+        )
+        for name, tensor in tensors.items()
+        if tensor.numel() and storage_of(tensor)
     )
     for (*storage, start, name), (*next_storage, next_start, other) in pairwise(starts):
         covered = tensors[name].nbytes if tensors[name].is_contiguous() else 1

@@ -18,11 +18,16 @@ class Piece(NamedTuple):
         """The view of this box in ``whole``."""
         if self.shape == whole.shape:
             return whole
-        return whole[tuple(slice(start, start + size) for start, size in zip(*self, strict=True))]
+        return whole[self._slices()]
 
     def overlaps(self, other: "Piece") -> bool:
         """Whether two boxes that are not empty share an element."""
-        return all(a < b + n and b < a + m for a, m, b, n in zip(*self, *other, strict=True))
+        sides = zip(self._slices(), other._slices(), strict=True)
+        return all(ours.start < theirs.stop and theirs.start < ours.stop for ours, theirs in sides)
+
+    def _slices(self) -> tuple[slice, ...]:
+        sides = zip(self.offsets, self.shape, strict=True)
+        return tuple(slice(start, start + size) for start, size in sides)
 
 
 def is_sharded(tensor: Any) -> bool:
@@ -64,9 +69,9 @@ def resharding(model: Any) -> Callable[[], None]:
     call the function at the same step, because the next forward pass gathers the parameters again,
     which needs all ranks.
     """
-    homes = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
-    kinds = tuple(filter(None, (getattr(sys.modules.get(at), "FSDPModule", None) for at in homes)))
-    sharded: list[Any] = [module for module in model.modules() if isinstance(module, kinds)]
+    packages = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
+    classes = tuple(getattr(sys.modules.get(package), "FSDPModule", ()) for package in packages)
+    sharded: list[Any] = [module for module in model.modules() if isinstance(module, classes)]
 
     def reshard() -> None:
         for module in sharded:

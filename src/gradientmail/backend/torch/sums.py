@@ -9,7 +9,7 @@ ROW = 256
 """A dot product is summed in fp32 in rows of this many products. The total's relative error is
 1e-10 to 1e-8. If all values are equal, it can reach 3e-7, since every row rounds the same way."""
 
-NORM = 64
+NORM_ROW = 64
 """A sum of squares is computed from the fp32 norms of rows of this many elements. That is as
 accurate as a dot product in rows of ``ROW``, because PyTorch adds at most eight elements of such a
 row one after another."""
@@ -25,13 +25,13 @@ def piece_dot(x: Tensor, y: Tensor) -> float:
     sum of the rows, it is computed again in float64.
     """
     if x.numel() >= SMALL:
-        whole = x.numel() // ROW * ROW
-        left = x[:whole].float()
+        end = x.numel() // ROW * ROW  # of the last full row
+        left = x[:end].float()
         if x is y:
-            rows = torch.linalg.vector_norm(left.view(-1, NORM), dim=1).double().square_()
+            rows = torch.linalg.vector_norm(left.view(-1, NORM_ROW), dim=1).double().square_()
         else:
-            rows = (left * y[:whole]).view(-1, ROW).sum(dim=1).double()
-        total = float(rows.sum()) + exact_dot(x[whole:], y[whole:])
+            rows = (left * y[:end]).view(-1, ROW).sum(dim=1).double()
+        total = float(rows.sum()) + exact_dot(x[end:], y[end:])
         if math.isfinite(total) and abs(total) > 1e-28 * x.numel():
             return total
     return exact_dot(x, y)
@@ -39,4 +39,5 @@ def piece_dot(x: Tensor, y: Tensor) -> float:
 
 def exact_dot(x: Tensor, y: Tensor) -> float:
     """``Σ x·y`` in float64."""
-    return sum((float((a.double() * b).sum()) for a, b in chunks(x, y, size=SERIAL)), 0.0)
+    sums = (float((left.double() * right).sum()) for left, right in chunks(x, y, size=SERIAL))
+    return sum(sums, 0.0)

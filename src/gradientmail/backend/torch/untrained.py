@@ -13,9 +13,10 @@ from gradientmail.schema import is_spectral
 
 
 def fingerprints_of(model: object, exchanged: Collection[Tensor]) -> dict[str, str]:
-    """The entries of the model's constants, except the ``exchanged`` tensors and their views."""
+    """Fingerprints of the model's constants, except the ``exchanged`` tensors and their views."""
     entries: dict[str, str] = {}
-    seen, storages = set(map(id, exchanged)), set(map(storage_of, exchanged)) - {0}
+    seen = set(map(id, exchanged))
+    storages = set(map(storage_of, exchanged)) - {0}
     for name, tensor in _constants(model):
         if id(tensor) in seen or storage_of(tensor) in storages:
             continue
@@ -48,7 +49,7 @@ def _constants(model: Any) -> Iterator[tuple[str, Tensor]]:
 
 def _sample(tensor: Tensor) -> list[int]:
     indices = torch.tensor(sampled(tensor.numel()), dtype=torch.int64, device=tensor.device)
-    some = tensor.detach().reshape(-1)[indices]
-    if some.is_floating_point():
-        some = some.to(torch.bfloat16).view(torch.int16)
-    return some.to("cpu", torch.int64).tolist()
+    sample = tensor.detach().reshape(-1)[indices]
+    if sample.is_floating_point():
+        sample = sample.to(torch.bfloat16).view(torch.int16)
+    return sample.to("cpu", torch.int64).tolist()
