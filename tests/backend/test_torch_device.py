@@ -228,7 +228,7 @@ def test_an_error_leaves_no_copy_under_way(monkeypatch: pytest.MonkeyPatch) -> N
     backend = device_backend(cuda)
     out, expected = draw(1), draw(1)
     backend.accumulate(expected, draw(2), keep=0.5, scale=0.3)
-    move, moved = backend._there, list[int]()
+    move, moved = backend._to_device, list[int]()
 
     def fail_at_last(x: torch.Tensor) -> torch.Tensor:
         moved.append(x.numel())
@@ -236,7 +236,7 @@ def test_an_error_leaves_no_copy_under_way(monkeypatch: pytest.MonkeyPatch) -> N
             raise RuntimeError("an illegal memory access was encountered")
         return move(x)
 
-    monkeypatch.setattr(backend, "_there", fail_at_last)
+    monkeypatch.setattr(backend, "_to_device", fail_at_last)
     with pytest.raises(RuntimeError, match="illegal memory"), LateCopies(cuda) as copies:
         backend.accumulate(out, draw(2), keep=0.5, scale=0.3)
     assert copies.late == 2
@@ -257,7 +257,7 @@ def test_what_finds_no_room_is_computed_on_the_host(
     """Whichever copy to the device fails, of every few."""
     cuda = Cuda()
     backend = device_backend(cuda)
-    move, moved = backend._there, list[bool]()
+    move, moved = backend._to_device, list[bool]()
 
     def sometimes(x: torch.Tensor) -> torch.Tensor:
         moved.append(len(moved) % 3 == full_at)
@@ -265,7 +265,7 @@ def test_what_finds_no_room_is_computed_on_the_host(
             raise OutOfMemoryError
         return move(x)
 
-    monkeypatch.setattr(backend, "_there", sometimes)
+    monkeypatch.setattr(backend, "_to_device", sometimes)
     with LateCopies(cuda):
         found = operation(backend, dtype)
     assert any(moved)
@@ -282,7 +282,7 @@ def test_sums_are_float64(monkeypatch: pytest.MonkeyPatch, *, full: bool) -> Non
         def fail(x: torch.Tensor) -> torch.Tensor:
             raise OutOfMemoryError
 
-        monkeypatch.setattr(backend, "_there", fail)
+        monkeypatch.setattr(backend, "_to_device", fail)
     x, y = draw(1) * 1e25, draw(2)
     xx, xy, yy = (float((a.double() * b.double()).sum()) for a, b in ((x, x), (x, y), (y, y)))
     with LateCopies(cuda):

@@ -111,7 +111,7 @@ def test_a_run_and_a_checkpoint_of_the_model_as_a_module_open(buffers, monkeypat
     keras.backend.clear_session()
     model = new_model(0)
     with monkeypatch.context() as patch:
-        patch.delitem(gm.backend._BACKENDS, "keras")
+        patch.delitem(gm.backend._BACKEND_BY_PACKAGE, "keras")
         with gm.Session(model, "run", algorithm=gm.DiLoCo(100, 1), buffers=buffers) as session:
             session.step(samples=len(X), loss=model.train_on_batch(X, Y))
             state, trained = session.state_dict(), model.layers[1].get_weights()

@@ -111,7 +111,7 @@ class JaxParameters(AssignedParameters):
         return nnx.state(self._cell.value, nnx.Variable)
 
     def _leaves(self) -> list[Any]:
-        """Return the current leaves. ``_leaf_indices`` caches their names, which are slow to find."""
+        """The current leaves. ``_leaf_indices`` caches their names, which are slow to find."""
         root = self._root()
         leaves, structure = jax.tree.flatten(root, _is_leaf)
         if self._structure is None or structure != self._structure:

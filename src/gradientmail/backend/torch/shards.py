@@ -18,14 +18,15 @@ class Piece(NamedTuple):
         """The view of this box in ``whole``."""
         if self.shape == whole.shape:
             return whole
-        return whole[self._slices()]
+        return whole[self.slices()]
 
     def overlaps(self, other: "Piece") -> bool:
         """Whether two boxes that are not empty share an element."""
-        sides = zip(self._slices(), other._slices(), strict=True)
+        sides = zip(self.slices(), other.slices(), strict=True)
         return all(ours.start < theirs.stop and theirs.start < ours.stop for ours, theirs in sides)
 
-    def _slices(self) -> tuple[slice, ...]:
+    def slices(self) -> tuple[slice, ...]:
+        """The range of this box in each dimension."""
         sides = zip(self.offsets, self.shape, strict=True)
         return tuple(slice(start, start + size) for start, size in sides)
 

@@ -15,14 +15,15 @@ from gradientmail.session.ranks.rendezvous import turns
 
 POLL_SECONDS = 0.01
 END = "/"
-"""No unit has this id."""
+"""The leader posts this after a queue's last unit. No unit has this id."""
 
 
-class Board:
+class StoreBoard:
     """The leader posts each queue's units under numbered keys, and the followers read them."""
 
     def __init__(self, link: Link) -> None:
-        self._link, self.ranks = link, len(link.members.ranks)
+        self._link = link
+        self.ranks = len(link.members.ranks)
         self._opened = Counter[str]()
 
     def share(
@@ -33,7 +34,9 @@ class Board:
         self._opened[digest] += 1
         prefix = f"queue/{digest}/{self._opened[digest]}"
         keys = (f"{prefix}/{number}" for number in count())
-        return self._read(keys, has_ended) if self._link.index else self._post(keys, claimed)
+        if self._link.is_leader:
+            return self._post(keys, claimed)
+        return self._read(keys, has_ended)
 
     def _post(self, keys: Iterator[str], claimed: Iterator[str]) -> Generator[str]:
         self._link.members.store.set(next(keys), "open")
@@ -54,7 +57,8 @@ class Board:
                 if has_ended():
                     break
                 link.check()
-                if (store := link.members.store).check([key]):
+                store = link.members.store
+                if store.check([key]):
                     return store.get(key).decode()
                 time.sleep(POLL_SECONDS)
             return END

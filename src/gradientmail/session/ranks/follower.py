@@ -7,7 +7,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.learner.learner import Outlook
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Order, Part
-from gradientmail.session.ranks.rank import Call, Ending, Opening, Rank, Skip
+from gradientmail.session.ranks.rank import Ending, JointCall, Opening, Rank, Skip
 from gradientmail.session.ranks.rendezvous import TOGETHER
 
 
@@ -20,7 +20,8 @@ class Follower(Rank):
     def __init__(self, link: Link, part: Part) -> None:
         super().__init__(link, part)
         self._samples = 0
-        self._rank, self._leader = link.members.ranks[link.index], link.members.ranks[0]
+        self._rank = link.members.ranks[link.index]
+        self._leader = link.members.ranks[0]
         link.start(self._serve)
 
     def step(self, samples: int) -> None:
@@ -30,7 +31,7 @@ class Follower(Rank):
         if self._steps_left <= 0:
             self.meet("step", lambda: None)
 
-    def _attend(self, call: Call, work: Callable[[], object]) -> Ending:
+    def _attend(self, call: JointCall, work: Callable[[], object]) -> Ending:
         del work  # only the leader runs it
         channel = self.link.training
         awaited = f"rank {self._leader} to call {call}"
@@ -38,14 +39,15 @@ class Follower(Rank):
         while not isinstance(first, Opening):
             if call == "step":
                 channel.expect()
-                return Ending(call, Outlook(*first[1]), first[0], [])
+                steps, outlook_fields = first
+                return Ending(call, Outlook(*outlook_fields), steps, unused=[])
             first = channel.receive(awaited)  # ignore a Skip sent early for the next step
         if first.call != call:
             raise RuntimeError(
                 f"rank {self._rank} called {call} where rank {self._leader} called {first.call}. "
                 + TOGETHER
             )
-        ending = self._obey()
+        ending = self._follow_orders()
         self.part.forget(ending.unused)
         with suppress(SessionClosed):  # this meeting is complete; the next one will raise
             if ending.is_confirmed:
@@ -54,19 +56,21 @@ class Follower(Rank):
             channel.expect()
         return ending
 
-    def _obey(self) -> Ending:
+    def _follow_orders(self) -> Ending:
         """Carry out orders until the meeting ends, however long the leader waits for a commit."""
         channel = self.link.training
         self.part.reshard()
         channel.answer(self._samples)
         self._samples = 0
-        while isinstance(message := channel.receive(None), Order):
+        while True:
+            message = channel.receive(awaited=None)
+            if not isinstance(message, Order):
+                return message
             try:
                 answer = self._carry_out(message)
             except Exception as error:  # sent to the leader, which makes every rank raise it
                 answer = portable(error, self._rank)
             channel.answer(answer)
-        return message
 
     def _serve(self) -> None:
         channel = self.link.background

@@ -9,8 +9,11 @@ from typing import NamedTuple
 from gradientmail.backend.torch.shards import Piece
 from gradientmail.schema import Schema
 
+LEADER = 0
+"""The leader's index among the ranks of its node."""
 
-class Holding(NamedTuple):
+
+class RankPieces(NamedTuple):
     """One rank's description of its model."""
 
     rank: int
@@ -45,10 +48,12 @@ class Layout:
         """
         for tag, name in enumerate(names):
             for piece, (first, *_) in self.holders[name].items():
-                if first and not index:
-                    yield Hop(tag, name, piece, first, None)
-                elif first and first == index:
-                    yield Hop(tag, name, piece, None, 0)
+                if first == LEADER:
+                    continue
+                if index == LEADER:
+                    yield Hop(tag, name, piece, source=first, target=None)
+                elif index == first:
+                    yield Hop(tag, name, piece, source=None, target=LEADER)
 
     def scattering(self, names: Iterable[str], index: int) -> Iterator[Hop]:
         """The hops of rank ``index`` when the leader distributes a commit.
@@ -58,28 +63,32 @@ class Layout:
         """
         for tag, name in enumerate(names):
             for piece, holders in self.holders[name].items():
-                chain = [None, 0, *filter(None, holders), None]
-                if any(holders) and index in chain:
-                    place = chain.index(index)
-                    yield Hop(tag, name, piece, chain[place - 1], chain[place + 1])
+                followers = [holder for holder in holders if holder != LEADER]
+                route = [None, LEADER, *followers, None]
+                if followers and index in route:
+                    place = route.index(index)
+                    yield Hop(tag, name, piece, source=route[place - 1], target=route[place + 1])
 
 
-def layout_of(holdings: Sequence[Holding]) -> Layout:
+def layout_of(ranks: Sequence[RankPieces]) -> Layout:
     """The layout of these ranks; ``ValueError`` unless they hold one whole model together."""
-    for other in holdings[1:]:
-        _check_same_model(holdings[0], other)
+    for other in ranks[1:]:
+        _check_has_tensors_of(ranks[0], other)
+        _check_has_tensors_of(other, ranks[0])
     holders: dict[str, dict[Piece, list[int]]] = {}
-    for spec in holdings[0].schema:
+    for spec in ranks[0].schema:
         pieces = holders.setdefault(spec.name, {})
-        for index, holding in enumerate(holdings):
-            if all(holding.pieces[spec.name].shape):
-                pieces.setdefault(holding.pieces[spec.name], []).append(index)
-        if any(one.overlaps(other) for one, other in combinations(pieces, 2)):
+        for index, rank in enumerate(ranks):
+            piece = rank.pieces[spec.name]
+            if 0 not in piece.shape:
+                pieces.setdefault(piece, []).append(index)
+        if any(piece.overlaps(other) for piece, other in combinations(pieces, 2)):
             raise ValueError(
                 f"the ranks' pieces of {spec.name!r} overlap or interleave. Shard it in the same "
                 "way on all ranks, with the placements Shard and Replicate"
             )
-        held, count = sum(math.prod(piece.shape) for piece in pieces), math.prod(spec.shape)
+        held = sum(math.prod(piece.shape) for piece in pieces)
+        count = math.prod(spec.shape)
         if held != count:
             raise ValueError(
                 f"the ranks of the group hold {held} of the {count} elements of {spec.name!r}. "
@@ -88,14 +97,14 @@ def layout_of(holdings: Sequence[Holding]) -> Layout:
     return Layout(holders)
 
 
-def _check_same_model(first: Holding, other: Holding) -> None:
-    for one, another in ((first, other), (other, first)):
-        known = set(another.schema)
-        for spec in one.schema:
-            if spec not in known:
-                raise ValueError(
-                    f"rank {one.rank} exchanges {spec.name!r} as {spec} "
-                    f"and rank {another.rank} does not. All ranks of a node need the same model, "
-                    "with the same frozen parameters and the same option buffers. Pipeline stages "
-                    "cannot be one node: use fully_shard (FSDP2) or tensor parallelism"
-                )
+def _check_has_tensors_of(reference: RankPieces, other: RankPieces) -> None:
+    """Raise ``ValueError`` if ``other`` lacks a tensor that ``reference`` exchanges."""
+    known = set(other.schema)
+    for spec in reference.schema:
+        if spec not in known:
+            raise ValueError(
+                f"rank {reference.rank} exchanges {spec.name!r} as {spec} "
+                f"and rank {other.rank} does not. All ranks of a node need the same model, "
+                "with the same frozen parameters and the same option buffers. Pipeline stages "
+                "cannot be one node: use fully_shard (FSDP2) or tensor parallelism"
+            )

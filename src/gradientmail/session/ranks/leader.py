@@ -9,7 +9,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.learner.learner import Learner, Outlook
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Part
-from gradientmail.session.ranks.rank import Call, Ending, Opening, Rank, Skip
+from gradientmail.session.ranks.rank import Ending, JointCall, Opening, Rank, Skip
 from gradientmail.session.ranks.whole import WholeParameters
 
 MEETING_SECONDS = 0.1
@@ -31,7 +31,7 @@ class Leader(Rank):
     def __init__(self, link: Link, part: Part) -> None:
         super().__init__(link, part)
         self.parameters = WholeParameters(link, part)
-        self._on_loss: Callable[[SessionClosed], None] | None = None
+        self._on_lost_rank: Callable[[SessionClosed], None] | None = None
         self._gap = 1
         """Steps between rounds, as of the last meeting."""
         self._skipped: Skip | None = None
@@ -43,9 +43,10 @@ class Leader(Rank):
         self.parameters.bind()
         return self.part.backend, self.parameters
 
-    def lead(self, learner: Learner, on_loss: Callable[[SessionClosed], None]) -> None:
-        """Begin to train. When a rank is lost, a background thread calls ``on_loss``."""
-        self._learner, self._on_loss = learner, on_loss
+    def lead(self, learner: Learner, on_lost_rank: Callable[[SessionClosed], None]) -> None:
+        """Begin to train. When a rank is lost, a background thread calls ``on_lost_rank``."""
+        self._learner = learner
+        self._on_lost_rank = on_lost_rank
 
     def step(self, samples: int) -> None:
         """Count the step. At a scheduled meeting, let the learner act if it has work to do."""
@@ -60,7 +61,9 @@ class Leader(Rank):
         if self._skipped is None:
             self.meet("step", self._learner.act)
         else:
-            self._steps_left, self.outlook = self._skipped[0], Outlook(*self._skipped[1])
+            steps, outlook_fields = self._skipped
+            self.outlook = Outlook(*outlook_fields)
+            self._steps_left = steps
             self._skipped = None
 
     def _skip_meeting(self) -> None:
@@ -79,8 +82,10 @@ class Leader(Rank):
                 self.leave(error)
                 raise
 
-    def _attend(self, call: Call, work: Callable[[], object]) -> Ending:
-        channel, result, error = self.link.training, None, None
+    def _attend(self, call: JointCall, work: Callable[[], object]) -> Ending:
+        channel = self.link.training
+        result = None
+        error = None
         self._skipped = None
         self._open(call)
         try:
@@ -103,31 +108,35 @@ class Leader(Rank):
         finally:
             del error  # it refers to this frame: see ``meet``
 
-    def _open(self, call: Call) -> None:
+    def _open(self, call: JointCall) -> None:
         self.link.training.send(Opening(call))
         self.part.reshard()
-        if samples := sum(self.link.training.answers(f"the other ranks to call {call}")):
+        samples = sum(self.link.training.answers(f"the other ranks to call {call}"))
+        if samples:
             self._learner.add_samples(samples)
 
-    def _ending(self, call: Call, result: object, error: Exception | None) -> Ending:
-        outlook, steps = self.outlook, 1
-        if self._on_loss is not None:
-            outlook = self._learner.outlook()
+    def _ending(self, call: JointCall, result: object, error: Exception | None) -> Ending:
+        has_learner = self._on_lost_rank is not None
+        outlook = self._learner.outlook() if has_learner else self.outlook
+        steps = 1
         if call == "step":  # other calls apply no commits, so they must not delay the next meeting
-            learner, self._gap = self._learner, self._learner.gap()
+            learner = self._learner
+            self._gap = learner.gap()
             steps = steps_to_meeting(learner.steps_to_count(), self._gap, learner.step_seconds)
         sent = None if error is None else portable(error, self.link.members.ranks[0])
-        return Ending(call, outlook, steps, self.parameters.take_unused(), result, sent)
+        unused = self.parameters.take_unused()
+        return Ending(call, outlook, steps, unused, result, error=sent)
 
     def _watch(self) -> None:
         """Detect a lost rank, even while the training thread hangs in the user's own collective."""
         with suppress(SessionClosed):
             while True:
                 self.link.watch(PING_SECONDS)
-                if signal := self.parameters.ping():
+                signal = self.parameters.ping()
+                if signal:
                     self._learner.hurry(signal)
-        if self._on_loss is not None and not self.link.parting:
-            self._on_loss(self.link.lost())
+        if self._on_lost_rank is not None and not self.link.parting:
+            self._on_lost_rank(self.link.lost())
 
 
 def steps_to_meeting(due_in: float, gap: int, step_seconds: float) -> int:

@@ -40,6 +40,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.events.reporting import in_words
 from gradientmail.runtime import exiting
 from gradientmail.runtime.lanes import Lanes
+from gradientmail.session.ranks.layout import LEADER
 from gradientmail.session.ranks.rendezvous import Members, turns
 
 FRAME_BYTES = 4096
@@ -48,6 +49,8 @@ LENGTH_BYTES = 8
 """This many bytes at the start of a frame hold the message's length."""
 TURN_SECONDS = 0.25
 """Seconds after which a waiting thread checks for signals and for ranks that have left."""
+MESSAGE_TAG = 0
+"""The tag of a message that is too large for its frame."""
 UNUSED_TAG = 2**30
 """No rank sends with this tag, so a ``recv`` with it always times out."""
 CONNECT_SECONDS = 60.0
@@ -64,8 +67,8 @@ class Transfer(NamedTuple):
 
     tag: int
     tensor: torch.Tensor
-    source: int | None
-    target: int | None
+    source: int | None = None
+    target: int | None = None
 
 
 class Link:
@@ -73,12 +76,17 @@ class Link:
 
     def __init__(self, members: Members) -> None:
         """Connect to the other ranks. All ranks must call this together."""
-        self.members, self.index = members, members.index
+        self.members = members
+        self.index = members.index
+        self.is_leader = members.index == LEADER
         self.followers = range(1, len(members.ranks))
         self.broken = threading.Event()
         self.parting = False
         """Whether the ranks have agreed to disconnect, so that a closed connection is expected."""
-        self._reason, self._lock, self._process = "", threading.RLock(), os.getpid()
+        self._reason = ""
+        """Why the link is broken; empty while it works."""
+        self._lock = threading.RLock()
+        self._process = os.getpid()
         self._threads: list[threading.Thread] = []
         self.training = Channel(self, "training")
         self.background = Channel(self, "background")
@@ -86,8 +94,9 @@ class Link:
 
     def start(self, work: Callable[[], None]) -> None:
         """Run ``work`` on a daemon thread. ``work`` must return when the link breaks."""
-        self._threads.append(threading.Thread(target=work, name="gradientmail-rank", daemon=True))
-        self._threads[-1].start()
+        thread = threading.Thread(target=work, name="gradientmail-rank", daemon=True)
+        self._threads.append(thread)
+        thread.start()
 
     def is_here(self) -> bool:
         """Whether this process made the link. A forked child must leave the connections alone."""
@@ -106,7 +115,8 @@ class Link:
 
     def watch(self, seconds: float) -> None:
         """Sleep for ``seconds``, or until a connection closes; then ``check``."""
-        if (tripwire := self._tripwire) is None:
+        tripwire = self._tripwire
+        if tripwire is None:
             self.broken.wait(seconds)
         else:
             with suppress(RuntimeError):
@@ -116,7 +126,8 @@ class Link:
     def lost(self) -> SessionClosed:
         """Disconnect after another rank has left, and return the error that says why."""
         note = "" if self._reason else self._note()
-        if self._break(note or _DIED) and note:
+        was_connected = self._break(note or _DIED)
+        if was_connected and note:
             _exit_second()
         return SessionClosed(f"this session is closed: {self._reason}")
 
@@ -147,6 +158,7 @@ class Link:
         self.members = replace(self.members, store=dist.HashStore())
 
     def _note(self) -> str:
+        """The reason that a leaving rank has put into the store; empty if there is none."""
         with suppress(RuntimeError):  # the process that served the store has ended
             if not self.parting and self.members.store.check(["left"]):
                 return self.members.store.get("left").decode()
@@ -218,11 +230,12 @@ class Channel:
         rest = self._order.write(message)
         self._broadcast = self._begin("broadcast", [self._order.tensor], self._broadcast_options)
         if rest is not None:
-            self.move([Transfer(0, rest, None, index) for index in self._link.followers])
+            self.move([Transfer(MESSAGE_TAG, rest, target=index) for index in self._link.followers])
 
     def flush(self) -> None:
         """Wait until the last message has been sent."""
-        if (broadcast := self._broadcast) is not None:
+        broadcast = self._broadcast
+        if broadcast is not None:
             self._finish(broadcast, "the other ranks to catch up")
 
     def answers(self, awaited: str) -> list[Any]:
@@ -250,20 +263,21 @@ class Channel:
         ``awaited`` is as in ``answers``. If it is None, the wait lasts as long as the leader lives.
         """
         self.expect()
-        if (broadcast := self._broadcast) is None:  # another thread has released the channel
+        broadcast = self._broadcast
+        if broadcast is None:  # another thread has released the channel
             raise self._link.lost()
         self._finish(broadcast, awaited)
         self._broadcast = None
-        return self._read(self._order, 0)
+        return self._read(self._order, LEADER)
 
     def answer(self, message: object) -> None:
         """Answer the last message."""
         frame = self._answers[self._link.index]
         rest = frame.write(message)
         work = self._begin("gather", [], [frame.tensor], self._gather_options)
-        self._finish(work, None)
+        self._finish(work, awaited=None)
         if rest is not None:
-            self.move([Transfer(0, rest, None, 0)])
+            self.move([Transfer(MESSAGE_TAG, rest, target=LEADER)])
 
     # Both sides
 
@@ -271,16 +285,20 @@ class Channel:
         """Carry out ``transfers``. Every rank must list them in the order of their tags."""
         if transfers:
             moved = self._mover.submit(self._move, transfers)
-            self._wait(lambda: bool(wait([moved], TURN_SECONDS).done), None)
+            self._wait(lambda: bool(wait([moved], TURN_SECONDS).done), awaited=None)
             if moved.exception() is not None:
                 raise self._link.lost() from moved.exception()
 
     def _move(self, transfers: Sequence[Transfer]) -> None:
         def begin(name: str, transfer: Transfer, peer: int) -> Any:
-            self._moving.append(self._begin(name, [transfer.tensor], peer, transfer.tag))
-            return self._moving[-1]
+            work = self._begin(name, [transfer.tensor], peer, transfer.tag)
+            self._moving.append(work)
+            return work
 
-        receipts = [None if t.source is None else begin("recv", t, t.source) for t in transfers]
+        receipts = [
+            None if transfer.source is None else begin("recv", transfer, transfer.source)
+            for transfer in transfers
+        ]
         sends = []
         timeout = timedelta(seconds=self._link.members.timeout)
         for transfer, receipt in zip(transfers, receipts, strict=True):
@@ -295,13 +313,13 @@ class Channel:
     def tripwire(self) -> Any:
         """Begin a collective in which no rank sends. It ends only when a connection closes."""
         frames = [_Frame().tensor for _ in self._answers]
-        if self._link.index:
+        if not self._link.is_leader:
             return self._begin("scatter", frames[:1], [], _from_leader(dist.ScatterOptions()))
         return self._begin("gather", [frames], frames[:1], self._gather_options)
 
     def disconnect(self) -> None:
         """Close all connections, which ends the waits on both ends of each."""
-        for peer in {0, *self._link.followers} - {self._link.index}:
+        for peer in {LEADER, *self._link.followers} - {self._link.index}:
             with suppress(RuntimeError):
                 receipt = self._group.recv([_Frame().tensor], peer, UNUSED_TAG)
                 receipt.wait(timedelta(milliseconds=1))
@@ -327,7 +345,7 @@ class Channel:
             raise self._link.lost()
         work = getattr(group, operation)(*arguments)
         if operation not in ("send", "recv"):
-            pending = [one for one in self._collectives if not one.is_completed()]
+            pending = [earlier for earlier in self._collectives if not earlier.is_completed()]
             self._collectives = [*pending, work]
         return work
 
@@ -337,8 +355,9 @@ class Channel:
 
     def _wait(self, is_done: Callable[[], bool], awaited: str | None) -> None:
         timeout = self._link.members.timeout
+        waiting = turns(TURN_SECONDS, timeout, awaited) if awaited else repeat(None)
         try:
-            for _ in turns(TURN_SECONDS, timeout, awaited) if awaited else repeat(None):
+            for _ in waiting:
                 if is_done():
                     return
                 self._link.check()
@@ -361,7 +380,8 @@ class Channel:
         data = frame.data[LENGTH_BYTES : LENGTH_BYTES + length]
         if len(data) < length:
             data = bytearray(length)
-            self.move([Transfer(0, torch.frombuffer(data, dtype=torch.uint8), source, None)])
+            tensor = torch.frombuffer(data, dtype=torch.uint8)
+            self.move([Transfer(MESSAGE_TAG, tensor, source=source)])
         return pickle.loads(data)  # noqa: S301 - from another rank of the same program
 
 
@@ -385,7 +405,8 @@ class _Frame:
 
 def _from_leader(options: Any) -> Any:
     """Set ``options`` so that the leader is the root, and gloo never times the collective out."""
-    options.rootRank, options.timeout = 0, timedelta(days=3650)
+    options.rootRank = LEADER
+    options.timeout = timedelta(days=3650)
     return options
 
 

@@ -42,7 +42,9 @@ def connect(
 
     link = Link(rendezvous(*members))
     part = Part(link, model, buffers, callbacks)
-    return (None, Follower(link, part)) if link.index else (Leader(link, part), None)
+    if link.is_leader:
+        return Leader(link, part), None
+    return None, Follower(link, part)
 
 
 def _members(model: Any, group: object) -> tuple[list[int], Any] | None:
@@ -69,7 +71,9 @@ def _members(model: Any, group: object) -> tuple[list[int], Any] | None:
     mesh = max(_meshes(model), key=lambda mesh: mesh.size(), default=None)
     if group is not None:
         return dist.get_process_group_ranks(group), group
-    return None if mesh is None else (sorted(mesh.mesh.flatten().tolist()), dist.group.WORLD)
+    if mesh is None:
+        return None
+    return sorted(mesh.mesh.flatten().tolist()), dist.group.WORLD
 
 
 def _distributed() -> Any:
@@ -82,8 +86,10 @@ def _meshes(model: Any) -> list[Any]:
     """The device meshes of the model's parameters; ``ValueError`` if they belong to a pipeline."""
     from gradientmail.backend.torch.shards import is_sharded, resharding
 
-    resharding(model)()
-    meshes = list(dict.fromkeys(one.device_mesh for one in model.parameters() if is_sharded(one)))
+    reshard = resharding(model)
+    reshard()  # after an evaluation, FSDP2 may still show whole tensors
+    sharded = filter(is_sharded, model.parameters())
+    meshes = list(dict.fromkeys(parameter.device_mesh for parameter in sharded))
     for mesh in meshes:
         root = getattr(mesh, "_root_mesh", None) or mesh
         for name, size in zip(root.mesh_dim_names or (), root.shape, strict=False):
@@ -99,8 +105,9 @@ def suggest_group(model: Any) -> None:
     nn = sys.modules.get("torch.nn")
     if nn is None or not _distributed() or not isinstance(model, nn.Module):
         return
-    kind = nn.parallel.DistributedDataParallel
-    if any(isinstance(one, kind) and one.process_group.size() > 1 for one in model.modules()):
+    ddp = nn.parallel.DistributedDataParallel
+    wrappers = (module for module in model.modules() if isinstance(module, ddp))
+    if any(wrapper.process_group.size() > 1 for wrapper in wrappers):
         logger.warning(
             "DistributedDataParallel replicates the model over several ranks, and this session "
             "writes commits into this rank's copy only. To make the ranks one node, make the "

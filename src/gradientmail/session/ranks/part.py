@@ -15,7 +15,7 @@ from gradientmail.learner.metrics import add_metrics
 from gradientmail.runtime.buffers import HOST
 from gradientmail.schema import BITS
 from gradientmail.session.arguments import bound
-from gradientmail.session.ranks.layout import Holding, Hop, Layout
+from gradientmail.session.ranks.layout import Hop, Layout, RankPieces
 from gradientmail.session.ranks.link import Link, Transfer
 
 ALIGNMENT = 64
@@ -55,10 +55,12 @@ class Part:
         self, link: Link, model: object, buffers: object, callbacks: Iterable[Callback]
     ) -> None:
         """Do not check the model yet. ``bind`` does that, and its errors reach all ranks."""
-        self._link, self._model, self._buffers = link, model, buffers
-        self._announce = Announcer(
-            tuple(one for one in callbacks if not link.index or one is not log_events)
-        )
+        self._link = link
+        self._model = model
+        self._buffers = buffers
+        if not link.is_leader:
+            callbacks = [callback for callback in callbacks if callback is not log_events]
+        self._announce = Announcer(tuple(callbacks))
         self.backend = TorchBackend()
         self.reshard = resharding(model)
         self._layout = Layout({})
@@ -87,7 +89,8 @@ class Part:
 
     def let_go(self) -> None:
         """Drop the model. It fills a device, and its wrapper may keep a process group alive."""
-        self._model, self.reshard = None, lambda: None
+        self._model = None
+        self.reshard = lambda: None
         if hasattr(self, "own"):
             self.own.let_go()
 
@@ -101,11 +104,11 @@ class Part:
         """Call a method of ``ModuleParameters`` on this rank's model."""
         return method(self.own, *arguments)
 
-    def describe(self) -> Holding:
+    def describe(self) -> RankPieces:
         """The exchanged tensors, and this rank's piece of each."""
         self._pieces = self.own.pieces()
         self._dtypes = {spec.name: spec.dtype for spec in self.own.schema}
-        return Holding(self._link.members.ranks[self._link.index], self.own.schema, self._pieces)
+        return RankPieces(self._link.members.ranks[self._link.index], self.own.schema, self._pieces)
 
     def adopt(self, layout: Layout) -> None:
         """Store the layout of all ranks' pieces."""
@@ -127,16 +130,17 @@ class Part:
             ready, sums = self.own.snapshot(arrays, self._sums)
             self._sums.clear()
         else:
-            ready, sums = self.own.capture(arrays), dict[str, tuple[Any, int]]()
+            ready = self.own.capture(arrays)
+            sums = dict[str, tuple[Any, int]]()
         self._snapshots[number] = _Snapshot(hops, slots, ready, sums)
         return list(sums)
 
     def apply(self, number: int, mixing: float) -> None:
-        """As ``Parameters.apply``."""
+        """Write this rank's pieces of the staged commit ``number`` into its model."""
         self.own.apply(self._staged[number], mixing=mixing)
 
     def carry_over(self, number: int, origin: int, share: float) -> bool:
-        """As ``Parameters.carry_over``."""
+        """Write the staged commit ``number``, plus ``share`` of the progress since ``origin``."""
         return self.own.carry_over(self._staged[number], self._staged[origin], share)
 
     # Orders in the background
@@ -158,7 +162,8 @@ class Part:
         """Stage this rank's pieces of ``whole``. Those that wait ``on_host`` are not pinned."""
         hops = list(self._layout.scattering(names, self._link.index))
         own = [(name, self._pieces[name]) for name in names]
-        slots = self._slots([*own, *((hop.name, hop.piece) for hop in hops)], whole, on_host)
+        routed = [(hop.name, hop.piece) for hop in hops]
+        slots = self._slots(own + routed, whole, unpinned=on_host)
         for view, slot in _strided(slots, whole):
             slot.copy_(view)
         self._move(hops, slots)
@@ -188,7 +193,8 @@ class Part:
             for name, piece in keys
             if (name, piece) not in slots
         }
-        *starts, end = accumulate((size + -size % ALIGNMENT for size in sizes.values()), initial=0)
+        aligned_sizes = (math.ceil(size / ALIGNMENT) * ALIGNMENT for size in sizes.values())
+        *starts, end = accumulate(aligned_sizes, initial=0)
         pool = HOST if unpinned else self.backend.pool()
         buffer = pool.take(end) if end else memoryview(b"")
         for ((name, piece), size), start in zip(sizes.items(), starts, strict=True):
@@ -199,5 +205,7 @@ class Part:
 
 def _strided(slots: Slots, whole: Arrays | None) -> list[tuple[Array, Array]]:
     """The views of ``whole`` that are not contiguous, each with the slot that stands in for it."""
-    pairs = ((piece.of(whole[name]), slot) for (name, piece), slot in slots.items() if whole)
+    if not whole:
+        return []
+    pairs = ((piece.of(whole[name]), slot) for (name, piece), slot in slots.items())
     return [(view, slot) for view, slot in pairs if not view.is_contiguous()]

@@ -5,11 +5,11 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 from gradientmail.learner.learner import Outlook
-from gradientmail.session.ranks.board import Board
+from gradientmail.session.ranks.board import StoreBoard
 from gradientmail.session.ranks.link import Link
 from gradientmail.session.ranks.part import Part
 
-type Call = Literal["Session", "step", "state_dict", "load_state_dict", "close", "align"]
+type JointCall = Literal["Session", "step", "state_dict", "load_state_dict", "close", "align"]
 """A call that all ranks make together."""
 
 type Skip = tuple[int, tuple[Any, ...]]
@@ -23,13 +23,13 @@ most frequent message, and a plain tuple is the quickest to pickle.
 class Opening(NamedTuple):
     """Begins a meeting. Each follower answers with its count of samples since the last meeting."""
 
-    call: Call
+    call: JointCall
 
 
 class Ending(NamedTuple):
     """Ends a meeting."""
 
-    call: Call
+    call: JointCall
     outlook: Outlook
     steps: int
     """Steps until the next meeting.
@@ -38,7 +38,7 @@ class Ending(NamedTuple):
     restart.
     """
     unused: list[int]
-    """As in ``Order``."""
+    """The ranks may now release the snapshots and staged commits that have these numbers."""
     result: Any = None
     error: Exception | None = None
 
@@ -57,7 +57,9 @@ class Rank(ABC):
     """One process of a multi-process node. Used on the training thread."""
 
     def __init__(self, link: Link, part: Part) -> None:
-        self.link, self.part, self.board = link, part, Board(link)
+        self.link = link
+        self.part = part
+        self.board = StoreBoard(link)
         self.outlook = Outlook()
         """The state of the run as of the last meeting, the same on all ranks."""
         self._steps_left = 0
@@ -67,7 +69,7 @@ class Rank(ABC):
     def step(self, samples: int) -> None:
         """Count an optimizer step, and meet the other ranks if a meeting is scheduled for it."""
 
-    def meet[T](self, call: Call, work: Callable[[], T]) -> T:
+    def meet[T](self, call: JointCall, work: Callable[[], T]) -> T:
         """Run ``work`` on the leader while the followers carry out its orders.
 
         Every rank returns the result of ``work``, or raises its error. Raises ``SessionClosed`` if
@@ -86,7 +88,8 @@ class Rank(ABC):
             raise
         finally:
             self._is_meeting = False
-        self.outlook, self._steps_left = ending.outlook, ending.steps
+        self.outlook = ending.outlook
+        self._steps_left = ending.steps
         if ending.is_last:
             self.leave()
         if ending.error is not None:
@@ -97,7 +100,7 @@ class Rank(ABC):
         return ending.result
 
     @abstractmethod
-    def _attend(self, call: Call, work: Callable[[], object]) -> Ending:
+    def _attend(self, call: JointCall, work: Callable[[], object]) -> Ending:
         """Take this rank's part in one meeting."""
 
     def leave(self, error: BaseException | None = None) -> None:

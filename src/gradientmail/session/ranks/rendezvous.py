@@ -39,7 +39,7 @@ class Members:
     """The ranks of a node, when all have arrived."""
 
     ranks: list[int]
-    """Their global ranks, the leader's first."""
+    """The global ranks of the node's processes, the leader's first."""
     index: int
     """The place of this process in ``ranks``."""
     store: dist.Store
@@ -58,17 +58,29 @@ def rendezvous(ranks: list[int], group: Any) -> Members:
     """Wait for all ``ranks``; ``TimeoutError`` after the timeout of ``group``."""
     default = dist.distributed_c10d._get_default_store()  # noqa: SLF001
     store = dist.PrefixStore(f"gradientmail/{'-'.join(map(str, ranks))}", default)
-    rank, timeout = dist.get_rank(), _timeout_of(group)
-    name = _learner_id(default, ranks)
-    if rank == ranks[0]:
-        prefix = _welcome(store, ranks[1:], timeout)
-        others = [store.get(f"{prefix}/here/{x}").decode().partition(" ") for x in ranks[1:]]
+    rank = dist.get_rank()
+    timeout = _timeout_of(group)
+    learner_id = _learner_id(default, ranks)
+    leader, *followers = ranks
+    processes: list[str] = []
+    hosts = [socket.gethostname()]
+    if rank == leader:
+        prefix = _welcome(store, followers, timeout)
+        for follower in followers:
+            process, _, host = store.get(f"{prefix}/here/{follower}").decode().partition(" ")
+            processes.append(process)
+            hosts.append(host)
     else:
-        prefix, others = _greet(store, ranks[0], timeout), list[tuple[str, str, str]]()
-    tags = tuple(tag for tag, _, _ in others)
-    here = 1 + sum(host == socket.gethostname() for _, _, host in others)
-    private = dist.PrefixStore(prefix, store)
-    return Members(ranks, ranks.index(rank), private, timeout, name, tags, here)
+        prefix = _greet(store, leader, timeout)
+    return Members(
+        ranks=ranks,
+        index=ranks.index(rank),
+        store=dist.PrefixStore(prefix, store),
+        timeout=timeout,
+        learner_id=learner_id,
+        processes=tuple(processes),
+        on_this_machine=hosts.count(socket.gethostname()),
+    )
 
 
 def _learner_id(store: dist.Store, ranks: list[int]) -> str:
@@ -104,7 +116,8 @@ def _greet(store: dist.Store, leader: int, timeout: float) -> str:
             time.sleep(POLL_SECONDS)
         return store.get(key).decode()
 
-    name, rank = uuid4().hex, dist.get_rank()
+    name = uuid4().hex
+    rank = dist.get_rank()
     store.set(f"greeting/{rank}", name)
     prefix = wait_for(name, f"rank {leader}")
     store.set(f"{prefix}/here/{rank}", f"{process_tag()} {socket.gethostname()}")

@@ -36,7 +36,8 @@ class WholeParameters(Parameters):
     """The parameters of all ranks. The training thread may use them only during a meeting."""
 
     def __init__(self, link: Link, part: Part) -> None:
-        self._link, self._part = link, part
+        self._link = link
+        self._part = part
         self._numbers = count()
         self._unused: deque[int] = deque()
         self._background = threading.Lock()
@@ -47,10 +48,13 @@ class WholeParameters(Parameters):
         self._describe()
 
     def _describe(self) -> None:
-        self._order(Part.adopt, layout_of(self._order(Part.describe)))
+        descriptions = self._order(Part.describe)
+        self._order(Part.adopt, layout_of(descriptions))
         own = self._part.own
-        self.schema, self.identity = own.schema, own.identity
-        self.averaged, self.local_buffers = own.averaged, own.local_buffers
+        self.schema = own.schema
+        self.identity = own.identity
+        self.averaged = own.averaged
+        self.local_buffers = own.local_buffers
 
     def bind_as_before(self) -> bool:
         """Switch all ranks to the tensors and names of version 0.1.0."""
@@ -64,7 +68,7 @@ class WholeParameters(Parameters):
         self._describe()
 
     def check(self) -> None:
-        """``ValueError`` if the model has changed on any rank."""
+        """Raise ``ValueError`` if the model has changed on any rank."""
         self._order(Part.call, ModuleParameters.check)
 
     def end_training(self) -> None:
@@ -101,13 +105,16 @@ class WholeParameters(Parameters):
         @cache
         def gather() -> None:
             answers = self._order_in_background(Part.gather, number, whole=arrays)
-            if totals is not None:
-                for name, (total, steps) in (item for sums in answers for item in sums.items()):
-                    before = totals.get(name, (0.0, 0))
-                    totals[name] = before[0] + total, before[1] + steps
+            if totals is None:
+                return
+            for sums in answers:
+                for name, (total, steps) in sums.items():
+                    total_before, steps_before = totals.get(name, (0.0, 0))
+                    totals[name] = total_before + total, steps_before + steps
 
         weakref.finalize(gather, self._unused.append, number)
-        metrics = self._order(Part.capture, number, list(arrays), totals is not None, whole=arrays)
+        is_snapshot = totals is not None
+        metrics = self._order(Part.capture, number, list(arrays), is_snapshot, whole=arrays)
         check_count(len({name for names in metrics for name in names}))
         return gather
 
@@ -131,15 +138,18 @@ class WholeParameters(Parameters):
         self._order(Part.apply, cast("_Staged", staged).number, mixing)
 
     def carry_over(self, staged: Arrays, origin: Arrays, share: float) -> bool:
-        """As ``Parameters.carry_over``, on all ranks."""
-        new, old = cast("_Staged", staged), cast("_Staged", origin)
-        return all(self._order(Part.carry_over, new.number, old.number, share))
+        """Have every rank write ``Θ + share·(θ − origin)`` into its pieces."""
+        commit_number = cast("_Staged", staged).number
+        origin_number = cast("_Staged", origin).number
+        carried = self._order(Part.carry_over, commit_number, origin_number, share)
+        return all(carried)
 
     def ping(self) -> int | None:
         """A follower's stop signal. Raises ``SessionClosed`` if a rank has left, or is silent."""
         if self._background.locked():  # a running transfer detects a lost rank too
             return None
-        return next(filter(None, self._order_in_background(Part.ping)), None)
+        signals = self._order_in_background(Part.ping)
+        return next(filter(None, signals), None)
 
     def dismiss(self) -> None:
         """End the followers' background threads, after the transfer that is under way."""
