@@ -33,7 +33,8 @@ class StoreBoard:
         digest = hashlib.sha256(END.join(sorted(ids)).encode()).hexdigest()[:16]
         self._opened[digest] += 1
         prefix = f"queue/{digest}/{self._opened[digest]}"
-        keys = (f"{prefix}/{number}" for number in count())
+        # Not a generator, which the garbage collector could close before ``_post`` has ended.
+        keys = map((prefix + "/{}").format, count())
         if self._link.is_leader:
             return self._post(keys, claimed)
         return self._read(keys, has_ended)
