@@ -1,0 +1,19 @@
+"""The leader's posts of what it has claimed."""
+
+import gc
+from types import SimpleNamespace
+
+from gradientmail.session.ranks.board import END, StoreBoard
+
+
+def test_the_end_is_posted_when_the_collector_closes_an_unfinished_loop():
+    posted = {}
+    members = SimpleNamespace(ranks=[0, 1], store=SimpleNamespace(set=posted.__setitem__))
+    board = StoreBoard(SimpleNamespace(index=0, is_leader=True, members=members))
+    gc.collect()
+    cycle = [board.share("ab", iter("ab"), lambda: False)]
+    cycle.append(cycle)
+    assert next(cycle[0]) == "a"
+    del cycle
+    gc.collect()
+    assert list(posted.values()) == ["open", "a", END]
