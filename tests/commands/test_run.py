@@ -135,7 +135,7 @@ def test_sigterm_ends_a_process_that_is_still_loading():
         assert node.returncode == 143
 
 
-def test_the_command_has_the_terminal_and_gets_one_ctrl_c():
+def test_the_command_has_the_terminal_and_gets_no_second_ctrl_c():
     login = """if True:
         import fcntl, os, signal, sys, termios
         fcntl.ioctl(0, termios.TIOCSCTTY)
@@ -143,19 +143,24 @@ def test_the_command_has_the_terminal_and_gets_one_ctrl_c():
         os.execv(sys.argv[1], sys.argv[1:])
     """
     command = """if True:
-        import signal, sys, time
-        caught = []
-        signal.signal(signal.SIGINT, lambda number, frame: caught.append(number))
-        print(input())
-        while not caught:
-            time.sleep(0.01)
+        import os, signal, sys, time
+        signal.alarm(100)
+        line = input()
+        assert os.tcgetpgrp(0) == os.getpgrp()
+        os.setpgrp()  # from here on, any Ctrl-C is a forwarded one
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+        print(line)
+        signal.sigwait([signal.SIGUSR1])
         time.sleep(0.5)
-        sys.exit(10 + len(caught))
+        sys.exit(11)
     """
     keyboard, terminal = pty.openpty()
     words = [sys.executable, "-c", login, *RUN, sys.executable, "-uc", command]
-    with os.fdopen(keyboard, "wb", buffering=0) as keys, os.fdopen(terminal) as stdin:
+    with os.fdopen(keyboard, "r+b", buffering=0) as keys, os.fdopen(terminal) as stdin:
         keys.write(b"ready\n")
         with started(*words, stdin=stdin) as node:
             keys.write(b"\x03")
+            while keys.read(1) != b"C":  # the terminal echoes ^C once it has sent the signal
+                pass
+            node.send_signal(signal.SIGUSR1)
             assert node.wait(60) == 11
