@@ -1,6 +1,7 @@
 """docs/fine-tuning.md step by step, and the README's callback, with a tiny model."""
 
 import contextlib
+import json
 import re
 import shlex
 import shutil
@@ -53,8 +54,22 @@ def generate():
     return kit.weights(names["model"])
 
 
+def as_excel_saves_it(pairs):
+    rows = [("Dates for the café", ""), ("Question", "Answer"), *pairs]
+    Path("mine.csv").write_text("\n".join(map(";".join, rows)), "cp1252", newline="\r\n")
+    return []
+
+
+def as_sharegpt(pairs):
+    chats = [[{"from": "human", "value": q}, {"from": "gpt", "value": a}] for q, a in pairs]
+    Path("mine.json").write_text(json.dumps([{"conversations": chat} for chat in chats]))
+    return ["--dataset=mine.json", "--columns=conversations"]
+
+
 @pytest.mark.timeout(600)
-def test_from_a_file_over_two_nodes_to_a_model_that_generates(monkeypatch):
+@pytest.mark.one_case
+@pytest.mark.parametrize("save", [as_excel_saves_it, as_sharegpt])
+def test_from_a_file_over_two_nodes_to_a_model_that_generates(save, monkeypatch):
     monkeypatch.setenv("HF_DATASETS_CACHE", str(Path("cache").absolute()))
     monkeypatch.setenv("PYTHONPATH", str(kit.ROOT / "src"))
     shutil.copy(kit.ROOT / "examples/finetune.py", ".")
@@ -64,8 +79,10 @@ def test_from_a_file_over_two_nodes_to_a_model_that_generates(monkeypatch):
     for part in (tokenizer, kit.language_model()):
         part.save_pretrained(train[train.index("--model") + 1])
     exec(snippets(PAGE)["Your file"][0], {})
+    _, *rows = Path("mine.csv").read_text().splitlines()
+    flags = save([row.split(",") for row in rows])
 
-    endless = *train[1:], "--epochs=10000", "--eval-every=20"
+    endless = *train[1:], *flags, "--epochs=10000", "--eval-every=20"
     with node(*endless) as a, node(*endless) as b:
         while not both_have_trained():
             assert [a.poll(), b.poll()] == [None, None]
