@@ -65,10 +65,10 @@ def open_sources(source: Any, wanted: Sequence[str], encoding: str | None) -> li
 
 def _training_files(folder: Path) -> list[Path]:
     """The files of a folder's training split, in an order that is the same on every machine."""
-    card = folder / "README.md"
-    if card.is_file() and b"\nconfigs:" in card.read_bytes():  # it lists the splits' files
-        from datasets import load_dataset_builder
+    from datasets import config, load_dataset_builder
 
+    card = folder / config.REPOCARD_FILENAME
+    if card.is_file() and b"\nconfigs:" in card.read_bytes():  # it lists the splits' files
         splits: Any = load_dataset_builder(str(folder)).config.data_files
         return [path for path in map(Path, splits.get("train", ())) if format_of(path) in FORMATS]
 
