@@ -229,6 +229,46 @@ def test_loaders_of_two_kinds_stay_pairs(kinds):
         assert train(session, sums, 32) == [0] * 64
 
 
+@pytest.mark.parametrize("second", [Stream, list])
+def test_a_stream_stays_paired_after_a_restart_with_another_batch_size(second):
+    store = gm.MemoryMailbox()
+    for size, steps in ((8, 30), (4, 4)):
+        loaders = DataLoader(Stream(), size), DataLoader(second([-row for row in ALL]), size)
+        with node(store, every=30) as session:
+            assert not any(train(session, map(torch.add, *map(session.batches, loaders)), steps))
+
+
+def test_a_stream_that_begins_a_step_later_keeps_a_place_of_its_own():
+    store = gm.MemoryMailbox()
+    life(store, DataLoader(Stream(), 2), 10)
+    with node(store) as session:
+        train(session, first := session.batches(DataLoader(Stream(), 2)), 1)
+        assert train(session, session.batches(DataLoader(Stream(ALL[::-1]), 2)), 1) == [59, 58]
+        first.close()
+
+
+class Drawing:
+    def __init__(self):
+        self.draw = random.Random(0)
+
+    def __iter__(self):
+        return (torch.tensor([self.draw.getrandbits(60)]) for _ in range(10))
+
+
+class GoingOn:
+    def __init__(self):
+        self.rows = iter(torch.arange(1000).split(1))
+
+    def __iter__(self):
+        return itertools.islice(self.rows, 10)
+
+
+@pytest.mark.parametrize("kind", [Drawing, GoingOn])
+def test_a_stream_whose_passes_differ_repeats_nothing_after_a_restart(kind):
+    store = gm.MemoryMailbox()
+    assert len({row for _ in range(2) for row in life(store, kind(), 35, every=35)}) == 70
+
+
 def test_two_shuffles_without_a_common_seed_stay_independent():
     with node(gm.MemoryMailbox()) as session:
         loops = [session.batches(LOADERS["shuffled"](2)) for _ in range(2)]

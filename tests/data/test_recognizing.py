@@ -1,6 +1,7 @@
 """Which data counts as the same, and what nodes and ``status`` say about data that differs."""
 
 import random
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -68,6 +69,20 @@ def test_a_node_and_status_say_what_differs(first, second, read, told, tmp_path,
 )
 def test_one_name_hides_no_other_split_and_two_names_declare_shards(deals, expected):
     assert second_node(gm.MemoryMailbox(), table(), table(range(60, 120)), deals) == expected
+
+
+def test_shards_of_plain_objects_are_told_apart():
+    def shard(rows):
+        graphs = Stream([SimpleNamespace(row=row, nodes=INPUTS[row]) for row in rows])
+        return DataLoader(graphs, 1, collate_fn=lambda batch: torch.tensor([batch[0].row]))
+
+    store = gm.MemoryMailbox()
+    assert [life(store, shard(rows), 1) for rows in (ALL, ALL, ALL[30:])] == [[0], [1], [30]]
+
+
+def test_a_stream_that_differs_only_in_its_floats_is_shared_with_a_warning():
+    streams = (Stream([{"row": row, "x": torch.rand(8)} for row in ALL]) for _ in range(2))
+    assert second_node(gm.MemoryMailbox(), *streams) == ([4, 5], [("floats", "x")])
 
 
 def test_a_fork_still_recognizes_the_data(tmp_path):

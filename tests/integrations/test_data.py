@@ -134,6 +134,22 @@ def test_lightning_deals_the_loaders_that_it_reloads_on_resuming(kind):
     assert fit(1, None) + fit(3, "last.ckpt") == ALL[:12] * 3
 
 
+def test_a_late_node_of_lightning_reloads_the_loader_of_the_runs_epoch():
+    def fit(most):
+        model = Noting(most)
+        model.train_dataloader = lambda: DataLoader(ROWS[20 * model.current_epoch :][:20], 2)
+        run = gm.DiLoCo.auto(sync_every=2, fragments=1, overlap_steps=0, sync_warmup=0)
+        callbacks = [
+            test_lightning.GradientMailCallback(RUN, total_samples="trainer", algorithm=run)
+        ]
+        options = QUIET | {"max_epochs": 3, "reload_dataloaders_every_n_epochs": 1}
+        with suppress(ZeroDivisionError):
+            L.Trainer(callbacks=callbacks, **options).fit(model)
+        return model.read
+
+    assert fit(44) + fit(None) == ALL
+
+
 def test_lightning_warns_of_a_stream_without_the_line(caplog):
     lightning(Stream(ROWS), 2, 4)
     assert "callback.stream" not in caplog.text

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from gradientmail.data.hand import Hand, Piece
+from gradientmail.exchange.cursors import Span
 
 HEAD_START = 64
-"""A loader may be so many batches ahead when another of its length begins beside it."""
+"""A loader may be so many batches ahead when another begins beside it."""
 BY_NUMBER = "by number"
 """The order of loaders that make their own batches, and are only dealt the numbers of those."""
 
@@ -36,7 +37,6 @@ class Pairing:
     """None if no other loader can have this order."""
     batches: int | None
     """The length of a pass, if it is known."""
-    loader: object
     generator: object = None
     """Two loaders that shuffle with the very same generator get different orders from it."""
     is_shuffled: bool = False
@@ -60,6 +60,8 @@ class Assignments:
         self.hand = hand
         self.pairing = pairing
         self.bookmarks: list[Bookmark] = []
+        self.last_pass: tuple[int, Span] | None = None
+        """What the cursor knew of the passes when the first loader began."""
         self._more = more
         self._kept = deque[Assignment]()
         self._first_kept = 0
@@ -67,7 +69,7 @@ class Assignments:
         self._granted_ahead = 0
 
     def admits(self, other: Pairing) -> bool:
-        """Whether a loader that begins now has this order, and is read beside the first one."""
+        """Whether a loader that begins now has this order, and serves the same first step."""
         own = self.pairing
         if own.order is None or own.order != other.order:
             return False
@@ -75,9 +77,9 @@ class Assignments:
             return False
         if own.is_shuffled and (other.is_stream or other.batches is None):
             return False
-        if own.loader is other.loader or None in (own.batches, other.batches):
-            return self._used <= 1
-        return own.batches == other.batches and self._used <= HEAD_START
+        if self._used > HEAD_START or (self.hand is not None and self.hand.has_stepped):
+            return False
+        return own.batches == other.batches or None in (own.batches, other.batches)
 
     def at(self, index: int) -> Assignment:
         """The node's batch number ``index``. It may wait for a grant."""

@@ -12,12 +12,15 @@ import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
+from types import ModuleType
 from typing import Any
 
 from gradientmail.data.contents import VALUES
 from gradientmail.exchange.catalog import FieldDigest
 
 MOST_FIELDS = 32
+DEPTH = 4
+"""Fields are searched for in so many levels of mappings and objects."""
 _PATH = re.compile(r"(?:[/~][^\n]{0,999}|\S{0,999})/([^/\n]{1,255})")
 
 type Value = int | float | str
@@ -29,22 +32,36 @@ def read_example(example: object) -> Example:
     """Copy up to about ``VALUES`` values out of each field."""
     found: Example = {}
     with suppress(Exception):
-        for name, field in itertools.islice(_fields(example, ""), MOST_FIELDS):
+        for name, field in itertools.islice(_fields(example, "", DEPTH), MOST_FIELDS):
             with suppress(Exception):
                 found[name] = list(itertools.islice(_values(field), 2 * VALUES))
     return found
 
 
-def _fields(value: Any, name: str) -> Iterator[tuple[str, object]]:
-    if is_dataclass(value):
-        value = {field.name: getattr(value, field.name) for field in fields(value)}
-    elif not name and isinstance(value, (list, tuple)) and len(value) <= MOST_FIELDS:
-        value = dict(enumerate(value))
-    if isinstance(value, Mapping):
-        for key in value:
-            yield from _fields(value[key], f"{name}.{key}" if name else str(key))
-    else:
+def _fields(value: Any, name: str, depth: int) -> Iterator[tuple[str, object]]:
+    members = _members(value, is_example=not name)
+    if members is None:
         yield name[:80] or "0", value
+    elif depth:
+        for key, member in itertools.islice(members.items(), MOST_FIELDS):
+            yield from _fields(member, f"{name}.{key}" if name else str(key), depth - 1)
+
+
+def _members(value: Any, *, is_example: bool) -> Mapping[Any, object] | None:
+    """The named parts of a mapping, an object or an example's tuple; None for a field's value."""
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, (list, tuple)):
+        return dict(enumerate(value)) if is_example and len(value) <= MOST_FIELDS else None
+    if isinstance(value, (int, str, os.PathLike, type, ModuleType)) or _is_array(value):
+        return None
+    if is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in fields(value)}
+    return getattr(value, "__dict__", None)
+
+
+def _is_array(value: object) -> bool:
+    return any(hasattr(value, name) for name in ("reshape", "__array__", "__array_interface__"))
 
 
 def _values(value: Any) -> Iterator[Value]:
@@ -62,14 +79,12 @@ def _values(value: Any) -> Iterator[Value]:
     elif isinstance(value, (list, tuple)):
         for item in value:
             yield from _values(item)
-    else:
+    elif _is_array(value):
         yield from _values(_array_values(value))
 
 
 def _array_values(value: Any) -> list[object]:
     if not hasattr(value, "reshape"):
-        if not (hasattr(value, "__array_interface__") or hasattr(value, "__array__")):
-            return []
         value = sys.modules["numpy"].asarray(value)
     flat = value.reshape(-1)
     return flat[:: len(flat) // VALUES | 1].tolist()

@@ -52,16 +52,18 @@ class DrawnOrder:
         self._reader = reader
         self._options = options
         self._sampler = samplers.index_sampler(loader)
-        self._pairing = Pairing(BY_NUMBER, self._batches(), loader)
+        self._pairing = Pairing(BY_NUMBER, self._batches())
         joined = reader.join(self._pairing)
         self.has_joined = joined is not None
-        if joined is not None:
-            self.bookmark = joined
         self._seed_pass = reader.pass_seeder((options.name, joined.number if joined else 0))
         parts = parts_of(self._sampler, without=loader.dataset)
         self._shares_generator = any(part is loader.generator for part in parts)
-        self._scope = RandomScope(global_generators() + generators_of(parts))
+        self._generators = generators_of(parts)
+        self._scope = RandomScope(global_generators() + self._generators)
         self._passes = Passes(self._begin_pass)
+        if joined is not None:
+            self.bookmark = joined
+            self._passes.follow(joined)
         self._kept = deque[Any]()
         self._kept_indices = 0
         self._first_lists, repeats = self._look_ahead()
@@ -79,7 +81,7 @@ class DrawnOrder:
         start = self._options.done // self._repeats * self._size
         source = Source(cursor.name, length=None, per_batch=per_step, start=start)
         self.bookmark = self._reader.open(source, self._cut, self._pairing)
-        self._passes.connect(cursor, self.bookmark.assignments.hand, self._size, self._repeats)
+        self._passes.connect(cursor, self.bookmark, self._size)
 
     def is_outdated(self) -> bool:
         """Always False, since the sampler itself follows a change of its data."""
@@ -131,9 +133,9 @@ class DrawnOrder:
     def _list(self, number: int, *, stops_at_end: bool) -> Any:
         passes = self._passes
         while passes.position <= number:
-            before = passes.position
-            passes.leap_towards(number, REPLAYED_LISTS)
-            if passes.position != before:
+            if passes.leap_towards(number, REPLAYED_LISTS):
+                for generator in self._generators:  # or it would draw its first passes again
+                    generator.shift(passes.number)
                 self._kept.clear()
                 self._kept_indices = 0
             key = passes.read()

@@ -8,7 +8,7 @@ from typing import Any
 
 from gradientmail.data import samplers
 from gradientmail.data.assignments import Bookmark
-from gradientmail.data.generators import SEEDS, generators_of
+from gradientmail.data.generators import generators_of
 from gradientmail.data.parts import parts_of
 from gradientmail.data.reader import Reader
 from gradientmail.data.reshuffling import set_stream_epoch
@@ -107,7 +107,7 @@ class UndealtFeed(Feed):
         reader = self._reader
         shift = reader.seed + reader.samples_seen
         for generator in generators_of(parts):
-            generator.seed((generator.fingerprint() + shift) % SEEDS)
+            generator.shift(shift)
         if reader.is_trainer or samplers.has_state(self.loader):
             shift = reader.seed
         for part in parts:

@@ -25,6 +25,15 @@ class Rng(NamedTuple):
     fingerprint: Callable[[], int]
     """Returns a number that is equal for generators that were seeded alike."""
 
+    def shift(self, shift: int) -> None:
+        """Seed it anew, so that generators that were equal, or different, stay so."""
+        self.seed((self.fingerprint() + shift) % SEEDS)
+
+    def state_text(self) -> str:
+        """The state in a form that can be compared."""
+        state = self.get_state()
+        return repr(state.tolist() if hasattr(state, "tolist") else state)
+
 
 def _python(generator: Any) -> Rng:
     def fingerprint() -> int:

@@ -71,7 +71,7 @@ class Hand:
         """The mark of the last step that is known to be complete."""
         self.is_forward_only = source.is_stream
         self.last_pass: tuple[int, Span] | None = None
-        """The number and the positions of the newest pass that was read to its end."""
+        """The number and the batches of the newest pass that was read to its end."""
         self.marks = deque[Mark]()
         """A mark for each batch. The dealer removes those whose fate is known."""
         self.drawn = 0
@@ -142,6 +142,11 @@ class Hand:
         self.drawn = max(self.drawn, drawn)
         if before < self.refill_at <= drawn:
             self._wake()
+
+    @property
+    def has_stepped(self) -> bool:
+        """Whether the learner has made a step since this loop began."""
+        return self._counts.step > self.began.step
 
     @property
     def given_out(self) -> int:

@@ -39,7 +39,7 @@ class ListFeed(Feed):
             yield self.loader[number % self._length]
 
     def _open(self) -> Bookmark:
-        pairing = Pairing(BY_NUMBER, self._length, self.loader, is_shuffled=True)
+        pairing = Pairing(BY_NUMBER, self._length, is_shuffled=True)
         joined = self._reader.join(pairing)
         if joined is not None:
             return joined
@@ -55,8 +55,9 @@ class ListFeed(Feed):
 
 
 def _shuffled_numbers(length: int, pieces: Iterator[Piece]) -> Iterator[Assignment]:
-    for position, granted in numbered(pieces, size=1):
-        yield Assignment(shuffled(position, length), granted)
+    for count, (position, granted) in enumerate(numbered(pieces, size=1)):
+        pass_start = count - count % length  # a sampler beside the list goes on to its next pass
+        yield Assignment(pass_start + shuffled(position, length), granted)
 
 
 class SamplerFeed(Feed):

@@ -71,11 +71,12 @@ def difference_from_partner(data: DataDescription, partner: CatalogEntry) -> Dif
     if not _examples_agree(data, partner.data):  # only the user's name has joined them
         return Difference("examples", partner.learner) if data.length else None
     differing = [field for field, agrees in _compared(data, partner.data).items() if not agrees]
-    if not data.length:  # a stream's floats may be augmented
-        differing = [field for field in differing if field.kind != "floats"]
+    names = tuple(field.name for field in differing)
     if not differing:
         return None
-    return Difference("fields", partner.learner, tuple(field.name for field in differing))
+    if not data.length and all(field.kind == "floats" for field in differing):
+        return None if data.name else Difference("floats", partner.learner, names)
+    return Difference("fields", partner.learner, names)
 
 
 def difference_from_others(

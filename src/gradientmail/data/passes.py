@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
+from gradientmail.data.assignments import Bookmark
 from gradientmail.data.hand import Hand
 from gradientmail.data.recognizing import FoundCursor
 
@@ -37,21 +38,19 @@ class Passes:
         self._batches: Iterator[Any] | None = None
         self._peeked = deque[Any]()
         self._hand: Hand | None = None
-        self._size = 1
-        self._repeats = 1
 
-    def connect(self, cursor: FoundCursor, hand: Hand | None, size: int, repeats: int = 1) -> None:
-        """Learn of other nodes' passes, and tell them of these.
+    def connect(self, cursor: FoundCursor, bookmark: Bookmark, batch_size: int) -> None:
+        """Learn of other nodes' passes and tell them of these, if the batch sizes agree."""
+        if batch_size == cursor.batch_size:
+            self._hand = bookmark.assignments.hand
+            bookmark.assignments.last_pass = cursor.last_pass
+            self.follow(bookmark)
 
-        The cursor counts ``size`` positions for ``repeats`` batches.
-        """
-        self._hand = hand
-        self._size = size
-        self._repeats = repeats
-        if cursor.last_pass is not None:
-            number, (start, stop) = cursor.last_pass
-            batches = max((stop - start) * repeats // size, 1)
-            self._known = Pass(number, start * repeats // size, batches)
+    def follow(self, bookmark: Bookmark) -> None:
+        """Know the pass that the first of the loaders side by side knows, so all leap alike."""
+        if bookmark.assignments.last_pass is not None:
+            number, (start, stop) = bookmark.assignments.last_pass
+            self._known = Pass(number, start, max(stop - start, 1))
 
     def peek(self) -> Any:
         """Look one batch further into the first pass. ``read`` still returns that batch."""
@@ -70,16 +69,19 @@ class Passes:
             self._move_to(self.number + 1, self.position)
         return batch
 
-    def leap_towards(self, wanted: int, least: int = 0) -> None:
+    def leap_towards(self, wanted: int, least: int = 0) -> bool:
         """Go to the pass of batch ``wanted``, if that is a pass and ``least`` batches away.
 
-        The passes in between are taken to be as long as the known one.
+        The passes in between are taken to be as long as the known one. Returns whether it went.
         """
         known = self._known
-        if known is not None and wanted - self.position >= max(known.batches, least):
-            later = (wanted - known.start) // known.batches
-            if known.number + later > self.number:
-                self._move_to(known.number + later, known.start + later * known.batches)
+        if known is None or wanted - self.position < max(known.batches, least):
+            return False
+        later = (wanted - known.start) // known.batches
+        if known.number + later <= self.number:
+            return False
+        self._move_to(known.number + later, known.start + later * known.batches)
+        return True
 
     def close(self) -> None:
         """Let go of the present pass, and so of a loader's workers."""
@@ -102,6 +104,4 @@ class Passes:
             return
         self._known = Pass(self.number, self._start, self.position - self._start)
         if self._hand is not None:
-            start = self._start * self._size // self._repeats
-            stop = self.position * self._size // self._repeats
-            self._hand.last_pass = (self.number, (start, stop))
+            self._hand.last_pass = (self.number, (self._start, self.position))

@@ -74,7 +74,7 @@ class PlainOrder:
         """The ways in which this loader can be dealt: by examples, and perhaps by batches."""
         sampler = self._batching.sampler
         shape = (self._sampling.order, self._length, self._batching.size)
-        pairing = partial(Pairing, batches=self._batches, loader=self._loader)
+        pairing = partial(Pairing, batches=self._batches)
         if self._is_sequential:
             return [pairing(shape), pairing(BY_NUMBER)]
         if attribute := samplers.seed_attribute(sampler):

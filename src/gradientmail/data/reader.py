@@ -53,10 +53,15 @@ class Reader:
 
     def join(self, *pairings: Pairing) -> Bookmark | None:
         """A bookmark in the assignments of a loader that this one is read side by side with."""
-        for assignments in reversed(self.open_assignments):
-            if any(map(assignments.admits, pairings)):
-                return Bookmark(assignments)
-        return None
+
+        def newest_partner(_: Dealer) -> int | None:
+            for index, assignments in reversed(list(enumerate(self.open_assignments))):
+                if any(map(assignments.admits, pairings)):
+                    return index - len(self.open_assignments)  # ranks may have closed older ones
+            return None
+
+        index = self.ask_first_rank(newest_partner)
+        return None if index is None else Bookmark(self.open_assignments[index])
 
     def open(
         self,

@@ -11,9 +11,9 @@ from gradientmail.data.assignments import BY_NUMBER, Bookmark, Pairing, numbered
 from gradientmail.data.contents import digest
 from gradientmail.data.describing import Example, field_digests, read_example
 from gradientmail.data.feed import Feed, FeedOptions
-from gradientmail.data.generators import RandomScope, global_generators
+from gradientmail.data.generators import RandomScope, generators_of, global_generators
 from gradientmail.data.hand import Source
-from gradientmail.data.parts import length_of
+from gradientmail.data.parts import length_of, parts_of
 from gradientmail.data.passes import END, Passes
 from gradientmail.data.reader import Reader
 from gradientmail.data.recognizing import CursorQuery
@@ -58,6 +58,11 @@ class StreamFeed(Feed):
         if samplers.is_dataloader(self._batcher) and not workers and reader.ranks == 1 and size:
             self._turns = None
             self._batch_positions = size
+        parts = parts_of(loader.dataset if samplers.is_dataloader(self._batcher) else loader)
+        generators = generators_of([*parts, getattr(loader, "generator", None)])
+        self._first_states = [(generator, generator.state_text()) for generator in generators]
+        self._keeps_place = any(isinstance(part, Iterator) for part in parts)
+        """A stream that holds an iterator may go on in it, so none of its passes is left out."""
         self._seed_pass: Callable[[int], None] | None = None
         self._scope = RandomScope([])
         self._passes = Passes(self._begin_pass)
@@ -107,8 +112,10 @@ class StreamFeed(Feed):
         """Batch number ``wanted``; ``END`` if a pass or the run ends before it."""
         passes = self._passes
         began = time.monotonic()
-        if self._can_restart:
-            passes.leap_towards(wanted)
+        if not self._keeps_place and passes.leap_towards(wanted):
+            for generator, first_state in self._first_states:
+                if generator.state_text() != first_state:  # it would draw its first passes again
+                    generator.shift(passes.number)
         while True:
             batch = passes.read()
             if batch is END or passes.position > wanted:
@@ -124,19 +131,20 @@ class StreamFeed(Feed):
         reader = self._reader
         name = self._options.name
         batches = self._options.limit or length_of(self.loader)
-        pairing = Pairing(BY_NUMBER, batches, self.loader, is_stream=True)
+        pairing = Pairing(BY_NUMBER, batches, is_stream=True)
         joined = reader.join(pairing)
         if self._can_restart or name:
             # Nodes that cannot share a cursor must not draw the same either.
             salt = digest([name, self._turns, joined.number if joined else 0])
             self._seed_pass = reader.pass_seeder(salt)
             self._scope = RandomScope(global_generators())
+        with self._scope.entered():
+            query = self._query()  # also beside another stream, so that their generators stay equal
         if joined is not None:
             if joined.assignments.hand is not None:
                 joined.assignments.hand.is_forward_only = True
+            self._passes.follow(joined)
             return joined
-        with self._scope.entered():
-            query = self._query()
         if query is None:
             return None
         cursor = reader.find_cursor(lambda: query)
@@ -149,7 +157,7 @@ class StreamFeed(Feed):
             is_stream=True,
         )
         bookmark = reader.open(source, partial(numbered, size=size), pairing)
-        self._passes.connect(cursor, bookmark.assignments.hand, size)
+        self._passes.connect(cursor, bookmark, size)
         return bookmark
 
     def _query(self) -> CursorQuery | None:
@@ -163,7 +171,13 @@ class StreamFeed(Feed):
         if not examples:
             return None
         name = self._options.name
-        data = DataDescription(f"stream {digest(self._turns)}", 0, field_digests(examples), name)
+        data = DataDescription(
+            order=f"stream {digest(self._turns)}",
+            length=0,
+            fields=field_digests(examples),
+            name=name,
+            batch_size=self._batch_positions,
+        )
         legacy_name = digest([name or digests[: legacy.STREAM_EXAMPLES], "stream", self._turns])
         return CursorQuery(data, legacy_name)
 

@@ -13,12 +13,14 @@ _EXPLANATIONS = {
     "fields": "has the same examples, but other values in the field {fields}. If that holds labels "
     "or tokens, the nodes teach the model different things: number them alike, as by "
     "sorted(names), and begin a new run. A field that the model does not see is harmless",
+    "floats": "is a stream with other floats in the field {fields}. The nodes take that for "
+    f'augmentation, and share it. The same deal="name" everywhere confirms that. {_OWN_SHARD}',
     "examples": f"has as many examples, but others or in another order. {_LEAK}. {_OWN_SHARD}",
     "length": f"has another number of examples, so it is not shared. {_LEAK}. {_OWN_SHARD}",
     "order": "has the same examples, but its sampler draws other batches, so some come twice. Give "
     f"all nodes the same sampler and seed. {_LEAK}. {_OWN_SHARD}",
-    "stream": "is a stream that begins otherwise, so this node reads all of it from its start. "
-    "Give it one seed, and its loader the same workers, ranks and batch size. In place of a "
+    "stream": "is a stream that begins otherwise, so it is not shared. Give it one seed and no "
+    "restored position, and its loader the same workers, ranks and batch size. In place of a "
     "generator around a DataLoader, pass the DataLoader itself. If only its augmentation differs, "
     f'pass the same deal="name" everywhere. {_OWN_SHARD}',
 }
@@ -32,9 +34,9 @@ class DataDiffers(Event):
     other: str
     """The node that has read the other data. It may be an earlier process of ``learner``."""
     kind: str
-    """``fields``, ``examples``, ``length``, ``order`` or ``stream``."""
+    """``fields``, ``floats``, ``examples``, ``length``, ``order`` or ``stream``."""
     fields: tuple[str, ...] = ()
-    """With the kind ``fields``, their keys, or their indices in an example that is a tuple."""
+    """The keys of the fields that differ, or their indices in an example that is a tuple."""
 
     def __str__(self) -> str:
         explanation = _EXPLANATIONS.get(self.kind, "differs")

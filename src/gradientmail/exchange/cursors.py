@@ -67,8 +67,8 @@ class Cursor:
     returned: _Spans = ()
     grants: Annotated[tuple[Grant, ...], sequence(annotated(Grant))] = ()
     last_pass: Annotated[tuple[int, Span] | None, pair(integer(), _span)] = None
-    """The number and the positions of the newest pass of a stream or a sampler that a node has read
-    to its end. With it, a node that joins leaves out the earlier passes."""
+    """The number of the newest pass of a stream or a sampler that a node has read to its end, and
+    the numbers of its batches at the cursor's first batch size. Nodes leave earlier passes out."""
 
     def __post_init__(self) -> None:
         """Refuse empty spans."""

@@ -38,6 +38,7 @@ class LightningEpochs:
             module.on_train_epoch_start()
             self.end_epoch()
             internals.skip_epoch(trainer)
+            trainer.fit_loop.setup_data()  # makes new loaders only if the trainer reloads them
             for earlier in trainer.callbacks[:place]:
                 earlier.on_train_epoch_start(trainer, module)
 
