@@ -15,7 +15,7 @@ EGRESS = {"AWS": 0.09, "Google": 0.12, "Azure": 0.087}
 THREADS = 4
 """Predictions are for a node with eight cores, which has this many threads for tensors."""
 THREAD_SPEEDUP = 3.6
-"""Those ``THREADS`` together are this many times as quick as one."""
+"""A node's ``THREADS`` together are this many times as quick as one."""
 PLAIN_NANOSECONDS = {"delta": 1.4, "update": 0.0, "merged delta": 2.2, "outer step": 4.1}
 """One thread's time for an element of a plain format, as in ``benchmarks/fleet/scaling.py``."""
 QUANTIZED_NANOSECONDS = {"delta": 6.4, "update": 2.7, "merged delta": 4.7, "outer step": 13.2}

@@ -20,7 +20,7 @@ from gradientmail.events import (
 )
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call
-from gradientmail.testing.faults import FaultyMailbox, Strike
+from gradientmail.testing.faults import FailurePoint, FaultyMailbox
 from gradientmail.testing.simulated import Connection, SimulatedMailbox
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
 from gradientmail.testing.world import SimulatedNode, train_together
@@ -238,7 +238,7 @@ def test_a_commit_whose_answer_is_lost_is_recognized_as_its_own() -> None:
         world = World(ALGORITHM)
         lost: list[str] = []
 
-        def decide(operation: str, key: str) -> Strike | None:
+        def decide(operation: str, key: str) -> FailurePoint | None:
             if operation == "put_if_absent" and key not in lost:
                 lost.append(key)
                 return "after"

@@ -61,7 +61,7 @@ class Parameters(ABC):
     def end_training(self) -> None:  # noqa: B027 - most frameworks have no use for it
         """Note that no step follows, so that the user may freeze the model. Training thread."""
 
-    def let_go(self) -> None:  # noqa: B027 - optional
+    def release_model(self) -> None:  # noqa: B027 - optional
         """Drop all references to the model, so that the user can free it. No exchange follows."""
 
     def fingerprints(self) -> Mapping[str, str]:

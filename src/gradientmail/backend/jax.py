@@ -95,7 +95,7 @@ class JaxParameters(AssignedParameters):
         super().__init__(arrays, trained, buffers, averaged=averaged)
         self._read(arrays)
 
-    def let_go(self) -> None:
+    def release_model(self) -> None:
         """Drop the model."""
         self._cell = Cell(None)
         self._module = None

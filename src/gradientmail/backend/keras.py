@@ -90,7 +90,7 @@ class KerasParameters(AssignedParameters):
         """From now on, weights may be frozen, unfrozen or added."""
         self._is_training = False
 
-    def let_go(self) -> None:
+    def release_model(self) -> None:
         """Drop the model."""
         self._model = None
         self._weights = {}

@@ -88,7 +88,7 @@ class MlxParameters(Parameters):
         self.local_buffers = tuple(name for name in self.local_buffers if name not in self._specs)
         return self.schema != before
 
-    def let_go(self) -> None:
+    def release_model(self) -> None:
         """Drop the model."""
         self._model = nn.Module()
 

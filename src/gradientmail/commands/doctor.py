@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from gradientmail.algorithm.diloco import PAYLOAD_DTYPES, DiLoCo
 from gradientmail.commands.base import (
@@ -50,13 +50,12 @@ from gradientmail.mailbox.base import RESERVED, Mailbox
 from gradientmail.mailbox.cloud import soft_delete
 from gradientmail.mailbox.urls import CLOUD_OPTIONS, cloud_address, open_with_key, path_of
 from gradientmail.schema import PARAMETER_DTYPES, Schema, TensorSpec
-from gradientmail.syncer.scratch.budget import Budget, default_folder, estimate
+from gradientmail.syncer.scratch.budget import Budget, Where, default_folder, estimate
 from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.syncer.scratch.mapped_files import MappedFiles
 from gradientmail.syncer.settings import scratch_of
 
-type Scratch = Path | Literal["auto"] | None
-type Link = tuple[float, float] | None
+type LinkRates = tuple[float, float] | None
 
 OPEN_SECONDS = 10.0
 """Opening a store may take this many seconds, or the time limit of the checks if that is longer."""
@@ -366,7 +365,7 @@ def _schema_in(path: Path) -> Schema:
     return tuple(schema)
 
 
-def _scratch(text: str) -> Scratch:
+def _scratch(text: str) -> Where:
     """The value of ``--scratch``, as a session would have it."""
     where = scratch_of("scratch", None if text.lower() == "none" else text)
     if isinstance(where, Path) and not _existing(where).is_dir():
@@ -374,7 +373,7 @@ def _scratch(text: str) -> Scratch:
     return where
 
 
-def _link(arguments: argparse.Namespace) -> Link:
+def _link(arguments: argparse.Namespace) -> LinkRates:
     if arguments.downlink and not arguments.uplink:
         raise ValueError("--downlink needs --uplink")
     if not arguments.uplink:
@@ -383,7 +382,7 @@ def _link(arguments: argparse.Namespace) -> Link:
 
 
 def _estimated(
-    plan: Workload, prices: Prices, scratch: Scratch, link: Link
+    plan: Workload, prices: Prices, scratch: Where, link: LinkRates
 ) -> tuple[dict[str, object], list[str]]:
     """The estimates as the fields of ``--json``, and as text."""
     dollars = bill.monthly_dollars(bill.over_a_month(plan), prices)
@@ -397,7 +396,7 @@ def _estimated(
     return fields, lines
 
 
-def _memory(plan: Workload, scratch: Scratch) -> MemoryPlanned:
+def _memory(plan: Workload, scratch: Where) -> MemoryPlanned:
     """The host memory that a node of this run would take on this machine."""
     budget = Budget.of_run(plan.costs, THREADS)
     available = available_memory()

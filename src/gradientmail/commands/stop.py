@@ -33,7 +33,7 @@ TOO_NEAR = (
     "gm.align then loads the last commit"
 )
 
-type Request = tuple[str, int]
+type StopRequest = tuple[str, int]
 """``round`` or ``samples``, and the number after which the learners end."""
 
 
@@ -163,10 +163,10 @@ async def _newest_and_notice(exchange: Exchange, run: Run) -> tuple[RoundRecord 
 def _request(
     record: RoundRecord | None,
     notice: int,
-    older: Collection[Request],
+    older: Collection[StopRequest],
     at_round: int | None,
     at_samples: int | None,
-) -> Request:
+) -> StopRequest:
     newest = record.round if record else -1
     samples = record.samples if record else 0
     if at_samples is not None:
@@ -184,7 +184,7 @@ def _request(
 
 
 def _any_near(
-    run: Run, record: RoundRecord | None, notice: int, requests: Collection[Request]
+    run: Run, record: RoundRecord | None, notice: int, requests: Collection[StopRequest]
 ) -> bool:
     """Whether one of the requests ends the run in fewer than ``notice`` rounds from ``record``."""
     if record is None or not record.samples:

@@ -26,7 +26,7 @@ QUIET_SECONDS = 30.0
 """A round may wait this long without a warning, or 30 polls or three gaps if that is longer."""
 
 TOO_SLOW = (
-    "QuorumWait for it would cost the run more than its steps add. If the run needs its data, set "
+    "Waiting for it would cost the run more than its steps add. If the run needs its data, set "
     "quorum_size to the number of nodes"
 )
 ADVICE = (

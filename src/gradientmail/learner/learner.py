@@ -325,9 +325,7 @@ class Learner:
         started = perf_counter()
         self._timer.published(round_number)
         handoff.copy_seconds = self._copy_time.mark(self.counts.step, self._busy)
-        handoff.publishing = (
-            round_number  # set first, or the loop would replace the snapshot buffer
-        )
+        handoff.publishing = round_number  # set first, or the loop would replace the buffer
         buffer = handoff.snapshot_buffers.pop(fragment.index, None) or self._make_buffer(fragment)
         ready, metrics = self._parameters.snapshot(buffer.arrays, self._metrics)
         if self.counts.step in dict(self._published).values() and not self._is_flushing:
@@ -595,7 +593,7 @@ class Learner:
             self._handoff.anchors.clear()
             self._sending = None
             self._settled = ()
-            self._parameters.let_go()
+            self._parameters.release_model()
 
     @contextlib.contextmanager
     def using_model(self) -> Generator[None]:

@@ -75,7 +75,7 @@ class FollowingMember:
         """Disconnect. The other ranks report ``error`` as the reason."""
         del never_closed
         self._rank.leave(error)
-        self._rank.let_go()
+        self._rank.release_model()
 
     def check_lease(self) -> None:
         """Do nothing, since the leader holds the lease."""
@@ -154,7 +154,7 @@ class LeadingMember:
             self._host.abort(error, never_closed=never_closed)
         finally:
             self._rank.leave(error)
-            self._rank.let_go()
+            self._rank.release_model()
 
 
 def _nothing() -> Any:

@@ -52,7 +52,7 @@ from gradientmail.syncer.first_upload import FirstUpload
 from gradientmail.syncer.joining import download_versions, useful_keys
 from gradientmail.syncer.measurements import Measurements
 from gradientmail.syncer.node import Node, TrainingNode
-from gradientmail.syncer.presence import Presence
+from gradientmail.syncer.presence import NodePresence
 from gradientmail.syncer.scratch.budget import Budget
 from gradientmail.syncer.scratch.folder import Scratch, open_scratch
 from gradientmail.syncer.settings import Settings
@@ -85,7 +85,7 @@ class Joiner:
         self._machine = machine
         self._clock = machine.clock
         self._announce = announce
-        self.presence = Presence(
+        self.presence = NodePresence(
             store,
             settings,
             handoff,
@@ -225,8 +225,8 @@ class Joiner:
         self, upload: FirstUpload, parameters: Parameters, fragment: Fragment
     ) -> bool:
         """Help to upload a fragment; return whether the model has the creator's parameters."""
-        unsealed = seal_initial(self._exchange, fragment.index, self._copy(parameters, fragment))
-        return await self._keep(fragment, upload.contribute(await self._on_loop(unsealed)))
+        sealing = seal_initial(self._exchange, fragment.index, self._copy(parameters, fragment))
+        return await self._keep(fragment, upload.contribute(await self._on_loop(sealing)))
 
     async def _prefetch(
         self, key: str, parameters: Parameters, fragments: Sequence[Fragment]

@@ -55,9 +55,8 @@ class Context:
 
     async def record(self, round_number: int) -> RoundRecord | None:
         """A round's record, from memory if it is recent; None if it is unreadable."""
-        return self.watch.progress.history.get(round_number) or await self.exchange.readable_round(
-            round_number
-        )
+        recent = self.watch.progress.history.get(round_number)
+        return recent or await self.exchange.readable_round(round_number)
 
     async def store(self, sealed: Sealed) -> Payload:
         """Upload a payload, and time the link."""

@@ -222,6 +222,7 @@ def _manifest(
     learner: str,
     now: float | None,
 ) -> Manifest:
+    samples_done = draft.counting.done
     return Manifest(
         schema=draft.schema,
         plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in fragments),
@@ -231,9 +232,7 @@ def _manifest(
         averaged=tuple(sorted(draft.averaged)),
         untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),
         created_at=now,
-        parent=Parent(round=-1, samples=draft.counting.done, lineage=())
-        if draft.counting.done
-        else None,
+        parent=Parent(round=-1, samples=samples_done, lineage=()) if samples_done else None,
         unit=draft.counting.unit,
         bounded=isinstance(draft.algorithm.merge, Spectral),
     )

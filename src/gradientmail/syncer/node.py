@@ -24,7 +24,7 @@ from gradientmail.syncer.evaluating import Evaluations
 from gradientmail.syncer.fetching import Fetcher
 from gradientmail.syncer.origins import Origins
 from gradientmail.syncer.own_deltas import OwnDeltas
-from gradientmail.syncer.presence import Presence
+from gradientmail.syncer.presence import NodePresence
 from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.relay import Relay
 from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
@@ -37,7 +37,7 @@ CAUTIONS_SECONDS = 2.0
 class Node:
     """Watches the run, and closes its rounds in turn. Made and used on the loop's thread."""
 
-    def __init__(self, presence: Presence, context: Context, handoff: Handoff) -> None:
+    def __init__(self, presence: NodePresence, context: Context, handoff: Handoff) -> None:
         """Start the tasks that a node needs even if it trains nothing."""
         self.presence = presence
         self.context = context
@@ -87,7 +87,7 @@ class Node:
         return known | {record.round: record for record in records if record}
 
     async def leave(self, *, patience: float, finish: bool) -> None:
-        """Leave as ``Presence.leave`` does, and report a lease that stays behind."""
+        """Leave as ``NodePresence.leave`` does, and report a lease that stays behind."""
         failure = await self.presence.leave(patience=patience, finish=finish)
         if failure is not None:
             self.context.announce(TaskFailed(task="lease", error=failure, repeated=False))
@@ -104,7 +104,7 @@ class TrainingNode(Node):
 
     def __init__(
         self,
-        presence: Presence,
+        presence: NodePresence,
         context: Context,
         handoff: Handoff,
         parameters: Parameters,

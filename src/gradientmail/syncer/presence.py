@@ -37,7 +37,7 @@ from gradientmail.syncer.watch.identity import REPLACED, RunIdentity
 from gradientmail.syncer.watch.watch import Watch
 
 
-class Presence:
+class NodePresence:
     """Holds a learner id in a mailbox. Used on the loop's thread, one call at a time."""
 
     def __init__(

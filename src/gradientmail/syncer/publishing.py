@@ -95,11 +95,8 @@ class Publisher:
         """Upload one snapshot. Retries until that succeeds or the round closes without it."""
         context = self._context
         round_number = outgoing.round
-        if self._last_taken == (
-            round_number,
-            outgoing.started,
-        ):  # after Ctrl-C it may be posted twice
-            return
+        if self._last_taken == (round_number, outgoing.started):
+            return  # after Ctrl-C it may be posted twice
         self._last_taken = round_number, outgoing.started
         if outgoing.final:
             self._own_deltas.finals_sent.clear()
@@ -171,7 +168,7 @@ class Publisher:
         """Make one attempt to store the delta and its record; give notice if they are too late."""
         context = self._context
         round_number = outgoing.round
-        began = self._context.clock.now()
+        began = context.clock.now()
         if context.watch.next_round > round_number:
             await self._give_notice(self._record(outgoing, delta, sealed.ref, None))
             return
@@ -218,7 +215,7 @@ class Publisher:
         """Tell the closer that a round has closed before this link was done, so it can adapt."""
         context = self._context
         ref = record.payload
-        last_round = self._context.watch.next_round - 1
+        last_round = context.watch.next_round - 1
         if record.round < last_round - 2:  # the closer looks only at recent rounds
             key = layout.snapshot_blob_key(last_round, context.learner, ref.sha256, ref.blob.ext)
             record = replace(record, round=last_round, payload=replace(ref, key=key))

@@ -70,7 +70,7 @@ class Relay:
     def _update_handoff(self, round_number: int | None) -> None:
         context = self._context
         handoff = self._handoff
-        watch = self._context.watch
+        watch = context.watch
         context.measurements.stepped(handoff.plan.step_seconds)
         handoff.patience = waits.leave(
             context.measurements.slowest(), watch.roster.book.longest_timeout

@@ -20,18 +20,18 @@ POLL = 1.0
 QUICK_POLL = 0.02
 """The shortest default time between polls."""
 
-type Check = Callable[[str, Any], object]
+type ArgumentCheck = Callable[[str, Any], object]
 
 
 class Argument(NamedTuple):
     """Says which argument of ``Session`` a field of ``Settings`` comes from, and checks it."""
 
-    check: Check
+    check: ArgumentCheck
     name: str = ""
     """The argument's name, if it is not the field's."""
 
 
-def _optional(check: Check, default: object = None) -> Check:
+def _optional(check: ArgumentCheck, default: object = None) -> ArgumentCheck:
     return lambda name, value: default if value is None else check(name, value)
 
 

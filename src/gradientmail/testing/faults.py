@@ -16,10 +16,10 @@ from gradientmail.mailbox.wrapped import Call, Operation, WrappedMailbox
 INJECTED = "injected"
 """The message of every injected error begins with this word."""
 
-type Strike = Literal["before", "after"]
+type FailurePoint = Literal["before", "after"]
 """Whether a call fails before or after the store has acted."""
 
-type Decide = Callable[[Operation, str], Strike | None]
+type Decide = Callable[[Operation, str], FailurePoint | None]
 """Decides how a call fails, given its operation and its key or prefix. None means success.
 
 If the call has several keys, the function gets the first one.
@@ -51,14 +51,14 @@ class FaultyMailbox(WrappedMailbox):
         )
 
 
-def fail_nth(number: int, strike: Strike, *operations: Operation) -> Decide:
+def fail_nth(number: int, strike: FailurePoint, *operations: Operation) -> Decide:
     """Fail only the ``number``-th call, counting from 1.
 
     If ``operations`` are given, only calls of these operations are counted.
     """
     seen = 0
 
-    def decide(operation: Operation, key: str) -> Strike | None:
+    def decide(operation: Operation, key: str) -> FailurePoint | None:
         nonlocal seen
         del key
         if operations and operation not in operations:
@@ -72,7 +72,7 @@ def fail_nth(number: int, strike: Strike, *operations: Operation) -> Decide:
 def fail_randomly(random: Random, probability: float) -> Decide:
     """Fail each call with ``probability``, half of these before and half after the store acts."""
 
-    def decide(operation: Operation, key: str) -> Strike | None:
+    def decide(operation: Operation, key: str) -> FailurePoint | None:
         del operation, key
         draw = random.random()
         if draw >= probability:

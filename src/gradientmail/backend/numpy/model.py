@@ -42,7 +42,7 @@ class NumpyParameters(Parameters):
         self._specs = {name: _spec(name, floats[name]) for name in sorted(floats)}
         self.schema = tuple(self._specs.values())
 
-    def let_go(self) -> None:
+    def release_model(self) -> None:
         """Drop the model."""
         self._model = dict[str, Any]()
 

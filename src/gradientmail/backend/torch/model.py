@@ -60,7 +60,7 @@ class TorchParameters(Parameters):
         self._unit_vectors = {name for name in buffers if is_spectral(name, names)}
         """Spectral norm's unit vectors. Their mean is shorter, so ``apply`` normalizes it."""
 
-    def let_go(self) -> None:
+    def release_model(self) -> None:
         """Drop the tensors."""
         self._parameters = dict[str, Array]()
         self._buffers = dict[str, Place]()

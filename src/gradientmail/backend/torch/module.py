@@ -160,9 +160,9 @@ class ModuleParameters(TorchParameters):
             if id(place.table) not in tables:
                 raise _changed(f"the buffer {name!r} was removed or replaced")
 
-    def let_go(self) -> None:
+    def release_model(self) -> None:
         """Drop the model."""
-        super().let_go()
+        super().release_model()
         self._model = torch.nn.Module()
         self._trained = dict[str, Place]()
         self._averageable = dict[str, Place]()

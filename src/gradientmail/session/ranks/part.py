@@ -87,12 +87,12 @@ class Part:
         for pool in (self.backend.pool(), HOST):
             pool.trim()
 
-    def let_go(self) -> None:
+    def release_model(self) -> None:
         """Drop the model. It fills a device, and its wrapper may keep a process group alive."""
         self._model = None
         self.reshard = lambda: None
         if hasattr(self, "own"):
-            self.own.let_go()
+            self.own.release_model()
 
     # Orders on the training thread
 

@@ -111,7 +111,7 @@ class Rank(ABC):
         self.link.close(error)
         self.part.release()
 
-    def let_go(self) -> None:
+    def release_model(self) -> None:
         """After leaving, drop the model, unless an interrupted meeting still uses it."""
         if self.link.broken.is_set() and not self._is_meeting:
-            self.part.let_go()
+            self.part.release_model()

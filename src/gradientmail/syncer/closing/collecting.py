@@ -143,7 +143,7 @@ class Collector:
     async def _hold(self, record: SnapshotRecord) -> tuple[str, str] | None:
         """Fetch and measure a delta. If it cannot be merged, return reason and detail."""
         context = self._context
-        measure = partial(self._context.offload, self._measure)
+        measure = partial(context.offload, self._measure)
         try:
             found = await context.exchange.examine(record.payload, self.fragment.delta, measure)
         except PayloadCorrupt as error:
@@ -168,7 +168,7 @@ class Collector:
     async def settle(self) -> None:
         """End the collection, and let the guard compare the deltas."""
         context = self._context
-        run = self._context.run
+        run = context.run
         if not run.rules.guard:
             return
         moves = {

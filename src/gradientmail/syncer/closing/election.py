@@ -97,9 +97,8 @@ class Election:
                     began = self._clock.now()
                     continue
             pause = self._watch.poll
-            if (
-                has_read_claims and claim is not None
-            ):  # no need to poll: the watch signals a lost lease
+            if has_read_claims and claim is not None:
+                # No need to poll: the watch signals a lost lease.
                 ends = began + waits.takeover(self._measurements.slowest())
                 pause = max(pause, ends - self._clock.now())
             is_idle = self._loses_momentum and not self._watch.snapshots.of(round_number)

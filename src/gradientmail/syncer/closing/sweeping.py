@@ -100,7 +100,7 @@ class Sweeper:
     async def _sweep_thoroughly(self, round_number: int) -> None:
         """Delete all stale keys. Only a closer's first such sweep lists from round 0 on."""
         context = self._context
-        exchange = self._context.exchange
+        exchange = context.exchange
         if not await self._identity.confirm(context.watch.progress.history.get(round_number - 1)):
             return
         since = (self._listed or 0) - 2 * self._fragments - LISTED_ROUNDS

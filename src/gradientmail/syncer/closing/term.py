@@ -140,16 +140,15 @@ class Term:
         """After the term, claim the next round for the successor, if there is one."""
         if self._handover is not None:
             successor, collected = self._handover
-            await self._own_deltas.upload_kept(
-                self._context.store
-            )  # an older version would not wait
+            # Upload first: a successor of an older version would not wait for these deltas.
+            await self._own_deltas.upload_kept(self._context.store)
             await self._parts.election.claim_next(self.claim.round + 1, successor)
             await self._parts.sweeper.begin(collected)
 
     async def _merge(self, round_number: int) -> _Merged | None:
         """Collect and merge a round; None if another node has committed it, or this one stops."""
         context = self._context
-        collector = Collector(self._context, round_number)
+        collector = Collector(context, round_number)
         loading = asyncio.ensure_future(self._parts.outer_state.read(round_number))
         try:
             waited = await self._waiter.collect(collector)
@@ -198,7 +197,7 @@ class Term:
     async def _commit(self, merged: _Merged, attempt: int) -> None:
         """Upload, create the record; then claim the next round and sweep."""
         context = self._context
-        began = self._context.clock.now() - merged.merge_seconds
+        began = context.clock.now() - merged.merge_seconds
         round_number = merged.collector.round
         plan = self._plan(merged.collector)
         collected = CollectedRound(
@@ -210,9 +209,8 @@ class Term:
         record, state = await make_commit(
             context, collected, merged.step, self._parts.full_versions
         )
-        if not await self._parts.identity.confirm(
-            self._watch.progress.history.get(round_number - 1)
-        ):
+        previous = self._watch.progress.history.get(round_number - 1)
+        if not await self._parts.identity.confirm(previous):
             return
         stored = await context.exchange.commit(record)
         if self._watch.next_round == round_number:

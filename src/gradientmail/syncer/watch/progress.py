@@ -118,9 +118,8 @@ class Progress:
         for round_number, record in zip(wanted, records, strict=True):
             if isinstance(record, BaseException):
                 raise record
-            if (
-                round_number >= self.next_round
-            ):  # this node's own commits may have come in meanwhile
+            # This node's own commits may have come in meanwhile.
+            if round_number >= self.next_round:
                 self._take_in(record)
 
     async def _last_taken(self, found: dict[int, RoundRecord]) -> int:
