@@ -10,7 +10,7 @@ import pytest
 from tests.syncer.worlds import World, happened
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.data.hand import PATIENCE_SECONDS, Source
+from gradientmail.data.grant_queue import PATIENCE_SECONDS, Source
 from gradientmail.data.order import shuffled
 from gradientmail.events import CursorDamaged, TaskFailed, TrainsWithout
 from gradientmail.exchange import layout
@@ -57,8 +57,8 @@ class Loop:
     async def live(self):
         node, batch = self.node, self.source.per_batch
         await node.join()
-        hand = node.deal(self.source)
-        pieces, ready, is_granted = hand.pieces(patience=0), deque(), True
+        grant_queue = node.deal(self.source)
+        pieces, ready, is_granted = grant_queue.pieces(patience=0), deque(), True
         while not node.learner.outlook().stopping:
             await self.awake.wait()
             if not self.is_reading:
@@ -66,23 +66,23 @@ class Loop:
                 continue
             while len(ready) < batch:
                 if is_granted:
-                    await self.wait_for(hand, len(ready))
+                    await self.wait_for(grant_queue, len(ready))
                 start, stop, is_granted = next(pieces)
                 ready += zip(range(start, stop), itertools.repeat(is_granted))
             positions, granted = zip(*(ready.popleft() for _ in range(batch)), strict=True)
-            hand.train_on(sum(granted), 0)
+            grant_queue.train_on(sum(granted), 0)
             await node.train(1)
             self.read += [shuffled(one, self.source.length) for one in positions]
             self.ungranted += batch - sum(granted)
         await node.close()
 
-    async def wait_for(self, hand, ahead):
-        hand.train_on(0, ahead)
+    async def wait_for(self, grant_queue, ahead):
+        grant_queue.train_on(0, ahead)
         silent = 0.0
         while silent < PATIENCE_SECONDS:
-            news = [hand.grants.get() for _ in range(hand.grants.qsize())]
+            news = [grant_queue.grants.get() for _ in range(grant_queue.grants.qsize())]
             for span in filter(None, news):
-                hand.grants.put(span)
+                grant_queue.grants.put(span)
             if any(news):
                 return
             await asyncio.sleep(0.05)

@@ -2,5 +2,6 @@
 
 A ``Feed`` describes its loader's data, and the run's catalog names the cursor of that data. The
 ``Dealer`` claims grants of positions from that cursor on the loop's thread, and puts them into a
-``Hand``. On the training thread, the feed cuts them into ``Assignments`` and loads their batches.
+``GrantQueue``. On the training thread, the feed cuts them into ``Assignments`` and loads their
+batches.
 """

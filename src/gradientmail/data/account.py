@@ -1,9 +1,9 @@
-"""What the dealer knows of one hand: which positions it holds, and how many more it needs."""
+"""What the dealer knows of a grant queue: which positions it holds, and how many more it needs."""
 
 import math
 from typing import NamedTuple
 
-from gradientmail.data.hand import FEW_BATCHES, Hand
+from gradientmail.data.grant_queue import FEW_BATCHES, GrantQueue
 from gradientmail.data.spans import size_of, split
 from gradientmail.exchange.cursors import Chain, Grant, Spans
 from gradientmail.learner.counts import Counts
@@ -30,10 +30,10 @@ class Moment(NamedTuple):
 
 
 class Account:
-    """The dealer's record of one hand. It is used on the loop's thread."""
+    """The dealer's record of one grant queue. It is used on the loop's thread."""
 
-    def __init__(self, hand: Hand, chain: Chain, loop: int, opened: Moment) -> None:
-        self.hand = hand
+    def __init__(self, grant_queue: GrantQueue, chain: Chain, loop: int, opened: Moment) -> None:
+        self.grant_queue = grant_queue
         self.chain = chain
         self.loop = loop
         self.opened = opened
@@ -50,35 +50,37 @@ class Account:
 
     def settle(self, counts: Counts, *, is_last: bool) -> None:
         """Sort out the positions whose fate is known. If this ``is_last``, that is all of them."""
-        hand = self.hand
+        grant_queue = self.grant_queue
         committed = counts.committed()
-        while hand.marks:
-            step, positions = hand.marks[0]
+        while grant_queue.marks:
+            step, positions = grant_queue.marks[0]
             is_dropped = counts.dropped_among(step - 1, step) > 0
             if step > committed and not is_dropped:
                 break
             batch, self.held = split(self.held, positions - self._settled)
             if is_dropped:
                 self.dropped += batch
-            self._settled = hand.marks.popleft().positions
-        if is_last or hand.is_released:
-            self.held, rest = split(self.held, 0 if is_last else hand.given_out - self._settled)
+            self._settled = grant_queue.marks.popleft().positions
+        if is_last or grant_queue.is_released:
+            self.held, rest = split(
+                self.held, 0 if is_last else grant_queue.given_out - self._settled
+            )
             self.unread += rest
 
     def is_due(self) -> bool:
         """Whether there is a reason to write a record."""
-        if self.hand.is_released:
+        if self.grant_queue.is_released:
             return bool(self.unread) or not self.held
-        return self.hand.drawn >= self.hand.refill_at
+        return self.grant_queue.drawn >= self.grant_queue.refill_at
 
     def wanted(self, now: Moment, claim_seconds: float, live: int) -> tuple[int, bool]:
         """The size of the next grant, and whether the run's end limits it.
 
         All durations are taken as multiples of the time so far, in which ``drawn`` were read.
         """
-        hand = self.hand
+        grant_queue = self.grant_queue
         opened = self.opened
-        per_batch = hand.source.per_batch
+        per_batch = grant_queue.source.per_batch
         seconds = max(now.seconds - opened.seconds, 1e-9)
         turns = TURNS * live * claim_seconds / seconds
         usual = max(GRANT_ROUNDS / max(now.round - opened.round, 1), GRANT_SECONDS / seconds)
@@ -88,16 +90,16 @@ class Account:
             last = (1 - now.progress) / (now.progress - opened.progress) / LAST_GRANTS
             if now.round - opened.round < 2:  # the progress lacks the other nodes' samples
                 last /= live
-        batches = math.ceil(min(usual, last) * hand.stepped.positions / per_batch)
-        fewest = 1 if last < usual and hand.stepped.positions else FEW_BATCHES
-        if not hand.stepped.positions:  # the loader fills its workers, or the first step
-            batches = hand.drawn // per_batch
+        batches = math.ceil(min(usual, last) * grant_queue.stepped.positions / per_batch)
+        fewest = 1 if last < usual and grant_queue.stepped.positions else FEW_BATCHES
+        if not grant_queue.stepped.positions:  # the loader fills its workers, or the first step
+            batches = grant_queue.drawn // per_batch
         return max(batches, fewest) * per_batch, last < usual
 
     def grant(self, learner: str, token: str, claimed: Spans, number: int) -> Grant:
-        """This hand's entry in a record of round ``number``."""
-        step, positions = self.hand.stepped
-        per_step = positions / max(step - self.hand.began.step, 1)
+        """This account's entry in a record of round ``number``."""
+        step, positions = self.grant_queue.stepped
+        per_step = positions / max(step - self.grant_queue.began.step, 1)
         if positions < self._settled:  # a commit holds the step that was made just now
             step += 1
             positions = self._settled
@@ -119,7 +121,7 @@ class Account:
         self.dropped = ()
         self.held += claimed
         self.granted += size_of(claimed)
-        self.hand.refill_at = self.granted - size_of(claimed) // 2
+        self.grant_queue.refill_at = self.granted - size_of(claimed) // 2
         for span in claimed:
             self.highest = span[1]
-            self.hand.grants.put(span)
+            self.grant_queue.grants.put(span)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from gradientmail.data.hand import Hand, Piece
+from gradientmail.data.grant_queue import GrantQueue, PositionRange
 from gradientmail.exchange.cursors import Span
 
 HEAD_START = 64
@@ -50,14 +50,14 @@ class Assignments:
     def __init__(
         self,
         cursor: str,
-        hand: Hand | None,
+        grant_queue: GrantQueue | None,
         more: Iterator[Assignment],
         pairing: Pairing,
         on_close: Callable[["Assignments"], None],
     ) -> None:
         self._on_close = on_close
         self.cursor = cursor
-        self.hand = hand
+        self.grant_queue = grant_queue
         self.pairing = pairing
         self.bookmarks: list[Bookmark] = []
         self.last_pass: tuple[int, Span] | None = None
@@ -77,7 +77,9 @@ class Assignments:
             return False
         if own.is_shuffled and (other.is_stream or other.batches is None):
             return False
-        if self._used > HEAD_START or (self.hand is not None and self.hand.has_stepped):
+        if self._used > HEAD_START or (
+            self.grant_queue is not None and self.grant_queue.has_stepped
+        ):
             return False
         return own.batches == other.batches or None in (own.batches, other.batches)
 
@@ -94,8 +96,8 @@ class Assignments:
             granted = self.at(index).granted
             self._used += 1
             self._granted_ahead -= granted
-            if self.hand is not None:
-                self.hand.train_on(granted, self._granted_ahead)
+            if self.grant_queue is not None:
+                self.grant_queue.train_on(granted, self._granted_ahead)
         needed = min(bookmark.used for bookmark in self.bookmarks) - HEAD_START
         while self._first_kept < needed:
             self._kept.popleft()
@@ -104,8 +106,8 @@ class Assignments:
     def close(self) -> None:
         """Give the unused positions back."""
         self._on_close(self)
-        if self.hand is not None:
-            self.hand.is_released = True
+        if self.grant_queue is not None:
+            self.grant_queue.is_released = True
 
 
 class Bookmark:
@@ -141,7 +143,10 @@ class Bookmark:
 
 
 def numbered(
-    pieces: Iterator[Piece], size: int, length: int | None = None, batches: int | None = None
+    pieces: Iterator[PositionRange],
+    size: int,
+    length: int | None = None,
+    batches: int | None = None,
 ) -> Iterator[Assignment]:
     """The numbers of the batches whose first position is in ``pieces``.
 

@@ -12,7 +12,7 @@ from statistics import median_low
 from gradientmail.clock import Signal, wait_or_sleep
 from gradientmail.data.account import Account, Moment
 from gradientmail.data.departed import SILENT_PERIODS, CommittedSteps
-from gradientmail.data.hand import Hand, Source
+from gradientmail.data.grant_queue import GrantQueue, Source
 from gradientmail.data.order import POSITIONS, random_epoch
 from gradientmail.data.recognizing import CursorQuery, FoundCursor, Recognizer
 from gradientmail.data.spans import claim, with_returned
@@ -24,7 +24,7 @@ from gradientmail.learner.handoff import Handoff
 from gradientmail.syncer.node import Node
 
 IDLE_SECONDS = 5.0
-"""Unless a hand wakes it, the dealer looks at its accounts this often. That takes no request."""
+"""Unless a loop wakes it, the dealer looks at its accounts this often. That takes no request."""
 CATALOG_SECONDS = 15.0
 """A loop waits this long for the catalog. Then it names its cursor as the first node would."""
 
@@ -76,13 +76,13 @@ class Dealer:
         """Whether the records show the run's end, even if no step has loaded them. Any thread."""
         return self._has_run_ended
 
-    def open(self, source: Source) -> Hand:
+    def open(self, source: Source) -> GrantQueue:
         """Begin to deal ``source`` to a loop. Call it on the training thread."""
-        hand = Hand(source, self._handoff.counts, self._random, self._wake)
+        grant_queue = GrantQueue(source, self._handoff.counts, self._random, self._wake)
         chain = self._chain(source.name)
-        self._accounts.append(Account(hand, chain, next(self._loops), self._now()))
+        self._accounts.append(Account(grant_queue, chain, next(self._loops), self._now()))
         self._wake()
-        return hand
+        return grant_queue
 
     def _chain(self, name: str) -> Chain:
         return Chain(self._context.exchange.mailbox, name, self._fragments)
@@ -130,18 +130,18 @@ class Dealer:
         """Return all that the last commits lack. Without this call, other nodes do it."""
         async with self._turn:
             for account in self._accounts.copy():
-                account.hand.is_released = True
+                account.grant_queue.is_released = True
                 account.settle(self._handoff.counts, is_last=True)
                 await self._serve(account)
 
     async def _serve(self, account: Account) -> None:
         """Write the account's next record. After a lost race, pause for a random time."""
         context = self._context
-        hand = account.hand
+        grant_queue = account.grant_queue
         try:
-            if not account.granted and await self._comes_from_queue(hand.source):
+            if not account.granted and await self._comes_from_queue(grant_queue.source):
                 account.receive(((0, POSITIONS),))
-                hand.marks = deque(maxlen=0)
+                grant_queue.marks = deque(maxlen=0)
                 self._accounts.remove(account)
                 return
             commits = CommittedSteps(context.record, self._fragments, context.watch.next_round)
@@ -150,15 +150,15 @@ class Dealer:
                 rivals = min(4 * rivals, len(context.watch.roster.live))
                 share = self._random.random()
                 for _ in range(rivals):
-                    hand.grants.put(None)
+                    grant_queue.grants.put(None)
                     await context.clock.sleep(share * self._usual_seconds())
         except Exception as error:  # the node reads on in an order of its own
             context.failures.failed("deal", error)
-            hand.has_failed = True
-            hand.grants.put(None)
+            grant_queue.has_failed = True
+            grant_queue.grants.put(None)
         else:
             context.failures.worked("deal")
-            hand.has_failed = False
+            grant_queue.has_failed = False
 
     async def _comes_from_queue(self, source: Source) -> bool:
         """A queue deals a stream already. What a node passed over would count as finished."""
@@ -169,7 +169,7 @@ class Dealer:
 
     async def _try_to_write(self, account: Account, commits: CommittedSteps) -> bool:
         context = self._context
-        source = account.hand.source
+        source = account.grant_queue.source
         now = self._now()
         cursor = await account.chain.newest(self._report)
         if cursor is None:
@@ -178,11 +178,13 @@ class Dealer:
         live = len(context.watch.roster.present)
         wanted, is_ending = account.wanted(now, self._usual_seconds(), max(live, 1))
         cursor = await commits.revoke(cursor, await self._abandoned(cursor, is_ending=is_ending))
-        claimed, cursor = self._changed(cursor, account, 0 if account.hand.is_released else wanted)
+        claimed, cursor = self._changed(
+            cursor, account, 0 if account.grant_queue.is_released else wanted
+        )
         is_written = await account.chain.append(cursor)
         self._claim_seconds.append(min(context.clock.now() - now.seconds, IDLE_SECONDS))
         if is_written:
-            account.hand.readers = max(len(cursor.grants), 1)
+            account.grant_queue.readers = max(len(cursor.grants), 1)
             if any(grant.token != self._token for grant in cursor.grants):
                 self._handoff.shares_data = True
             account.receive(claimed)
@@ -194,10 +196,10 @@ class Dealer:
     def _changed(self, cursor: Cursor, account: Account, wanted: int) -> tuple[Spans, Cursor]:
         """The claimed positions, and the next record. It claims before it returns anything."""
         context = self._context
-        hand = account.hand
+        grant_queue = account.grant_queue
         own = (self._token, account.loop)
         grants = tuple(grant for grant in cursor.grants if (grant.token, grant.loop) != own)
-        least = max(hand.reached, account.highest) if hand.is_forward_only else 0
+        least = max(grant_queue.reached, account.highest) if grant_queue.is_forward_only else 0
         claimed, cursor = claim(cursor, wanted, least)
         if grants != cursor.grants:  # otherwise another node has revoked this one's grant
             # A slow node that is alone with its data would never get past what was dropped.
@@ -205,7 +207,7 @@ class Dealer:
         number = max(context.watch.next_round, cursor.round)
         if account.held or claimed:
             grants += (account.grant(context.learner, self._token, claimed, number),)
-        last_pass = max(filter(None, (cursor.last_pass, hand.last_pass)), default=None)
+        last_pass = max(filter(None, (cursor.last_pass, grant_queue.last_pass)), default=None)
         return claimed, replace(cursor, round=number, grants=grants, last_pass=last_pass)
 
     async def _abandoned(self, cursor: Cursor, *, is_ending: bool) -> list[Grant]:

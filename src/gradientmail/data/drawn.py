@@ -18,7 +18,7 @@ from gradientmail.data.contents import digest
 from gradientmail.data.describing import read_example
 from gradientmail.data.feed import FeedOptions
 from gradientmail.data.generators import RandomScope, generators_of, global_generators
-from gradientmail.data.hand import Piece, Source
+from gradientmail.data.grant_queue import PositionRange, Source
 from gradientmail.data.parts import length_of, parts_of
 from gradientmail.data.passes import END, Passes
 from gradientmail.data.probing import PROBES, probe_loader, spread
@@ -152,7 +152,7 @@ class DrawnOrder:
         while self._kept_indices > KEPT_INDICES and len(self._kept) > 1:
             self._kept_indices -= length_of(self._kept.popleft()) or 1
 
-    def _cut(self, pieces: Iterator[Piece]) -> Iterator[Assignment]:
+    def _cut(self, pieces: Iterator[PositionRange]) -> Iterator[Assignment]:
         for group, granted in numbered(pieces, self._size):
             *repeats, last = range(group * self._repeats, (group + 1) * self._repeats)
             for number in repeats:

@@ -10,7 +10,7 @@ from gradientmail.data.assignments import BY_NUMBER, Assignment, Bookmark, Pairi
 from gradientmail.data.contents import digest
 from gradientmail.data.drawn import DrawnOrder
 from gradientmail.data.feed import Feed, FeedOptions
-from gradientmail.data.hand import Piece, Source
+from gradientmail.data.grant_queue import PositionRange, Source
 from gradientmail.data.order import shuffled
 from gradientmail.data.parts import length_of
 from gradientmail.data.plain import PlainOrder
@@ -54,7 +54,7 @@ class ListFeed(Feed):
         return CursorQuery(data, digest([name or found.legacy_name, "batches", self._length]))
 
 
-def _shuffled_numbers(length: int, pieces: Iterator[Piece]) -> Iterator[Assignment]:
+def _shuffled_numbers(length: int, pieces: Iterator[PositionRange]) -> Iterator[Assignment]:
     for count, (position, granted) in enumerate(numbered(pieces, size=1)):
         pass_start = count - count % length  # a sampler beside the list goes on to its next pass
         yield Assignment(pass_start + shuffled(position, length), granted)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from gradientmail.data.assignments import Bookmark
-from gradientmail.data.hand import Hand
+from gradientmail.data.grant_queue import GrantQueue
 from gradientmail.data.recognizing import FoundCursor
 
 END = object()
@@ -37,12 +37,12 @@ class Passes:
         self._known: Pass | None = None
         self._batches: Iterator[Any] | None = None
         self._peeked = deque[Any]()
-        self._hand: Hand | None = None
+        self._grant_queue: GrantQueue | None = None
 
     def connect(self, cursor: FoundCursor, bookmark: Bookmark, batch_size: int) -> None:
         """Learn of other nodes' passes and tell them of these, if the batch sizes agree."""
         if batch_size == cursor.batch_size:
-            self._hand = bookmark.assignments.hand
+            self._grant_queue = bookmark.assignments.grant_queue
             bookmark.assignments.last_pass = cursor.last_pass
             self.follow(bookmark)
 
@@ -103,5 +103,5 @@ class Passes:
         if self._known is not None and self._known.number > self.number:
             return
         self._known = Pass(self.number, self._start, self.position - self._start)
-        if self._hand is not None:
-            self._hand.last_pass = (self.number, (self._start, self.position))
+        if self._grant_queue is not None:
+            self._grant_queue.last_pass = (self.number, (self._start, self.position))

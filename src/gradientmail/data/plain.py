@@ -13,7 +13,7 @@ from gradientmail.data import samplers
 from gradientmail.data.assignments import BY_NUMBER, Assignment, Bookmark, Pairing, numbered
 from gradientmail.data.contents import digest
 from gradientmail.data.feed import FeedOptions
-from gradientmail.data.hand import Piece, Source
+from gradientmail.data.grant_queue import PositionRange, Source
 from gradientmail.data.probing import probe_loader, spread
 from gradientmail.data.reader import Reader
 from gradientmail.data.recognizing import CursorQuery, FoundCursor
@@ -109,7 +109,7 @@ class PlainOrder:
             return self._reader.open(source, self._whole_batches, by_batches[0])
         return self._reader.open(source, partial(self._recut, block=cursor.batch_size), by_examples)
 
-    def _whole_batches(self, pieces: Iterator[Piece]) -> Iterator[Assignment]:
+    def _whole_batches(self, pieces: Iterator[PositionRange]) -> Iterator[Assignment]:
         return numbered(pieces, self._batch_positions, self._length, self._batches)
 
     def _places_in(self, number: int) -> list[int]:
@@ -121,7 +121,7 @@ class PlainOrder:
             (index * self._sampling.chunk + rank) % self._length for index in range(start, stop)
         ]
 
-    def _recut(self, pieces: Iterator[Piece], block: int) -> Iterator[Assignment]:
+    def _recut(self, pieces: Iterator[PositionRange], block: int) -> Iterator[Assignment]:
         """Batches of this loader's sizes. The cursor deals ``block`` examples at a time."""
         picked = self._picked(self._examples(pieces, block))
         while True:
@@ -130,7 +130,7 @@ class PlainOrder:
                 places = [place for place, _ in batch]
                 yield Assignment(places, sum(granted for _, granted in batch))
 
-    def _examples(self, pieces: Iterator[Piece], block: int) -> Iterator[tuple[int, int]]:
+    def _examples(self, pieces: Iterator[PositionRange], block: int) -> Iterator[tuple[int, int]]:
         """The position of each example, with the granted positions that it uses up."""
         kept = self._length
         if self._batching.drop_last and kept > self._batch_positions:

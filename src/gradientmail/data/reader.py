@@ -13,7 +13,7 @@ from typing import Any
 from gradientmail.data.assignments import Assignment, Assignments, Bookmark, Pairing
 from gradientmail.data.dealer import Dealer
 from gradientmail.data.generators import SEEDS, global_generators
-from gradientmail.data.hand import Piece, Source
+from gradientmail.data.grant_queue import PositionRange, Source
 from gradientmail.data.recognizing import CursorQuery, FoundCursor
 from gradientmail.errors import SessionClosed
 from gradientmail.runtime.open_sessions import Board
@@ -66,15 +66,15 @@ class Reader:
     def open(
         self,
         source: Source,
-        cut: Callable[[Iterator[Piece]], Iterator[Assignment]],
+        cut: Callable[[Iterator[PositionRange]], Iterator[Assignment]],
         pairing: Pairing,
     ) -> Bookmark:
         """Begin to claim positions of ``source``, which ``cut`` turns into batches."""
-        hand = None if self.dealer is None else self.dealer.open(source)
-        shared = self._of_first_rank(() if hand is None else hand.pieces())
-        pieces = (Piece(*piece) for piece in shared)
+        grant_queue = None if self.dealer is None else self.dealer.open(source)
+        shared = self._of_first_rank(() if grant_queue is None else grant_queue.pieces())
+        pieces = (PositionRange(*piece) for piece in shared)
         assignments = Assignments(
-            source.name, hand, cut(pieces), pairing, on_close=self.open_assignments.remove
+            source.name, grant_queue, cut(pieces), pairing, on_close=self.open_assignments.remove
         )
         self.open_assignments.append(assignments)
         return Bookmark(assignments)

@@ -12,7 +12,7 @@ from gradientmail.data.contents import digest
 from gradientmail.data.describing import Example, field_digests, read_example
 from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.generators import RandomScope, generators_of, global_generators
-from gradientmail.data.hand import Source
+from gradientmail.data.grant_queue import Source
 from gradientmail.data.parts import length_of, parts_of
 from gradientmail.data.passes import END, Passes
 from gradientmail.data.reader import Reader
@@ -141,8 +141,8 @@ class StreamFeed(Feed):
         with self._scope.entered():
             query = self._query()  # also beside another stream, so that their generators stay equal
         if joined is not None:
-            if joined.assignments.hand is not None:
-                joined.assignments.hand.is_forward_only = True
+            if joined.assignments.grant_queue is not None:
+                joined.assignments.grant_queue.is_forward_only = True
             self._passes.follow(joined)
             return joined
         if query is None:

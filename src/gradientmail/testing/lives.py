@@ -9,7 +9,7 @@ from itertools import batched, cycle, repeat
 from signal import SIGTERM
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.data.hand import Hand, Source
+from gradientmail.data.grant_queue import GrantQueue, Source
 from gradientmail.errors import LearnerReplaced
 from gradientmail.events import Event, LearnerLost, RoundCommitted, TaskFailed, TookOver
 from gradientmail.exchange import layout
@@ -73,15 +73,15 @@ def drift(number: int) -> Callable[[object, int], None]:
     return change
 
 
-def _batches(hand: Hand) -> Iterator[None]:
-    """Take one batch from ``hand`` at each ``next``. A wait for a grant would stop all nodes."""
+def _batches(grant_queue: GrantQueue) -> Iterator[None]:
+    """Take one batch from the queue at each ``next``. A wait for a grant would stop all nodes."""
     positions = (
         piece.is_granted
-        for piece in hand.pieces(patience=0)
+        for piece in grant_queue.pieces(patience=0)
         for _ in range(piece.start, piece.stop)
     )
-    for are_granted in batched(positions, hand.source.per_batch):
-        hand.train_on(are_granted.count(True), ahead=0)
+    for are_granted in batched(positions, grant_queue.source.per_batch):
+        grant_queue.train_on(are_granted.count(True), ahead=0)
         yield
 
 

@@ -20,7 +20,7 @@ from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend
 from gradientmail.clock import Offload, Signal, inline, wait_or_sleep
 from gradientmail.data.dealer import Dealer
-from gradientmail.data.hand import Hand, Source
+from gradientmail.data.grant_queue import GrantQueue, Source
 from gradientmail.events import Event
 from gradientmail.learner.handoff import Handoff, Outgoing
 from gradientmail.learner.learner import Learner
@@ -30,7 +30,7 @@ from gradientmail.session.host import LEAVE_SECONDS
 from gradientmail.session.joiner import Joiner
 from gradientmail.session.lifecycle import Lifecycle, Machine
 from gradientmail.syncer.node import TrainingNode
-from gradientmail.syncer.presence import Presence
+from gradientmail.syncer.presence import NodePresence
 from gradientmail.syncer.settings import Settings
 from gradientmail.testing.vector import Vector, VectorBackend
 from gradientmail.testing.virtual_time import VirtualClock
@@ -100,7 +100,7 @@ class SimulatedNode:
     node: TrainingNode = field(init=False)
     handoff: Handoff = field(init=False)
     learner: Learner = field(init=False)
-    _presence: Presence | None = None
+    _presence: NodePresence | None = None
     _news: Signal = field(default_factory=Signal)
     _stepped_at: float = 0.0
     _dealer: Dealer | None = None
@@ -130,7 +130,7 @@ class SimulatedNode:
         self.node = self.life.node
         self.learner = self.life.learner
 
-    def deal(self, source: Source) -> Hand:
+    def deal(self, source: Source) -> GrantQueue:
         """Begin to claim positions in ``source``, as ``Session.batches`` does."""
         if self._dealer is None:
             random = Random(self.seed)

@@ -38,7 +38,7 @@ class Source:
     """A stream cannot go back to positions that other nodes return."""
 
 
-class Piece(NamedTuple):
+class PositionRange(NamedTuple):
     """Consecutive positions to read."""
 
     start: int
@@ -53,7 +53,7 @@ class Mark(NamedTuple):
     positions: int
 
 
-class Hand:
+class GrantQueue:
     """Passes grants to the training thread, and tells the dealer how far that has come."""
 
     def __init__(
@@ -90,9 +90,9 @@ class Hand:
         """The loops, on all nodes, that read this data."""
         self.has_failed = False
 
-    def pieces(self, patience: float = PATIENCE_SECONDS) -> Iterator[Piece]:
+    def pieces(self, patience: float = PATIENCE_SECONDS) -> Iterator[PositionRange]:
         """The granted positions, without end. While there are none, the node chooses its own."""
-        spare: Iterator[Piece] | None = None
+        spare: Iterator[PositionRange] | None = None
         while True:
             span = self._next_grant(0 if spare else patience)
             if span is None:
@@ -100,7 +100,7 @@ class Hand:
                 piece = next(spare)
             else:
                 spare = None
-                piece = Piece(*span, is_granted=True)
+                piece = PositionRange(*span, is_granted=True)
                 self._taken += piece.stop - piece.start
             self.reached = piece.stop
             yield piece
@@ -113,7 +113,7 @@ class Hand:
                     return span
         return None
 
-    def _spare(self) -> Iterator[Piece]:
+    def _spare(self) -> Iterator[PositionRange]:
         """Pieces that other nodes in the same outage are unlikely to choose."""
         length = self.source.length
         size = FEW_BATCHES * self.source.per_batch
@@ -123,7 +123,7 @@ class Hand:
         while True:
             if length is None:
                 start += size * self._random.randrange(2 * self.readers - 1)
-            yield Piece(start, start + size, is_granted=False)
+            yield PositionRange(start, start + size, is_granted=False)
             start += size
 
     def train_on(self, granted: int, ahead: int) -> None:
