@@ -124,6 +124,7 @@ def with_lightning():
 
         setup_environment = DDPStrategy.setup_environment
         setup_distributed = DDPStrategy.set_world_ranks
+        root_device = torch.device("cpu", 0)  # DeepSpeed needs an index
 
     class Module(LightningModule):
         def __init__(self, seed, crash_at=None):
