@@ -177,6 +177,16 @@ def test_a_folder_gives_its_training_files_in_order():
     assert read("data [1]", columns=["q", "a"]) == chats(("only", "this"))
 
 
+def test_the_files_that_a_folder_does_not_give_are_named():
+    for name in ("staff training.csv", "billing.csv", "old/more.xlsx", ".DS_Store"):
+        write(f"data/{name}", "text\na\n")
+    assert load_training_data("data", byte_tokenizer()).summary.splitlines()[:3] == [
+        "data/staff training.csv: the columns ['text']",
+        "2 of the folder's files left out, by name: ['billing.csv', 'old/more.xlsx']",
+        "1 examples from 1 rows",
+    ]
+
+
 def test_the_card_of_a_folder_names_its_training_files():
     write("data/README.md", "---\nconfigs:\n- config_name: default\n  data_files: b.csv\n---\n")
     write("data/a.csv", "text\nother\n")

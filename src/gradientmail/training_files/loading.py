@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import gradientmail
 from gradientmail.training_files.columns import PROMPT_AND_COMPLETION, TOKENS, Columns, Row
 from gradientmail.training_files.examples import RowLeftOut, to_example
-from gradientmail.training_files.sources import RowSource, errors_naming, open_sources
+from gradientmail.training_files.sources import RowSource, errors_naming, open_sources, unread_files
 from gradientmail.training_files.tokens import NO_LOSS, Tokens, stored_tokens, tokenize
 
 if TYPE_CHECKING:
@@ -77,6 +77,8 @@ def load_training_data(
     lines = [f"{opened.name}: {'; '.join(opened.remarks)}" for opened in sources[:SHOWN_FILES]]
     if len(sources) > SHOWN_FILES:
         lines.append(f"and more files, {len(sources):,} in all")
+    if unread := unread_files(source, sources):
+        lines.append(f"{len(unread):,} of the folder's files left out, by name: {unread!r:.500}")
     lines.append(f"{len(kept):,} examples from {len(records):,} rows")
     lines.extend(_count_remarks(records))
     if len(kept) > 0:

@@ -63,6 +63,17 @@ def open_sources(source: Any, wanted: Sequence[str], encoding: str | None) -> li
     return [_open_dataset(str(source), load_dataset(str(source), split="train"), wanted)]
 
 
+def unread_files(source: object, opened: Sequence[RowSource]) -> list[str]:
+    """The names of the files that ``open_sources`` has left out, if ``source`` is a folder."""
+    if not isinstance(source, str | Path):
+        return []
+    folder = Path(source)
+    read = {Path(file.name).resolve() for file in opened}
+    if folder.resolve() in read:  # it was opened as a whole
+        return []
+    return [str(name) for name in _visible_files(folder) if (folder / name).resolve() not in read]
+
+
 def _training_files(folder: Path) -> list[Path]:
     """The files of a folder's training split, in an order that is the same on every machine."""
     from datasets import config, load_dataset_builder
@@ -72,17 +83,23 @@ def _training_files(folder: Path) -> list[Path]:
         splits: Any = load_dataset_builder(str(folder)).config.data_files
         return [path for path in map(Path, splits.get("train", ())) if format_of(path) in FORMATS]
 
-    found = (path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
-    names = sorted(filter(_is_data, found))
+    names = list(filter(_is_data, _visible_files(folder)))
     training = [name for name in names if _words(name) & TRAINING_WORDS]
     names = training or [name for name in names if not _words(name) & HELD_OUT_WORDS]
     structured = [name for name in names if format_of(name) != ".txt"]  # the others are notes
     return [folder / name for name in structured or names]
 
 
+def _visible_files(folder: Path) -> list[Path]:
+    names = (path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
+    return sorted(name for name in names if not _is_hidden(name))
+
+
+def _is_hidden(name: Path) -> bool:
+    return any(part.startswith((".", "__", "~$")) for part in name.parts)
+
+
 def _is_data(name: Path) -> bool:
-    if any(part.startswith((".", "__", "~$")) for part in name.parts):
-        return False
     return format_of(name) in FORMATS and not METADATA_FILES.fullmatch(name.name.lower())
 
 
