@@ -44,7 +44,7 @@ def measure(mbit: int, count: int) -> None:
             net.start(0, command, environment, folder / f"{role}.log")
             wait_for([folder / role], net, PATIENCE_SECONDS + 2 * least)
             net.stop(0)
-            net.shape(mbit)
+            net.shape(up=mbit, down=mbit)
         seconds = float((folder / "joiner").read_text())
         print((folder / "joiner.log").read_text("utf-8"))
     print(f"{2 * count / 1e9:g} GB in {seconds:.1f} s: {least / seconds:.0%} of {mbit} Mbit/s")
