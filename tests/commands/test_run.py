@@ -135,6 +135,30 @@ def test_sigterm_ends_a_process_that_is_still_loading():
         assert node.returncode == 143
 
 
+def test_ctrl_c_reaches_a_trainer_that_has_outlived_its_launcher():
+    trainer = """if True:
+        import contextlib, os, signal, time
+        from gradientmail.launch import trainings
+        signal.alarm(100)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+        trainings.begin()
+        launcher = os.getppid()
+        with contextlib.suppress(ProcessLookupError):
+            while True:  # until gradientmail run has seen it end
+                os.kill(launcher, signal.SIGKILL)
+                time.sleep(0.05)
+        print("ready")
+        print(signal.sigwait([signal.SIGINT]).name)
+    """
+    earlier = signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs ignore it
+    try:
+        with started(*RUN, sys.executable, "-c", LAUNCHER, trainer) as node:
+            node.send_signal(signal.SIGINT)
+            assert node.communicate(timeout=60)[0] == "SIGINT\n"
+    finally:
+        signal.signal(signal.SIGINT, earlier)
+
+
 def test_the_command_has_the_terminal_and_gets_no_second_ctrl_c():
     login = """if True:
         import fcntl, os, signal, sys, termios

@@ -80,11 +80,16 @@ class _Command:
         self._stop_signal = self._stop_signal or number
 
     def _forward(self, number: int) -> None:
-        self._process.send_signal(number)
+        """Signal the command, or else the trainers that have outlived it."""
+        if self._process.returncode is None:
+            self._process.send_signal(number)
+        else:
+            _send(number, self._folder.living("joined"))
 
     def _forward_unless_typed(self, number: int) -> None:
         """A terminal sends Ctrl-C to the command too. A second one would break off its cleanup."""
-        if not _is_in_foreground():
+        has_ended = self._process.returncode is not None  # torchrun's ranks have no terminal
+        if has_ended or not _is_in_foreground():
             self._forward(number)
 
     async def wait(self) -> int:
@@ -114,11 +119,15 @@ class _Command:
             self._signal_once({self._process.pid} - preempted)
         self._signal_once(self._folder.living("started") - preempted)
 
-    def _signal_once(self, process_ids: Iterable[int]) -> None:
-        for process_id in set(process_ids) - self._signalled:
-            self._signalled.add(process_id)
-            with suppress(ProcessLookupError):
-                os.kill(process_id, self._stop_signal)
+    def _signal_once(self, process_ids: set[int]) -> None:
+        _send(self._stop_signal, process_ids - self._signalled)
+        self._signalled |= process_ids
+
+
+def _send(number: int, process_ids: Iterable[int]) -> None:
+    for process_id in process_ids:
+        with suppress(ProcessLookupError):
+            os.kill(process_id, number)
 
 
 def _environment(folder: LaunchFolder) -> dict[str, str]:
