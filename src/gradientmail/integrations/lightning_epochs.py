@@ -30,6 +30,8 @@ class LightningEpochs:
         The hooks of an epoch's end are not: they expect its batches, and would use up patience.
         """
         trainer = self._trainer
+        if trainer.fit_loop.restarting:
+            return  # the checkpoint's count of batches belongs to this epoch, so it must end first
         module = trainer.lightning_module
         place = trainer.callbacks.index(callback)
         while self._ends_by(self._position.step):
