@@ -67,6 +67,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert [status.pop(x) for x in ("metrics", "stop", "damaged")] == [{"accuracy": 0.5}, None, []]
     assert [status.pop(x) for x in ("passed_stop", "progress", "seconds_left")] == [None] * 3
     assert len(status.pop("kept_rounds")) == len(status["kept"])
+    assert status.pop("data_differences") == []
     times = {"created_at", "committed_at", "joined_at"}
     assert status.keys() == {"options", "created_by", "learners", "kept", "evaluations", *times}
     text = cli("status run").out
