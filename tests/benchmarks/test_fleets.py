@@ -29,7 +29,7 @@ def test_data_parallelism_is_measured_by_the_same_machine(fleet):
 
 @pytest.mark.parametrize("task", ["adamw", "muon"])
 def test_the_transformer_learns_in_the_arrays_that_a_node_exchanges(fleet, task, monkeypatch):
-    monkeypatch.setattr("fleet.transformer.HELD_OUT", 64)
+    monkeypatch.setattr("fleet.transformer.HELD_OUT_WINDOWS", 64)
     trainer, other = (fleet.alone.TASKS[task].trainer(seed) for seed in (0, 1))
     before = other.held_out_loss()
     for _ in range(5):
