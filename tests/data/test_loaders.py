@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.data import dealer, drawn, streams
+from gradientmail.data import drawn, streams
 from gradientmail.events import SameBatches, TaskFailed
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.testing.faults import FaultyMailbox
@@ -313,7 +313,7 @@ def test_a_stream_around_one_that_may_be_split_gets_epochs_only_on_request(reshu
     assert stream.epochs == epochs
 
 
-def test_passing_over_ends_with_the_run(monkeypatch):
+def test_passing_over_ends_with_the_run():
     def slow():
         yield torch.arange(2)
         first.step(samples=10**6)
@@ -322,7 +322,6 @@ def test_passing_over_ends_with_the_run(monkeypatch):
             time.sleep(0.02)
             yield torch.arange(2)
 
-    monkeypatch.setattr(dealer, "IDLE_SECONDS", 0.05)
     run = gm.DiLoCo(5000, 1, sync_warmup=0, flush_on_close=True, total_samples=10**6)
     store = gm.MemoryMailbox()
     with (

@@ -55,7 +55,6 @@ class Dealer:
         self._recognizer = Recognizer(
             self._context.exchange.mailbox, self._context.learner, self._context.announce
         )
-        self._has_run_ended = False
         manifest = self._context.run.manifest
         ancestors = manifest.parent.lineage if manifest.parent else ()
         self.first_run_id = ancestors[-1] if ancestors else manifest.checkpoint_id
@@ -71,10 +70,6 @@ class Dealer:
         except queue.Empty:
             found = None
         return found or FoundCursor(query.new_name(), query.data.batch_size)
-
-    def has_run_ended(self) -> bool:
-        """Whether the records show the run's end, even if no step has loaded them. Any thread."""
-        return self._has_run_ended
 
     def open(self, source: Source) -> GrantQueue:
         """Begin to deal ``source`` to a loop. Call it on the training thread."""
@@ -104,20 +99,10 @@ class Dealer:
                     account.settle(self._handoff.counts, is_last=False)
                     if account.is_due():
                         await self._serve(account)
-            self._has_run_ended = self._is_at_end()
             for _ in range(queries):
                 query, answers = self._queries.popleft()
                 answers.put(await self._answer(query))
             await wait_or_sleep(self._context.clock, IDLE_SECONDS, woken)
-
-    def _is_at_end(self) -> bool:
-        watch = self._context.watch
-        record = watch.progress.latest
-        if record is None:
-            return False
-        total = self._context.run.algorithm.total_samples
-        is_stopped = watch.stops.round is not None and record.round >= watch.stops.round
-        return is_stopped or (total is not None and record.samples_so_far >= total)
 
     async def _answer(self, query: CursorQuery) -> FoundCursor | None:
         try:

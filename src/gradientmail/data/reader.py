@@ -28,7 +28,7 @@ class Reader:
     board: Board | None
     seed: int
     samples_seen: int
-    is_stopping: Callable[[], bool]
+    has_run_ended: Callable[[], bool]
     open_assignments: list[Assignments]
     """The assignments of this session's open loops, which a loader with the same order joins."""
     is_trainer: bool = False
@@ -40,12 +40,6 @@ class Reader:
     def ranks(self) -> int:
         """The number of processes in the node."""
         return 1 if self.board is None else self.board.ranks
-
-    def has_run_ended(self) -> bool:
-        """Like ``is_stopping``, but a single process learns of the end without making a step."""
-        if self.ranks == 1 and self.dealer is not None and self.dealer.has_run_ended():
-            return True
-        return self.is_stopping()
 
     def find_cursor(self, query: Callable[[], CursorQuery]) -> FoundCursor:
         """The cursor of the data that ``query`` describes. Only the first rank calls that."""

@@ -26,12 +26,19 @@ def open_feed(
         board=member.board,
         seed=outlook.seed,
         samples_seen=outlook.samples_seen,
-        is_stopping=lambda: member.outlook.stopping,
+        has_run_ended=lambda: _has_run_ended(member),
         open_assignments=_open_assignments.setdefault(member, []),
         is_trainer=accumulation is not None,
         accumulation=accumulation or 1,
     )
     return feed_for(loader, reader, options)
+
+
+def _has_run_ended(member: Member) -> bool:
+    """A single process learns of the end without making a step. Ranks agree only in a step."""
+    if member.board is None and member.peers is not None and member.peers.is_ending():
+        return True
+    return member.outlook.stopping
 
 
 def note_batch(member: Member, batch: object, feed: Feed | None) -> None:
