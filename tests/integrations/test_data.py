@@ -109,7 +109,7 @@ def test_short_epochs_lose_nothing_that_workers_have_fetched():
 
 def test_a_stream_is_dealt_in_whole_steps():
     transformers(files(), 1, gradient_accumulation_steps=3)
-    ends = [json.loads(one.read_bytes())["end"] for one in Path(RUN, "cursors").rglob("*.json")]
+    ends = [json.loads(one.read_bytes())["end"] for one in Path(RUN).glob("cursors/*/chain/*")]
     assert {end % 3 for end in ends} == {0}
 
 
