@@ -1,6 +1,7 @@
 """Sessions with a DeepSpeed engine."""
 
 import math
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -107,9 +108,10 @@ def shared_run():
     return gm.DiLoCo(sync_every=4, fragments=2, overlap_steps=1, quorum_size=2)
 
 
-def plain_node(model):
+def plain_node(model, joined):
     optimizer = torch.optim.Adam(model.parameters(), 0.02)
-    with gm.Session(model, "run", algorithm=shared_run()) as session:
+    with gm.Session(model, "run", algorithm=shared_run(), learner_id="plain") as session:
+        joined.wait()
         for _ in range(12):
             optimizer.zero_grad()
             loss_of(model, 0).backward()
@@ -121,9 +123,12 @@ def shares_a_run():
     engine = engine_of(network(), rate=0.02, **BF16)
     plain = network().bfloat16()
     before = loss_of(plain, 0).item()
+    joined = threading.Barrier(2, timeout=120)
     with ThreadPoolExecutor() as pool:
-        peer = pool.submit(plain_node, plain) if dist.get_rank() == 0 else None
+        peer = pool.submit(plain_node, plain, joined) if dist.get_rank() == 0 else None
         with gm.Session(engine, "run", algorithm=shared_run()) as session:
+            if peer is not None:
+                joined.wait()
             for _ in range(12):
                 train(engine, 1, session)
                 assert torch.equal(masters(engine).bfloat16(), weights(engine))
