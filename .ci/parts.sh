@@ -64,16 +64,17 @@ part_oldest_frameworks() {
     test_frameworks tests/frameworks/test_{jax,keras*}.py
 }
 
+# transformers 4 does not load an export that adds a head to a base model without one.
+NEW_HEAD="tests/integrations/test_export_like.py::test_a_new_head[BertModel]"
+
 part_oldest_trainers() {
     use_versions -r .ci/oldest-trainers.txt
-    # transformers 4.51 does not load an export that adds a head to a base model without one.
-    pytest -n 0 tests/integrations \
-        --deselect "tests/integrations/test_export_like.py::test_a_new_head[BertModel]"
+    pytest -n 0 tests/integrations --deselect "$NEW_HEAD"
 }
 
 part_transformers_4_57() {
     use_versions -r .ci/transformers-4.57.txt
-    pytest -n 0 tests/integrations -k "not lightning"
+    pytest -n 0 tests/integrations --deselect "$NEW_HEAD" -k "not lightning"
 }
 
 part_deepspeed() {
