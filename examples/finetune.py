@@ -105,6 +105,7 @@ def new_trainer(options: argparse.Namespace, callback: GradientMailCallback) -> 
         per_device_train_batch_size=options.batch_size,
         per_device_eval_batch_size=options.batch_size,
         max_length=options.max_length,
+        completion_only_loss=True,  # a text without a prompt is all completion
         gradient_accumulation_steps=options.accumulation,
         learning_rate=options.learning_rate or (2e-3 if options.lora else 1e-4),
         bf16=device == "cuda" and precision == torch.bfloat16,

@@ -295,18 +295,26 @@ def test_a_file_is_not_held_in_memory(name):
         {"messages": CHAT},
         {"prompt": "a", "completion": "b"},
         {"prompt": CHAT[:1], "completion": CHAT[1:]},
-        {"input_ids": [3, 4, 5], "labels": [-100, -100, 5]},
-        {"input_ids": [3, 4, 5], "assistant_masks": [0, 1, 0]},
     ],
 )
 def test_the_trainer_gets_the_batch_that_trl_would_make(row):
-    def batch(dataset):
-        config = SFTConfig("out", use_cpu=True, bf16=False, report_to="none")
-        trainer = SFTTrainer(
-            kit.language_model(), config, train_dataset=dataset, processing_class=byte_tokenizer()
-        )
-        (tensors,) = trainer.get_train_dataloader()
-        return tensors["input_ids"].tolist(), tensors["labels"].tolist()
+    assert our_batch(row) == trainers_batch(Dataset.from_list([row]))
 
-    dataset = Dataset.from_list([row])
-    assert batch(load_training_data(dataset, byte_tokenizer()).dataset) == batch(dataset)
+
+@pytest.mark.parametrize("mask", [{"labels": [-100, 4, -100]}, {"assistant_masks": [0, 1, 0]}])
+def test_the_trainer_keeps_the_mask_of_stored_tokens(mask):
+    assert our_batch({"input_ids": [3, 4, 5], **mask}) == ([[3, 4, 5]], [[-100, 4, -100]])
+
+
+def our_batch(row):
+    data = load_training_data(Dataset.from_list([row]), byte_tokenizer())
+    return trainers_batch(data.dataset, completion_only_loss=True)
+
+
+def trainers_batch(dataset, **options):
+    config = SFTConfig("out", use_cpu=True, bf16=False, report_to="none", **options)
+    trainer = SFTTrainer(
+        kit.language_model(), config, train_dataset=dataset, processing_class=byte_tokenizer()
+    )
+    (tensors,) = trainer.get_train_dataloader()
+    return tensors["input_ids"].tolist(), tensors["labels"].tolist()

@@ -25,7 +25,8 @@ class TrainingData:
     """The examples of a training file, and what became of its rows."""
 
     dataset: "Dataset"
-    """The columns ``input_ids`` and ``labels``, in the file's order, for TRL's ``SFTTrainer``."""
+    """The columns ``input_ids``, ``labels`` and ``completion_mask``, in the file's order. Give
+    TRL's ``SFTTrainer`` ``completion_only_loss=True``: its older versions ignore ``labels``."""
     summary: str
     """Lines to print: the columns, the rows that were cut or left out, and the first example."""
 
@@ -64,6 +65,7 @@ def load_training_data(
     features = Features(
         input_ids=[Value("int32")],
         labels=[Value("int32")],
+        completion_mask=[Value("int8")],
         place=Value("string"),
         remark=Value("string"),
         is_kept=Value("bool"),
@@ -83,7 +85,9 @@ def load_training_data(
     lines.extend(_count_remarks(records))
     if len(kept) > 0:
         lines.extend(_show_example(kept[0], tokenizer))
-    return TrainingData(kept.select_columns(["input_ids", "labels"]), "\n".join(lines))
+    return TrainingData(
+        kept.select_columns(["input_ids", "labels", "completion_mask"]), "\n".join(lines)
+    )
 
 
 @dataclass(frozen=True)
@@ -125,6 +129,7 @@ class _Conversion:
         return {
             "input_ids": tokens.input_ids[: self.max_length],
             "labels": labels,
+            "completion_mask": [0 if label == NO_LOSS else 1 for label in labels],
             "remark": f"cut after the {self.max_length:,} tokens of --max-length" if is_cut else "",
             "is_kept": True,
         }
@@ -139,7 +144,13 @@ class _Conversion:
 
 
 def _left_out(reason: str) -> Row:
-    return {"input_ids": [], "labels": [], "remark": f"left out: {reason}", "is_kept": False}
+    return {
+        "input_ids": [],
+        "labels": [],
+        "completion_mask": [],
+        "remark": f"left out: {reason}",
+        "is_kept": False,
+    }
 
 
 def _count_remarks(records: Any) -> Iterator[str]:
