@@ -36,7 +36,8 @@ from fleet.simulation import Fleet, Simulation
 import gradientmail as gm
 from gradientmail.algorithm.auto import for_size
 
-RENTED, CROWD = Fleet(8, 1e9, 1, 500, 500, 2000), Fleet(32, 124e6, 1, 200, 200, 1000)
+RENTED = Fleet(8, 1e9, 1, 500, 500, 2000)
+CROWD = Fleet(32, 124e6, 1, 200, 200, 1000)
 FLEETS = {
     "two-homes": Fleet(2, 350e6, 1, 20, 100, 4000),
     "home": Fleet(4, 124e6, 1, 20, 100, 2000),
@@ -47,6 +48,7 @@ FLEETS = {
     "rented-long": replace(RENTED, steps=8000),
     "unequal": Fleet(6, 124e6, 1, 100, 200, 2000, links=(1, 5, 0.2), speeds=(1, 0.5)),
     "preempted": Fleet(8, 350e6, 1, 500, 500, 2000, preempted_every=2000),
+    "rented-merge": replace(RENTED, has_merger=True),
     "crowd-merge": replace(CROWD, has_merger=True),
 }
 
@@ -97,7 +99,7 @@ def main() -> None:
     for row, ((name, fleet), text) in enumerate(product((fleets or FLEETS).items(), args.options)):
         case = replace(fleet, task=args.task), options_of(text, fleet)
         runs = [Simulation(*case, seed, listen).run() for seed in args.seed]
-        figures = {key: fmean(one[key] for one in runs) for key in runs[0]}
+        figures = {key: fmean(run[key] for run in runs) for key in runs[0]}
         if args.json:
             print(json.dumps({"fleet": name, "options": text, **figures}), flush=True)
             continue

@@ -23,22 +23,23 @@ class Task:
     rates: tuple[float, ...]
     """Peaks of the learning rate. One machine gets the best for each length of run."""
     muon: bool = False
-    is_cut: bool = False
-    """Whether tensors are cut into rows, because the model has too few for its fragments."""
+    is_shallow: bool = False
+    """Whether the model has only a few matrices, and so needs ``shapes.as_deep_model``."""
 
     @property
     def fleet_rate(self) -> float:
         """The peak learning rate of a fleet's nodes: the middle one of ``rates``."""
         return self.rates[len(self.rates) // 2]
 
-    def trainer(self, seed: int, machines: int = 1) -> Any:
+    def trainer(self, seed: int, machines: int = 1, **options: Any) -> Any:
         """A new model, which takes the batches of so many machines at once."""
-        options = {"muon": True} if self.muon else {}
+        if self.muon:
+            options["muon"] = True
         return import_module(self.module).Trainer(seed, machines * self.batch, **options)
 
 
 TASKS = {
-    "small": Task("ordinary_model", batch=32, rates=(0.005, 0.01, 0.02), is_cut=True),
+    "small": Task("ordinary_model", batch=32, rates=(0.005, 0.01, 0.02), is_shallow=True),
     "adamw": Task("fleet.transformer", batch=8, rates=(0.003,)),
     "muon": Task("fleet.transformer", batch=8, rates=(0.003,), muon=True),
 }

@@ -1,4 +1,4 @@
-"""Makes a small model stand for a large one: equal fragments, the host's time, limits in bytes."""
+"""Makes a small model stand for a large one: in the host's time, and in limits on bytes."""
 
 import asyncio
 import math
@@ -9,14 +9,10 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
-from ordinary_model import Model
 
-from gradientmail import ByBytes
-from gradientmail.algorithm.partition import partition
 from gradientmail.algorithm.spectral import flatten
 from gradientmail.backend import NumpyBackend
 from gradientmail.exchange.sealing import PayloadBuffer
-from gradientmail.schema import TensorSpec
 
 ARITHMETIC = {
     "is_finite": 0.4,
@@ -72,23 +68,6 @@ def at_scale(scale: float) -> ExitStack:
 def _flatten(buffer: memoryview, shape: tuple[int, ...], bound: float) -> None:
     _job_nanoseconds.append(math.prod(shape) * SPECTRAL)
     flatten(buffer, shape, bound)
-
-
-def in_equal_parts(model: Model, fragments: int) -> Model:
-    """Views of blocks of rows, as few as keep each fragment within a tenth above the mean."""
-    mean = sum(tensor.size for tensor in model.values()) / fragments
-    part_limit = mean
-    while True:
-        parts = {}
-        for name, tensor in model.items():
-            blocks = np.array_split(tensor, math.ceil(tensor.size / part_limit))
-            parts |= {f"{number}.{name}": part for number, part in enumerate(blocks) if part.size}
-        schema = [TensorSpec(name, "F32", part.shape) for name, part in parts.items()]
-        plan = partition(schema, ByBytes(), fragments)
-        largest = max(sum(parts[name].size for name in fragment) for fragment in plan)
-        if part_limit < 64 or largest <= 1.1 * mean:
-            return parts
-        part_limit *= 0.95
 
 
 def _elements(value: object) -> int:

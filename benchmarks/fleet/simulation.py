@@ -10,7 +10,8 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from fleet.alone import TASKS, data_parallel_speedup, rate, steps_alone
-from fleet.scaling import SlowHost, at_scale, ignore, in_equal_parts
+from fleet.scaling import SlowHost, at_scale, ignore
+from fleet.shapes import as_deep_model, largest_share
 from gradientmail import DiLoCo, GradientMailError
 from gradientmail.commands.runs.bill import Prices
 from gradientmail.costs import EGRESS, GB
@@ -88,7 +89,7 @@ class Simulation:
         self._seed = seed
         self._listen = listen
         self._task = TASKS[fleet.task]
-        small_model = self._task.trainer(seed=0).model
+        _, small_model = self._new_trainer(seed=0)
         self.scale = fleet.parameters / sum(tensor.size for tensor in small_model.values())
         self.records: list[RoundRecord] = []
         self._store = SimulatedStore(seed=seed)
@@ -220,6 +221,15 @@ class Simulation:
             process = successor
             done += (now() - stopped_at) / fleet.step_seconds
 
+    def _new_trainer(self, seed: int) -> tuple[Any, dict[str, Any]]:
+        """A trainer, and its tensors, the largest of which has a real model's share."""
+        share = largest_share(self.fleet.parameters)
+        if self._task.is_shallow:
+            trainer = self._task.trainer(seed)
+            return trainer, as_deep_model(trainer.model, share)
+        trainer = self._task.trainer(seed, embedding_share=share)
+        return trainer, trainer.model
+
     def _new_process(self, index: int, speed: float, done: Callable[[], float]) -> NodeProcess:
         def in_step(seconds: float) -> None:
             node.busy += seconds
@@ -231,13 +241,13 @@ class Simulation:
         fleet = self.fleet
         task = self._task
         seed = 1000 * self._seed + len(self._links)
-        trainer = task.trainer(seed)
+        trainer, model = self._new_trainer(seed)
         host = SlowHost(self.scale, in_step)
         factor = fleet.links[index % len(fleet.links)]
         link = self._link(factor * fleet.up, factor * fleet.down)
         self._links.append(link)
         training = Training(
-            in_equal_parts(trainer.model, self.options.fragments) if task.is_cut else trainer.model,
+            model,
             train_step,
             step_seconds=fleet.step_seconds / speed * (1 + 0.02 * index / fleet.nodes),
             samples=task.batch,

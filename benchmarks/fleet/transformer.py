@@ -63,17 +63,23 @@ class Block(nn.Module):
 class Transformer(nn.Module):
     """Predicts the next byte. Every instance begins with the same parameters."""
 
-    def __init__(self) -> None:
+    def __init__(self, embedding_share: float) -> None:
+        """Unused rows between those of the symbols bring the embedding to about this share."""
         super().__init__()
         torch.manual_seed(0)
-        self.embed = nn.Parameter(0.2 * torch.randn(SYMBOLS, WIDTH))
+        used_rows = 0.2 * torch.randn(SYMBOLS, WIDTH)
         self.position = nn.Parameter(0.2 * torch.randn(CONTEXT, WIDTH))
         self.blocks = nn.Sequential(*(Block() for _ in range(LAYERS)))
         self.head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, SYMBOLS))
+        others = sum(parameter.numel() for parameter in self.parameters())
+        wanted = others * embedding_share / (1 - embedding_share)
+        self._stride = max(round(wanted / used_rows.numel()), 1)
+        self.embed = nn.Parameter(used_rows.repeat_interleave(self._stride, dim=0))
 
     def forward(self, rows: Tensor) -> Tensor:
         """The mean loss in nats."""
-        x = self.blocks(functional.embedding(rows[:, :-1], self.embed) + self.position)
+        embedded = functional.embedding(self._stride * rows[:, :-1], self.embed)
+        x = self.blocks(embedded + self.position)
         return functional.cross_entropy(self.head(x).view(-1, SYMBOLS), rows[:, 1:].reshape(-1))
 
 
@@ -93,9 +99,11 @@ def orthogonalized(stack: Tensor) -> Tensor:
 class Trainer:
     """A model, its own stream of batches, and an optimizer with clipping to a norm of 1."""
 
-    def __init__(self, seed: int, batch: int, *, muon: bool = False) -> None:
+    def __init__(
+        self, seed: int, batch: int, *, muon: bool = False, embedding_share: float = 0.0
+    ) -> None:
         """With ``muon``, AdamW trains only what is not a matrix of a block."""
-        self._net = Transformer()
+        self._net = Transformer(embedding_share)
         self._random = np.random.default_rng(seed)
         self._batch = batch
         self.model: dict[str, np.ndarray] = {}
