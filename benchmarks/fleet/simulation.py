@@ -21,7 +21,7 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.parts import USUAL_PART_BYTES
 from gradientmail.session.lifecycle import Machine
 from gradientmail.session.merger import BEAT_SECONDS, Merger
-from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.settings import QUICK_POLL, Settings
 from gradientmail.testing.simulated import Connection, SimulatedMailbox, SimulatedStore
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
 from gradientmail.testing.world import SimulatedNode, Training
@@ -115,6 +115,8 @@ class Simulation:
             later.closed_at - earlier.closed_at
             for earlier, later in zip(records, records[fragments:], strict=False)
         ]
+        plans = [record.period for record in records if record.period]
+        planned = [max(plan.even, plan.sized) for plan in plans]
         merged = sum(part.merged_steps for record in records for part in record.participants)
         to_bits = 8 * fragments / fleet.parameters  # from bytes a round
         bits_up = [to_bits * traffic.up / traffic.rounds for traffic in self._traffic]
@@ -126,6 +128,7 @@ class Simulation:
             "loss": loss,
             "periods": len(records) / fragments,
             "period s": median(periods or [seconds]),
+            "planned s": median(planned or [0.0]),
             "merged %": 100 * merged / fragments / self._steps,
             "join s": max(self._join_seconds),
             "close s": max(self._close_seconds, default=0.0),
@@ -169,7 +172,9 @@ class Simulation:
         host = SlowHost(self.scale)
         link = self._link(MERGER_MBIT, MERGER_MBIT)
         machine = Machine(self._clock, Random(0), host.offload, host.hashing, has_disk=False)
-        settings = Settings("merge--1", lease_every=BEAT_SECONDS, is_billed=True)
+        settings = Settings(
+            "merge--1", lease_every=BEAT_SECONDS, quick_poll=QUICK_POLL, is_billed=True
+        )
         merger = Merger(link, settings, host, machine, self._listen)
         try:
             await merger.run()
@@ -252,7 +257,7 @@ class Simulation:
             step_seconds=fleet.step_seconds / speed * (1 + 0.02 * index / fleet.nodes),
             samples=task.batch,
         )
-        settings = Settings(f"node-{index}", is_billed=True)
+        settings = Settings(f"node-{index}", quick_poll=QUICK_POLL, is_billed=True, is_remote=True)
         node = SimulatedNode(link, settings, self.options, training, seed)
         node.backend = host
         node.offload = host.offload

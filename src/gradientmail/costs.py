@@ -1,5 +1,6 @@
 """What a run costs, from its tensors and its options alone. Nodes and commands all ask here."""
 
+import math
 from dataclasses import dataclass, replace
 
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
@@ -8,6 +9,7 @@ from gradientmail.algorithm.precision import QUANTIZED
 from gradientmail.schema import Schema
 from gradientmail.timing import period
 from gradientmail.timing.period import Capacity, Limit, Traffic
+from gradientmail.timing.waits import STRETCH
 
 GB = 1e9
 EGRESS = {"AWS": 0.09, "Google": 0.12, "Azure": 0.087}
@@ -99,13 +101,15 @@ class Costs:
         elements = sum(spec.count for part in self.parts for spec in part.specs)
         scale = 1e-9 * elements / len(self.parts)  # from nanoseconds an element to seconds a round
         learner = replace(
-            node, arithmetic=learning * scale / THREAD_SPEEDUP, copies=copying * scale
+            node, arithmetic=learning * scale / THREAD_SPEEDUP, overhead=copying * scale
         )
         closer = Capacity() if has_merger else learner
         closer = replace(closer, arithmetic=closer.arithmetic + merging * scale / THREAD_SPEEDUP)
-        closing = period.limits(traffic, closer, trains=not has_merger, merges=nodes)
+        closing = period.limits(traffic, closer, "closer", trains=not has_merger, merges=nodes)
         shortest = shortest_period(options)
-        return period.choose(traffic, {"": learner}, closing, shortest=shortest).limit
+        learners = {str(number): learner for number in range(min(nodes, period.MOST_LATE))}
+        stretch = math.inf if options.adaptive else STRETCH
+        return period.choose(traffic, learners, closing, shortest=shortest, stretch=stretch).limit
 
 
 def _nanoseconds(dtype: str | None) -> dict[str, float]:

@@ -60,7 +60,13 @@ def period_limit(record: RoundRecord) -> str:
     period = record.period
     if period is None or not period.cause:
         return ""
-    of_the_run = {"polls": "polls", "egress": "the price of egress"}
+    of_the_run = {
+        "polls": "polls",
+        "egress": "the price of egress",
+        "requests": "the price of requests",
+        "files": "the files that rounds leave",
+        "delay": "the delay of commits",
+    }
     cause = of_the_run.get(period.cause, f"{period.node}'s {period.cause}")
     if period.merger_halves:
         return f"{cause} (gradientmail merge beside the store would halve it)"

@@ -25,6 +25,7 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.learner.counts import Counts
 from gradientmail.learner.length import Length
+from gradientmail.learner.step_time import LoopLoad
 from gradientmail.run import Fragment, arrays_over
 from gradientmail.runtime.buffers import Take
 from gradientmail.runtime.pages import touch
@@ -171,8 +172,7 @@ class Handoff:
     plan: PublishPlan = field(default_factory=PublishPlan)
     exchange_share: float = 0.0
     """The share of the learner's time that ``step`` spends on the exchange."""
-    copy_seconds: float = 0.0
-    """The usual time in ``step`` from one snapshot to the next."""
+    loop_load: LoopLoad = field(default_factory=LoopLoad)
     publishing: int = -1
     """The round of the snapshot that the learner is copying, or of the last one that it copied."""
     is_copying: bool = False

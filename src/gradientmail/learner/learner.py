@@ -10,7 +10,7 @@ import secrets
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
-from time import perf_counter
+from time import perf_counter, thread_time
 from typing import NamedTuple
 
 from gradientmail.backend.base import Parameters
@@ -30,7 +30,7 @@ from gradientmail.learner.handoff import (
 )
 from gradientmail.learner.length import Length
 from gradientmail.learner.metrics import add_metrics
-from gradientmail.learner.step_time import CopyTime, StepTime
+from gradientmail.learner.step_time import LoopMeter, StepTime
 from gradientmail.run import Fragment, Run
 from gradientmail.timing.due import (
     NEVER,
@@ -84,6 +84,7 @@ class Learner:
         carry: float = 0.0,
         poll_interval: float = 0.0,
         now: Callable[[], float] = perf_counter,
+        cpu_time: Callable[[], float] = thread_time,
         blocks: bool = True,
     ) -> None:
         """The model holds the handoff's anchors. Unless it ``blocks``, the caller must wait."""
@@ -97,6 +98,7 @@ class Learner:
         self._carry = run.carry(carry)
         self._timer = SnapshotTimer(run.timing, poll_interval, now)
         self._now = now
+        self._cpu_time = cpu_time
         self._blocks = blocks
         self._handoff.rounds_seen = rounds_held(handoff.anchors)
         self._length = Length(run.algorithm.total_samples, handoff.samples)
@@ -129,7 +131,7 @@ class Learner:
         """The seconds for which the present step has waited for a commit."""
         self._metrics: dict[str, tuple[object, int]] = {}
         self._sent_metrics: Mapping[str, tuple[object, int]] = {}
-        self._copy_time = CopyTime()
+        self._loop_meter = LoopMeter()
         self._checks_steps = type(parameters).check_step is not Parameters.check_step
         self._act_at: float = 0
         """The step at which ``step`` next has work to do, unless news comes first."""
@@ -323,8 +325,10 @@ class Learner:
         round_number = next_round(self._counters())
         fragment = self._run.fragments[self._schedule.fragment(round_number)]
         started = perf_counter()
-        self._timer.published(round_number)
-        handoff.copy_seconds = self._copy_time.mark(self.counts.step, self._busy)
+        self._timer.published(round_number, self.step_time.seconds)
+        handoff.loop_load = self._loop_meter.mark(
+            self.counts.step, in_step=self._busy, wall=self._now(), cpu=self._cpu_time()
+        )
         handoff.publishing = round_number  # set first, or the loop would replace the buffer
         buffer = handoff.snapshot_buffers.pop(fragment.index, None) or self._make_buffer(fragment)
         ready, metrics = self._parameters.snapshot(buffer.arrays, self._metrics)

@@ -1,4 +1,4 @@
-"""Measures how long a learner's steps take, and the copies in them."""
+"""Measures how long a learner's steps take, and what the rounds take from them."""
 
 from collections import deque
 from itertools import pairwise
@@ -7,6 +7,9 @@ from typing import NamedTuple
 
 STRETCHES = 3
 """The step time is the median over this many stretches of steps, so one pause does not count."""
+LOST_PER_STALL = 2.0
+"""Work beside a busy loop costs it about twice the time for which it stalls the loop's thread,
+because the two also share caches and memory."""
 
 
 class _Moment(NamedTuple):
@@ -46,24 +49,59 @@ class StepTime:
             self._began = self._began._replace(time=self._began.time + seconds)
 
 
-class CopyTime:
-    """The usual seconds that ``step`` spends on a round."""
+class LoopLoad(NamedTuple):
+    """How the training thread spends a round."""
+
+    copy_seconds: float = 0.0
+    """The time in ``step``."""
+    stalled_seconds: float = 0.0
+    """The time in which the thread does not compute, for whatever reason."""
+    busy_share: float = 0.0
+    """The share of its time in which the thread computes."""
+
+    def overhead(self, background_seconds: float) -> float:
+        """The time that a round takes from the loop, if other threads work so long on it.
+
+        They cost nothing if the loop never stalls, or if it mostly waits anyway, as for a device.
+        """
+        lost = min(LOST_PER_STALL * self.stalled_seconds, background_seconds)
+        return self.copy_seconds + self.busy_share * lost
+
+
+class _Totals(NamedTuple):
+    snapshots: int
+    in_step: float
+    wall: float
+    cpu: float
+
+
+class LoopMeter:
+    """Measures the usual ``LoopLoad``."""
 
     def __init__(self) -> None:
-        self._totals = deque[tuple[float, int]](maxlen=8)
-        """The seconds and snapshots before each of the last steps that took snapshots."""
+        self._totals = deque[_Totals](maxlen=8)
+        """The totals before each of the last steps that took snapshots."""
         self._step = -1
         self._snapshots = 0
 
-    def mark(self, step: int, busy: float) -> float:
-        """Count a snapshot, after ``busy`` seconds in all earlier steps. Return the usual time."""
+    def mark(self, step: int, *, in_step: float, wall: float, cpu: float) -> LoopLoad:
+        """Count a snapshot, given the seconds in all earlier steps, and the thread's two clocks."""
         self._snapshots += 1  # first, so that no two totals are equal after Ctrl-C
         if step != self._step:
-            self._totals.append((busy, self._snapshots - 1))
+            self._totals.append(_Totals(self._snapshots - 1, in_step, wall, cpu))
         self._step = step
         if len(self._totals) <= 3:  # the first rounds are slower
-            return 0.0
-        return median_low(
-            (seconds - seconds_before) / (snapshots - snapshots_before)
-            for (seconds_before, snapshots_before), (seconds, snapshots) in pairwise(self._totals)
-        )
+            return LoopLoad()
+        loads = [_load_between(before, after) for before, after in pairwise(self._totals)]
+        return LoopLoad(*map(median_low, zip(*loads, strict=True)))
+
+
+def _load_between(before: _Totals, after: _Totals) -> LoopLoad:
+    rounds = after.snapshots - before.snapshots
+    wall = max(after.wall - before.wall, 1e-9)
+    cpu = min(max(after.cpu - before.cpu, 0.0), wall)  # steps may come from different threads
+    return LoopLoad(
+        copy_seconds=(after.in_step - before.in_step) / rounds,
+        stalled_seconds=(wall - cpu) / rounds,
+        busy_share=cpu / wall,
+    )

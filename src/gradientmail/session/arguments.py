@@ -99,8 +99,8 @@ def is_free(store: Mailbox) -> bool:
 
 
 def for_store(settings: Settings, store: Mailbox) -> Settings:
-    """Return ``settings`` without quick polls, unless the store's requests are free."""
-    return settings if is_free(store) else replace(settings, quick_poll=None)
+    """Return ``settings`` with the polls that suit this store."""
+    return replace(settings, is_remote=not is_free(store))
 
 
 def options_for(parameters: Parameters, wanted: DiLoCo | None = None) -> DiLoCo:

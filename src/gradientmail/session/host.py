@@ -120,7 +120,7 @@ class Host:
         self.first_batches = FirstBatches(own, self._compare_start)
         for event in model_warnings(self.parameters, run, request.buffers):
             handoff.announce(event)
-        return Terms(learner.name, run.algorithm, node.settings.shortest_poll, run.manifest.unit)
+        return Terms(learner.name, run.algorithm, node.settings.steady_poll, run.manifest.unit)
 
     def _peers(self, run: Run) -> Peers:
         """What shared queues and barriers may ask of this node, and tell it."""

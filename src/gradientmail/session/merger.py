@@ -8,7 +8,6 @@ from gradientmail.learner.handoff import Handoff
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import read_run
 from gradientmail.runtime.pool import Pool
-from gradientmail.session.arguments import for_store
 from gradientmail.session.joiner import Joiner
 from gradientmail.session.lifecycle import Machine
 from gradientmail.syncer.joining import find_manifest
@@ -102,12 +101,12 @@ async def merge(
         name,
         lease_every=BEAT_SECONDS,
         scratch="auto",
-        quick_poll=QUICK_POLL,
+        quick_poll=QUICK_POLL,  # in any store, so that the learners alone set the pace
         threads=threads,
         is_billed=billed,
     )
     machine = Machine(offload=Pool(threads, f"gradientmail-{name}").offload)
-    merger = Merger(store, for_store(settings, store), backend, machine, announce)
+    merger = Merger(store, settings, backend, machine, announce)
     try:
         await merger.run()
     finally:

@@ -90,7 +90,7 @@ class PendingUnits:
         listed_step = counts.step
         due = 0.0
         while True:
-            await clock.sleep(max(settings.shortest_poll, 0 if self._handoff.has_queue else 0.1))
+            await clock.sleep(max(settings.steady_poll, 0 if self._handoff.has_queue else 0.1))
             if self._handoff.failure is not None:  # the mailbox may hold another run
                 return
             with suppress(Exception):  # the next turn retries, and other tasks report the store

@@ -62,7 +62,7 @@ class Session:
             nodes. A restarted node may reuse its id. Default: the host name plus a suffix that is
             new for each process. A ``group`` keeps its id when ``torchrun`` restarts its ranks.
         poll_interval: seconds between polls of the mailbox. Shorter ones cost more requests.
-            Default: 1; in a folder or in memory, down to 0.02 while the rounds are quick.
+            Default: 1, and while the rounds are quick down to 0.1, or to 0.02 in a folder.
         backend: computes the rounds that this node closes. Default: NumPy, or without it the
             model's own framework. ``TorchDeviceBackend()`` computes on a CUDA device.
         compression: ``"off"`` or ``"zstd"``, for this node's uploads.

@@ -82,5 +82,5 @@ class Evaluations:
                 context.announce(
                     TaskFailed(task="evaluation", error=in_words(error), repeated=False)
                 )
-            pause = PAUSE_POLLS * context.settings.shortest_poll
+            pause = PAUSE_POLLS * context.settings.steady_poll
             await wait_or_sleep(context.clock, pause, self._leaving)

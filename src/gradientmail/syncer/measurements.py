@@ -1,5 +1,6 @@
 """Measures the durations that the formulas of ``timing`` need."""
 
+import time
 from collections import deque
 from collections.abc import Callable
 
@@ -31,12 +32,25 @@ class Measurements:
         self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]
         self._syncs = deque[float](maxlen=RECENT)
         self._own_step = 0.0
+        self._loop_times = deque[float](maxlen=rounds)
+        """The CPU time of the loop's thread at each of the last snapshots."""
         self._transfers: dict[int, float] = {}
         """The longest ``_transfer`` by the number of learners. Every poll asks for it."""
 
     def stepped(self, seconds: float) -> None:
         """Note the time of this learner's steps."""
         self._own_step = seconds
+
+    def began_snapshot(self) -> None:
+        """Note that the work on another snapshot begins."""
+        self._loop_times.append(time.thread_time())
+
+    @property
+    def background_seconds(self) -> float:
+        """How long the loop's thread and the worker are busy in a round."""
+        times = self._loop_times
+        on_loop = (times[-1] - times[0]) / (len(times) - 1) if len(times) > 1 else 0.0
+        return on_loop + self.worker.per_round
 
     def uploaded(self, fragment: int, seconds: float) -> None:
         """Note the time that the upload of a delta took."""

@@ -3,7 +3,7 @@
 The closer of a thin run merges its own deltas, and so *keeps* them instead of uploading them. Their
 records are stored, and tell the other learners that a round is due. Another closer waits for the
 payload of such a record as for a snapshot that has not come. So a node uploads what it has kept
-when it loses the role or begins to leave. If it dies, only these steps of its own are lost.
+when it loses the role or gets a signal. If it dies, only these steps of its own are lost.
 """
 
 import asyncio

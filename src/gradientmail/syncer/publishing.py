@@ -59,7 +59,7 @@ class Publisher:
         while True:
             woken = self._woken.next
             changed = self._context.watch.changed.next
-            if not self._own_deltas.may_keep:
+            if not self._keeps(final=False):
                 await self._upload_kept()
             while self._handoff.outbox:
                 # A local variable would keep the snapshot's buffers alive until the next one.
@@ -98,11 +98,13 @@ class Publisher:
         if self._last_taken == (round_number, outgoing.started):
             return  # after Ctrl-C it may be posted twice
         self._last_taken = round_number, outgoing.started
+        context.measurements.began_snapshot()
         if outgoing.final:
-            self._own_deltas.finals_sent.clear()
+            if not self._keeps(final=True):
+                self._own_deltas.finals_sent.clear()
             self._handoff.tell()  # the learner may copy the next fragment
         await self._prepare_buffer()  # first, as the next round may become due at any moment
-        if outgoing.final or not self._own_deltas.may_keep:
+        if not self._keeps(final=outgoing.final):
             await self._upload_kept()
         delta = await self._delta(outgoing)
         if delta is None:
@@ -122,6 +124,15 @@ class Publisher:
 
         if not await self._while_open(round_number, upload):
             await context.attempt("publish", upload, round_number)  # only gives notice
+
+    def _keeps(self, *, final: bool) -> bool:
+        """Whether a delta need not be uploaded, because this node will merge it itself.
+
+        After a signal the node may not live that long. And all deltas of a flush would take as much
+        memory as the model, unless they are quantized.
+        """
+        fits = not final or self._context.run.fragments[0].is_quantized
+        return self._own_deltas.may_keep and fits and not self._handoff.signal
 
     async def _while_open(self, round_number: int, work: Callable[[], Awaitable[None]]) -> bool:
         """Try ``work`` until it succeeds; False if the round closes first."""
@@ -175,7 +186,7 @@ class Publisher:
         is_ordinary = not (delta.not_finite or outgoing.final)  # no step follows a final one
         if is_ordinary:
             self._origins.keep(outgoing)
-        skips_upload = is_ordinary and self._own_deltas.may_keep
+        skips_upload = self._keeps(final=outgoing.final) and not delta.not_finite
         if skips_upload:
             payload = context.exchange.hold(sealed.ref, sealed.buffer, sealed.layout)
             self._own_deltas.kept[round_number] = sealed, payload
@@ -225,6 +236,7 @@ class Publisher:
         self, outgoing: Outgoing, delta: DeltaPayload, payload: Ref, seconds: float | None
     ) -> SnapshotRecord:
         weighs_costs = self._context.run.timing.weighs_costs
+        overhead = self._handoff.loop_load.overhead(self._context.measurements.background_seconds)
         return SnapshotRecord(
             learner=self._context.learner,
             round=outgoing.round,
@@ -242,8 +254,8 @@ class Publisher:
             upload_seconds=seconds,
             uplink=self._context.measurements.uplink.rate,
             downlink=self._context.measurements.downlink.rate,
-            poll_seconds=self._context.settings.shortest_poll if weighs_costs else None,
-            copy_seconds=self._handoff.copy_seconds if weighs_costs else None,
+            poll_seconds=self._context.watch.shortest_poll if weighs_costs else None,
+            copy_seconds=overhead if weighs_costs else None,
             work_seconds=self._context.measurements.worker.per_round if weighs_costs else None,
         )
 

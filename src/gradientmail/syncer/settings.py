@@ -18,7 +18,9 @@ from gradientmail.syncer.scratch.budget import Where
 
 POLL = 1.0
 QUICK_POLL = 0.02
-"""The shortest default time between polls."""
+"""The shortest default time between polls of a folder or of memory."""
+REMOTE_POLL = 0.1
+"""The shortest default time between polls of any other store."""
 
 type ArgumentCheck = Callable[[str, Any], object]
 
@@ -93,7 +95,7 @@ class Settings:
     carry: Annotated[float, Argument(share_of)] = CARRY
     scratch: Annotated[Where, Argument(scratch_of)] = None
     quick_poll: Annotated[float | None, Argument(_quick_poll, "poll_interval")] = None
-    """The shorter interval of a folder or of memory, for quick rounds; None if it is not used.
+    """The shorter interval for quick rounds; None if the user has chosen a ``poll_interval``.
 
     Timeouts and retries still count in ``poll_interval``.
     """
@@ -102,6 +104,8 @@ class Settings:
     """The threads for work on tensors; None until the session has counted its spare cores."""
     is_billed: Annotated[bool | None, Argument(_optional_bool, "billed")] = False
     """Whether downloads from the store cost money; None until its address has decided that."""
+    is_remote: bool = False
+    """Whether requests go to a server, which may charge for them."""
     merge_backend: Annotated[Backend | None, Argument(_optional_backend, "backend")] = None
     """The backend for the rounds that this node closes, if the user has chosen one."""
     processes: tuple[str, ...] = ()
@@ -123,4 +127,11 @@ class Settings:
     @property
     def shortest_poll(self) -> float:
         """The time between polls in quick rounds."""
-        return self.quick_poll or self.poll_interval
+        if self.quick_poll is None:
+            return self.poll_interval
+        return max(self.quick_poll, REMOTE_POLL) if self.is_remote else self.quick_poll
+
+    @property
+    def steady_poll(self) -> float:
+        """The time between requests that do not follow the rounds, such as a barrier's."""
+        return self.poll_interval if self.is_remote else self.shortest_poll

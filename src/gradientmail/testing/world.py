@@ -123,7 +123,9 @@ class SimulatedNode:
         joiner = Joiner(self.mailbox, self.settings, backend, handoff, machine, self._tell)
         self._presence = joiner.presence
         # A learner that blocks would stop the only thread, so ``train`` waits instead.
-        learner = partial(Learner, now=lambda: self._stepped_at + self.busy, blocks=False)
+        learner = partial(
+            Learner, now=lambda: self._stepped_at + self.busy, cpu_time=lambda: 0.0, blocks=False
+        )
         self.life = await joiner.join(
             bound(backend, model, buffers), self.algorithm, make_learner=learner
         )

@@ -30,6 +30,7 @@ class AdaptivePolicy(TimingPolicy):
     stretch = math.inf
     drops_silent_learners = True
 
+    @override
     def gap_seconds(self, period: Period, round_number: int) -> float:
         """The time from the round before to this one: what that round's fragment needs.
 
@@ -78,6 +79,10 @@ class AdaptivePolicy(TimingPolicy):
         limits = [*review.choice.closing, *_learners_limits(review)]
         longest = max(limits, key=lambda limit: limit.seconds)
         binding = longest if longest.seconds > STEADY * floor.seconds else floor
+        delay = review.choice.delay
+        if delay.seconds > STEADY * binding.seconds:  # else its largest part says more
+            binding = delay
+        limits.append(delay)
         if self.schedule.is_open:  # else the learners know the floor
             limits.append(floor)
         even = max(limit.seconds for limit in limits if limit.cause not in BY_SIZE)

@@ -31,7 +31,7 @@ def capacity_of(record: SnapshotRecord) -> Capacity:
         downlink=record.downlink or record.uplink or math.inf,
         poll=record.poll_seconds or 0.0,
         step=min(record.step_seconds or 0.0, LONGEST_SECONDS),
-        copies=record.copy_seconds or 0.0,
+        overhead=record.copy_seconds or 0.0,
         arithmetic=record.work_seconds or 0.0,
         samples=record.tokens / record.steps,
     )
@@ -93,7 +93,7 @@ class PeriodController:
             stretch=policy.stretch,
             steps=steps_before,
             samples_left=samples_left,
-            is_billed=self._is_billed and policy.weighs_costs,
+            is_billed=self._is_billed,
             out=self._too_slow,
         )
         self._too_slow = self._reports.keys() - choice.counted

@@ -53,10 +53,18 @@ class SnapshotTimer:
         self._commit_delay = 0.0
         self._published_at = now()
 
-    def published(self, round_number: int) -> None:
-        """Note the snapshot for a round."""
-        if not self.shares_step(round_number):
-            self._published_at = self._now()
+    def published(self, round_number: int, step_seconds: float) -> None:
+        """Note the snapshot for a round.
+
+        If it came at the step nearest to its time, the next gap counts from that time. So rounding
+        to whole steps does not add up.
+        """
+        if self.shares_step(round_number):
+            return
+        now = self._now()
+        planned = self._published_at + self._policy.gap_seconds(self._period, round_number)
+        is_on_time = abs(now - planned) <= step_seconds / 2 and not self._period.bursts
+        self._published_at = planned if is_on_time else now
 
     def aligned(self, record: RoundRecord, delay: int | None) -> None:
         """Note a commit that came ``delay`` steps after its snapshot; None without a snapshot."""

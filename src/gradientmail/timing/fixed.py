@@ -31,6 +31,10 @@ class FixedPolicy(TimingPolicy):
     drops_silent_learners = False  # older versions report no missed round in such a run
 
     @override
+    def gap_seconds(self, period: Period, round_number: int) -> float:
+        return 0.0
+
+    @override
     def least_gap(self, round_number: int, since: SinceSnapshot) -> float:
         for_polls = steps_for_polls(since.poll_interval, since.step_seconds)
         for_commits = DELAYS_A_PERIOD * since.commit_delay / self.schedule.fragments

@@ -1,18 +1,23 @@
 """A run's period, and whom its rounds wait for, as formulas. The closer and ``doctor`` share them.
 
 Both follow from one objective. In a run of T steps with a period of H, learners that make S times
-the samples of the quickest one, and spend C steps a period on copies, have a speedup of about::
+the samples of the quickest one, and pay the worth of C steps a period, have a speedup of about::
 
     (1 + (S − 1) · T / (T + K·H)) · H / (H + C)
 
-So K periods give half of the possible gain, and a few hundred give nearly all of it. Even free
-copies leave a cost: a commit comes a step after its snapshot at best, and replaces a part of that.
+So K periods give half of the possible gain, and a few hundred give nearly all of it. The best
+period is near H = √(2·C·T / K). The largest of these costs counts as C:
+
+- the *overhead*: the time that the rounds take from a training loop;
+- the *delay* from a snapshot to its commit, which replaces a part of the steps made meanwhile;
+- the *files* that the rounds leave behind, and in a billed store their *requests*.
 
 Nodes report service times, never waits: those grow with the period, and would feed back. Times are
 in seconds.
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -25,6 +30,20 @@ LONGEST_RUN = 160_000
 So a long run begins with short periods too, while its model changes most."""
 LATE_STEP = 1 / 4
 """The part of C that the step after a snapshot costs."""
+LATE_SHARE = 0.1
+"""For each learner, this share of a commit's delay counts in C. The more learners a commit merges,
+the further it moves the model, and the less their steps from the old one are worth."""
+MOST_LATE = 32
+"""The delay counts for at most this many learners: the largest fleet that was measured."""
+DELAY_POLLS = 1.5
+"""Finding a round's snapshots, storing its record and finding that takes about so many polls."""
+FILE_SECONDS = 0.001
+"""A round's record, which is never deleted, counts in C with this time. A run of a day then leaves
+about 100,000."""
+REQUEST_SECONDS = 0.03
+"""A round's requests cost a node about as much as this time of a machine at $4 an hour."""
+CHEAP_ROUND = 3.0
+"""Neither files nor requests make a round longer than this."""
 FEWEST_STEPS = 2
 """In the shortest period, a fragment trains for one step and travels for one."""
 AMPLE_STEPS = 16
@@ -41,7 +60,7 @@ ROUNDS = 3
 made while it was under way."""
 STEADY = 1.1
 """A change by less than this factor is taken for noise."""
-BY_SIZE = frozenset({"uplink", "downlink", "arithmetic"})
+BY_SIZE = frozenset({"uplink", "downlink", "arithmetic", "delay"})
 """These limits are divided among the rounds by the fragments' sizes, and the others evenly."""
 
 
@@ -60,6 +79,16 @@ class Traffic:
     in_flight: int = 1
 
     @property
+    def room(self) -> float:
+        """A period lasts this multiple of the time that its transfers or its arithmetic take."""
+        return (1 + min(1 / self.fragments, HEADROOM)) * max(ROUNDS * self.largest, 1)
+
+    @property
+    def polls(self) -> int:
+        """The fewest polls in a period."""
+        return max(self.fragments, ROUNDS) * ROUND_POLLS
+
+    @property
     def fewest_bursts(self) -> int:
         """The steps that it takes to publish all fragments, with ``in_flight`` in each."""
         return math.ceil(self.fragments / self.in_flight)
@@ -73,8 +102,8 @@ class Capacity:
     downlink: float = math.inf
     poll: float = 0.0
     step: float = 0.0
-    copies: float = 0.0
-    """The time in ``step``, per round."""
+    overhead: float = 0.0
+    """The time that a round takes from the training loop."""
     arithmetic: float = 0.0
     """The time of the background work on tensors, per round."""
     samples: float = 1.0
@@ -97,11 +126,14 @@ class PeriodChoice:
     floor: Limit
     closing: tuple[Limit, ...]
     learning: tuple[Limit, ...]
+    delay: Limit
 
     @property
     def limit(self) -> Limit:
         """The longest of all limits, which sets the period."""
-        return max(self.floor, *self.closing, *self.learning, key=lambda limit: limit.seconds)
+        return max(
+            self.floor, *self.closing, *self.learning, self.delay, key=lambda limit: limit.seconds
+        )
 
 
 def limits(
@@ -116,12 +148,12 @@ def limits(
     else:
         sent = own_deltas
         received = traffic.read
-    room = (1 + min(1 / traffic.fragments, HEADROOM)) * max(ROUNDS * traffic.largest, 1)
+    room = traffic.room
     found = {
         "uplink": room * sent / own.uplink,
         "downlink": room * received / own.downlink,
         "arithmetic": room * traffic.fragments * own.arithmetic,
-        "polls": max(traffic.fragments, ROUNDS) * ROUND_POLLS * own.poll,
+        "polls": traffic.polls * own.poll,
     }
     return [Limit(seconds, cause, node) for cause, seconds in found.items()]
 
@@ -165,23 +197,31 @@ def choose(
     halving_period = length / HALF_GAIN * quickest_step  # it gives half of the possible gain
 
     floor = Limit(shortest * quickest_step, "")
-    egress = Limit(EGRESS_SHARE * halving_period if is_billed else 0.0, "egress")
+    is_adaptive = stretch == math.inf
+    prices = []
+    if is_adaptive:
+        prices = _prices(
+            traffic,
+            elapsed=steps * quickest_step,
+            duration=real_length * quickest_step,
+            halving_period=halving_period,
+            is_billed=is_billed,
+        )
     own_limits: dict[str, list[Limit]] = {}
     needed: dict[str, float] = {}
     for learner, capacity in learners.items():
-        # The objective is highest near H = √(2·C·T / K).
-        best_for_copies = math.sqrt(2 * traffic.fragments * capacity.copies * halving_period)
+        overhead = traffic.fragments * capacity.overhead
         own_limits[learner] = [
             *limits(traffic, capacity, learner),
             Limit(min(traffic.fragments, shortest) * capacity.step, "steps", learner),
-            Limit(best_for_copies, "copies", learner),
+            Limit(_best_period(overhead, halving_period), "overhead", learner),
         ]
-        needed[learner] = max(floor, egress, *closing, *own_limits[learner]).seconds
+        needed[learner] = max(floor, *prices, *closing, *own_limits[learner]).seconds
 
     longest_allowed = stretch * min(needed.values())
     counted = [learner for learner in needed if needed[learner] <= longest_allowed]
     counted.sort(key=lambda learner: (needed[learner], learner))
-    if stretch == math.inf:
+    if is_adaptive:
         alone = 0.9 * max(speeds.values())  # not 1, or a second learner would be worth any period
         together = 0.0
         gains: list[float] = []
@@ -191,8 +231,58 @@ def choose(
             cost = halving_period + max(needed[learner], AMPLE_STEPS * quickest_step)
             gains.append((together - alone) / cost)
         counted = counted[: 1 + gains.index(max(gains))]
-    learning = (egress, *(limit for learner in counted for limit in own_limits[learner]))
-    return PeriodChoice(frozenset(counted), floor, tuple(closing), learning)
+    learning = (*prices, *(limit for learner in counted for limit in own_limits[learner]))
+    for_delay = 0.0
+    if is_adaptive:
+        delay = _delay(traffic, closing, learning)
+        late_cost = LATE_SHARE * min(len(counted), MOST_LATE) * delay
+        # A learner publishes no round beyond those in flight until a step has loaded a commit.
+        for_flight = (delay + quickest_step / 2) * traffic.fragments / traffic.in_flight
+        for_delay = max(for_flight, _best_period(late_cost, halving_period))
+    return PeriodChoice(
+        frozenset(counted), floor, tuple(closing), learning, Limit(for_delay, "delay")
+    )
+
+
+def _best_period(cost: float, halving_period: float) -> float:
+    """The period at which the objective is highest, if each period has this ``cost``."""
+    return math.sqrt(2 * cost * halving_period)
+
+
+def _prices(
+    traffic: Traffic, *, elapsed: float, duration: float, halving_period: float, is_billed: bool
+) -> list[Limit]:
+    """The limits that the store's costs set. ``duration`` is infinite for a run without a length.
+
+    Files and requests add up over the whole run, so ``LONGEST_RUN`` does not apply to them.
+    """
+    longest = traffic.fragments * CHEAP_ROUND
+    halving_so_far = min(2 * elapsed, duration) / HALF_GAIN
+    halving_in_all = duration / HALF_GAIN if math.isfinite(duration) else halving_so_far
+    files = _best_period(traffic.fragments * FILE_SECONDS, halving_in_all)
+    # A run may be stopped long before its end, so it saves no files in its first periods.
+    found = [Limit(min(files, halving_so_far, longest), "files")]
+    if is_billed:
+        requests = _best_period(traffic.fragments * REQUEST_SECONDS, halving_so_far)
+        found.append(Limit(min(requests, longest), "requests"))
+        found.append(Limit(EGRESS_SHARE * halving_period, "egress"))
+    return found
+
+
+def _delay(traffic: Traffic, closing: Sequence[Limit], learning: Sequence[Limit]) -> float:
+    """The mean time from a snapshot to its commit's arrival, if no round waits for another.
+
+    A round passes the links and the arithmetic of the closer and of the slowest follower in turn.
+    """
+    closers = {limit.node for limit in closing}
+    followers = defaultdict[str, float](float)
+    for limit in learning:
+        if limit.cause in BY_SIZE and limit.node not in closers:
+            followers[limit.node] += limit.seconds
+    of_closer = sum(limit.seconds for limit in closing if limit.cause in BY_SIZE)
+    in_turn = (of_closer + max(followers.values(), default=0.0)) / traffic.room
+    polls = max(limit.seconds for limit in (*closing, *learning) if limit.cause == "polls")
+    return in_turn / traffic.fragments + DELAY_POLLS * polls / traffic.polls
 
 
 def approach(old: float, wanted: float, fragments: int) -> float:

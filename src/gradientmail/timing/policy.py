@@ -67,11 +67,15 @@ class TimingPolicy(ABC):
     traffic: Traffic
 
     weighs_costs: ClassVar[bool]
-    """Whether polls, copies, arithmetic and egress can lengthen the period."""
+    """Whether polls, overhead, arithmetic and prices can lengthen the period."""
     stretch: ClassVar[float]
     """Rounds wait for no learner that needs over this many times the quickest one's period."""
     drops_silent_learners: ClassVar[bool]
     """Whether rounds stop waiting for a live learner that has missed a few of them."""
+
+    @abstractmethod
+    def gap_seconds(self, period: Period, round_number: int) -> float:
+        """The time from the round before to this one; 0 if rounds go by steps."""
 
     @abstractmethod
     def least_gap(self, round_number: int, since: SinceSnapshot) -> float:

@@ -8,10 +8,14 @@ from dataclasses import dataclass, replace
 from gradientmail.timing.waits import RECENT, usual
 
 POLLS_A_ROUND = 8
-"""A store's own quick poll interval grows, so that a round has about this many polls at most. Each
-takes the interpreter's lock from the training."""
+"""The default poll interval grows, so that a round has about this many polls at most. Each
+costs a request, and takes the interpreter's lock from the training."""
 LONGEST_PAUSE = 30.0
 """Polls are at most this far apart, unless ``poll_interval`` is longer."""
+REQUESTS_A_POLL = 2
+"""A poll makes about this many requests in turn, so a distant store allows no quicker polls."""
+TIMED_REQUESTS = 15
+"""A store's latency is the median of this many requests."""
 
 
 @dataclass(frozen=True, slots=True)

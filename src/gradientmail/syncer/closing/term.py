@@ -1,8 +1,9 @@
 """A term: the rounds that one node closes in a row.
 
-A term works ahead, on the assumption that this node closes the next round too. It merges that round
-while a commit goes up, and lets the publisher of a thin run hold back this node's deltas. Leaving
-``async with term`` undoes both, whatever has ended the term.
+A term works ahead, on the assumption that this node closes the next rounds too. It merges a round
+while the commit before goes up, and downloads the following round's deltas meanwhile. It also lets
+the publisher of a thin run hold back this node's deltas. Leaving ``async with term`` undoes all
+that, whatever has ended the term.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ from gradientmail.syncer.closing.committing import (
 from gradientmail.syncer.closing.election import Election
 from gradientmail.syncer.closing.full_versions import FullVersionUploader
 from gradientmail.syncer.closing.outer_state import OuterStateCache
+from gradientmail.syncer.closing.prefetching import Prefetcher
 from gradientmail.syncer.closing.succession import Succession
 from gradientmail.syncer.closing.sweeping import Sweeper
 from gradientmail.syncer.closing.waiting import SnapshotWaiter
@@ -93,6 +95,7 @@ class Term:
             stopping=parts.stopping,
             first_round=parts.first_round,
         )
+        self._prefetcher = Prefetcher(context)
         self._ahead: asyncio.Future[_Merged | None] | None = None
         """Collects and merges the next round while a commit is uploaded."""
         self._handover: tuple[str, CollectedRound] | None = None
@@ -116,9 +119,10 @@ class Term:
             self._watch.changed.set()
         ahead = self._ahead
         self._ahead = None
-        if ahead is not None:
-            ahead.cancel()
-            await asyncio.gather(ahead, return_exceptions=True)
+        tasks = [task for task in (ahead, self._prefetcher.abandon()) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     async def close_round(self) -> None:
         """Commit the claimed round, unless another node does so first or this one stops."""
@@ -148,7 +152,7 @@ class Term:
     async def _merge(self, round_number: int) -> _Merged | None:
         """Collect and merge a round; None if another node has committed it, or this one stops."""
         context = self._context
-        collector = Collector(context, round_number)
+        collector = await self._prefetcher.collector_of(round_number)
         loading = asyncio.ensure_future(self._parts.outer_state.read(round_number))
         try:
             waited = await self._waiter.collect(collector)
@@ -158,6 +162,7 @@ class Term:
             loading.cancel()
             await asyncio.gather(loading, return_exceptions=True)
             del loading  # break the cycle from its error to this frame, which keeps deltas alive
+        self._prefetcher.begin(round_number + 1)
         began = context.clock.now()
         fragment = collector.fragment.index
         mean = takes_mean(context, collector)
@@ -190,7 +195,7 @@ class Term:
         return Capacity(
             uplink=measurements.uplink.rate or math.inf,
             downlink=measurements.downlink.rate or math.inf,
-            poll=self._context.settings.shortest_poll,
+            poll=self._watch.shortest_poll,
             arithmetic=measurements.worker.per_round,
         )
 

@@ -54,6 +54,9 @@ class SnapshotWaiter:
             changed = watch.changed.next
             if await collector.take_new():
                 continue
+            own = collector.accepted.get(self._context.learner)
+            if own is not None and own.final:
+                self._full_versions.cancel()  # it would share the uplink with the last commits
             everyone = watch.roster.live <= collector.reported
             now = self._context.clock.now()
             if watch.next_round < round_number and (

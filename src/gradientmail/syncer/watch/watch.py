@@ -6,8 +6,10 @@ formulas for its pauses are in ``timing.polls``.
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from statistics import median_low
 from typing import Literal
 
 from gradientmail.clock import Clock, Flag, Signal, wait_or_sleep
@@ -33,8 +35,8 @@ HURRIED_POLLS = 4
 LISTING_SHARE = 0.1
 """The closer spends at most this share of its time on looking for new learners."""
 
-type Seeker = Literal["learner", "closer", "next round"]
-"""Who wants a round's snapshots. The closer collects the next round's while it commits."""
+type Seeker = Literal["learner", "closer", "next round", "prefetcher"]
+"""Who wants a round's snapshots. The closer collects later rounds' while it merges and commits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +75,10 @@ class Watch:
         )
         self.stops = StopRequests(run.algorithm.in_flight)
         self._commits = polls.CommitTimes(settings.shortest_poll, clock.now())
+        self._latencies = deque([0.0] * 2, maxlen=polls.TIMED_REQUESTS)
+        """The seconds of the last requests for a record. The zeros outvote a slow start."""
+        self.shortest_poll = settings.shortest_poll
+        """The shortest time between polls that the settings and the store's latency allow."""
         self._poke = Signal()
         """Set to end the pause before the next poll."""
         self._sought: dict[Seeker, int | None] = {}
@@ -95,7 +101,7 @@ class Watch:
     @property
     def poll(self) -> float:
         """The seconds between polls now."""
-        quick = self._settings.shortest_poll
+        quick = self.shortest_poll
         slow = self._settings.poll_interval
         return polls.poll(self._commits, self._clock.now(), quick=quick, slow=slow)
 
@@ -212,7 +218,8 @@ class Watch:
         return closing if closing > self.poll else 0.0
 
     def _is_closing(self, round_number: int) -> bool:
-        return round_number in (self._sought.get("closer"), self._sought.get("next round"))
+        closing = (sought for seeker, sought in self._sought.items() if seeker != "learner")
+        return round_number in closing
 
     async def _poll(self) -> None:
         was_blocked = self.progress.blocked is not None
@@ -231,9 +238,16 @@ class Watch:
         if not is_own or now - self._record_asked_at >= polls.closer_poll_pause(self._commit_times):
             self._record_asked_at = now
             try:
-                await self.progress.read_next()
+                was_found = await self.progress.read_next()
             finally:
                 self._is_joining = False
+            if not was_found:  # else it took several requests
+                self._note_latency(self._clock.now() - now)
+
+    def _note_latency(self, seconds: float) -> None:
+        self._latencies.append(seconds)
+        poll_seconds = polls.REQUESTS_A_POLL * median_low(self._latencies)
+        self.shortest_poll = max(self._settings.shortest_poll, poll_seconds)
 
     async def _poll_others(self) -> None:
         now = self._clock.now()
