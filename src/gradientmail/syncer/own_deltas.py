@@ -24,7 +24,7 @@ class OwnDeltas:
         self.may_keep = False
         """Whether the publisher may skip uploads: from a term's first thin commit to its end."""
         self.finals_sent = Flag()
-        """The publisher clears this flag while the learner's final deltas go up. Commits wait
+        """The publisher clears this flag while final deltas go up that it cannot keep. Commits wait
         meanwhile, since only those deltas would be lost with the node."""
         self.finals_sent.set()
         self._uploading = asyncio.Lock()

@@ -100,7 +100,7 @@ class Publisher:
         self._last_taken = round_number, outgoing.started
         context.measurements.began_snapshot()
         if outgoing.final:
-            if not self._keeps(final=True):
+            if not self._could_keep(final=True):
                 self._own_deltas.finals_sent.clear()
             self._handoff.tell()  # the learner may copy the next fragment
         await self._prepare_buffer()  # first, as the next round may become due at any moment
@@ -126,13 +126,18 @@ class Publisher:
             await context.attempt("publish", upload, round_number)  # only gives notice
 
     def _keeps(self, *, final: bool) -> bool:
-        """Whether a delta need not be uploaded, because this node will merge it itself.
+        """Whether a delta need not be uploaded, because this node will merge it itself."""
+        return self._own_deltas.may_keep and self._could_keep(final=final)
 
-        After a signal the node may not live that long. And all deltas of a flush would take as much
+    def _could_keep(self, *, final: bool) -> bool:
+        """Whether this node, as the closer, would merge a delta without uploading it.
+
+        After a signal it may not live that long. And all deltas of a flush would take as much
         memory as the model, unless they are quantized.
         """
-        fits = not final or self._context.run.fragments[0].is_quantized
-        return self._own_deltas.may_keep and fits and not self._handoff.signal
+        run = self._context.run
+        fits = not final or run.fragments[0].is_quantized
+        return run.traffic.keeps_delta and fits and not self._handoff.signal
 
     async def _while_open(self, round_number: int, work: Callable[[], Awaitable[None]]) -> bool:
         """Try ``work`` until it succeeds; False if the round closes first."""
