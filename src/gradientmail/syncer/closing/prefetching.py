@@ -1,48 +1,41 @@
 """Downloads a round's deltas while the round before is merged, so that the link does not idle."""
 
-import asyncio
+from contextlib import suppress
 
-from gradientmail.algorithm.auto import IN_FLIGHT
-from gradientmail.clock import Flag, wait_any
-from gradientmail.syncer.closing.collecting import Collector
+from gradientmail.errors import GradientMailError
+from gradientmail.exchange.records import SnapshotRecord
+from gradientmail.exchange.sealing import Payload
+from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.syncer.context import Context
+from gradientmail.syncer.scratch.budget import deltas_in_memory
 
 
-class Prefetcher:
-    """Collects one round ahead of a term's merges. Used on the loop's thread."""
+def is_worthwhile(context: Context, round_number: int) -> bool:
+    """Whether deltas are small enough to hold, and links or arithmetic nearly limit the period."""
+    latest = context.watch.progress.latest
+    period = latest.period if latest else None
+    fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
+    return fragment.is_quantized and period is not None and 2 * period.sized > period.even
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
-        self._task: asyncio.Future[Collector] | None = None
-        self._wanted = Flag()
 
-    def begin(self, round_number: int) -> None:
-        """Begin to collect the next round to be merged, if learners can be that far ahead."""
-        if self._context.run.in_flight >= IN_FLIGHT:
-            self._wanted.clear()
-            self._context.watch.seek("prefetcher", round_number)
-            self._task = asyncio.ensure_future(self._collect(round_number))
+async def prefetch(context: Context, round_number: int) -> list[Payload | None]:
+    """Download as many of a round's stored deltas as the closer keeps in memory.
 
-    async def collector_of(self, round_number: int) -> Collector:
-        """The next round's collector, once the downloads under way have ended."""
-        self._wanted.set()
-        if self._task is None:
-            return Collector(self._context, round_number)
-        collector = await self._task
-        self.abandon()
-        return collector
+    The exchange finds them again while the result is held. The round's ``Collector`` repeats and
+    reports whatever fails here.
+    """
+    snapshots = context.watch.snapshots
+    fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
+    fp32_bytes = 4 * sum(spec.count for spec in fragment.specs)
+    in_memory, _ = deltas_in_memory(fragment.delta.nbytes, fp32_bytes)
 
-    def abandon(self) -> asyncio.Future[Collector] | None:
-        """Forget the round. Return its task, which the caller must end."""
-        self._context.watch.seek("prefetcher", None)
-        task = self._task
-        self._task = None
-        return task
+    async def fetch(raw: bytes) -> Payload | None:
+        with suppress(GradientMailError):
+            ref = SnapshotRecord.from_bytes(raw).payload
+            return await context.exchange.fetch(ref, fragment.delta)
+        return None
 
-    async def _collect(self, round_number: int) -> Collector:
-        collector = Collector(self._context, round_number)
-        while not self._wanted.is_set():
-            changed = self._context.watch.changed.next
-            if not await collector.take_new():
-                await wait_any(changed, self._wanted)
-        return collector
+    with suppress(GradientMailError):
+        await snapshots.ask_for_all(round_number)
+    found = sorted(snapshots.of(round_number).items())
+    return await all_ended(fetch(raw) for _, raw in found[:in_memory])

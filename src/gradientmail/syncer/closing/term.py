@@ -13,6 +13,8 @@ from typing import NamedTuple
 from gradientmail.clock import Flag
 from gradientmail.events import Contribution, RoundCommitted, RoundSuperseded
 from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.sealing import Payload
+from gradientmail.syncer.closing import prefetching
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.committing import (
     CollectedRound,
@@ -24,7 +26,6 @@ from gradientmail.syncer.closing.committing import (
 from gradientmail.syncer.closing.election import Election
 from gradientmail.syncer.closing.full_versions import FullVersionUploader
 from gradientmail.syncer.closing.outer_state import OuterStateCache
-from gradientmail.syncer.closing.prefetching import Prefetcher
 from gradientmail.syncer.closing.succession import Succession
 from gradientmail.syncer.closing.sweeping import Sweeper
 from gradientmail.syncer.closing.waiting import SnapshotWaiter
@@ -95,7 +96,8 @@ class Term:
             stopping=parts.stopping,
             first_round=parts.first_round,
         )
-        self._prefetcher = Prefetcher(context)
+        self._prefetching: asyncio.Future[list[Payload | None]] | None = None
+        """Downloads and holds deltas of the next round to be merged."""
         self._ahead: asyncio.Future[_Merged | None] | None = None
         """Collects and merges the next round while a commit is uploaded."""
         self._handover: tuple[str, CollectedRound] | None = None
@@ -117,9 +119,9 @@ class Term:
         if self._own_deltas.may_keep:
             self._own_deltas.may_keep = False
             self._watch.changed.set()
-        ahead = self._ahead
+        tasks = [task for task in (self._ahead, self._prefetching) if task is not None]
         self._ahead = None
-        tasks = [task for task in (ahead, self._prefetcher.abandon()) if task is not None]
+        self._prefetching = None
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -152,9 +154,11 @@ class Term:
     async def _merge(self, round_number: int) -> _Merged | None:
         """Collect and merge a round; None if another node has committed it, or this one stops."""
         context = self._context
-        collector = await self._prefetcher.collector_of(round_number)
+        collector = Collector(context, round_number)
         loading = asyncio.ensure_future(self._parts.outer_state.read(round_number))
         try:
+            if self._prefetching is not None:
+                await self._prefetching
             waited = await self._waiter.collect(collector)
             if waited is None or not await loading:
                 return None
@@ -162,7 +166,11 @@ class Term:
             loading.cancel()
             await asyncio.gather(loading, return_exceptions=True)
             del loading  # break the cycle from its error to this frame, which keeps deltas alive
-        self._prefetcher.begin(round_number + 1)
+        self._prefetching = None
+        if prefetching.is_worthwhile(context, round_number + 1):
+            self._prefetching = asyncio.ensure_future(
+                prefetching.prefetch(context, round_number + 1)
+            )
         began = context.clock.now()
         fragment = collector.fragment.index
         mean = takes_mean(context, collector)

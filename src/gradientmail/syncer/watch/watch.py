@@ -35,8 +35,8 @@ HURRIED_POLLS = 4
 LISTING_SHARE = 0.1
 """The closer spends at most this share of its time on looking for new learners."""
 
-type Seeker = Literal["learner", "closer", "next round", "prefetcher"]
-"""Who wants a round's snapshots. The closer collects later rounds' while it merges and commits."""
+type Seeker = Literal["learner", "closer", "next round"]
+"""Who wants a round's snapshots. The closer collects the next round's while it commits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,8 +218,7 @@ class Watch:
         return closing if closing > self.poll else 0.0
 
     def _is_closing(self, round_number: int) -> bool:
-        closing = (sought for seeker, sought in self._sought.items() if seeker != "learner")
-        return round_number in closing
+        return round_number in (self._sought.get("closer"), self._sought.get("next round"))
 
     async def _poll(self) -> None:
         was_blocked = self.progress.blocked is not None
