@@ -247,7 +247,7 @@ def test_the_period_weighs_copies_against_the_gain_of_more_periods():
     (node,) = fleet.nodes
     node.posted = lambda _: setattr(node, "busy", node.busy + 2)
     last = fleet.run(300)[-1]
-    assert period_limit(last) == "n0's copies"
+    assert period_limit(last) == "n0's overhead"
     # A step takes 1.25 s with its share of the copies.
     assert last.period.even == pytest.approx((2 * 4 * 2 * 1.25 * 1500 / 24) ** 0.5, rel=0.1)
 

@@ -279,7 +279,12 @@ def _delay(traffic: Traffic, closing: Sequence[Limit], learning: Sequence[Limit]
     for limit in learning:
         if limit.cause in BY_SIZE and limit.node not in closers:
             followers[limit.node] += limit.seconds
-    of_closer = sum(limit.seconds for limit in closing if limit.cause in BY_SIZE)
+    # The closer's own delta goes up beside those of the followers.
+    commits_share = (
+        1.0 if traffic.keeps_delta else traffic.stored / (traffic.stored + traffic.deltas)
+    )
+    shares = {"uplink": commits_share, "downlink": 1.0, "arithmetic": 1.0}
+    of_closer = sum(shares.get(limit.cause, 0.0) * limit.seconds for limit in closing)
     in_turn = (of_closer + max(followers.values(), default=0.0)) / traffic.room
     polls = max(limit.seconds for limit in (*closing, *learning) if limit.cause == "polls")
     return in_turn / traffic.fragments + DELAY_POLLS * polls / traffic.polls
