@@ -10,6 +10,7 @@ import pytest
 from tests.syncer.worlds import World, happened
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.data.departed import cursors_at
 from gradientmail.data.grant_queue import PATIENCE_SECONDS, Source
 from gradientmail.data.order import shuffled
 from gradientmail.events import CursorDamaged, TaskFailed, TrainsWithout
@@ -18,6 +19,7 @@ from gradientmail.exchange.cursors import RETAINED, read_cursor
 from gradientmail.testing.faults import FaultyMailbox
 from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.verification.reading import reading_exchange
 
 NAME = "0" * 32
 LINK = Connection(latency_seconds=0.02, jitter_seconds=0.02)
@@ -290,6 +292,39 @@ def test_a_damaged_record_is_reported_and_costs_only_repeats(damage):
     covered, repeats = (fleet := Fleet(2000, total_samples=2200)).run(story)
     assert (covered, repeats < 0.12) == (1, True)
     assert any(happened(one.node, CursorDamaged) for one in fleet.loops)
+
+
+@pytest.mark.parametrize("keep_every", [None, 12])
+@pytest.mark.one_case
+def test_past_cursors_are_swept_and_every_fork_begins_where_it_would_have(keep_every, monkeypatch):
+    monkeypatch.setattr("gradientmail.data.account.GRANT_ROUNDS", 2)  # a record in every period
+
+    async def story():
+        fleet.start("a")
+        sleeper = fleet.start("b")
+        await asyncio.sleep(25)
+        await sleeper.pause(40)
+
+    async def cursors_of_forks():
+        exchange = reading_exchange(archive)
+        return [await cursors_at(exchange, 2, number, pytest.fail) for number in fork_rounds]
+
+    fleet = Fleet(1600, sync_every=4, fragments=2, keep_every=keep_every)
+    fleet.run(story)
+    archive = fleet.world.archive
+    last = archive.rounds() - 1
+    kept_rounds = fleet.loops[0].node.node.context.run.kept_rounds(last)
+    fork_rounds = [-1, *kept_rounds, last - 2, last - 1, last]
+    written = {key for key in archive.ever if "/past/" in key}
+    swept = written - set(archive.now())
+    assert len(kept_rounds) >= 3
+    assert len(written - swept) <= len(fork_rounds) + RETAINED < len(swept)
+
+    after_sweeps = run_virtual(cursors_of_forks)
+    for key in swept:
+        archive.plant(key, archive.ever[key][0])
+    assert after_sweeps == run_virtual(cursors_of_forks)
+    assert all(NAME in cursors for cursors in after_sweeps[1:])
 
 
 @pytest.mark.parametrize(

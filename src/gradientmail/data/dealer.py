@@ -175,8 +175,13 @@ class Dealer:
             account.receive(claimed)
             if not account.held:
                 self._accounts.remove(account)
-            await account.chain.sweep(cursor)
+            await account.chain.sweep(cursor, self._fork_rounds())
         return is_written
+
+    def _fork_rounds(self) -> list[int]:
+        """The rounds of the initial model and the kept ones, and that of two periods ago."""
+        last = self._context.watch.next_round - 1
+        return [-1, *self._context.run.kept_rounds(last), last - 2 * self._fragments]
 
     def _changed(self, cursor: Cursor, account: Account, wanted: int) -> tuple[Spans, Cursor]:
         """The claimed positions, and the next record. It claims before it returns anything."""

@@ -2,9 +2,13 @@
 
 The newest record holds the whole state. To change it, a node creates the next one. A node that has
 slept may create a swept key again. No listing takes that for the newest, so it costs only repeats.
+
+Only forks read the *past* records, which are copies of the chain's last one in each period. A copy
+stays as long as the run keeps a model that it belongs to.
 """
 
-from collections.abc import Callable
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -25,6 +29,8 @@ from gradientmail.mailbox.base import Mailbox, get_at_most
 
 RETAINED = 8
 """A sweep leaves so many records, so that older ones can stand in for a damaged one."""
+MOST_SWEPT = 100
+"""A sweep deletes at most so many past records, since the node's next claim waits for it."""
 
 type Span = tuple[int, int]
 """The positions from the first number up to the second, which is not among them."""
@@ -95,14 +101,12 @@ class Chain:
         self._fragments = fragments
         self._numbers: list[int] = []
         self._previous: Cursor | None = None
+        self._past: list[int] = []
+        """The rounds of the past records that the last sweep has left."""
 
     async def newest(self, on_damage: Callable[[ProtocolError], None]) -> Cursor | None:
         """The newest sound record; None if there is none."""
-        # A bucket with versions lists deleted keys slowly, so begin near the end.
-        oldest = min(self._numbers, default=0)
-        after = layout.cursor_key(self._name, oldest - 1) if oldest else ""
-        keys = await self._mailbox.list(layout.cursor_prefix(self._name), after=after)
-        self._numbers = [found[2] for found in map(layout.parse_cursor_key, keys) if found]
+        self._numbers = await self._list("chain", min(self._numbers, default=0))
         self._previous = None
         for index in reversed(self._numbers):
             try:
@@ -124,8 +128,11 @@ class Chain:
         except ProtocolError:
             return False
 
-    async def sweep(self, appended: Cursor) -> None:
-        """Delete old records. The last one of each period is copied first, for forks."""
+    async def sweep(self, appended: Cursor, fork_rounds: Sequence[int]) -> None:
+        """Copy the last record of a period that has ended, and delete old records and copies.
+
+        A fork may begin after any of ``fork_rounds``, or after any round later than those.
+        """
         previous = self._previous
         fragments = self._fragments
         if previous and previous.round // fragments < appended.round // fragments:
@@ -134,3 +141,21 @@ class Chain:
         if len(self._numbers) >= 2 * RETAINED:
             old = self._numbers[:-RETAINED]
             await self._mailbox.delete([layout.cursor_key(self._name, index) for index in old])
+            await self._sweep_past(fork_rounds)
+
+    async def _sweep_past(self, fork_rounds: Sequence[int]) -> None:
+        past = self._past + await self._list("past", max(self._past, default=-1) + 1)
+        # A fork reads the newest copy that was written before the next round had closed.
+        needed = {bisect_right(past, fork_round + 1) - 1 for fork_round in fork_rounds}
+        stale = [past[index] for index in range(max(needed)) if index not in needed][:MOST_SWEPT]
+        if stale:
+            await self._mailbox.delete(
+                [layout.cursor_key(self._name, round_number, "past") for round_number in stale]
+            )
+        self._past = sorted(set(past).difference(stale))
+
+    async def _list(self, kind: str, first: int) -> list[int]:
+        """The records' numbers from ``first`` on. A versioned bucket lists deleted keys slowly."""
+        after = layout.cursor_key(self._name, first - 1, kind) if first else ""
+        keys = await self._mailbox.list(layout.cursor_prefix(self._name, kind), after=after)
+        return [found[2] for found in map(layout.parse_cursor_key, keys) if found]

@@ -280,14 +280,14 @@ def catalog_key(slot: int) -> str:
     return f"{CATALOG}{slot:04d}.json"
 
 
-def cursor_prefix(name: str) -> str:
-    """The prefix of the chain of the data set ``name``."""
-    return f"{CURSORS}{name}/chain/"
+def cursor_prefix(name: str, kind: str = "chain") -> str:
+    """The prefix of the ``"chain"`` of the data set ``name``, or of its ``"past"`` records."""
+    return f"{CURSORS}{name}/{kind}/"
 
 
 def cursor_key(name: str, number: int, kind: str = "chain") -> str:
     """The key of a record in the ``"chain"``, or of a ``"past"`` one from round ``number``."""
-    return f"{CURSORS}{name}/{kind}/{number:010d}.json"
+    return f"{cursor_prefix(name, kind)}{number:010d}.json"
 
 
 def parse_cursor_key(key: str) -> tuple[str, str, int] | None:
