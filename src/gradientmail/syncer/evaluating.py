@@ -17,6 +17,10 @@ from gradientmail.syncer.context import Context
 
 PAUSE_POLLS = 60
 """A node waits so many polls after each batch, so that frequent evaluations add few requests."""
+PAUSE_SHARE = 0.1
+PAUSE_SECONDS = 60.0
+"""Each batch leaves a file. So with quick polls, the pause is ``PAUSE_SHARE`` of the node's time in
+the run, until it is this long."""
 
 
 class Evaluations:
@@ -69,6 +73,7 @@ class Evaluations:
         """Work until the node leaves. If the store refuses a batch, report that and drop it."""
         context = self._context
         log = EvaluationLog(context.exchange.mailbox, context.exchange.run_id)
+        began = context.clock.now()
         while True:
             await wait_any(self._added, self._leaving)
             batch = list(self._waiting)
@@ -82,5 +87,6 @@ class Evaluations:
                 context.announce(
                     TaskFailed(task="evaluation", error=in_words(error), repeated=False)
                 )
-            pause = PAUSE_POLLS * context.settings.steady_poll
-            await wait_or_sleep(context.clock, pause, self._leaving)
+            for_requests = PAUSE_POLLS * context.settings.steady_poll
+            for_files = min(PAUSE_SHARE * (context.clock.now() - began), PAUSE_SECONDS)
+            await wait_or_sleep(context.clock, max(for_requests, for_files), self._leaving)
