@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -187,8 +186,8 @@ def test_no_thread_is_left_behind_by_one_session_after_another() -> None:
 
     if not Path("/proc/self/task").exists():
         pytest.skip("counts threads in /proc")
-    session()
-    settle()
+    with no_threads_left():
+        session()
     before = count()
     for _ in range(4):
         session()
@@ -196,10 +195,3 @@ def test_no_thread_is_left_behind_by_one_session_after_another() -> None:
     while count() > before:  # what has ended for Python, the system may still show for a moment
         assert time.monotonic() < ends, f"{count()} threads, {before} before"
         time.sleep(0.02)
-
-
-def settle() -> None:
-    """Wait for the threads of sessions to end."""
-    for thread in threading.enumerate():
-        if thread.name.startswith("gradientmail-"):
-            thread.join(60)
