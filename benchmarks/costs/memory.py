@@ -3,12 +3,14 @@
     uv run benchmarks/costs/memory.py                            # 0.25, 1 and 4 billion parameters
     uv run benchmarks/costs/memory.py --billions 0.25 --nodes 3  # a closer and two followers
     uv run benchmarks/costs/memory.py --billions 1 --scratch none
+    uv run benchmarks/costs/memory.py --billions 0.25 --auto --embedding 0.6
 
 Each node is a process that trains until every fragment has been committed. Memory is the peak of
 its anonymous and shared pages, which the system cannot drop, from before joining to after leaving.
 """
 
 import argparse
+import math
 import multiprocessing
 import statistics
 import tempfile
@@ -26,7 +28,17 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.syncer.scratch.mapped_files import is_mapped
 
 GIB = 2**30
-KINDS = ("model", "anchors", "outer state", "on its way", "peak", "estimate", "in files")
+WIDTH = 1024
+KINDS = (
+    "model",
+    "anchors",
+    "outer state",
+    "on its way",
+    "peak",
+    "estimate",
+    "in files",
+    "fragment",
+)
 
 
 class RecordsOnly(gm.FilesystemMailbox):
@@ -48,12 +60,20 @@ def size(payloads: Iterable[Payload], *, mapped: bool) -> int:
     return sum(one.buffer.nbytes for one in payloads if is_mapped(one.buffer) == mapped)
 
 
+def model_of(parameters: float, layers: int, embedding_share: float) -> torch.nn.ParameterList:
+    """Make so many equal matrices, and an embedding that has its share of all ``parameters``."""
+    shares = [(1 - embedding_share) / layers] * layers
+    if embedding_share:
+        shares.append(embedding_share)
+    rows = (math.ceil(share * parameters / WIDTH) for share in shares)
+    return torch.nn.ParameterList(torch.ones(count, WIDTH, dtype=torch.bfloat16) for count in rows)
+
+
 def node(options: argparse.Namespace, billions: float, folder: str, rank: int) -> dict[str, float]:
     """Train one node; its figures by name."""
     torch.set_num_threads(1)
-    tensors = 4 * options.fragments
-    count = round(billions * 1e9 / tensors)
-    model = torch.nn.ParameterList(torch.ones(count, dtype=torch.bfloat16) for _ in range(tensors))
+    model = model_of(billions * 1e9, 4 * options.fragments, options.embedding)
+    make_options = gm.DiLoCo.auto if options.auto else gm.DiLoCo
     samples, events, waited = [resident()], [], 0.0
 
     def sample() -> None:
@@ -65,8 +85,12 @@ def node(options: argparse.Namespace, billions: float, folder: str, rank: int) -
     with gm.Session(
         model,
         folder if options.nodes > 1 or options.store else RecordsOnly(folder),
-        algorithm=gm.DiLoCo(
-            5 * options.fragments, options.fragments, quorum_size=options.nodes, sync_warmup=0
+        algorithm=make_options(
+            sync_every=5 * options.fragments,
+            fragments=options.fragments,
+            quorum_size=options.nodes,
+            sync_warmup=0,
+            cut_tensors=False if options.uncut else None,
         ),
         poll_interval=0.5,
         scratch=None if options.scratch == "none" else options.scratch,
@@ -74,7 +98,7 @@ def node(options: argparse.Namespace, billions: float, folder: str, rank: int) -
     ) as session:
         while session.rounds_seen < options.fragments + options.more_rounds - 1:
             for parameter in model:
-                parameter.data[rank] += 0.125
+                parameter.data[:, rank] += 0.125
             time.sleep(options.step_seconds)
             began = time.perf_counter()
             session.step(samples=1)
@@ -83,12 +107,14 @@ def node(options: argparse.Namespace, billions: float, folder: str, rank: int) -
         outer = list(session._member.node.closer._parts.outer_state._outers.values())  # noqa: SLF001
         kept = {"anchors": size(anchors, mapped=False), "outer state": size(outer, mapped=False)}
         in_files = size(anchors + outer, mapped=True)
+        largest_fragment = max(anchor.buffer.nbytes for anchor in anchors)
         del anchors, outer
     commits = [one.sync_seconds for one in events if isinstance(one, gm.events.RoundCommitted)]
     plan = next(one for one in events if isinstance(one, gm.events.MemoryPlanned))
     peak = max(samples) - samples[0]
     return kept | {
-        "model": 2 * count * tensors,
+        "model": sum(parameter.nbytes for parameter in model),
+        "fragment": largest_fragment,
         "on its way": peak - sum(kept.values()),
         "peak": peak,
         "estimate": plan.closer_bytes if commits else plan.follower_bytes,
@@ -109,6 +135,9 @@ def main() -> None:
     parser.add_argument("--step-seconds", type=float, default=0.05, help="a round has five steps")
     parser.add_argument("--scratch", default="auto", help="a folder, auto, or none")
     parser.add_argument("--store", action="store_true", help="store the payloads of a lone node")
+    parser.add_argument("--auto", action="store_true", help="a run of DiLoCo.auto")
+    parser.add_argument("--embedding", type=float, default=0.0, help="its share of the model")
+    parser.add_argument("--uncut", action="store_true", help="leave the embedding whole")
     options = parser.parse_args()
     heads = ("billions", "closed", *KINDS, "peak/model", "s a commit", "s in step")
     print(

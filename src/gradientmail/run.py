@@ -1,16 +1,16 @@
 """The constants of a run: its schema, its fragments, its options, and every payload's layout."""
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from functools import cached_property
 
 from gradientmail.algorithm import history, rules
 from gradientmail.algorithm.commit_storage import ThinCommits, WholeCommits
+from gradientmail.algorithm.cutting import fragment_specs
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.algorithm.merge import Merge, contribution_weight
 from gradientmail.algorithm.merge_rules import rule_of_round
 from gradientmail.algorithm.outer import FragmentState, OuterStep
-from gradientmail.algorithm.partition import partition
 from gradientmail.algorithm.precision import (
     QUANTIZED,
     Encoded,
@@ -31,6 +31,7 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.runtime.buffers import Take
 from gradientmail.runtime.pool import each_tensor
 from gradientmail.schema import Schema, TensorSpec, schema_differences, schema_digest
+from gradientmail.slices import whole_of
 from gradientmail.timing.adaptive import AdaptivePolicy
 from gradientmail.timing.fixed import FixedPolicy
 from gradientmail.timing.policy import TimingPolicy
@@ -92,7 +93,10 @@ class Run:
         self.in_flight = min(algorithm.in_flight, len(manifest.plan))
         """The most rounds that a learner may have in flight. A fragment cannot be in flight twice:
         its first commit would outdate the second delta."""
-        self.schema = manifest.schema
+        self.schema = manifest.model_schema
+        """The model's whole tensors."""
+        self.specs = {spec.name: spec for spec in manifest.specs}
+        """The tensors and slices of all fragments, by name."""
         self.averaged = frozenset(manifest.averaged)
         """The tensors that are buffers. A commit sets them to their weighted mean."""
         self.digest = schema_digest(manifest.schema)
@@ -100,7 +104,7 @@ class Run:
         """The buffers that ``delta_dtype`` and ``commit_dtype`` do not apply to."""
         specs = tuple(
             ExactSpec(spec.name, spec.dtype, spec.shape) if spec.name in self.exact else spec
-            for spec in manifest.schema
+            for spec in self.specs.values()
         )
         self.fragments = fragments_of(specs, manifest.plan, algorithm)
         self.always_parallel = frozenset(
@@ -229,15 +233,21 @@ class Run:
         weight = contribution_weight(tokens, steps)
         return float(tokens) if weight and self.algorithm.weights == "samples" else weight
 
+    def tensors_of(self, names: Iterable[str]) -> set[str]:
+        """Return the names that these tensors and slices have in the model."""
+        return {whole_of(self.specs[name]).name for name in names}
+
     def trained(self, fragment: Fragment) -> list[TensorSpec]:
         """The fragment's tensors without the averaged buffers."""
         return [spec for spec in fragment.specs if spec.name not in self.averaged]
 
 
-def planned(schema: Schema, algorithm: DiLoCo) -> tuple[Fragment, ...]:
+def planned(
+    schema: Schema, algorithm: DiLoCo, buffers: Container[str] = ()
+) -> tuple[Fragment, ...]:
     """The fragments that a new run with this schema and these options would have."""
-    plan = partition(schema, algorithm.partition, algorithm.fragments)
-    return fragments_of(schema, plan, algorithm)
+    plan = fragment_specs(schema, algorithm, buffers)
+    return tuple(Fragment(index, specs, algorithm) for index, specs in enumerate(plan))
 
 
 def read_run(manifest: Manifest) -> Run:

@@ -36,6 +36,7 @@ DEFAULTS: dict[str, Any] = {
     "total_samples": None,
     "adaptive": False,
     "automatic": None,
+    "cut_tensors": None,
 }
 
 NO_COUNTS: list[Any] = [0, -1, True, False, 1.0, 2.5, "3", math.nan, math.inf, [], 2**53 + 1]
@@ -69,6 +70,7 @@ BAD: dict[str, list[Any]] = {
     "guard": [0, None],
     "adaptive": [1, "yes"],
     "automatic": [True, "fragments"],
+    "cut_tensors": ["yes"],
     "total_samples": [0, 1.5],
     "flush_on_close": [None, 0, 1, "yes", math.nan],
     "momentum_warmup": [x for x in NO_COUNTS if x is False or x != 0],

@@ -3,6 +3,7 @@
 import pickle
 import signal
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 
 import equinox as eqx
@@ -89,13 +90,14 @@ PLACED = {
 
 
 @pytest.mark.parametrize("kind", PLACED)
-def test_commits_never_recompile_a_step_that_donates(kind):
+@pytest.mark.parametrize("cut", [False, True])
+def test_commits_never_recompile_a_step_that_donates(kind, cut):
     step = jax.jit(lambda tree: jax.tree.map(lambda x: 0.9 * x + 0.1, tree), donate_argnums=0)
     params = PLACED[kind]()
     with jax.set_mesh(params["w"].sharding.mesh) if kind == "in a mesh" else nullcontext():
         tree = gm.Tree(step(step(params)))
         compiled = step._cache_size()
-        with gm.Session(tree, "run", algorithm=QUICK) as session:
+        with gm.Session(tree, "run", algorithm=replace(QUICK, cut_tensors=cut)) as session:
             for _ in range(40):
                 tree.value = step(tree.value)
                 session.step(samples=1, loss=tree.value["b"])
@@ -104,6 +106,24 @@ def test_commits_never_recompile_a_step_that_donates(kind):
     other = gm.Tree(PLACED[kind]())
     assert gm.align(other, "run") == session.rounds_seen > 10
     assert same(leaves(other), leaves(tree))
+
+
+@pytest.mark.parametrize("axes", [P("x"), P(None, "y"), P("x", "y"), P(("x", "y"))])
+def test_a_slice_may_end_inside_a_shard(axes):
+    mesh = jax.make_mesh((2, 2), ("x", "y"), axis_types=(AxisType.Explicit,) * 2)
+    values = np.arange(48, dtype=np.float32).reshape(12, 4)
+    tree = gm.Tree({"w": jax.device_put(values.copy(), NamedSharding(mesh, axes))})
+    rows = np.zeros((7, 4), np.float32)
+    with jax.set_mesh(mesh):
+        parameters = JaxBackend().bind(tree)
+        wait_for_copy = parameters.capture({"w[1:8]": rows})
+        old = tree.value["w"]
+        parameters.carry_over({"w[1:8]": -values[1:8]}, {"w[1:8]": values[1:8] - 2}, 0.5)
+        old.delete()  # as a step that donates it would
+        wait_for_copy()
+    assert np.array_equal(rows, values[1:8])
+    values[1:8] = 1 - rows
+    assert np.array_equal(tree.value["w"], values)
 
 
 def test_queued_steps_do_not_count_as_the_cost_of_copies(monkeypatch):

@@ -1,14 +1,19 @@
 """What a run of ``DiLoCo.auto`` chooses when it is created: its formats and its fragments."""
 
 import math
+from collections.abc import Container
 from dataclasses import replace
 from typing import Any
 
+from gradientmail.algorithm.cutting import needs_cut
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
+from gradientmail.algorithm.partition import ByBytes
 from gradientmail.schema import Schema
 
 ROUNDED_FROM = 16 * 2**20
 """From this many bytes of parameters on, deltas have 4 bits and commits are thin."""
+CUT_FROM = 16 * 2**20
+"""From this many bytes of parameters on, large tensors are cut. Below, polls set a round's time."""
 THIN: dict[str, Any] = {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 32}
 IN_FLIGHT = 3
 """With so many rounds in flight, a thin run keeps its links busy: a delta goes up, the one before
@@ -18,9 +23,21 @@ MOST_FRAGMENTS = 24
 commits less late, but each round takes its polls."""
 
 
-def for_schema(options: DiLoCo, schema: Schema) -> DiLoCo:
-    """Return the options of a new run of a model with this schema."""
-    return for_size(options, nbytes=sum(spec.nbytes for spec in schema), tensors=len(schema))
+def for_schema(options: DiLoCo, schema: Schema, buffers: Container[str] = ()) -> DiLoCo:
+    """Return the options of a new run of a model with this schema.
+
+    ``cut_tensors`` is set only if a tensor is cut, so that older nodes can join any other run.
+    """
+    nbytes = sum(spec.nbytes for spec in schema)
+    may_cut = options.cut_tensors
+    if may_cut is None and options.automatic is not None:
+        may_cut = nbytes >= CUT_FROM and isinstance(options.partition, ByBytes)
+    if may_cut:
+        rows = sum(spec.shape[0] if spec.count > 1 else 1 for spec in schema)
+        cut = for_size(replace(options, cut_tensors=True), nbytes=nbytes, tensors=rows)
+        if needs_cut(schema, cut, buffers):
+            return cut
+    return for_size(replace(options, cut_tensors=None), nbytes=nbytes, tensors=len(schema))
 
 
 def for_size(options: DiLoCo, *, nbytes: float, tensors: int) -> DiLoCo:

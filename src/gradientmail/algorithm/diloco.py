@@ -94,6 +94,9 @@ class DiLoCo:
     adaptive: whether the run chooses its period as its links and machines need. A ``sync_every``
         that you pass is then the shortest period.
     automatic: the options that are left to the run. Only ``DiLoCo.auto`` sets it.
+    cut_tensors: whether a new run may cut its largest tensors by rows, so that its fragments are
+        about equal. Default: only with ``DiLoCo.auto`` and ``ByBytes``, from 16 MiB of parameters
+        on. A node that joins follows the run.
     """
 
     sync_every: _FilledInt = _UNSET
@@ -119,6 +122,7 @@ class DiLoCo:
     total_samples: int | None = None
     adaptive: bool = False
     automatic: tuple[str, ...] | None = None
+    cut_tensors: bool | None = None
 
     __setstate__ = set_fields
 
@@ -231,7 +235,7 @@ class DiLoCo:
 
     def _left_to_run(self) -> set[str]:
         """Return the options for which a node with these options accepts any run's value."""
-        names = {"automatic", *(self.automatic or ())}
+        names = {"automatic", "cut_tensors", *(self.automatic or ())}
         names.update(name for name in DEFAULT_WARMUPS if getattr(self, name) is None)
         if self.automatic is not None:
             unlisted = _DEFAULTS.keys() - _LISTED_AS_AUTOMATIC
@@ -267,6 +271,7 @@ _CHECKS: dict[str, checks.OptionCheck] = {
     "total_samples": checks.count(least=1, optional=True),
     "adaptive": checks.flag,
     "automatic": checks.option_names,
+    "cut_tensors": checks.optional_flag,
 }
 
 _DEFAULTS = {option.name: option.default for option in fields(DiLoCo)}

@@ -19,6 +19,7 @@ from gradientmail.algorithm import option_checks
 from gradientmail.algorithm.spectral import flatten
 from gradientmail.algorithm.tensor_deltas import NOISE, DeltaSum, TensorDeltas
 from gradientmail.backend.base import Combination
+from gradientmail.slices import whole_of
 
 EPSILON = 1e-12
 """The smallest norm that ``φ`` divides by."""
@@ -85,7 +86,7 @@ class Spectral:
         """Merge the deltas of one tensor."""
         direction = _mean_direction(deltas)
         if direction.buffer is not None and not _is_early_and_short(deltas):
-            flatten(direction.buffer, deltas.spec.shape, bound=deltas.learners)
+            flatten(direction.buffer, whole_of(deltas.spec).shape, bound=deltas.learners)
         return _at_mean_norm(direction, deltas)
 
 
@@ -101,7 +102,7 @@ class UnboundedSpectral:
         """Merge the deltas of one tensor."""
         direction = _mean_direction(deltas)
         if direction.buffer is not None:
-            flatten(direction.buffer, deltas.spec.shape, bound=math.inf)
+            flatten(direction.buffer, whole_of(deltas.spec).shape, bound=math.inf)
         return _at_mean_norm(direction, deltas)
 
 

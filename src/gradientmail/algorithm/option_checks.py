@@ -53,6 +53,11 @@ def positive(name: str, value: object) -> float:
     return number
 
 
+def optional_flag(name: str, value: object) -> bool | None:
+    """Accept None, and what ``flag`` accepts."""
+    return None if value is None else flag(name, value)
+
+
 def flag(name: str, value: object) -> bool:
     """Check for True or False."""
     if not isinstance(value, bool):

@@ -28,6 +28,7 @@ FEATURES = {
     "total_samples": "0.3.0",
     "adaptive": "0.3.0",
     "automatic": "0.3.0",
+    "cut_tensors": "0.6.0",
 }
 """The options that a node must know if a run uses them, and the release that added each."""
 

@@ -49,14 +49,18 @@ def matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
 
 
 def flatten(buffer: memoryview, shape: tuple[int, ...], bound: float = math.inf) -> None:
-    """Flatten the F32 tensor in ``buffer``, whose norm is 1 at most. A vector stays as it is."""
-    shape = matrix_shape(shape)
-    short, long = sorted(shape)
-    if short < 2:
+    """Flatten the F32 tensor in ``buffer``, whose norm is 1 at most. A vector stays as it is.
+
+    ``buffer`` may hold only a slice of a tensor of this ``shape``. Its blocks then lie along the
+    same side as the whole tensor's, so that even a short slice of an embedding mixes no tokens.
+    """
+    height, width = matrix_shape(shape)
+    if min(height, width) < 2:
         return
     xp = _array_library()
-    matrix = xp.frombuffer(buffer, dtype=xp.float32).reshape(shape)
-    wide = matrix if len(matrix) == short else matrix.T
+    matrix = xp.frombuffer(buffer, dtype=xp.float32).reshape(-1, width)
+    wide = matrix if height <= width else matrix.T
+    short, long = wide.shape
 
     def flatten_stack(cut: tuple[slice, int]) -> None:
         rows, block_rows = cut

@@ -7,6 +7,7 @@ from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.chunks import Values, bfloat16, np, quiet
 from gradientmail.schema import TensorSpec
+from gradientmail.slices import locate
 
 type Arrays = Mapping[str, Array]
 
@@ -15,6 +16,8 @@ _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
 
 class AssignedParameters(Parameters):
     """A model's floating-point arrays. Each is trained, a buffer or frozen."""
+
+    takes_slices = True
 
     def __init__(
         self, arrays: Arrays, trained: Collection[str], buffers: Collection[str], *, averaged: bool
@@ -38,6 +41,12 @@ class AssignedParameters(Parameters):
     @abstractmethod
     def _to_numpy(self, array: Array) -> Values:
         """The values of one of the model's arrays."""
+
+    def _located(self, names: Collection[str]) -> list[tuple[str, Array, slice | None]]:
+        """List each name of a tensor or a slice with the model's whole array, and its rows."""
+        places = {name: locate(name, self._specs) for name in names}
+        arrays = self._read([tensor for tensor, _ in places.values()])
+        return [(name, arrays[tensor], rows) for name, (tensor, rows) in places.items()]
 
     def check(self) -> None:
         """Raise ``ValueError`` if the model has changed."""

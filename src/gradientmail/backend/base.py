@@ -45,6 +45,11 @@ class Parameters(ABC):
     """The names of the buffers in ``schema``. Buffers are averaged, not trained."""
     local_buffers: tuple[str, ...] = ()
     """Names of floating-point buffers that are saved in checkpoints but not exchanged."""
+    takes_slices: bool = False
+    """Whether the names of arrays may also be those of slices, which ``slices.locate`` resolves.
+
+    A call then reads or writes only those rows, and has at most one slice of a tensor. Otherwise
+    the model's own runs are not cut, and in another's each slice costs a copy of its tensor."""
 
     def check(self) -> None:  # noqa: B027 - optional if ``apply`` detects changes
         """Raise ``ValueError`` if the model's set of tensors has changed. Training thread."""

@@ -25,7 +25,9 @@ from gradientmail.backend.assigned import Arrays, AssignedParameters, spec_of
 from gradientmail.backend.base import Array
 from gradientmail.backend.numpy.backend import HostArithmetic
 from gradientmail.backend.numpy.chunks import Values, np
+from gradientmail.backend.pieces import Piece
 from gradientmail.backend.tree import Cell, Tree
+from gradientmail.slices import locate
 
 # Older versions have it in ``jax.core``.
 _trace_state = getattr(core, "get_opaque_trace_state", None) or jax.core.get_opaque_trace_state
@@ -159,30 +161,40 @@ class JaxParameters(AssignedParameters):
 
     def capture(self, arrays: Arrays) -> Callable[[], None]:
         """Copy the arrays on their devices; the returned function moves the copies to the host."""
-        held = jax.device_put(self._read(arrays), may_alias=False)
+        located = self._located(arrays)
+        whole = {name: array for name, array, rows in located if rows is None}
+        copies = jax.device_put(whole, may_alias=False)
+        held = [(arrays[name], copied) for name, copied in copies.items()]
+        for name, array, rows in located:
+            if rows is not None:
+                held += _copied_rows(array, rows, arrays[name])
 
         def copy() -> None:
-            for name in tuple(held):
-                np.copyto(arrays[name], held[name])
-                del held[name]
+            while held:
+                np.copyto(*held[-1])
+                del held[-1]
 
         return copy
 
     def _write(self, staged: Arrays, origin: Arrays, share: float) -> None:
         leaves = self._leaves()
         for name, values in staged.items():
-            old = self._array(leaves, name)
+            tensor, rows = locate(name, self._specs)
+            old = self._array(leaves, tensor)
             # An uncommitted array must stay on its device without being committed to it.
             sharding = old.sharding if old.committed else None
             with jax.default_device(next(iter(old.devices()))):
-                new = jax.device_put(values, sharding)
-                if name in origin:
-                    new = _moved(new, old, jax.device_put(origin[name], sharding), share)
+                if rows is not None:
+                    new = _with_rows(old, rows, values, origin.get(name), share)
+                else:
+                    new = jax.device_put(values, sharding)
+                    if name in origin:
+                        new = _moved(new, old, jax.device_put(origin[name], sharding), share)
                 if old.weak_type:
                     new = old.at[...].set(new)
                 new = jax.device_put(new, sharding)
-            self._written[name] = new
-            index = self._leaf_indices[name]
+            self._written[tensor] = new
+            index = self._leaf_indices[tensor]
             leaves[index] = _leaf_with(leaves[index], new)
         if self._module is None:
             self._cell.value = jax.tree.unflatten(self._structure, leaves)
@@ -220,6 +232,54 @@ class JaxParameters(AssignedParameters):
                 "session.step was called inside jit, scan or another transformation, where it "
                 "would run only once. Call it in the Python loop, after the compiled step"
             )
+
+
+# A slice need not divide evenly among the devices, so each works on its shard, outside any mesh.
+_NO_MESH = jax.sharding.Mesh(np.empty((), object), ())
+
+
+def _piece_of(shard: Any) -> Piece:
+    return Piece(tuple(side.start or 0 for side in shard.index), shard.data.shape)
+
+
+def _copied_rows(array: Array, rows: slice, host: Values) -> list[tuple[Values, Array]]:
+    """Copy these rows on their devices. Return each copy after its place in ``host``."""
+    copies = []
+    with jax.set_mesh(_NO_MESH):
+        for shard in array.addressable_shards:
+            piece = _piece_of(shard)
+            shared = piece.within(rows)
+            if shard.replica_id == 0 and 0 not in shared.shape:
+                copied = _rows(shard.data, piece.own_rows(rows).start, shared.shape[0])
+                copies.append((shared.of(host), copied))
+    return copies
+
+
+def _with_rows(
+    old: Array, rows: slice, committed: Values, origin: Values | None, share: float
+) -> Array:
+    """Return ``old`` with ``Θ + share·(θ − origin)`` in these rows; or Θ, without an origin."""
+    shards = []
+    with jax.set_mesh(_NO_MESH):
+        for shard in old.addressable_shards:
+            piece = _piece_of(shard)
+            shared = piece.within(rows)
+            own_origin = None if origin is None else shared.of(origin)
+            start = piece.own_rows(rows).start
+            shards.append(_updated(shard.data, start, shared.of(committed), own_origin, share))
+    if not old.committed:
+        return shards[0]
+    return jax.make_array_from_single_device_arrays(old.shape, old.sharding, shards)
+
+
+_rows = jax.jit(jax.lax.dynamic_slice_in_dim, static_argnums=2)
+
+
+@jax.jit
+def _updated(theta: Array, start: int, committed: Array, origin: Array, share: float) -> Array:
+    if origin is not None:
+        committed = _moved(committed, _rows(theta, start, len(committed)), origin, share)
+    return jax.lax.dynamic_update_slice_in_dim(theta, committed, start, axis=0)
 
 
 @jax.jit

@@ -107,8 +107,7 @@ class KerasParameters(AssignedParameters):
         return {name: self._weights[name] for name in names}
 
     def _to_numpy(self, array: Array) -> Values:
-        # An array of JAX keeps its host copy for as long as it lives, and a frozen one lives on.
-        return ops.convert_to_numpy(ops.copy(array.value) if _ON_JAX else array.value)
+        return _on_host(array.value)
 
     def check_step(self) -> None:
         """Raise ``ValueError`` if ``fit`` has replicated the model since the session began."""
@@ -121,8 +120,9 @@ class KerasParameters(AssignedParameters):
 
     def capture(self, arrays: Arrays) -> Callable[[], None]:
         """Copy the weights into ``arrays``. The copy is complete when this returns."""
-        for name, weight in self._read(arrays).items():
-            arrays[name][...] = weight.value.detach() if _ON_TORCH else self._to_numpy(weight)
+        for name, weight, rows in self._located(arrays):
+            values = _values(weight, rows)
+            arrays[name][...] = values if _ON_TORCH else _on_host(values)
         return lambda: None
 
     def stage(self, arrays: Arrays) -> Arrays:
@@ -130,11 +130,25 @@ class KerasParameters(AssignedParameters):
         return arrays if _ON_TORCH else super().stage(arrays)
 
     def _write(self, staged: Arrays, origin: Arrays, share: float) -> None:
-        for name, weight in self._read(staged).items():
+        for name, weight, rows in self._located(staged):
             new = staged[name]
             if name in origin:
-                new = _fp32(new) + share * (_fp32(weight.value) - _fp32(origin[name]))
-            weight.assign(ops.cast(ops.convert_to_tensor(new), weight.dtype))
+                new = _fp32(new) + share * (_fp32(_values(weight, rows)) - _fp32(origin[name]))
+            new = ops.cast(ops.convert_to_tensor(new), weight.dtype)
+            if rows is not None:
+                corner = [rows.start] + [0] * (len(weight.shape) - 1)
+                new = ops.slice_update(_values(weight, None), corner, new)
+            weight.assign(new)
+
+
+def _values(weight: Any, rows: slice | None) -> Array:
+    values = weight.value.detach() if _ON_TORCH else weight.value
+    return values if rows is None else values[rows]
+
+
+def _on_host(values: Array) -> Values:
+    # An array of JAX keeps its host copy for as long as it lives, and a frozen one lives on.
+    return ops.convert_to_numpy(ops.copy(values) if _ON_JAX else values)
 
 
 def _fp32(array: Array) -> Array:

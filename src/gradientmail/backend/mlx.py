@@ -20,6 +20,7 @@ from gradientmail.backend.numpy.backend import HostArithmetic
 from gradientmail.backend.numpy.chunks import np
 from gradientmail.errors import MissingExtra
 from gradientmail.schema import TensorSpec
+from gradientmail.slices import locate
 
 try:
     import mlx.core as mx
@@ -59,6 +60,8 @@ class MlxParameters(Parameters):
 
     A later ``freeze`` or ``unfreeze`` does not change which ones are exchanged.
     """
+
+    takes_slices = True
 
     def __init__(self, model: nn.Module) -> None:
         """Check the parameters. Raises ``ValueError`` if one cannot be exchanged."""
@@ -123,7 +126,7 @@ class MlxParameters(Parameters):
         """
         # `contiguous` does not copy a row-contiguous array. But it returns a new object, which a
         # later `+=` on the parameter does not change.
-        held = {name: mx.contiguous(self._leaf(name)) for name in arrays}
+        held = {name: mx.contiguous(self._values(name)) for name in arrays}
         _evaluate(list(held.values()))
 
         def copy() -> None:
@@ -142,7 +145,7 @@ class MlxParameters(Parameters):
 
     def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
         """Replace each parameter θ with ``mixing·θ + (1−mixing)·Θ``."""
-        old = {name: self._leaf(name) for name in staged}
+        old = {name: self._values(name) for name in staged}
         if mixing:
             staged = {name: _mixed(old[name], staged[name], mixing) for name in staged}
         self._put(staged)
@@ -151,7 +154,9 @@ class MlxParameters(Parameters):
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
     ) -> bool:
         """Replace each parameter θ with ``Θ + share·(θ − origin)``."""
-        new = {name: _moved(staged[name], self._leaf(name), origin[name], share) for name in staged}
+        new = {
+            name: _moved(staged[name], self._values(name), origin[name], share) for name in staged
+        }
         self._put(new)
         return True
 
@@ -170,7 +175,21 @@ class MlxParameters(Parameters):
         """Convert to a Python number now, since other threads must not compute in MLX."""
         return float(total)
 
-    def _put(self, new: Mapping[str, Any]) -> None:
+    def _values(self, name: str) -> Any:
+        """The current values of a parameter or of a slice."""
+        tensor, rows = locate(name, self._specs)
+        array = self._leaf(tensor)
+        return array if rows is None else array[rows]
+
+    def _put(self, written: Mapping[str, Any]) -> None:
+        new: dict[str, Any] = {}
+        for name, values in written.items():
+            tensor, rows = locate(name, self._specs)
+            if rows is None:
+                new[tensor] = values
+            else:
+                old = self._leaf(tensor)
+                new[tensor] = mx.concatenate([old[: rows.start], values, old[rows.stop :]])
         mx.async_eval(list(new.values()))  # another thread may read the model afterwards
         for name, array in new.items():
             *above, key = self._trainable[name]

@@ -110,7 +110,7 @@ def _without_like(manifest: Manifest, out: Path, folder: Path) -> Like:
     target.check_nothing_is_lost(manifest, replaced)
     statistics = of_kind(manifest.untrained, STATISTIC)
     warnings = [missing_statistics(statistics, "the export lacks")] if statistics else []
-    if has_lora(spec.name for spec in manifest.schema):
+    if has_lora(spec.name for spec in manifest.model_schema):
         warnings.append(f"the export is a bare adapter, which PEFT cannot load. {ADAPTER_FOLDER}")
     elif frozen := shown_names(untrained_of(manifest)):
         lack = f"the export lacks the untrained {frozen}"
@@ -152,11 +152,11 @@ async def _write(
     names_in_run = {exported: name for name, exported in like.names.items()}
     differing: list[str] = []
     with writing(files, {"format": "pt", "gradientmail.round": str(commits.round)}) as write:
-        await commits.read(lambda name, data: write(like.names.get(name, name), data))
+        await commits.read(lambda name, data, start: write(like.names.get(name, name), data, start))
         for saved in like.tensors:
             tensor = saved.tensor
             data = await asyncio.to_thread(saved.read)
-            write(tensor.name, data)
+            write(tensor.name, data, 0)
             if differs(names_in_run.get(tensor.name, ""), tensor, data, fingerprints):
                 differing.append(tensor.name)
     if differing:

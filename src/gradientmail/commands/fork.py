@@ -12,6 +12,7 @@ from itertools import batched
 from random import Random
 from typing import Any
 
+from gradientmail.algorithm.cutting import needs_cut
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge_rules import Spectral
 from gradientmail.clock import MonotonicClock
@@ -42,6 +43,8 @@ from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.urls import open_with_key
 from gradientmail.run import Fragment, Run, planned
+from gradientmail.schema import Schema
+from gradientmail.slices import byte_offset, stored_schema, whole_of
 from gradientmail.syncer.joining import find_manifest
 from gradientmail.verification.reading import memory, reading_exchange
 
@@ -80,7 +83,9 @@ async def run(arguments: argparse.Namespace) -> int:
     source = await open_exchange(arguments.url)
     old = await find_run(source, arguments.url)
     options = _changed(old.algorithm, dict(arguments.set))
-    fragments = planned(old.schema, options)
+    if not needs_cut(old.schema, options, old.averaged):
+        options = replace(options, cut_tensors=None)
+    fragments = planned(old.schema, options, old.averaged)
     commits = CommittedModel(source, old, arguments.round)
     await commits.find()
     commits.go_back()
@@ -101,6 +106,7 @@ async def run(arguments: argparse.Namespace) -> int:
             await _copy_cursors(source, target, old, parent.round)
             manifest = replace(
                 old.manifest,
+                schema=stored_schema(spec for fragment in fragments for spec in fragment.specs),
                 plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in fragments),
                 algorithm=options.to_json(has_buffers=bool(old.averaged)),
                 init=tuple(ref for _, ref in sorted(refs.items())),
@@ -145,7 +151,9 @@ async def _copy(
     """Store the initial parameters of each new fragment. ``refs`` gets each before its upload."""
     old_slots = [fragment.theta.slots for fragment in old.fragments]
     is_cut_alike = old_slots == [fragment.theta.slots for fragment in new]
-    buffers = _same_fragments(commits) if is_cut_alike else _other_fragments(commits, new)
+    buffers = (
+        _same_fragments(commits) if is_cut_alike else _other_fragments(commits, old.schema, new)
+    )
     async with aclosing(buffers):
         async for fragment, buffer in buffers:
             key_of = partial(layout.init_blob_key, fragment.index)
@@ -204,20 +212,25 @@ async def _same_fragments(commits: CommittedModel) -> AsyncGenerator[tuple[Fragm
 
 
 async def _other_fragments(
-    commits: CommittedModel, new: Sequence[Fragment]
+    commits: CommittedModel, schema: Schema, new: Sequence[Fragment]
 ) -> AsyncGenerator[tuple[Fragment, memoryview]]:
     """Yield the ``new`` fragments by way of a temporary file, since each may need all old ones."""
+    places: dict[str, int] = {}
+    end = 0
+    for spec in schema:
+        places[spec.name] = end
+        end += spec.nbytes
     with tempfile.TemporaryFile() as file:
-        places: dict[str, int] = {}
         async for old, payload in commits.fragments():
             for spec in old.specs:
-                places[spec.name] = file.tell()
+                file.seek(places[whole_of(spec).name] + byte_offset(spec))
                 file.write(payload.data(spec.name))
             del payload
         for fragment in new:
             buffer = fragment.theta.blank(memory)
-            for name, slot in fragment.theta.slots.items():
-                file.seek(places[name])
+            for spec in fragment.specs:
+                slot = fragment.theta.slots[spec.name]
+                file.seek(places[whole_of(spec).name] + byte_offset(spec))
                 file.readinto(buffer[slot.start : slot.stop])
             yield fragment, buffer
             del buffer

@@ -45,7 +45,7 @@ class RunCreated(Event):
     """The store's ``repr``, if it defines one."""
 
     def __str__(self) -> str:
-        asked = f" ({self.asked} were asked for, but a tensor is never split)" if self.asked else ""
+        asked = f" ({self.asked} were asked for, but it has too few tensors)" if self.asked else ""
         return (
             f"created the run{_where(self.mailbox)}: {self.parameters:,} parameters in "
             f"{counted(self.fragments, 'fragment')}{asked}"

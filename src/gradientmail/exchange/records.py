@@ -38,6 +38,7 @@ from gradientmail.exchange.fields import (
 )
 from gradientmail.exchange.layout import BlobKey, is_learner_id, is_sha256
 from gradientmail.schema import PARAMETER_DTYPES, Schema, TensorSpec
+from gradientmail.slices import read_slices, whole_schema
 
 MANIFEST_LIMIT = 2**25
 """A manifest may have this many bytes: enough for 200,000 tensors with long names."""
@@ -186,6 +187,7 @@ class Manifest(_Record):
 
     _most_bytes = MANIFEST_LIMIT
     schema: Annotated[Schema, sequence(_spec)]
+    """The tensors in the payloads. With the option ``cut_tensors``, some of them are slices."""
     plan: Annotated[tuple[tuple[str, ...], ...], sequence(sequence(_name))]
     """The names of each fragment's tensors."""
     algorithm: Annotated[Mapping[str, Any], free_object]
@@ -225,6 +227,18 @@ class Manifest(_Record):
             raise ValueError(f"{len(self.plan)} fragments, but {len(self.init)} init payloads")
         for index, ref in enumerate(self.init):
             _check_place(ref, "init", index)
+        if set(self.averaged) - {spec.name for spec in self.model_schema}:
+            raise ValueError("averaged has the name of a slice")
+
+    @property
+    def specs(self) -> Schema:
+        """The entries of ``schema``, of which each slice knows its place in its whole tensor."""
+        return read_slices(self.schema) if self.algorithm.get("cut_tensors") else self.schema
+
+    @property
+    def model_schema(self) -> Schema:
+        """The whole tensors, as a model has them."""
+        return whole_schema(self.specs)
 
     @property
     def run_id(self) -> str:

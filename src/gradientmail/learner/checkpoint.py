@@ -11,11 +11,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from gradientmail.backend.base import Array, Backend, Parameters
+from gradientmail.backend.slicing import HostTensors
 from gradientmail.events import CheckpointOutdated, StateRestored
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.handoff import Version
 from gradientmail.learner.learner import Learner
 from gradientmail.run import Fragment, Run, arrays_over
+from gradientmail.schema import TensorSpec
+from gradientmail.slices import locate, whole_of
 
 COUNTS_BELOW = 2**62
 OLD_PERIODS = 4
@@ -57,7 +60,7 @@ class Checkpoint:
         """
         learner = self.learner
         counts = self.learner.counts
-        arrays: dict[str, Array] = {}
+        moved: list[TensorSpec] = []
         rows: list[dict[str, Any]] = []
         for fragment, version in zip(self.run.fragments, self.anchors, strict=True):
             trained = counts.step - counts.fragments[fragment.index].overwritten_at
@@ -73,8 +76,7 @@ class Checkpoint:
                 }
             )
             if trained or learner.keeps_steps():
-                _, copies = _copied(self.parameters, self.backend, fragment)
-                arrays.update(copies)
+                moved += fragment.specs
         return {
             "format": FORMAT,
             "run": self.run.manifest.checkpoint_id,
@@ -85,8 +87,17 @@ class Checkpoint:
             "step_seconds": learner.step_seconds,
             "in_flight": list(learner.in_flight()),
             "fragments": rows,
-            "parameters": arrays,
+            "parameters": self._whole_copies(moved),
         }
+
+    def _whole_copies(self, specs: list[TensorSpec]) -> dict[str, Array]:
+        """Copy the whole tensors of ``specs``. Going by fragments bounds the device's memory."""
+        copies = HostTensors(self.backend, specs)
+        for fragment in self.run.fragments:
+            wanted = [spec for spec in fragment.specs if whole_of(spec).name in copies.arrays]
+            if wanted:
+                self.parameters.capture({spec.name: copies.view(spec) for spec in wanted})()
+        return copies.arrays
 
     def has_moved_unseen(self) -> bool:
         """Whether the model's parameters have changed although ``step`` was never called."""
@@ -110,10 +121,10 @@ class Checkpoint:
         names = set[str]()
         for fragment, version in zip(self.run.fragments, self.anchors, strict=True):
             anchor = version.payload.ref.sha256
-            untrained = {"anchor": anchor, "steps": 0, "tokens": 0, "trained": 0}
+            untrained = {"anchor": anchor, "steps": 0, "tokens": 0, "trained": 0, "unsaved": True}
             rows.append({**saved.get(anchor, untrained), "version": version.number})
             if anchor in saved:
-                names.update(spec.name for spec in fragment.specs)
+                names.update(whole_of(spec).name for spec in fragment.specs)
         arrays = {name: array for name, array in state["parameters"].items() if name in names}
         own = {"run": manifest.checkpoint_id, "in_flight": list[int](), "fragments": rows}
         return {**state, **own, "parameters": arrays}
@@ -164,7 +175,8 @@ class Checkpoint:
                 counts.append((int(share * replaced[index]), int(share * tokens), 0))
             # Write the commit again first: the user may have loaded a checkpoint into the model.
             self.parameters.apply(self.parameters.stage(version.arrays))
-            if saved[index] and share:
+            # In a fork, a saved tensor may also have rows in a fragment that began elsewhere.
+            if saved[index] and share and not row.get("unsaved"):
                 self.parameters.apply(self.parameters.stage(saved[index]), mixing=1.0 - share)
         step = state["local_step"]
         self.learner.step_time.seconds = state["step_seconds"]
@@ -210,7 +222,7 @@ class Checkpoint:
         known: set[str] = set()
         trained: set[str] = set()
         for fragment, row in zip(self.run.fragments, rows, strict=True):
-            names = {spec.name for spec in fragment.specs}
+            names = {whole_of(spec).name for spec in fragment.specs}
             known |= names
             if row["trained"]:
                 trained |= names
@@ -239,23 +251,24 @@ class Checkpoint:
     def _saved(self, index: int, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
         found = {}
         for spec in self.run.fragments[index].specs:
-            if spec.name not in arrays:
+            whole = whole_of(spec)
+            if whole.name not in arrays:
                 continue
-            array = arrays[spec.name]
+            array = arrays[whole.name]
             own = self.anchors[index].arrays[spec.name]
             if not isinstance(array, type(own)):
                 raise TypeError(
-                    f"the state's {spec.name!r} is a {type(array).__module__}."
+                    f"the state's {whole.name!r} is a {type(array).__module__}."
                     f"{type(array).__qualname__}, and state_dict() gave a {type(own).__module__}."
                     f"{type(own).__qualname__}"
                 )
-            array = self.backend.on_host(array)
-            if (array.shape, array.dtype) != (own.shape, own.dtype):
+            if (tuple(array.shape), array.dtype) != (whole.shape, own.dtype):
                 raise ValueError(
-                    f"the state's {spec.name!r} is {array.dtype} of shape {tuple(array.shape)}, "
-                    f"and the model's is {spec}"
+                    f"the state's {whole.name!r} is {array.dtype} of shape {tuple(array.shape)}, "
+                    f"and the model's is {whole}"
                 )
-            found[spec.name] = array
+            _, rows = locate(spec.name, arrays)
+            found[spec.name] = self.backend.on_host(array if rows is None else array[rows])
         return found
 
 
@@ -263,7 +276,8 @@ def differs(parameters: Parameters, backend: Backend, run: Run, versions: list[V
     """Whether the model's trained parameters are others than those of ``versions``."""
 
     def is_other(fragment: Fragment, version: Version) -> bool:
-        buffer, _ = _copied(parameters, backend, fragment)
+        buffer = memoryview(bytearray(fragment.theta.nbytes))
+        parameters.capture(arrays_over(backend, buffer, fragment.theta))()
         return any(
             buffer[slot.start : slot.stop] != version.payload.data(name)
             for name, slot in fragment.theta.slots.items()
@@ -271,16 +285,6 @@ def differs(parameters: Parameters, backend: Backend, run: Run, versions: list[V
         )
 
     return any(map(is_other, run.fragments, versions))
-
-
-def _copied(
-    parameters: Parameters, backend: Backend, fragment: Fragment
-) -> tuple[memoryview, dict[str, Array]]:
-    """Copy a fragment's current parameters; return the buffer and the arrays over it."""
-    buffer = memoryview(bytearray(fragment.theta.nbytes))  # not pooled: the user may keep it
-    arrays = arrays_over(backend, buffer, fragment.theta)
-    parameters.capture(arrays)()
-    return buffer, arrays
 
 
 _ANOTHER_RUN = (

@@ -462,9 +462,9 @@ class Learner:
         anchors = self._handoff.anchors
         is_fresh = (round_number, repair.local_step) in self._published
         not_finite_now = set(self._parameters.not_finite())
-        spoiled = not_finite_now.union(repair.not_finite if is_fresh else ())
+        spoiled = not_finite_now | self._run.tensors_of(repair.not_finite if is_fresh else ())
         for fragment, version in enumerate(anchors):
-            if spoiled & version.arrays.keys():
+            if spoiled & self._run.tensors_of(version.arrays):
                 self._parameters.apply(self._parameters.stage(version.arrays))
                 anchors[fragment] = replace(version)  # a new object: see ``Origin.anchor``
                 self.counts.restart(fragment)

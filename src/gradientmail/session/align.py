@@ -5,6 +5,7 @@ from typing import Literal
 
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend, Parameters
+from gradientmail.backend.slicing import taking_slices
 from gradientmail.backend.statistics import local_statistics, missing_statistics
 from gradientmail.diagnostics.model import model_warnings
 from gradientmail.events import BuffersStayLocal, MailboxCaution, log_events
@@ -107,6 +108,7 @@ def _load(
                 logger.warning(missing_statistics(names, "align cannot load"))
             else:
                 log_events(event)
+        parameters = taking_slices(parameters, backend, run.specs)
         for version in versions:
             parameters.apply(parameters.stage(version.arrays))
         return rounds_held(versions)

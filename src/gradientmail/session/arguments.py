@@ -105,7 +105,10 @@ def for_store(settings: Settings, store: Mailbox) -> Settings:
 
 def options_for(parameters: Parameters, wanted: DiLoCo | None = None) -> DiLoCo:
     """The options of a new run whose creator passed ``wanted``."""
-    return for_schema(wanted or DiLoCo.auto(), parameters.schema)
+    options = wanted or DiLoCo.auto()
+    if not parameters.takes_slices and options.cut_tensors is None:
+        options = replace(options, cut_tensors=False)  # each slice would cost a whole copy
+    return for_schema(options, parameters.schema, parameters.averaged)
 
 
 def store_at(

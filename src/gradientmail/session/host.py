@@ -9,6 +9,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.backend import backend_for
+from gradientmail.backend.slicing import taking_slices
 from gradientmail.clock import at_once, inline
 from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
@@ -107,8 +108,9 @@ class Host:
         learner = self.learner
         handoff = self.handoff
         run = node.context.run
+        parameters = taking_slices(self.parameters, node.context.backend, run.specs)
         self._checkpoint = Checkpoint(
-            run, learner, handoff.anchors, self.parameters, node.context.backend
+            run, learner, handoff.anchors, parameters, node.context.backend
         )
         self.step = learner.step
         self.note = learner.note

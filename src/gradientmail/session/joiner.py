@@ -13,6 +13,7 @@ from gradientmail import diagnostics
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.fingerprints import STATISTIC
+from gradientmail.backend.slicing import taking_slices
 from gradientmail.backend.statistics import local_statistics
 from gradientmail.clock import inline
 from gradientmail.diagnostics.costs import cloud_of, cost_warnings
@@ -129,7 +130,7 @@ class Joiner:
             await self._prepare(run.fragments, run.algorithm)
         else:
             algorithm = options_for(parameters, wanted)
-            fragments = planned(parameters.schema, algorithm)
+            fragments = planned(parameters.schema, algorithm, parameters.averaged)
             await self._prepare(fragments, algorithm)
             close_other_sessions()
             manifest = await self._await_creator(parameters, fragments)
@@ -141,6 +142,7 @@ class Joiner:
                 for warning in cost_warnings(self._store, run):
                     self._announce(warning)
 
+        parameters = taking_slices(parameters, self._backend, run.specs)
         context = await self._read_run(run, parameters)
         close_other_sessions()
         await self._on_loop(self.presence.hold_lease())
@@ -250,7 +252,7 @@ class Joiner:
             advice = "pass the address of the run that you mean, or an empty folder for a new one"
             self._announce(MailboxCaution(subject="address", detail=detail, advice=advice))
         buffers: list[memoryview] = []
-        for fragment in planned(parameters.schema, algorithm):
+        for fragment in planned(parameters.schema, algorithm, parameters.averaged):
             buffer = self._copy(parameters, fragment).buffer
             if self._scratch is not None:
                 buffer = await self._on_loop(self._scratch.copy(buffer))
@@ -372,6 +374,8 @@ class Joiner:
     # Parameters that need no download
 
     def _copy(self, parameters: Parameters, fragment: Fragment) -> PayloadBuffer:
+        specs = {spec.name: spec for spec in fragment.specs}
+        parameters = taking_slices(parameters, self._backend, specs)
         buffer = fragment.theta.blank(self._pool.take)
         wait_for_copy = parameters.capture(arrays_over(self._backend, buffer, fragment.theta))
         wait_for_copy()

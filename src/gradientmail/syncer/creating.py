@@ -33,6 +33,7 @@ from gradientmail.exchange.records import (
 from gradientmail.exchange.sealing import Payload, PayloadBuffer, Sealed
 from gradientmail.run import Fragment, planned
 from gradientmail.schema import Schema
+from gradientmail.slices import stored_schema
 from gradientmail.syncer.first_upload import FirstUpload
 from gradientmail.syncer.joining import find_manifest
 from gradientmail.syncer.settings import Settings
@@ -172,7 +173,7 @@ async def create_run(
     payloads that the manifest does not name are deleted. They come from creators that died, or from
     this node if another node's manifest was stored first.
     """
-    fragments = planned(draft.schema, draft.algorithm)
+    fragments = planned(draft.schema, draft.algorithm, draft.averaged)
     ready = dict[int, Sealed]()
     is_shared = max(buffer.nbytes for buffer in draft.buffers) >= CHECKED_BYTES
 
@@ -224,7 +225,7 @@ def _manifest(
 ) -> Manifest:
     samples_done = draft.counting.done
     return Manifest(
-        schema=draft.schema,
+        schema=stored_schema(spec for fragment in fragments for spec in fragment.specs),
         plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in fragments),
         algorithm=draft.algorithm.to_json(has_buffers=bool(draft.averaged)),
         init=init,

@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 
 from gradientmail.backend.base import Backend, Parameters
+from gradientmail.backend.slicing import taking_slices
 from gradientmail.schema import TensorSpec
+from gradientmail.slices import slice_of
 from gradientmail.testing.backend_arithmetic import DTYPES, assert_near, wide
 from gradientmail.testing.backend_values import (
     Floats,
@@ -90,6 +92,28 @@ class BackendParameters(ABC):
         """The schema has dtypes and shapes, and includes 0-d and empty parameters."""
         _, parameters = self.bound(drawn(seed=1))
         assert parameters.schema == SPECS
+
+    @pytest.mark.parametrize("how", ["apply", "mix", "carry"])
+    def test_a_slice_is_read_and_written_alone(self, how: str) -> None:
+        """The other rows keep their values, whether or not the backend ``takes_slices``."""
+        values = np.arange(40, dtype=np.float32).reshape(10, 4)
+        model, own = self.bound({"plain": ("F32", values.copy())})
+        backend = self.make_backend()
+        spec = slice_of(own.schema[0], start=3, stop=7)
+        parameters = taking_slices(own, backend, {spec.name: spec})
+        out = blank(backend, "F32", spec.shape)
+        parameters.capture({spec.name: out.array})()
+        assert out.bytes() == raw(values[3:7], "F32")
+
+        commit = parameters.stage({spec.name: put(backend, values[3:7] + 8, "F32").array})
+        origin = parameters.stage({spec.name: put(backend, values[3:7] - 2, "F32").array})
+        if how == "carry":
+            values[3:7] += 9 if parameters.carry_over(commit, origin, 0.5) else 8
+        else:
+            mixing = 0.5 if how == "mix" else 0.0
+            parameters.apply(commit, mixing=mixing)
+            values[3:7] += 8 * (1 - mixing)
+        self.check_model(model, {"plain": ("F32", values)})
 
     def test_capture_copies(self) -> None:
         """``capture`` copies only the requested parameters: all, some or none."""

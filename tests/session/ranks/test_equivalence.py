@@ -74,6 +74,15 @@ def test_options_of_the_run_with_anchors_in_files(kind, options, tmp_path):
     assert_as_one_process(found, tmp_path, algorithm)
 
 
+@pytest.mark.parametrize(("kind", "size"), [("fsdp tp", 4), ("fsdp", 3), ("hsdp", 4), ("ddp", 2)])
+@pytest.mark.one_case
+def test_slices_may_end_inside_shards(kind, size, tmp_path):
+    algorithm = lockstep(fragments=4, cut_tensors=True, mixing=0.5)
+    found = on_ranks(size, trained, kind, tmp_path / "ranks", algorithm, {})
+    assert "2.weight[0:" in (tmp_path / "ranks" / "manifest.json").read_text()
+    assert_as_one_process(found, tmp_path, algorithm)
+
+
 def on_a_gpu(folder):
     training = Training("ddp", net().cuda())
     with training.session(folder) as session:

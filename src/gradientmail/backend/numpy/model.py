@@ -12,6 +12,7 @@ from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.chunks import Values, np, quiet
 from gradientmail.schema import TensorSpec
+from gradientmail.slices import locate
 
 _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
 """Maps NumPy's dtype names to formats. Going by name works for any byte order, and does not need
@@ -22,6 +23,8 @@ CHUNK = 2**15
 
 class NumpyParameters(Parameters):
     """The floating-point arrays of one mapping."""
+
+    takes_slices = True
 
     def __init__(self, model: object) -> None:
         """Check the arrays. Raises ``TypeError`` or ``ValueError`` if one cannot be exchanged."""
@@ -95,6 +98,12 @@ class NumpyParameters(Parameters):
         return [name for name in self._specs if not _is_finite(self._array(name))]
 
     def _array(self, name: str) -> Values:
+        """The model's current array, or the view of a slice of it."""
+        tensor, rows = locate(name, self._specs)
+        array = self._whole(tensor)
+        return array if rows is None else array[rows]
+
+    def _whole(self, name: str) -> Values:
         """The model's current array. Raises ``ValueError`` if it is gone or has changed.
 
         Only its dtype and shape must stay the same; the array object may be a new one.

@@ -10,11 +10,13 @@ from itertools import starmap
 from typing import Any
 
 from gradientmail.backend.base import Array, Parameters
+from gradientmail.backend.pieces import Piece
 from gradientmail.backend.torch.cuda_copies import DeviceCopies
 from gradientmail.backend.torch.names import Place
 from gradientmail.backend.torch.refusals import tensor_spec
-from gradientmail.backend.torch.shards import Piece, is_sharded, local, piece_of
+from gradientmail.backend.torch.shards import is_sharded, local, piece_of
 from gradientmail.schema import is_spectral
+from gradientmail.slices import locate
 
 TWO_PASSES_FROM = 2**16
 """``carry_over`` updates a CPU tensor separately if it has at least this many elements. That takes
@@ -33,6 +35,8 @@ class TorchParameters(Parameters):
 
     For a ``DTensor`` the schema has the whole shape, and arrays have the local piece's shape.
     """
+
+    takes_slices = True
 
     def __init__(
         self, torch: Any, parameters: Mapping[str, Array], buffers: Mapping[str, Place]
@@ -56,8 +60,8 @@ class TorchParameters(Parameters):
             tensor_spec(name, self._whole(name), "buffer" if name in buffers else "parameter")
             for name in sorted(parameters.keys() | buffers.keys())
         )
-        names = {spec.name for spec in self.schema}
-        self._unit_vectors = {name for name in buffers if is_spectral(name, names)}
+        self._shapes = {spec.name: spec.shape for spec in self.schema}
+        self._unit_vectors = {name for name in buffers if is_spectral(name, self._shapes)}
         """Spectral norm's unit vectors. Their mean is shorter, so ``apply`` normalizes it."""
 
     def release_model(self) -> None:
@@ -97,7 +101,8 @@ class TorchParameters(Parameters):
         staged = dict(arrays)
         names_by_device: dict[Any, list[str]] = defaultdict(list)
         for name in arrays:
-            names_by_device[self._tensor(name).device].append(name)
+            tensor, _ = locate(name, self._shapes)
+            names_by_device[self._tensor(tensor).device].append(name)
         for device, names in names_by_device.items():
             if device.type == "cuda":
                 uploaded = self._copies_of(device).upload([arrays[name] for name in names])
@@ -220,12 +225,16 @@ class TorchParameters(Parameters):
     def _by_device(self, arrays: Mapping[str, Array]) -> dict[Any, list[tuple[Array, Array]]]:
         """Pair each array with its parameter, and group the pairs by the parameter's device."""
         pairs: dict[Any, list[tuple[Array, Array]]] = defaultdict(list)
-        for name, array in arrays.items():
-            data = self._tensor(name).data
-            if data.dtype != array.dtype or data.shape != array.shape:
+        for key, array in arrays.items():
+            name, rows = locate(key, self._shapes)
+            whole = self._whole(name)
+            data = local(whole).data
+            shape = data.shape if rows is None else whole.shape
+            expected = array.shape if rows is None else self._shapes[name]
+            if data.dtype != array.dtype or shape != expected:
                 raise ValueError(
-                    f"{name!r} is {data.dtype} {tuple(data.shape)} and was {array.dtype} "
-                    f"{tuple(array.shape)} when the session began. If the first batch sets the "
+                    f"{name!r} is {data.dtype} {tuple(shape)} and was {array.dtype} "
+                    f"{tuple(expected)} when the session began. If the first batch sets the "
                     "shape, run one batch before the session. Register a cache with "
                     "persistent=False"
                 )
@@ -234,6 +243,8 @@ class TorchParameters(Parameters):
                     f"{name!r} was freed, offloaded or made sparse since the session began; do "
                     "that only after the session"
                 )
+            if rows is not None:
+                data = data[piece_of(name, whole).own_rows(rows)]
             pairs[data.device].append((data, array))
         return pairs
 

@@ -13,6 +13,7 @@ from gradientmail.backend.torch.names import Place, aliases, modules, places
 from gradientmail.backend.torch.refusals import check_memory
 from gradientmail.backend.torch.shards import local
 from gradientmail.backend.torch.untrained import fingerprints_of
+from gradientmail.slices import locate
 
 
 class ModuleParameters(TorchParameters):
@@ -98,7 +99,8 @@ class ModuleParameters(TorchParameters):
 
     def _move_masters(self, written: Mapping[str, Array]) -> None:
         if self._has_masters:
-            names = sorted(written.keys() & self._parameters.keys())
+            tensors = {locate(name, self._shapes)[0] for name in written}
+            names = sorted(tensors & self._parameters.keys())
             zero.move_masters(self._parameters[name] for name in names)
 
     def _check_masters(self) -> None:

@@ -5,30 +5,9 @@ It imports no framework: a model can only hold classes that its program has impo
 
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
-
-class Piece(NamedTuple):
-    """A rectangular slice (a box) of a tensor."""
-
-    offsets: tuple[int, ...]
-    shape: tuple[int, ...]
-
-    def of(self, whole: Any) -> Any:
-        """The view of this box in ``whole``."""
-        if self.shape == whole.shape:
-            return whole
-        return whole[self.slices()]
-
-    def overlaps(self, other: "Piece") -> bool:
-        """Whether two boxes that are not empty share an element."""
-        sides = zip(self.slices(), other.slices(), strict=True)
-        return all(ours.start < theirs.stop and theirs.start < ours.stop for ours, theirs in sides)
-
-    def slices(self) -> tuple[slice, ...]:
-        """The range of this box in each dimension."""
-        sides = zip(self.offsets, self.shape, strict=True)
-        return tuple(slice(start, start + size) for start, size in sides)
+from gradientmail.backend.pieces import Piece
 
 
 def is_sharded(tensor: Any) -> bool:

@@ -13,6 +13,7 @@ from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.sealing import Payload
 from gradientmail.run import Fragment, Run
 from gradientmail.schema import TensorSpec, is_spectral
+from gradientmail.slices import byte_offset, whole_of
 from gradientmail.syncer.chains import Chains, Missing
 from gradientmail.syncer.watch.progress import Progress
 
@@ -63,14 +64,16 @@ class CommittedModel:
         for number in range(self.round + 1 - count, self.round + 1):
             yield self._run.fragments[number % count], await self._theta(number)
 
-    async def read(self, write: Callable[[str, memoryview], None]) -> None:
-        """Pass each tensor's name and bytes to ``write``, holding one fragment at a time."""
+    async def read(self, write: Callable[[str, memoryview, int], None]) -> None:
+        """Call ``write(name, data, start)`` for all bytes of all tensors, a fragment at a time."""
         names = {spec.name for spec in self._run.schema}
         unit_vectors = {name for name in self._run.averaged if is_spectral(name, names)}
         async for fragment, payload in self.fragments():
             for spec in fragment.specs:
                 data = payload.data(spec.name)
-                write(spec.name, _normalized(data, spec) if spec.name in unit_vectors else data)
+                if spec.name in unit_vectors:
+                    data = _normalized(data, spec)
+                write(whole_of(spec).name, data, byte_offset(spec))
                 del data
             del payload  # before the next one is fetched
 

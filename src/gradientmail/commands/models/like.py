@@ -116,7 +116,7 @@ def weight_files(folder: Path) -> list[Path]:
 
 def _adapter_names(folder: Path, manifest: Manifest, saved: Collection[str]) -> dict[str, str]:
     """The names under which PEFT saves the trained adapter, with any frozen parts of it."""
-    trained = [spec.name for spec in manifest.schema]
+    trained = [spec.name for spec in manifest.model_schema]
     matches = (re.search(r"\.lora_\w+\.([^.]+)\.weight$", name) for name in trained)
     adapters = {found[1] for found in matches if found}
     for inner in (folder / adapter for adapter in sorted(adapters)):

@@ -62,16 +62,16 @@ def match(
     ``names`` translates the names of all trained tensors, and of the untrained ones that may be
     saved. Raises ``ValueError`` if the prefix is ambiguous.
     """
-    own = (*(spec.name for spec in manifest.schema), *untrained_of(manifest))
+    own = (*(spec.name for spec in manifest.model_schema), *untrained_of(manifest))
     names = names or {name: name for name in own}
     unmatched = {_modern(old.tensor.name): old for old in saved}
-    names = _with_prefix(names, [names[spec.name] for spec in manifest.schema], unmatched)
+    names = _with_prefix(names, [names[spec.name] for spec in manifest.model_schema], unmatched)
     expected = [name for name in untrained_of(manifest) if name in names]
     absent = [name for name in expected if names[name] not in unmatched]
 
     new: list[TensorSpec] = []
     replaced: list[tuple[TensorSpec, SavedTensor]] = []
-    for spec in manifest.schema:
+    for spec in manifest.model_schema:
         old = unmatched.pop(names[spec.name], None)
         if old is None:
             new.append(spec)

@@ -115,13 +115,16 @@ def sharded(
 @contextmanager
 def writing(
     files: Mapping[Path, Sequence[TensorEntry]], metadata: Mapping[str, str]
-) -> Generator[Callable[[str, Buffer], None]]:
-    """Create the files, and yield ``write(name, data)``. Call it for each tensor, in any order."""
+) -> Generator[Callable[[str, Buffer, int], None]]:
+    """Create the files, and yield ``write(name, data, start)``.
+
+    Call it for all bytes of each tensor, in any order. ``start`` counts from the tensor's first.
+    """
     places: dict[str, list[tuple[BinaryIO, int]]] = {}
 
-    def write(name: str, data: Buffer) -> None:
-        for file, offset in places.pop(name):
-            file.seek(offset)
+    def write(name: str, data: Buffer, start: int) -> None:
+        for file, offset in places[name]:
+            file.seek(offset + start)
             file.write(data)
 
     with ExitStack() as stack:

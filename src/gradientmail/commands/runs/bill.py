@@ -20,6 +20,7 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut
 from gradientmail.run import Run, costs_of, planned
 from gradientmail.schema import BITS, Schema, TensorSpec
+from gradientmail.slices import whole_schema
 from gradientmail.timing import period
 
 MONTH_HOURS = 730
@@ -97,7 +98,8 @@ class Workload:
             options = for_size(options, nbytes=nbytes, tensors=self.parameters)
         own: dict[str, Any] = {name: getattr(options, name) for name in OPTIONS}
         own["sync_every"] = shortest_period(options) or period.FEWEST_STEPS
-        own["fragments"] = min(options.fragments, len(self.schema) or self.parameters)
+        if not options.cut_tensors:
+            own["fragments"] = min(options.fragments, len(self.schema) or self.parameters)
         return replace(self, options=options, **own)
 
 
@@ -109,9 +111,10 @@ def plan_of(run: Run, records: Sequence[RoundRecord]) -> Workload:
     usual = Workload()
     step_times = [record.estimates.step for record in records if record.estimates.step]
     real = period_steps(records, len(run.fragments)) if run.schedule.adaptive else None
-    schema = tuple(spec for fragment in run.fragments for spec in fragment.specs)
+    schema = whole_schema(spec for fragment in run.fragments for spec in fragment.specs)
+    options = replace(run.algorithm, cut_tensors=bool(run.algorithm.cut_tensors))
     return replace(
-        usual.of_model(schema).with_options(run.algorithm),
+        usual.of_model(schema).with_options(options),
         nodes=max((len(record.participants) for record in records), default=0) or usual.nodes,
         sync_every=max(shortest_period(run.algorithm) or period.FEWEST_STEPS, real or 0),
         step_seconds=step_times[-1] if step_times else usual.step_seconds,

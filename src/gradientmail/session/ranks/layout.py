@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import NamedTuple
 
-from gradientmail.backend.torch.shards import Piece
+from gradientmail.backend.pieces import Piece
 from gradientmail.schema import Schema
+from gradientmail.slices import locate
 
 LEADER = 0
 """The leader's index among the ranks of its node."""
@@ -47,7 +48,7 @@ class Layout:
         Only the first holder of a piece sends it.
         """
         for tag, name in enumerate(names):
-            for piece, (first, *_) in self.holders[name].items():
+            for piece, (first, *_) in self._pieces(name):
                 if first == LEADER:
                     continue
                 if index == LEADER:
@@ -62,12 +63,20 @@ class Layout:
         leader thus sends each byte once, however many replicas there are.
         """
         for tag, name in enumerate(names):
-            for piece, holders in self.holders[name].items():
+            for piece, holders in self._pieces(name):
                 followers = [holder for holder in holders if holder != LEADER]
                 route = [None, LEADER, *followers, None]
                 if followers and index in route:
                     place = route.index(index)
                     yield Hop(tag, name, piece, source=route[place - 1], target=route[place + 1])
+
+    def _pieces(self, name: str) -> Iterator[tuple[Piece, Sequence[int]]]:
+        """Yield the non-empty pieces of a tensor or of a slice, each with its holders."""
+        tensor, rows = locate(name, self.holders)
+        for piece, holders in self.holders[tensor].items():
+            shared = piece.within(rows)
+            if 0 not in shared.shape:
+                yield shared, holders
 
 
 def layout_of(ranks: Sequence[RankPieces]) -> Layout:

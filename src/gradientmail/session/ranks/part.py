@@ -6,9 +6,10 @@ from itertools import accumulate
 from typing import Any, NamedTuple, cast
 
 from gradientmail.backend.base import Array, Sums
+from gradientmail.backend.pieces import Piece
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.backend.torch.module import ModuleParameters
-from gradientmail.backend.torch.shards import Piece, resharding
+from gradientmail.backend.torch.shards import resharding
 from gradientmail.events import Callback, Event, log_events
 from gradientmail.events.reporting import Announcer
 from gradientmail.learner.metrics import add_metrics
@@ -17,6 +18,7 @@ from gradientmail.schema import BITS
 from gradientmail.session.arguments import bound
 from gradientmail.session.ranks.layout import Hop, Layout, RankPieces
 from gradientmail.session.ranks.link import Link, Transfer
+from gradientmail.slices import locate
 
 ALIGNMENT = 64
 """Pieces in one buffer begin at multiples of this many bytes."""
@@ -124,7 +126,7 @@ class Part:
         """Begin to copy this rank's pieces to host memory; return the names of its metrics."""
         hops = list(self._layout.gathering(names, self._link.index))
         given = [hop.name for hop in hops] if whole is None else names
-        slots = self._slots([(name, self._pieces[name]) for name in given], whole)
+        slots = self._slots([(name, self._piece(name)) for name in given], whole)
         arrays = {name: slot for (name, _), slot in slots.items()}
         if is_snapshot:
             ready, sums = self.own.snapshot(arrays, self._sums)
@@ -161,7 +163,7 @@ class Part:
     ) -> None:
         """Stage this rank's pieces of ``whole``. Those that wait ``on_host`` are not pinned."""
         hops = list(self._layout.scattering(names, self._link.index))
-        own = [(name, self._pieces[name]) for name in names]
+        own = [(name, self._piece(name)) for name in names]
         routed = [(hop.name, hop.piece) for hop in hops]
         slots = self._slots(own + routed, whole, unpinned=on_host)
         for view, slot in _strided(slots, whole):
@@ -173,6 +175,15 @@ class Part:
     def ping(self) -> int | None:
         """The signal of ``stop_on`` that this rank got. The answer also shows that it is alive."""
         return self.signal
+
+    def _piece(self, name: str) -> Piece:
+        """This rank's piece of a tensor or of a slice."""
+        tensor, rows = locate(name, self._pieces)
+        return self._pieces[tensor].within(rows)
+
+    def _dtype(self, name: str) -> str:
+        tensor, _ = locate(name, self._dtypes)
+        return self._dtypes[tensor]
 
     def _move(self, hops: Iterable[Hop], slots: Slots) -> None:
         self._link.background.move(
@@ -189,7 +200,7 @@ class Part:
         views = {(name, piece): piece.of(whole[name]) for name, piece in keys if whole}
         slots = {key: view for key, view in views.items() if view.is_contiguous()}
         sizes = {
-            (name, piece): math.prod(piece.shape) * BITS[self._dtypes[name]] // 8
+            (name, piece): math.prod(piece.shape) * BITS[self._dtype(name)] // 8
             for name, piece in keys
             if (name, piece) not in slots
         }
@@ -199,7 +210,7 @@ class Part:
         buffer = pool.take(end) if end else memoryview(b"")
         for ((name, piece), size), start in zip(sizes.items(), starts, strict=True):
             memory = buffer[start : start + size]
-            slots[name, piece] = self.backend.array(memory, self._dtypes[name], piece.shape)
+            slots[name, piece] = self.backend.array(memory, self._dtype(name), piece.shape)
         return slots
 
 

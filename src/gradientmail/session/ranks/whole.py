@@ -35,6 +35,8 @@ class _Staged(dict[str, Array]):
 class WholeParameters(Parameters):
     """The parameters of all ranks. The training thread may use them only during a meeting."""
 
+    takes_slices = True
+
     def __init__(self, link: Link, part: Part) -> None:
         self._link = link
         self._part = part

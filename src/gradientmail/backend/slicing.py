@@ -1,0 +1,125 @@
+"""Lets a backend that knows only whole tensors take part in a run that has slices."""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, override
+
+from gradientmail.backend.base import Array, Backend, Parameters, Sums
+from gradientmail.schema import TensorSpec
+from gradientmail.slices import SliceSpec, byte_offset, whole_of, whole_schema
+
+type Arrays = Mapping[str, Array]
+
+
+def taking_slices(
+    parameters: Parameters, backend: Backend, specs: Mapping[str, TensorSpec]
+) -> Parameters:
+    """Return ``parameters``, wrapped if they could not read and write a run's ``specs``."""
+    has_slices = any(isinstance(spec, SliceSpec) for spec in specs.values())
+    if has_slices and not parameters.takes_slices:
+        return _HostSlicing(parameters, backend, specs)
+    return parameters
+
+
+class HostTensors:
+    """New host arrays for the whole tensors of ``specs``, filled with zeros."""
+
+    def __init__(self, backend: Backend, specs: Iterable[TensorSpec]) -> None:
+        self._backend = backend
+        schema = whole_schema(specs)
+        # Not pooled: the user or the framework may keep the arrays.
+        self._buffers = {spec.name: memoryview(bytearray(spec.nbytes)) for spec in schema}
+        self.arrays = {spec.name: self.view(spec) for spec in schema}
+
+    def view(self, spec: TensorSpec) -> Array:
+        """Return the array of one of the tensors, or of a slice of one."""
+        start = byte_offset(spec)
+        buffer = self._buffers[whole_of(spec).name][start : start + spec.nbytes]
+        return self._backend.array(buffer, spec.dtype, spec.shape)
+
+
+class _HostSlicing(Parameters):
+    """Reads and writes each slice by way of a host copy of its whole tensor."""
+
+    takes_slices = True
+
+    def __init__(
+        self, model: Parameters, backend: Backend, specs: Mapping[str, TensorSpec]
+    ) -> None:
+        self._model = model
+        self._backend = backend
+        self._specs = specs
+        self.schema = model.schema
+        self.identity = model.identity
+        self.averaged = model.averaged
+        self.local_buffers = model.local_buffers
+
+    @override
+    def capture(self, arrays: Arrays) -> Callable[[], None]:
+        whole = self._blank(arrays)
+        self._model.capture(whole.arrays)()
+        self._read_into(arrays, whole)
+        return lambda: None
+
+    @override
+    def snapshot(self, arrays: Arrays, sums: Sums) -> tuple[Callable[[], None], Sums]:
+        whole = self._blank(arrays)
+        wait_for_copy, readable_sums = self._model.snapshot(whole.arrays, sums)
+        wait_for_copy()
+        self._read_into(arrays, whole)
+        return lambda: None, readable_sums
+
+    @override
+    def stage(self, arrays: Arrays) -> Arrays:
+        return arrays  # the other rows are known only at the time of the write
+
+    @override
+    def apply(self, staged: Arrays, *, mixing: float = 0.0) -> None:
+        self._model.apply(self._completed(staged), mixing=mixing)
+
+    @override
+    def carry_over(self, staged: Arrays, origin: Arrays, share: float) -> bool:
+        return self._model.carry_over(self._completed(staged), self._completed(origin), share)
+
+    def _blank(self, names: Iterable[str]) -> HostTensors:
+        return HostTensors(self._backend, (self._specs[name] for name in names))
+
+    def _read_into(self, arrays: Arrays, whole: HostTensors) -> None:
+        for name, array in arrays.items():
+            spec = self._specs[name]
+            self._copy(spec, whole.view(spec), out=array)
+
+    def _completed(self, arrays: Arrays) -> Arrays:
+        """Stage whole tensors that hold ``arrays``, and the model's values in their other rows."""
+        whole = self._blank(arrays)
+        self._model.capture(whole.arrays)()
+        for name, array in arrays.items():
+            spec = self._specs[name]
+            self._copy(spec, array, out=whole.view(spec))
+        return self._model.stage(whole.arrays)
+
+    def _copy(self, spec: TensorSpec, source: Array, *, out: Array) -> None:
+        """Copy by subtracting zero, which is exact, since backends have no call for a copy."""
+        zeros = self._backend.array(memoryview(bytearray(spec.nbytes)), spec.dtype, spec.shape)
+        self._backend.subtract(source, zeros, out)
+
+    # What a learner needs besides
+
+    @override
+    def check_step(self) -> None:
+        self._model.check_step()
+
+    @override
+    def finish_steps(self) -> None:
+        self._model.finish_steps()
+
+    @override
+    def release_model(self) -> None:
+        self._model.release_model()
+
+    @override
+    def add_number(self, total: Any, value: Any) -> Any:
+        return self._model.add_number(total, value)
+
+    @override
+    def not_finite(self) -> list[str]:
+        return self._model.not_finite()
