@@ -101,7 +101,9 @@ def learns(algorithm):
 
 @pytest.mark.parametrize("overlap_steps", [0, 1])
 def test_one_node_learns_as_much_as_alone_at_a_rate_too_small_for_bfloat16(on_ranks, overlap_steps):
-    on_ranks(learns, gm.DiLoCo.auto(sync_every=10, fragments=2, overlap_steps=overlap_steps))
+    # In a warmup, the time that a step takes would decide at which steps the rounds are.
+    run = gm.DiLoCo.auto(sync_every=10, sync_warmup=0, fragments=2, overlap_steps=overlap_steps)
+    on_ranks(learns, run)
 
 
 def shared_run():
