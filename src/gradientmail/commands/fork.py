@@ -34,6 +34,7 @@ from gradientmail.errors import GradientMailError
 from gradientmail.events import CursorDamaged
 from gradientmail.exchange import layout
 from gradientmail.exchange.catalog import Catalog
+from gradientmail.exchange.cursors import Cursor
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.fields import canonical
 from gradientmail.exchange.records import SMALL_LIMIT, Parent, Ref
@@ -90,6 +91,8 @@ async def run(arguments: argparse.Namespace) -> int:
     await commits.find()
     commits.go_back()
     parent = await _parent(source, old, commits.round)
+    # A live run may sweep them while the parameters are copied.
+    cursors = await cursors_at(source, len(old.fragments), parent.round, _warn_of_cursor)
     store = await asyncio.to_thread(open_with_key, arguments.new_url, customer_key())
     target = reading_exchange(
         RetryingMailbox(store, clock=MonotonicClock(), random=Random(), retries=5)
@@ -103,7 +106,7 @@ async def run(arguments: argparse.Namespace) -> int:
             await _copy(commits, old, fragments, target, refs)
             await _copy_finished(source, target, parent.round)
             await _copy_scale(source, target)
-            await _copy_cursors(source, target, old, parent.round)
+            await _copy_cursors(source, target, cursors)
             manifest = replace(
                 old.manifest,
                 schema=stored_schema(spec for fragment in fragments for spec in fragment.specs),
@@ -186,14 +189,14 @@ async def _copy_scale(source: Exchange, target: Exchange) -> None:
         await propose_scale(target.mailbox, scale)
 
 
-async def _copy_cursors(source: Exchange, target: Exchange, old: Run, number: int) -> None:
-    """Let dealt data go on after what the commits up to round ``number`` hold."""
+def _warn_of_cursor(error: Exception) -> None:
+    warn(str(CursorDamaged(error=str(error))))
 
-    def report(error: Exception) -> None:
-        warn(str(CursorDamaged(error=str(error))))
 
+async def _copy_cursors(source: Exchange, target: Exchange, cursors: dict[str, Cursor]) -> None:
+    """Let each data set of the catalog go on from its cursor."""
     await target.delete(await target.keys(layout.CURSORS))  # of a fork that was killed
-    for name, cursor in (await cursors_at(source, len(old.fragments), number, report)).items():
+    for name, cursor in cursors.items():
         await target.mailbox.put_if_absent(layout.cursor_key(name, 0), canonical(cursor))
     catalog = Catalog(target.mailbox)
     for entry in await Catalog(source.mailbox).read():
