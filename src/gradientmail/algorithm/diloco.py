@@ -212,12 +212,18 @@ class DiLoCo:
 
     @classmethod
     def from_json(cls, row: Mapping[str, Any], *, strict: bool | None = None) -> "DiLoCo":
-        """Read a manifest's ``algorithm``; absent options have the defaults of version 0.1.0.
+        """Read the options that ``to_json`` has written, or those among a program's own settings.
 
-        Raises ``ValueError`` if an option is missing or wrong. With ``strict``, an unknown one is
-        refused too: a node that ignored it would train or merge differently from the others. That
-        is the default if ``row`` has all the keys of ``to_json``, unless it also has both warmups.
-        Otherwise ``row`` counts as a program's own settings, which may have any other keys.
+        Args:
+            row: needs ``sync_every`` and ``fragments``. An absent warmup is off, and any other
+                absent option has its default.
+            strict: whether to refuse unknown keys, since a node that ignored an option would
+                train differently from the others. By default they are refused if ``row`` looks
+                like a result of ``to_json``: it has all of those keys, and lacks ``sync_warmup``
+                or ``momentum_warmup``.
+
+        Raises:
+            ValueError: an option is missing or wrong, or an unknown key is refused.
         """
         names = {option.name for option in fields(cls)}
         return cls(**option_codec.decode(row, names, strict=strict))
