@@ -306,6 +306,25 @@ class CudaParameter(DeviceTensor):
     def stride(self) -> tuple[int, ...]:
         return self.values.stride()
 
+    def dim(self) -> int:
+        return self.values.dim()
+
+    def __getitem__(self, rows: slice) -> "CudaParameter":
+        return CudaParameter(self.cuda, self.values[rows])
+
+
+def test_a_slice_takes_only_its_own_room_on_the_device() -> None:
+    cuda = Cuda()
+    parameter = CudaParameter(cuda, torch.arange(5.0))
+    parameters = TorchParameters(Torch(cuda), {"w": parameter}, {})
+    host = HostTensor(cuda, torch.zeros(2))
+    parameters.capture({"w[1:3]": host})()
+    staged = parameters.stage({"w[3:5]": host})
+    parameters.apply(staged)
+    cuda.training.run()
+    assert parameter.values.tolist() == [0, 1, 2, 1, 2]
+    assert [tensor.shape for tensor in (*cuda.made, *staged.values())] == [(2,), (2,)]
+
 
 def test_parameters_on_a_device_go_through_the_side_streams() -> None:
     cuda = Cuda()

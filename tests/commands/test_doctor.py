@@ -422,6 +422,19 @@ def test_a_large_tensor_of_a_file_or_a_run_lengthens_the_period(cli, monkeypatch
     assert cli("doctor --model run").status == cli("doctor --model . --params 1").status == 2
 
 
+def test_a_large_tensor_that_is_cut_does_not_lengthen_the_period(cli, monkeypatch):
+    monkeypatch.setattr(checks, "RACES", 1)
+    monkeypatch.setattr("gradientmail.algorithm.auto.CUT_FROM", 0)
+    model = {"embed": np.zeros((2000, 100), "f4"), "head": np.zeros(10_000, "f4")}
+    save_file(model, "model.safetensors")
+    gm.Session(model, "run").close()
+    gm.Session(model, "uncut", algorithm=gm.DiLoCo.auto(cut_tensors=False)).close()
+    sources = ("--params 210k", "--model model.safetensors", f"run {QUICK}", f"uncut {QUICK}")
+    even, *cut, uncut = (cli(f"doctor {it} --uplink 0.1 --json").json["plan"] for it in sources)
+    assert cut == [even | {"sync_every": pytest.approx(even["sync_every"], rel=0.05)}] * 2
+    assert uncut["fragments"] == 2
+
+
 def test_egress_is_what_the_nodes_read():
     plan = Workload(nodes=4, parameters=350_000_000, fragments=10)
     # 3 followers read 140 MB of commits and the closer 3 deltas of 140 MB, every 10 s.

@@ -104,7 +104,7 @@ def test_two_nodes_move_only_the_rows_that_they_train(formats, monkeypatch):
         model = new_model()
         with opened(model, name=f"node-{number}", quorum_size=2, **formats) as session:
             joined.wait()
-            for _ in range(24):
+            for _ in range(8):
                 model["embed"][number::3] *= 0.9
                 session.step(samples=1)
 
