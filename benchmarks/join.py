@@ -12,8 +12,8 @@ import tempfile
 from pathlib import Path
 
 from link import CREDENTIALS, NO_NETWORK, PATIENCE_SECONDS, ROOT, positive, store, wait_for
+from links.methods import BUCKET
 from links.network import HUB, NoNetworkError, network
-from links.node import BUCKET
 
 NODE = """
 import logging, pathlib, sys, time

@@ -1,43 +1,46 @@
-"""Training over slow links: steps a second and held-out loss against wall time. Linux, as root.
+"""Real training over slow links: held-out loss against the clock. Linux, as root.
 
-    python benchmarks/link.py --short                  a tiny model, to see that everything works
-    python benchmarks/link.py                          2 and 4 nodes at 20, 100 and 1000 Mbit/s
-    python benchmarks/link.py --report link.svg        run nothing: the table and the plot
-    python benchmarks/link.py --traffic                the period that 20 Mbit/s up, 100 down allow
+    python benchmarks/link.py --rivals PYTHON    five methods in turn, in a quarter of an hour
+    python benchmarks/link.py --methods ddp      one again, beside the others' earlier results
+    python benchmarks/link.py --methods          run nothing: only the table and the picture
+    python benchmarks/link.py --short            a tiny model, to see that everything works
+    python benchmarks/link.py --traffic          the period that 20 Mbit/s up, 100 down allow
 
-Every node has a network namespace, a shaped link and, if there are enough, a core of its own. An S3
-server (SeaweedFS) runs in another namespace. The clock starts when all nodes have joined. The loss
-is that of the first node's own model, saved on the way and evaluated afterwards.
+Every node has a network namespace, a shaped link without added latency and, if there are enough, a
+core of its own. Each method's background work shares those cores, and so does GradientMail's S3
+server (SeaweedFS: `weed` on the path).
 
-A shared machine's speed drifts. To compare methods, name them several times in turn, and read the
-shares of a core too: training loop, Session.step, the node's other threads, and the store.
+All methods train the transformer of examples/byte_lm.py, with its batch on each node and its peak
+learning rate, for the same time. links/methods.py has their settings. The clock starts when all
+nodes have joined. The loss is that of the first node's own model, saved on the way and evaluated
+afterwards. The rate falls to 0 with the clock, since at a constant rate mere averaging would look
+like progress. So a method passes one machine's final loss before its own rate has fallen.
 
-The loss of DDP at a step does not depend on the link. So one run with --steps over a quick link
-gives its curve, which the plot draws at the pace measured over the slow one.
+A shared machine's speed drifts: run a method again if its forward pass took unusually long.
 
-Other libraries run in environments of their own, which need torch and numpy too:
---rivals has torchft==0.2.0, opentelemetry-sdk==1.39.1, hivemind==1.1.12 and safetensors;
---published has gradientmail[s3]==0.0.1.
+--rivals names the Python of an environment with the same Python and torch, and with numpy,
+safetensors, torchft==0.2.0, opentelemetry-sdk==1.39.1 and hivemind==1.1.12.
 """
 
 import argparse
 import contextlib
-import itertools
 import json
+import math
 import os
 import signal
 import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
 import torch
 from links import traffic as link_traffic
+from links.methods import BUCKET, METHODS, RIVALS
 from links.network import DEVICE, HUB, Network, NoNetworkError, network
-from links.node import BUCKET, METHODS, ByteModel, Job, draw, source_text
+from links.node import ByteModel, Job, draw, source_text
 from links.report import Result, plot, read, table
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -45,15 +48,13 @@ OUR_PATH = f"{ROOT}/src:{ROOT}/benchmarks"
 sys.path.insert(0, str(ROOT))
 from tests.mailbox.s3 import servers  # noqa: E402
 
-ENVIRONMENTS = {"torchft": "rivals", "hivemind": "rivals", "published": "published"}
-"""The methods that need another Python, and the option that names it."""
 CREDENTIALS = {
     "AWS_ACCESS_KEY_ID": servers.KEY,
     "AWS_SECRET_ACCESS_KEY": servers.SECRET,
     "AWS_DEFAULT_REGION": servers.REGION,
     "AWS_EC2_METADATA_DISABLED": "true",
 }
-HELD_OUT = 256
+HELD_OUT = 512
 """Windows of held-out text in an evaluation."""
 PATIENCE_SECONDS = 300.0
 """How long a case may take beyond its training."""
@@ -128,54 +129,80 @@ def store(net: Network) -> Generator[int]:
                     socket_file.unlink(missing_ok=True)
 
 
-def measure(net: Network, port: int, method: str, mbit: int, args: argparse.Namespace) -> Result:
-    """Train with one method over links of one speed."""
-    net.shape(mbit, args.down or mbit)
-    python = getattr(args, ENVIRONMENTS[method]) if method in ENVIRONMENTS else sys.executable
-    environment = CREDENTIALS | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": DEVICE}
-    environment["PYTHONPATH"] = str(ROOT / "benchmarks")
-    if method != "published":
-        environment["PYTHONPATH"] = OUR_PATH
-    unit, length = ("steps", args.steps) if args.steps else ("seconds", args.seconds)
-    marks = [length * (mark + 1) / args.marks for mark in range(args.marks)]
-    longest = length * (LONGEST_STEP_SECONDS if args.steps else 1) + PATIENCE_SECONDS
-    cores, pid = sorted(os.sched_getaffinity(0)), net.started["hub"].pid
-    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as running:
-        folder = Path(name)
+def node_environment(folder: Path, s3_port: int | None) -> dict[str, str]:
+    """The variables of a node that computes on one thread and keeps its files in a folder."""
+    environment = CREDENTIALS | {
+        "OMP_NUM_THREADS": "1",
+        "GLOO_SOCKET_IFNAME": DEVICE,
+        "PYTHONPATH": OUR_PATH,
+        "TMPDIR": str(folder),
+    }
+    if s3_port:
+        environment["AWS_ENDPOINT_URL"] = f"http://{HUB}:{s3_port}"
+    return environment
+
+
+def show_logs(folder: Path) -> None:
+    """Print what the processes in a folder have written."""
+    for log in sorted(folder.glob("*.log")):
+        print(log.name, log.read_text("utf-8", "replace"), sep="\n", file=sys.stderr)
+
+
+def train(method: str, folder: Path, args: argparse.Namespace) -> None:
+    """Run the nodes of one method. They leave their models and results in the folder."""
+    python = args.rivals.absolute() if method in RIVALS else sys.executable
+    marks = [args.length * (mark + 1) / args.marks for mark in range(args.marks)]
+    longest = args.steps * LONGEST_STEP_SECONDS if args.steps else args.seconds
+    cores = sorted(os.sched_getaffinity(0))
+    with network(args.nodes) as net, contextlib.ExitStack() as running:
+        port = running.enter_context(store(net)) if method == "gradientmail" else None
+        net.shape(args.mbit, args.down or args.mbit)
         for rank in range(net.nodes):
-            job = Job(method, rank, net.nodes, args.width, args.depth, port, pid, unit, marks)
-            command = ["taskset", "-c", str(cores[rank % len(cores)]), str(Path(python).absolute())]
+            job = Job(method, rank, net.nodes, args.width, args.depth, args.unit, marks)
+            command = ["taskset", "-c", str(cores[rank % len(cores)]), str(python)]
             command += [str(ROOT / "benchmarks/links/node.py"), json.dumps(asdict(job))]
             running.callback(net.stop, rank)
-            net.start(rank, command, environment | {"TMPDIR": name}, folder / f"node-{rank}.log")
+            net.start(rank, command, node_environment(folder, port), folder / f"node-{rank}.log")
         files = [folder / f"result-{rank}" for rank in range(net.nodes)]
-        wait_for(files, net, longest)
-        running.close()
-        if args.verbose:
-            for log in sorted(folder.glob("*.log")):
-                print(log.read_text("utf-8", "replace"), end="", file=sys.stderr)
-        nodes = [json.loads(file.read_bytes()) for file in files]
-        model, first = ByteModel(args.width, args.depth), nodes[0]["marks"]
-        losses = held_out_losses(model, [folder / f"{mark['steps']}.pt" for mark in first])
+        wait_for(files, net, longest + PATIENCE_SECONDS)
+    if args.verbose:
+        show_logs(folder)
+
+
+def evaluate(method: str, folder: Path, args: argparse.Namespace) -> Result:
+    """Make the result of one method from what its nodes left in the folder."""
+    nodes = [json.loads((folder / f"result-{rank}").read_bytes()) for rank in range(args.nodes)]
+    model = ByteModel(args.width, args.depth)
+    parameters = sum(parameter.numel() for parameter in model.parameters())
+    saved = [folder / f"model-0-{mark}.pt" for mark in range(args.marks)]
+    losses = held_out_losses(model, saved)
+    if not all(map(math.isfinite, losses)):
+        raise CaseError(f"the training diverged: {losses}")
+    first_model = flattened(saved[-1])
+    second_model = flattened(folder / f"model-1-{args.marks - 1}.pt")
     ends = [node["marks"][-1] for node in nodes]
     seconds = sum(end["seconds"] for end in ends)
+    mbit = f"{args.mbit} / {args.down}" if args.down else args.mbit
+    size = f"{parameters / 1e6:.2g} M parameters"
     return Result(
         method=method,
-        nodes=net.nodes,
-        mbit=mbit,
-        parameters=sum(parameter.numel() for parameter in model.parameters()),
-        timed=not args.steps,
+        setup=f"{args.nodes} nodes over {mbit} Mbit/s, a transformer of {size}",
+        length=f"{args.length} {args.unit}",
+        parameters=parameters,
         steps_per_second=round(sum(end["steps"] for end in ends) / seconds, 4),
         used_mbit=round(sum(node["bytes"] for node in nodes) * 8e-6 / seconds / 2, 3),
-        join_seconds=round(statistics.mean(node["join"] for node in nodes), 1),
-        seconds=[mark["seconds"] for mark in first],
-        steps=[mark["steps"] for mark in first],
+        join_seconds=round(nodes[0]["join"], 1),
+        forward_ms=round(1000 * nodes[0]["forward"], 2),
+        distance=round(float(first_model.dist(second_model) / first_model.norm()), 4),
+        seconds=[mark["seconds"] for mark in nodes[0]["marks"]],
+        steps=[mark["steps"] for mark in nodes[0]["marks"]],
         losses=losses,
-        cpu={
-            name: round(sum(node["cpu"][name] for node in nodes) / seconds, 4)
-            for name in nodes[0]["cpu"]
-        },
     )
+
+
+def flattened(saved: Path) -> torch.Tensor:
+    """All parameters of a saved model as one vector."""
+    return torch.nn.utils.parameters_to_vector(torch.load(saved).values())
 
 
 @torch.no_grad()
@@ -191,32 +218,34 @@ def held_out_losses(model: ByteModel, saved: Sequence[Path]) -> list[float]:
 
 def run(args: argparse.Namespace) -> int:
     """Run every case and append its result. Returns the number of cases that failed."""
-    cases = [(method, mbit) for mbit in args.mbit for method in args.methods]
     failed = 0
-    for nodes in args.nodes:
-        with network(nodes) as net, store(net) as port:
-            for method, mbit in cases:
-                print(f"{method}, {nodes} nodes, {mbit} Mbit/s", file=sys.stderr)
-                try:
-                    result = measure(net, port, method, mbit, args)
-                except CaseError as error:
-                    print(f"{method} failed: {error}", file=sys.stderr)
-                    failed += 1
-                    continue
-                with args.results.open("a", encoding="utf-8") as file:
-                    print(json.dumps(asdict(result)), file=file)
+    for method in args.methods:
+        began = time.monotonic()
+        try:
+            with tempfile.TemporaryDirectory() as name:
+                train(method, Path(name), args)
+                result = evaluate(method, Path(name), args)
+        except CaseError as error:
+            print(f"{method} failed: {error}", file=sys.stderr)
+            failed += 1
+            continue
+        with args.results.open("a", encoding="utf-8") as file:
+            print(json.dumps(asdict(result)), file=file)
+        print(
+            f"{method} took {time.monotonic() - began:.0f} s: loss {result.losses[-1]:.3f}, "
+            f"a forward pass {result.forward_ms:.1f} ms, models {result.distance:.1%} apart",
+            file=sys.stderr,
+        )
     return failed
 
 
-def measure_traffic(
-    net: Network, port: int, method: str, mbit: int, args: argparse.Namespace
-) -> str:
+def measure_traffic(net: Network, port: int, method: str, args: argparse.Namespace) -> str:
     """The table's row for one method: the time of a period, and the busiest node's bits in it."""
-    environment = CREDENTIALS | {"OMP_NUM_THREADS": "1", "PYTHONPATH": OUR_PATH}
-    environment["AWS_ENDPOINT_URL"] = f"http://{HUB}:{port}"
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as running:
-        folder, ranks = Path(name), range(net.nodes)
-        url, commands = f"s3://{BUCKET}/{folder.name}", {}
+        folder = Path(name)
+        ranks = range(net.nodes)
+        url = f"s3://{BUCKET}/{folder.name}"
+        commands = {}
         for rank in ranks:
             job = json.dumps(asdict(link_traffic.Traffic(method, rank, args.parameters, url)))
             commands[rank] = [link_traffic.__file__, job]
@@ -226,18 +255,19 @@ def measure_traffic(
         for place, command in commands.items():
             running.callback(net.stop, place)
             log = folder / f"node-{place}.log"
-            net.start(place, [sys.executable, *command], environment | {"TMPDIR": name}, log)
+            net.start(place, [sys.executable, *command], node_environment(folder, port), log)
         wait_for([folder / f"ready-{rank}" for rank in ranks], net, PATIENCE_SECONDS)
-        net.shape(mbit, args.down or mbit)
+        net.shape(args.mbit, args.down)
         (folder / "go").touch()
         files = [folder / f"result-{rank}" for rank in ranks]
-        wait_for(files, net, PATIENCE_SECONDS + 200e-6 * args.parameters / mbit)
+        wait_for(files, net, PATIENCE_SECONDS + 200e-6 * args.parameters / args.mbit)
         if args.verbose:
-            for log in sorted(folder.glob("*.log")):
-                print(log.read_text("utf-8", "replace"), end="", file=sys.stderr)
-        seconds, *traffic = zip(*(json.loads(file.read_bytes()) for file in files), strict=True)
-    up, down = (8 * max(one) / args.parameters for one in traffic)
-    case = f"| {method} | {net.nodes} | {mbit} / {args.down or mbit} "
+            show_logs(folder)
+        results = [json.loads(file.read_bytes()) for file in files]
+    seconds, sent, received = zip(*results, strict=True)
+    up = 8 * max(sent) / args.parameters
+    down = 8 * max(received) / args.parameters
+    case = f"| {method} | {net.nodes} | {args.mbit} / {args.down} "
     return f"{case}| {statistics.mean(seconds):.1f} s | {up:.1f} | {down:.1f} |"
 
 
@@ -245,10 +275,9 @@ def run_traffic(args: argparse.Namespace) -> None:
     """Print a row for every case, as it ends."""
     print("| commits | nodes | Mbit/s up / down | period | most bits up | most bits down |")
     print("|---" * 6 + "|")
-    for nodes in args.nodes:
-        with network(nodes) as net, store(net) as port:
-            for mbit, method in itertools.product(args.mbit, link_traffic.METHODS):
-                print(measure_traffic(net, port, method, mbit, args), flush=True)
+    with network(args.nodes) as net, store(net) as port:
+        for method in link_traffic.METHODS:
+            print(measure_traffic(net, port, method, args), flush=True)
 
 
 def positive(text: str) -> int:
@@ -264,51 +293,59 @@ def parse_options() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--short", action="store_true", help="other defaults, for a quick check")
-    parser.add_argument("--methods", nargs="+", choices=METHODS, help="default: all that can run")
-    parser.add_argument("--nodes", nargs="+", type=int, choices=range(2, 9), default=[2, 4])
-    parser.add_argument("--mbit", nargs="+", type=positive, default=[20, 100, 1000])
+    parser.add_argument("--methods", nargs="*", choices=METHODS)
+    parser.add_argument("--nodes", type=int, choices=range(2, 9), default=2)
+    parser.add_argument("--mbit", type=positive, default=20)
     parser.add_argument("--down", type=positive, help="Mbit/s to each node (default: as --mbit)")
     parser.add_argument("--traffic", action="store_true", help="steps paced by the clock")
     parser.add_argument("--parameters", type=positive, default=60_000_000, help="with --traffic")
-    parser.add_argument("--seconds", type=positive, default=360, help="of a case (default: 360)")
+    parser.add_argument("--seconds", type=positive, default=130, help="of a case (default: 130)")
     parser.add_argument("--steps", type=positive, help="the length of a case, instead of seconds")
-    parser.add_argument("--marks", type=positive, default=12, help="evaluations in a case")
-    parser.add_argument("--width", type=int, choices=(32, 64, 128, 256, 512, 1024), default=256)
+    parser.add_argument("--marks", type=positive, default=10, help="evaluations in a case")
+    parser.add_argument("--width", type=int, choices=(32, 64, 128, 256, 512, 1024), default=128)
     parser.add_argument("--depth", type=positive, default=4)
-    parser.add_argument("--rivals", metavar="PYTHON")
-    parser.add_argument("--published", metavar="PYTHON")
+    parser.add_argument("--rivals", type=Path, metavar="PYTHON")
     parser.add_argument("--results", type=Path, default=Path("runs/link.jsonl"), help="appended to")
-    parser.add_argument("--report", type=Path, metavar="SVG", help="run nothing, draw this plot")
+    parser.add_argument("--picture", type=Path, metavar="SVG", help="default: beside the results")
     parser.add_argument("--verbose", action="store_true", help="show the output of the nodes")
     if parser.parse_args().short:
-        parser.set_defaults(methods=["alone", "gradientmail", "ddp"], nodes=[2], mbit=[20])
         parser.set_defaults(seconds=4, marks=2, width=32, depth=1)
         parser.set_defaults(results=Path("runs/link-short.jsonl"))
     if parser.parse_args().traffic:
-        parser.set_defaults(mbit=[20], down=100)
-    elif down := parser.parse_args().down:
-        parser.set_defaults(results=Path(f"runs/link-down-{down}.jsonl"))
+        parser.set_defaults(nodes=4, down=100)
     args = parser.parse_args()
-    missing = {method for method, option in ENVIRONMENTS.items() if not getattr(args, option)}
-    args.methods = args.methods or [method for method in METHODS if method not in missing]
-    for method in missing.intersection(args.methods):
-        parser.error(f"{method} needs --{ENVIRONMENTS[method]} PYTHON")
+    if args.methods is None:
+        args.methods = ["alone", "gradientmail", "ddp"]
+        if args.rivals:
+            args.methods += RIVALS
+    for method in args.methods:
+        if method in RIVALS and not args.rivals:
+            parser.error(f"{method} needs --rivals PYTHON")
+    args.unit = "steps" if args.steps else "seconds"
+    args.length = args.steps or args.seconds
     return args
 
 
-def main() -> int:
-    """Run or draw, then print the table."""
-    args, failed = parse_options(), 0
+def compare() -> int:
+    """Run the methods, print the table and draw the picture. Returns the exit code."""
+    args = parse_options()
+    if args.traffic:
+        run_traffic(args)
+        return 0
+    args.results.parent.mkdir(parents=True, exist_ok=True)
+    failed = run(args)
+    results = read(args.results)
+    print(table(results))
+    picture = args.picture or args.results.with_suffix(".svg")
+    picture.write_text(plot(results), "utf-8")
+    return 1 if failed else 0
+
+
+def exit_code_of(benchmark: Callable[[], int]) -> int:
+    """Run a benchmark that makes namespaces, and explain its usual failures."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the namespaces are removed
     try:
-        if args.traffic:
-            run_traffic(args)
-            return 0
-        if args.report:
-            args.report.write_text(plot(read(args.results)), "utf-8")
-        else:
-            args.results.parent.mkdir(parents=True, exist_ok=True)
-            failed = run(args)
+        return benchmark()
     except NoNetworkError as error:
         print(f"This benchmark needs Linux, root and network namespaces. {error}", file=sys.stderr)
         return NO_NETWORK
@@ -317,9 +354,7 @@ def main() -> int:
         return 1
     except KeyboardInterrupt:
         return 130
-    print(table(read(args.results)))
-    return 1 if failed else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(exit_code_of(compare))

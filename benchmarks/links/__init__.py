@@ -1,1 +1,1 @@
-"""The parts of ``link.py``."""
+"""The parts of ``link.py`` and ``real_fleet.py``."""

@@ -2,14 +2,39 @@
 
 import json
 import math
-import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
-WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 720, 380, 62, 696, 64, 328
-"""In SVG units: the size of the picture, and the edges of the plotted area."""
-INK, GRID, OURS, DDP = "#222", "#e4e4e4", "#1f5fa8", "#c2571a"
+# The size of the picture, and the edges of the plotted area.
+WIDTH = 800
+HEIGHT = 420
+LEFT = 56
+RIGHT = 590
+TOP = 74
+BOTTOM = 364
+LABEL_HEIGHT = 19
+
+
+class Style(NamedTuple):
+    """The name of a method, and the look of its curve."""
+
+    label: str
+    color: str
+    width: float = 2
+    dashes: str = "none"
+
+
+STYLES = {
+    "alone": Style("one machine", "#57606a", dashes="7 4"),
+    "gradientmail": Style("GradientMail", "#0b62c4", width=3.5),
+    "torchft": Style("torchft, DiLoCo", "#00805e"),
+    "hivemind": Style("hivemind", "#b0478c"),
+    "ddp": Style("DDP, PowerSGD", "#c25400"),
+    "plain-ddp": Style("DDP", "#8a6d00"),
+}
 
 
 @dataclass(frozen=True)
@@ -17,109 +42,138 @@ class Result:
     """One case. ``seconds``, ``steps`` and ``losses`` are those of the first node at each mark."""
 
     method: str
-    nodes: int
-    mbit: int
+    setup: str
+    """The nodes, links and model in words."""
+    length: str
     parameters: int
-    timed: bool
-    """False for a run of so many steps, which is there for its losses."""
     steps_per_second: float
     used_mbit: float
     """Mbit/s on a link, the mean over nodes and directions."""
     join_seconds: float
+    forward_ms: float
+    """The CPU time of a forward pass. It shows whether the machine's speed has drifted."""
+    distance: float
+    """How far two nodes' last models are apart, over the norm of one. Exchanges keep it small."""
     seconds: list[float]
     steps: list[int]
     losses: list[float]
-    cpu: dict[str, float] = field(default_factory=dict)
-    """CPU seconds for each second of a node, by what used them."""
+
+    def seconds_to(self, target: float) -> float | None:
+        """When the loss first reached the target, interpolated between marks; None if never."""
+        if self.losses[0] <= target:
+            return self.seconds[0]
+        for (start, before), (end, after) in pairwise(zip(self.seconds, self.losses, strict=True)):
+            if after <= target:
+                return start + (end - start) * (before - target) / (before - after)
+        return None
 
 
 def read(path: Path) -> list[Result]:
-    """The results so far."""
+    """The newest result of each method, among those with the setup and length of the last."""
     lines = path.read_text("utf-8").splitlines() if path.exists() else []
-    return [Result(**json.loads(line)) for line in lines]
-
-
-def beside(case: Result, method: str, results: Sequence[Result]) -> list[Result]:
-    """The results of a method with the nodes and the model of ``case``."""
-    wanted = method, case.nodes, case.parameters
-    return [one for one in results if (one.method, one.nodes, one.parameters) == wanted]
+    results = [Result(**json.loads(line)) for line in lines]
+    if not results:
+        raise ValueError(f"{path} has no results.")
+    wanted = results[-1].setup, results[-1].length
+    newest = {case.method: case for case in results if (case.setup, case.length) == wanted}
+    return [newest[method] for method in STYLES if method in newest]
 
 
 def table(results: Sequence[Result]) -> str:
-    """A row for each case, in Markdown."""
-    head = "nodes | Mbit/s | method | steps/s | of alone | Mbit/s used | join s | s | bits per byte"
-    lines = [f"| {head} | % of a core |", "|---" * 10 + "|"]
-    for one in sorted(results, key=lambda one: (one.nodes, one.mbit)):
-        alone = [other.steps_per_second for other in beside(one, "alone", results) if other.timed]
-        share = f"{100 * one.steps_per_second / statistics.mean(alone):.1f} %" if alone else ""
-        cpu = ", ".join(f"{name} {100 * used:.1f}" for name, used in one.cpu.items())
+    """A row for each method, in Markdown."""
+    head = "method | loss at the end | time to one machine's loss | time to join | steps/s | Mbit/s"
+    lines = [f"| {head} |", "|---" * 6 + "|"]
+    target = _loss_alone(results)
+    for case in results:
+        reached = ""
+        if target is not None:
+            seconds = case.seconds_to(target)
+            reached = "not reached" if seconds is None else f"{seconds:.0f} s"
         lines.append(
-            f"| {one.nodes} | {one.mbit} | {one.method} | {one.steps_per_second:.2f} | {share} "
-            f"| {one.used_mbit:.1f} | {one.join_seconds:.0f} | {one.seconds[-1]:.0f} "
-            f"| {one.losses[-1]:.3f} | {cpu} |"
+            f"| {STYLES[case.method].label} | {case.losses[-1]:.3f} | {reached} "
+            f"| {case.join_seconds:.1f} s | {case.steps_per_second:.1f} | {case.used_mbit:.1f} |"
         )
     return "\n".join(lines)
 
 
+@dataclass(frozen=True)
+class Axes:
+    """The seconds and losses that the plotted area spans."""
+
+    end: float
+    low: float
+    high: float
+
+    def across(self, seconds: float) -> float:
+        """The horizontal position of a time."""
+        return round(LEFT + (RIGHT - LEFT) * seconds / self.end, 1)
+
+    def down(self, loss: float) -> float:
+        """The vertical position of a loss."""
+        return round(BOTTOM - (BOTTOM - TOP) * (loss - self.low) / (self.high - self.low), 1)
+
+
 def plot(results: Sequence[Result]) -> str:
-    """An SVG of this library beside DDP over the slowest link. ``ValueError`` without both."""
-    pairs = [
-        (one, other)
-        for one in results
-        for other in beside(one, "ddp", results)
-        if one.method == "gradientmail" and other.mbit == one.mbit and other.timed
-    ]
-    if not pairs:
-        raise ValueError("The plot needs results of gradientmail and ddp over the same link.")
-    ours, paced = min(pairs, key=lambda pair: (pair[0].mbit, -pair[0].seconds[-1]))
-    longest = max(beside(ours, "ddp", results), key=lambda one: one.steps[-1])
-    minutes = [seconds / 60 for seconds in ours.seconds]
-    ddp_minutes = [steps / paced.steps_per_second / 60 for steps in longest.steps]
-    losses = ours.losses + longest.losses
-    low, high, end = min(losses) - 0.15, max(losses) + 0.05, 1.02 * max(minutes + ddp_minutes)
-
-    def x(minute: float) -> float:
-        return round(LEFT + (RIGHT - LEFT) * minute / end, 1)
-
-    def y(loss: float) -> float:
-        return round(BOTTOM - (BOTTOM - TOP) * (loss - low) / (high - low), 1)
-
-    title = f"{ours.nodes} nodes over {ours.mbit} Mbit/s, {ours.parameters / 1e6:.2g} M parameters"
+    """An SVG of all curves. It has its own white ground, so that it suits a dark page too."""
+    # The steep beginning may leave the picture, so that the ends can be told apart.
+    shown = [loss for case in results for loss in case.losses[len(case.losses) // 5 :]]
+    end = max(case.seconds[-1] for case in results)
+    axes = Axes(end, low=min(shown) - 0.08, high=max(shown) + 0.05)
     parts = [
-        _text(LEFT, 26, title, 'font-size="16" font-weight="bold"'),
-        _text(LEFT, 46, "Held-out loss in bits per byte, lower is better"),
-        _text((LEFT + RIGHT) / 2, BOTTOM + 40, "minutes of training", 'text-anchor="middle"'),
+        (
+            f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{HEIGHT}" '
+            f'viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif" font-size="14" fill="#222">'
+        ),
+        '<rect width="100%" height="100%" rx="8" fill="white"/>',
+        f'<clipPath id="area"><path d="M0 {TOP}H{WIDTH}V{BOTTOM}H0Z"/></clipPath>',
+        _text(LEFT, 32, results[0].setup, 'font-size="17" font-weight="bold"'),
+        _text(LEFT, 55, "Held-out loss in bits per byte, lower is better"),
+        *_grid(axes),
     ]
-    for tick in _ticks(low, high):
-        parts.append(f'<path d="M{LEFT} {y(tick)}H{RIGHT}" stroke="{GRID}"/>')
-        parts.append(_text(LEFT - 8, y(tick) + 4, f"{tick:.1f}", 'text-anchor="end"'))
-    for tick in _ticks(0, end):
-        parts.append(f'<path d="M{x(tick)} {TOP}V{BOTTOM}" stroke="{GRID}"/>')
-        parts.append(_text(x(tick), BOTTOM + 18, f"{tick:g}", 'text-anchor="middle"'))
-    for row, (name, color, times, curve, pace) in enumerate(
-        [
-            ("GradientMail", OURS, minutes, ours, ours),
-            ("PyTorch DDP", DDP, ddp_minutes, longest, paced),
-        ]
-    ):
-        points = [(x(time), y(loss)) for time, loss in zip(times, curve.losses, strict=True)]
-        line = " ".join(f"{across},{down}" for across, down in points)
-        parts.append(f'<polyline points="{line}" fill="none" stroke="{color}" stroke-width="2.5"/>')
-        parts += [f'<circle cx="{a}" cy="{b}" r="3" fill="{color}"/>' for a, b in points]
-        label = f"{name}: {pace.steps_per_second:.2f} steps a second"
-        style = f'text-anchor="end" font-weight="bold" fill="{color}"'
-        parts.append(_text(RIGHT - 20, TOP + 24 + 20 * row, label, style))
-    stopped = f"stopped after {minutes[-1]:.1f} minutes"
-    parts.append(_text(x(minutes[-1]) + 10, y(ours.losses[-1]) - 2, stopped, f'fill="{OURS}"'))
-    if longest is not paced:
-        note = "(losses from a quicker link, drawn at the pace measured on this one)"
-        style = f'text-anchor="end" font-size="11" fill="{DDP}"'
-        parts.append(_text(RIGHT - 20, TOP + 60, note, style))
-    head = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{HEIGHT}" '
-        f'viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif" font-size="13" fill="{INK}">'
-    )
-    return "\n".join([head, '<rect width="100%" height="100%" fill="white"/>', *parts, "</svg>\n"])
+    target = _loss_alone(results)
+    if target is not None:
+        line = f"M{LEFT} {axes.down(target)}H{RIGHT}"
+        parts.append(f'<path d="{line}" stroke="#57606a" stroke-dasharray="2 3"/>')
+        style = 'font-size="12" fill="#57606a"'
+        parts.append(_text(LEFT + 6, axes.down(target) - 6, "one machine's final loss", style))
+    label_at = math.inf
+    for case in sorted(results, key=lambda case: case.losses[-1]):
+        label_at = min(axes.down(case.losses[-1]), label_at - LABEL_HEIGHT)
+        parts += _curve(case, axes, label_at)
+    return "\n".join([*parts, "</svg>\n"])
+
+
+def _loss_alone(results: Sequence[Result]) -> float | None:
+    return next((case.losses[-1] for case in results if case.method == "alone"), None)
+
+
+def _grid(axes: Axes) -> list[str]:
+    centered = 'text-anchor="middle"'
+    parts = [_text((LEFT + RIGHT) / 2, BOTTOM + 42, "seconds of training", centered)]
+    for loss in _ticks(axes.low, axes.high):
+        parts.append(f'<path d="M{LEFT} {axes.down(loss)}H{RIGHT}" stroke="#e8e8e8"/>')
+        parts.append(_text(LEFT - 8, axes.down(loss) + 5, f"{loss:.1f}", 'text-anchor="end"'))
+    parts.append(f'<path d="M{LEFT} {BOTTOM}H{RIGHT}" stroke="#888"/>')
+    for seconds in _ticks(0, axes.end):
+        parts.append(f'<path d="M{axes.across(seconds)} {BOTTOM}v5" stroke="#888"/>')
+        parts.append(_text(axes.across(seconds), BOTTOM + 21, f"{seconds:g}", centered))
+    return parts
+
+
+def _curve(case: Result, axes: Axes, label_at: float) -> list[str]:
+    style = STYLES[case.method]
+    marks = zip(case.seconds, case.losses, strict=True)
+    points = [f"{axes.across(seconds)},{axes.down(loss)}" for seconds, loss in marks]
+    label = f"{case.losses[-1]:.2f} {style.label}"
+    return [
+        (
+            f'<polyline points="{" ".join(points)}" fill="none" stroke="{style.color}" '
+            f'stroke-width="{style.width}" stroke-dasharray="{style.dashes}" '
+            'stroke-linejoin="round" clip-path="url(#area)"/>'
+        ),
+        f'<path d="M{points[-1]}L{RIGHT + 18},{label_at:g}" stroke="{style.color}" opacity=".4"/>',
+        _text(RIGHT + 22, label_at + 5, label, f'font-weight="bold" fill="{style.color}"'),
+    ]
 
 
 def _ticks(low: float, high: float) -> list[float]:
@@ -129,5 +183,5 @@ def _ticks(low: float, high: float) -> list[float]:
     return [n * step for n in range(math.ceil(low / step), math.floor(high / step) + 1)]
 
 
-def _text(x: float, y: float, text: str, style: str = "") -> str:
-    return f'<text x="{x:.0f}" y="{y:.0f}" {style}>{text}</text>'
+def _text(across: float, down: float, text: str, style: str = "") -> str:
+    return f'<text x="{across:.0f}" y="{down:.0f}" {style}>{text}</text>'

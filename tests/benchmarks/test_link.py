@@ -4,7 +4,6 @@ import importlib
 import json
 import re
 import signal
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,7 +18,7 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 def test_the_short_form_trains_over_shaped_links(tmp_path, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     results = tmp_path / "link.jsonl"
-    options = ["--short", "--steps", "100", "--methods", "gradientmail", "ddp"]
+    options = ["--short", "--steps", "100", "--methods", "gradientmail", "plain-ddp"]
     with script(BENCHMARKS / "link.py", *options, "--results", results) as process:
         try:
             status = process.wait(900)
@@ -37,21 +36,34 @@ def test_the_short_form_trains_over_shaped_links(tmp_path, monkeypatch):
     assert all_reduced == pytest.approx(32e-6 * ddp["parameters"], rel=0.3)
     assert 0 < sent < all_reduced / 3
     assert ddp["used_mbit"] < 21
+    assert ddp["distance"] == 0
     assert list(Path("/run/netns").glob(f"gradientmail-{process.pid}-*")) == []
 
 
-def test_the_losses_of_ddp_are_drawn_at_the_pace_of_the_slow_link(monkeypatch):
+def result_line(method, losses, length="60 seconds"):
+    case = {"method": method, "setup": "2 nodes", "length": length, "parameters": 1000}
+    pace = {"steps_per_second": 4, "used_mbit": 1, "join_seconds": 2, "forward_ms": 9}
+    curve = {"seconds": [20, 60], "steps": [80, 240], "losses": losses, "distance": 0}
+    return json.dumps(case | pace | curve)
+
+
+def test_the_report_compares_the_newest_results_of_one_setup(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(BENCHMARKS)
     report = importlib.import_module("links.report")
-    ours = report.Result("gradientmail", 2, 20, 10**6, True, 4, 1, 1, [30, 60], [120, 240], [4, 3])
-    alone = replace(ours, method="alone", steps_per_second=5)
-    slow = replace(ours, method="ddp", steps_per_second=0.4, steps=[12, 24])
-    quick = replace(ours, method="ddp", mbit=1000, timed=False)
-    assert "| gradientmail | 4.00 | 80.0 % |" in report.table([ours, alone])
-    picture = report.plot([quick, alone, ours, slow])
-    ends = [float(x) - report.LEFT for x in re.findall(r'points="\S+ ([\d.]+),', picture)]
-    assert ends[1] == pytest.approx(10 * ends[0], rel=0.01)
-    assert "quicker link" in picture
-    assert "quicker link" not in report.plot([ours, slow])
-    with pytest.raises(ValueError, match="over the same link"):
-        report.plot([ours, quick])
+    lines = [
+        result_line("gradientmail", [6, 5]),
+        result_line("alone", [4, 3]),
+        result_line("alone", [7, 6], length="4 seconds"),
+        result_line("ddp", [5, 3.001]),
+        result_line("gradientmail", [3.75, 2.75]),
+    ]
+    (tmp_path / "results").write_text("\n".join(lines))
+    results = report.read(tmp_path / "results")
+    assert report.table(results).splitlines()[2:] == [
+        "| one machine | 3.000 | 60 s | 2.0 s | 4.0 | 1.0 |",
+        "| GradientMail | 2.750 | 50 s | 2.0 s | 4.0 | 1.0 |",
+        "| DDP, PowerSGD | 3.001 | not reached | 2.0 s | 4.0 | 1.0 |",
+    ]
+    labels = re.findall(r'y="(\d+)"[^>]*>3.00 (\w+)', report.plot(results))
+    heights = {word: int(height) for height, word in labels}
+    assert heights["one"] - heights["DDP"] == report.LABEL_HEIGHT

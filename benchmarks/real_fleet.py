@@ -1,0 +1,120 @@
+"""Whether the simulation of fleets.py predicts real processes. Linux, as root, with `weed`.
+
+    python benchmarks/real_fleet.py 20 100 300
+    python benchmarks/real_fleet.py 20 100 500 --starts 0 20 40 360
+    python benchmarks/real_fleet.py 100 100 40 --layers 1 --vocabulary 4000      a small trial
+
+Four nodes with GPT-2's shapes and no options exchange through SeaweedFS over shaped links. Their
+steps take a second by the clock, and train nothing. Each makes SECONDS steps after it has joined,
+less those that the run had made when the node was started. Simulated nodes always start together.
+
+Periods are medians, joining and closing the longest of any node. The nodes share this machine's
+cores: the last column says how many they kept busy together, without the store.
+"""
+
+import argparse
+import contextlib
+import json
+import math
+import sys
+import tempfile
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import fleets
+import link
+from fleet.simulation import Fleet, Simulation
+from links import paced
+from links.methods import BUCKET
+from links.network import network
+
+HEAD = (
+    "Mbit/s up / down",
+    "period",
+    "simulated",
+    "planned",
+    "cause",
+    "join",
+    "simulated",
+    "close",
+    "simulated",
+    "busy cores",
+)
+
+
+def run_nodes(fleet: Fleet, args: argparse.Namespace) -> list[dict[str, Any]]:
+    """Run the real processes, and return the figures of each."""
+    with contextlib.ExitStack() as running:
+        folder = Path(running.enter_context(tempfile.TemporaryDirectory()))
+        net = running.enter_context(network(fleet.nodes))
+        port = running.enter_context(link.store(net))
+        environment = link.node_environment(folder, port)
+        net.shape(args.up, args.down)
+        url = f"s3://{BUCKET}/run"
+        began = time.monotonic()
+        for rank, start in enumerate(sorted(args.starts)):
+            time.sleep(max(began + start - time.monotonic(), 0))
+            job = paced.PacedJob(rank, url, args.layers, args.vocabulary, fleet.steps)
+            command = [sys.executable, paced.__file__, json.dumps(asdict(job))]
+            net.start(rank, command, environment, folder / f"node-{rank}.log")
+        files = [folder / f"result-{rank}" for rank in range(fleet.nodes)]
+        transfer_seconds = 32e-6 * fleet.parameters / min(args.up, args.down)
+        link.wait_for(files, net, 2 * args.seconds + 3 * transfer_seconds + link.PATIENCE_SECONDS)
+        if args.verbose:
+            link.show_logs(folder)
+        return [json.loads(file.read_bytes()) for file in files]
+
+
+def parse_options() -> argparse.Namespace:
+    """Read the command line."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("up", type=link.positive, help="Mbit/s from each node")
+    parser.add_argument("down", type=link.positive, help="Mbit/s to each node")
+    parser.add_argument("seconds", type=link.positive, help="of training, after joining")
+    parser.add_argument(
+        "--starts", type=int, nargs=4, default=[0] * 4, metavar="SECOND", help="of each node"
+    )
+    parser.add_argument("--layers", type=link.positive, default=12)
+    parser.add_argument("--vocabulary", type=link.positive, default=50257)
+    parser.add_argument("--verbose", action="store_true", help="show the output of the nodes")
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Run the fleet and its simulation, and print their figures side by side."""
+    args = parse_options()
+    shapes = paced.gpt2_shapes(args.layers, args.vocabulary)
+    parameters = sum(map(math.prod, shapes.values()))
+    steps = round(args.seconds / paced.STEP_SECONDS)
+    fleet = Fleet(len(args.starts), parameters, paced.STEP_SECONDS, args.up, args.down, steps)
+    nodes = run_nodes(fleet, args)
+    for rank, node in enumerate(nodes):
+        print(f"n{rank}: {json.dumps(node)}", file=sys.stderr)
+    first = nodes[0]
+    if "period" not in first:
+        raise link.CaseError(f"{args.seconds} s were too short for a whole period.")
+    simulated = Simulation(fleet, fleets.options_of("", fleet), seed=0).run()
+    cells = (
+        f"{args.up} / {args.down}",
+        f"{first['period']:.1f} s",
+        f"{simulated['period s']:.1f} s",
+        f"{first['planned']:.1f} s",
+        first["cause"] or "none",
+        f"{max(node['join'] for node in nodes):.0f} s",
+        f"{simulated['join s']:.0f} s",
+        f"{max(node['close'] for node in nodes):.0f} s",
+        f"{simulated['close s']:.0f} s",
+        f"{sum(node['cores'] for node in nodes):.1f}",
+    )
+    print(f"| {' | '.join(HEAD)} |")
+    print("|---" * len(HEAD) + "|")
+    print(f"| {' | '.join(cells)} |")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(link.exit_code_of(main))
