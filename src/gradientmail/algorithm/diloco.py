@@ -224,6 +224,7 @@ class DiLoCo:
 
         Raises:
             ValueError: an option is missing or wrong, or an unknown key is refused.
+
         """
         names = {option.name for option in fields(cls)}
         return cls(**option_codec.decode(row, names, strict=strict))
