@@ -42,6 +42,7 @@ SPECTRAL = 9.6
 HASH = 0.7
 """Nanoseconds a byte for hashing a payload."""
 IN_BYTES = (
+    "gradientmail.algorithm.auto.CUT_FROM",
     "gradientmail.syncer.scratch.budget.HELD_BYTES",
     "gradientmail.timing.waits.SLOWEST_UPLOAD",
     "gradientmail.syncer.creating.SLOWEST_UPLOAD",

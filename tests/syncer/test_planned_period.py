@@ -4,13 +4,13 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from tests.syncer.test_period import OPEN, Fleet, link
 
 from gradientmail.exchange.curves import period_limit
 from gradientmail.session.arguments import for_store
 from gradientmail.syncer.closing.committing import compute
 from gradientmail.syncer.settings import QUICK_POLL, Settings
 from gradientmail.timing.period import Capacity, Traffic, choose, limits
-from tests.syncer.test_period import OPEN, Fleet, link
 
 PIPELINED = replace(OPEN, in_flight=3, full_every=1000)
 EIGHT = Traffic(deltas=1, read=1, stored=1, fragments=8, largest=1 / 8, in_flight=3)

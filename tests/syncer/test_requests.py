@@ -79,7 +79,15 @@ def test_requests_of_a_round(nodes: int, round_seconds: float, steps: int) -> No
     assert total["put_if_absent"] / share <= 5.2
     assert cost(total) / share <= QUARTER
     expected = requests_of(
-        Workload(nodes, 53, sync_every=20, fragments=4, step_seconds=round_seconds / 5, poll=POLL)
+        Workload(
+            nodes,
+            53,
+            sync_every=20,
+            fragments=4,
+            step_seconds=round_seconds / 5,
+            poll=POLL,
+            quick_poll=None,
+        )
     )
     print(expected)
     assert total["list"] / rounds == pytest.approx(expected.lists, rel=0.25)

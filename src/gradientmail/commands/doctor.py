@@ -119,9 +119,10 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
         ("--nodes", amount, usual.nodes, "machines that train"),
         ("--params", amount, usual.parameters, "parameters of the model, such as 350M"),
         ("--step-seconds", _positive, usual.step_seconds, "how long an optimizer step takes"),
-        ("--poll", _positive, usual.poll, "poll_interval of the sessions, in seconds"),
     ):
         add(flag, type=kind, default=default, help=f"{what} (default: %(default)g)")
+    poll = "poll_interval of the sessions, in seconds (default: polls follow the rounds)"
+    add("--poll", type=_positive, default=usual.poll, help=poll)
     model = "a safetensors file or a model's folder, for real shapes in place of --params"
     add("--model", type=local_path, metavar="PATH", help=model)
     add("--sync-every", type=amount, default=usual.sync_every, help="as in DiLoCo.auto")
@@ -325,6 +326,8 @@ def _plan(arguments: argparse.Namespace, stored: Workload | None = None) -> Work
             options[name] = None if value == "NONE" else value
         elif hasattr(Workload, name):
             given[name] = value
+    if "poll" in given:
+        given["quick_poll"] = None
     plan = replace(stored or Workload(), **given)
     if arguments.model and "parameters" in given:
         raise ValueError("pass either --model or --params")

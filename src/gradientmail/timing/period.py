@@ -35,7 +35,7 @@ LATE_SHARE = 0.1
 the further it moves the model, and the less their steps from the old one are worth."""
 MOST_LATE = 32
 """The delay counts for at most this many learners: the largest fleet that was measured."""
-DELAY_POLLS = 1.5
+DELAY_POLLS = 2
 """Finding a round's snapshots, storing its record and finding that takes about so many polls."""
 FILE_SECONDS = 0.001
 """A round's record, which is never deleted, counts in C with this time. A run of a day then leaves
@@ -237,7 +237,9 @@ def choose(
         delay = _delay(traffic, closing, learning)
         late_cost = LATE_SHARE * min(len(counted), MOST_LATE) * delay
         # A learner publishes no round beyond those in flight until a step has loaded a commit.
-        for_flight = (delay + quickest_step / 2) * traffic.fragments / traffic.in_flight
+        # Where steps outlast the delay, the floor allows for that.
+        until_loaded = delay + min(quickest_step, delay)
+        for_flight = until_loaded * traffic.fragments / traffic.in_flight
         for_delay = max(for_flight, _best_period(late_cost, halving_period))
     return PeriodChoice(
         frozenset(counted), floor, tuple(closing), learning, Limit(for_delay, "delay")

@@ -21,7 +21,9 @@ from gradientmail.mailbox.parts import WHOLE_BYTES, cut
 from gradientmail.run import Run, costs_of, planned
 from gradientmail.schema import BITS, Schema, TensorSpec
 from gradientmail.slices import whole_schema
+from gradientmail.syncer.settings import REMOTE_POLL
 from gradientmail.timing import period
+from gradientmail.timing.polls import POLLS_A_ROUND
 
 MONTH_HOURS = 730
 MONTH_SECONDS = MONTH_HOURS * 3600.0
@@ -64,6 +66,13 @@ class Workload:
     """The real tensors. Without them, all fragments are taken to be equal."""
     options: DiLoCo = field(default_factory=DiLoCo, compare=False)
     """The other options. If they are adaptive, they have the run's own ``sync_every``."""
+    quick_poll: float | None = field(default=REMOTE_POLL, compare=False)
+    """The time between polls in quick rounds, unless the sessions have a ``poll_interval``."""
+
+    @property
+    def shortest_poll(self) -> float:
+        """The shortest time between a node's polls."""
+        return self.quick_poll or self.poll
 
     @property
     def round_seconds(self) -> float:
@@ -122,9 +131,9 @@ def plan_of(run: Run, records: Sequence[RoundRecord]) -> Workload:
 
 
 def over_a_month(plan: Workload) -> Workload:
-    """``plan`` with the mean period of its first month in a bucket, where egress lengthens it.
+    """``plan`` with the mean period of its first month in a bucket, where prices lengthen it.
 
-    Copies may lengthen it further. They depend on the device, so the bill does not count on them.
+    The overhead may lengthen it further. That depends on the device, so the bill leaves it out.
     """
     if not plan.options.adaptive:
         return plan
@@ -234,7 +243,7 @@ def _stored_bytes(plan: Workload, part: Sizes) -> float:
 def polls_of_round(plan: Workload) -> float:
     """A follower's polls per round for the next record."""
     seconds = plan.round_seconds
-    poll = plan.poll
+    poll = min(max(plan.shortest_poll, seconds / POLLS_A_ROUND), plan.poll)
     pause = max(poll, min(seconds / 8, LONGEST_PAUSE_SECONDS))
     sparse = max(seconds - SOONER_POLLS * poll, 0.0) / pause
     return sparse + min(SOONER_POLLS, seconds / poll) + HURRIED_POLLS

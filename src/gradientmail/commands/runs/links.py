@@ -24,7 +24,9 @@ class Alternative:
 
 def limit_of(plan: Workload, up: float, down: float, *, merger: bool = False) -> period.Limit:
     """The period at the run's start. ``up`` and ``down`` are a node's Mbit/s."""
-    node = period.Capacity(MEGABIT_BYTES * up, MEGABIT_BYTES * down, plan.poll, plan.step_seconds)
+    node = period.Capacity(
+        MEGABIT_BYTES * up, MEGABIT_BYTES * down, plan.shortest_poll, plan.step_seconds
+    )
     return plan.costs.limit(node, plan.nodes, has_merger=merger)
 
 

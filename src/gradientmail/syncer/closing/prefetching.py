@@ -1,5 +1,6 @@
 """Downloads a round's deltas while the round before is merged, so that the link does not idle."""
 
+import asyncio
 from contextlib import suppress
 
 from gradientmail.errors import GradientMailError
@@ -19,7 +20,7 @@ def is_worthwhile(context: Context, round_number: int) -> bool:
 
 
 async def prefetch(context: Context, round_number: int) -> list[Payload | None]:
-    """Download as many of a round's stored deltas as the closer keeps in memory.
+    """Download a round's stored deltas, and keep as many in memory as a ``Collector`` does.
 
     The exchange finds them again while the result is held. The round's ``Collector`` repeats and
     reports whatever fails here.
@@ -27,7 +28,8 @@ async def prefetch(context: Context, round_number: int) -> list[Payload | None]:
     snapshots = context.watch.snapshots
     fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
     fp32_bytes = 4 * sum(spec.count for spec in fragment.specs)
-    in_memory, _ = deltas_in_memory(fragment.delta.nbytes, fp32_bytes)
+    in_memory, at_once = deltas_in_memory(fragment.delta.nbytes, fp32_bytes)
+    beyond_memory = asyncio.Semaphore(at_once)
 
     async def fetch(raw: bytes) -> Payload | None:
         with suppress(GradientMailError):
@@ -35,7 +37,15 @@ async def prefetch(context: Context, round_number: int) -> list[Payload | None]:
             return await context.exchange.fetch(ref, fragment.delta)
         return None
 
+    async def fetch_into_file(raw: bytes) -> Payload | None:
+        async with beyond_memory:
+            payload = await fetch(raw)
+            if payload is not None and context.overflow is not None:
+                await context.overflow.set_aside(payload)
+            return payload
+
     with suppress(GradientMailError):
         await snapshots.ask_for_all(round_number)
-    found = sorted(snapshots.of(round_number).items())
-    return await all_ended(fetch(raw) for _, raw in found[:in_memory])
+    found = [raw for _, raw in sorted(snapshots.of(round_number).items())]
+    downloads = [*map(fetch, found[:in_memory]), *map(fetch_into_file, found[in_memory:])]
+    return await all_ended(downloads)

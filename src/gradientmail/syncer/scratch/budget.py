@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, Self
 
+from gradientmail.algorithm.precision import QUANTIZED
 from gradientmail.costs import Costs
 from gradientmail.events import Event, MemoryPlanned, MemoryShort, ScratchFailed
 from gradientmail.runtime.pool import PIECE
@@ -49,6 +50,7 @@ class Budget:
     delta: int
     fp32: int
     in_flight: int
+    prefetches: bool = False
     accumulators: int = 0
     """The largest tensors of a fragment in float32, one for each thread of the pool."""
     staging: int = 0
@@ -81,6 +83,7 @@ class Budget:
                 ),
                 staging=STAGING * busy_elements,
                 is_thin=costs.is_thin,
+                prefetches=costs.options.adaptive and costs.options.delta_dtype in QUANTIZED,
             )
 
         return replace(sized(int), rounded=sized(footprint))
@@ -112,6 +115,8 @@ class Budget:
         if self.rounded is not None:
             return self.rounded.closer(files)
         others = min(sum(deltas_in_memory(self.delta, self.fp32)), 64) - 1
+        if self.prefetches:  # it holds the next round's deltas too
+            others += min(deltas_in_memory(self.delta, self.fp32)[0], 64)
         always = self.follower(files) + others * self.delta
         if files is None:
             return always + self.outer + self.accumulators + self.theta
