@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 from torch import distributed, nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
 import gradientmail as gm
 from links.network import address, publish, wait_for
@@ -56,21 +56,21 @@ def plain_ddp(loop: Loop) -> None:
 
 
 def ddp(loop: Loop) -> None:
-    """Use DDP with PowerSGD in float16, as in https://pytorch.org/docs/stable/ddp_comm_hooks.
+    """Use DDP with PowerSGD, as in https://pytorch.org/docs/stable/ddp_comm_hooks.
 
     That page calls ranks of 1 to 4 typical. It would leave the first tenth of the steps
-    uncompressed, but over this link they would take most of the run.
+    uncompressed, but over this link they would take most of the run: here they get a tenth of the
+    time. On a CPU, PowerSGD in float16 costs more time than it saves the link.
     """
     plain_ddp(loop)
     state = powerSGD_hook.PowerSGDState(
         process_group=None,
         matrix_approximation_rank=4,
         start_powerSGD_iter=10,
-        orthogonalization_epsilon=1e-6,
+        orthogonalization_epsilon=1e-8,
         batch_tensors_with_same_shape=True,
     )
-    hook = default_hooks.fp16_compress_wrapper(powerSGD_hook.powerSGD_hook)
-    loop.model.register_comm_hook(state, hook)
+    loop.model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
 def torchft(loop: Loop) -> None:
