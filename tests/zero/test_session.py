@@ -59,14 +59,14 @@ def commit():
     return weights(model)
 
 
-def joins(config):
+def joins(config, algorithm=None):
     engine = engine_of(network(), **config)
     dtype = next(engine.parameters()).dtype
     other = network().to(dtype)
     for parameter in other.parameters():
         parameter.data *= -2
     if dist.get_rank() == 0:
-        gm.Session(other, "run").close()
+        gm.Session(other, "run", algorithm=algorithm).close()
     train(engine, 3)
     remainder = masters(engine) - weights(engine)
     assert remainder.any() or dtype == torch.float32
@@ -81,6 +81,10 @@ def joins(config):
 @pytest.mark.parametrize("name", CONFIGURATIONS)
 def test_joining_moves_the_masters_as_far_as_the_parameters(on_ranks, name):
     on_ranks(joins, CONFIGURATIONS[name])
+
+
+def test_slices_move_the_masters_too(on_ranks):
+    on_ranks(joins, BF16, gm.DiLoCo.auto(cut_tensors=True))
 
 
 def learns(algorithm):
