@@ -30,7 +30,7 @@ LONGEST_RUN = 160_000
 So a long run begins with short periods too, while its model changes most."""
 LATE_STEP = 1 / 4
 """The part of C that the step after a snapshot costs."""
-LATE_SHARE = 0.1
+LATE_SHARE = 0.06
 """For each learner, this share of a commit's delay counts in C. The more learners a commit merges,
 the further it moves the model, and the less their steps from the old one are worth."""
 MOST_LATE = 32
