@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from tests.syncer.test_period import OPEN, Fleet, link
 
+from gradientmail.events import SnapshotPublished
 from gradientmail.exchange.curves import period_limit
 from gradientmail.session.arguments import for_store
 from gradientmail.syncer.closing.committing import compute
@@ -122,3 +123,25 @@ def test_a_huge_length_does_not_slow_the_first_rounds():
 
 def test_a_long_run_in_a_billed_store_has_a_round_in_three_seconds():
     assert rounds_a_day(elapsed=DAY, duration=float("inf"), is_billed=True) == DAY / 3
+
+
+def test_after_a_signal_in_close_the_kept_deltas_go_up_before_more_commits():
+    fleet = Fleet(link(2), poll=1.0, options=PIPELINED)
+
+    async def train(node):
+        await node.train(40)
+        await asyncio.sleep(10)
+        await node.train(2)
+        await asyncio.sleep(10)
+        closing = asyncio.ensure_future(node.close())
+        await asyncio.sleep(1)
+        node.life.hurry(15)
+        await asyncio.sleep(6 * 2)  # for four deltas, and two commits that are merged already
+        await node.kill()
+        closing.cancel()
+
+    found = fleet.run(200, train=train)
+    stored = asyncio.run(fleet.store.mailbox.list("blobs/snapshots/"))
+    last_round = fleet.heard(SnapshotPublished)[-1].round
+    assert last_round > found[-1].round
+    assert int(stored[-1].split("/")[2]) == last_round

@@ -19,7 +19,7 @@ from gradientmail.algorithm import option_checks
 from gradientmail.algorithm.spectral import flatten
 from gradientmail.algorithm.tensor_deltas import NOISE, DeltaSum, TensorDeltas
 from gradientmail.backend.base import Combination
-from gradientmail.slices import whole_of
+from gradientmail.slices import SliceSpec, whole_of
 
 EPSILON = 1e-12
 """The smallest norm that ``φ`` divides by."""
@@ -120,7 +120,13 @@ def rule_of_round(run_rule: MergeRule, *, mean: bool, bounded: bool) -> RoundRul
 
 
 def _mean_direction(deltas: TensorDeltas) -> DeltaSum:
-    """Return ``S``, the weighted mean of the deltas' unit vectors."""
+    """Return ``S``, the weighted mean of the deltas' unit vectors; for a slice, of the deltas.
+
+    A learner may have trained no row of a slice. Its weight decay must not grow to unit length.
+    """
+    if isinstance(deltas.spec, SliceSpec):
+        length = max(deltas.mean_norm, EPSILON)
+        return deltas.sum([share / length for share in deltas.guarded_shares])
     pairs = zip(deltas.shares, deltas.norms, strict=True)
     return deltas.sum([share / max(norm, EPSILON) for share, norm in pairs])
 

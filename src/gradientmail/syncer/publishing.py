@@ -59,6 +59,8 @@ class Publisher:
         while True:
             woken = self._woken.next
             changed = self._context.watch.changed.next
+            if self._handoff.signal and self._own_deltas.kept:
+                self._own_deltas.finals_sent.clear()  # the signal may have come during a flush
             if not self._keeps(final=False):
                 await self._upload_kept()
             while self._handoff.outbox:
