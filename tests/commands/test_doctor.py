@@ -322,7 +322,7 @@ def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     ended = cli(f"doctor not/there {QUICK}")
     assert (ended.status, list(Path().iterdir())) == (0, [])
-    assert "a month of training: $8.95" in ended.out
+    assert "a month of training: $9.16" in ended.out
 
 
 def test_the_run_at_the_address_is_priced_unless_flags_say_otherwise(cli, monkeypatch):
@@ -375,8 +375,9 @@ def test_what_lowers_the_bill(change):
         # A simulated closer of this run needs 141 s, and a learner 18 s.
         ("--params 7B --nodes 8 --uplink 1e4", [141, 141, 122], "arithmetic"),
         ("--uplink 1e4 --sync-every 90", [90] * 3, ""),
-        ("--params 1B --uplink 1e4", [72, 72, 72], "polls"),
-        ("--params 4M --uplink 10 --step-seconds 2", [22, 12, 12], "uplink"),
+        ("--params 1B --uplink 1e4 --poll 1", [72, 72, 72], "polls"),
+        ("--params 1B --uplink 1e4", [16, 16, 16], "overhead"),
+        ("--params 4M --uplink 10 --step-seconds 2", [24, 5, 4], "delay"),
     ],
 )
 def test_a_link_gets_its_period(cli, flags, periods, limit):
@@ -403,7 +404,8 @@ def test_a_given_period_keeps_the_formats_that_the_run_would_choose(cli):
 
 def test_a_months_bill_is_for_the_period_that_grows_in_a_bucket(cli):
     free, fixed = (
-        cli(f"doctor --price-egress 1 --json {x}").json for x in ("--nodes 2", "--sync-every 200")
+        cli(f"doctor --poll 1 --price-egress 1 --json {x}").json
+        for x in ("--nodes 2", "--sync-every 200")
     )
     assert free["plan"]["sync_every"] == 30
     # The first 80,000 steps have 400 + 400 · ln(200 / 30) periods, and not 400 of 13,140.

@@ -198,7 +198,7 @@ def choose(
 
     floor = Limit(shortest * quickest_step, "")
     is_adaptive = stretch == math.inf
-    prices = []
+    prices: list[Limit] = []
     if is_adaptive:
         prices = _prices(
             traffic,
