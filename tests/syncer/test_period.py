@@ -80,6 +80,11 @@ class Fleet:
         return [one for node in self.nodes for one in node.events if isinstance(one, kind)]
 
 
+def slow_down_copies(fleet, seconds):
+    for node in fleet.nodes:
+        node.posted = lambda _, node=node: setattr(node, "busy", node.busy + seconds)
+
+
 def period(records):
     return period_steps(records[-17:], 4)
 
@@ -168,10 +173,11 @@ def test_the_shortest_period_grows_with_the_run(steps, expected):
 
 def test_a_run_that_is_known_to_be_short_spends_more_on_copies():
     def seconds(steps):
-        samples = steps and steps * Fleet(link()).nodes[0].training.samples
-        fleet = Fleet(link(), poll=1.0, steps=[10.0], options=replace(OPEN, total_samples=samples))
-        (node,) = fleet.nodes
-        node.posted = lambda _: setattr(node, "busy", node.busy + 1)
+        samples = steps and 2 * steps * Fleet(link()).nodes[0].training.samples
+        fleet = Fleet(
+            link(), link(), poll=1.0, steps=[10.0] * 2, options=replace(OPEN, total_samples=samples)
+        )
+        slow_down_copies(fleet, 1)
         return fleet.run(500)[-1].period.even
 
     assert seconds(None) == pytest.approx((2 * 4 * 10.5 * 1500 / 24) ** 0.5, rel=0.12)
@@ -243,9 +249,8 @@ def test_a_late_node_with_a_slow_downlink_catches_up():
 
 
 def test_the_period_weighs_copies_against_the_gain_of_more_periods():
-    fleet = Fleet(link(), poll=1.0)
-    (node,) = fleet.nodes
-    node.posted = lambda _: setattr(node, "busy", node.busy + 2)
+    fleet = Fleet(link(), link(), poll=1.0)
+    slow_down_copies(fleet, 2)
     last = fleet.run(300)[-1]
     assert period_limit(last) == "n0's overhead"
     # A step takes 1.25 s with its share of the copies.

@@ -54,7 +54,8 @@ def test_the_plan_counts_that_few_rounds_are_in_flight():
     options = replace(PIPELINED, in_flight=1)
     found = Fleet(link(2, 2), link(2, 2), options=options).run(240)
     assert seconds(found) == pytest.approx(planned(found), rel=0.15)
-    assert seconds(found) < 1.2 * 4 * 8  # a round has four transfers
+    # A round takes four transfers, two polls and a step.
+    assert seconds(found) == pytest.approx(4 * (4 * 2 + 2 * 0.25 + 1), rel=0.05)
     assert period_limit(found[-1]).startswith("the delay of commits")
 
 
@@ -96,6 +97,12 @@ def test_many_nodes_take_a_longer_period_for_the_same_delay():
     assert limit(2).cause == "uplink"
     assert limit(32).cause == "delay"
     assert limit(32).seconds > 1.5 * limit(2).seconds
+
+
+@pytest.mark.parametrize(("nodes", "expected"), [("a", 12 * 8), ("ab", (2 * 8 * 1500 / 24) ** 0.5)])
+def test_only_nodes_that_gain_from_rounds_give_them_much_time(nodes, expected):
+    learners = dict.fromkeys(nodes, Capacity(step=1.0, overhead=1.0))
+    assert choose(EIGHT, learners, (), shortest=None).limit.seconds == pytest.approx(expected)
 
 
 def rounds_a_day(*, elapsed, duration, is_billed=False):

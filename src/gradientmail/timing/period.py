@@ -37,6 +37,8 @@ MOST_LATE = 32
 """The delay counts for at most this many learners: the largest fleet that was measured."""
 DELAY_POLLS = 2
 """Finding a round's snapshots, storing its record and finding that takes about so many polls."""
+LONE_OVERHEAD = 1 / 12
+"""With S = 1 a short period gains nothing, so rounds take at most this share of a lone loop."""
 FILE_SECONDS = 0.001
 """A round's record, which is never deleted, counts in C with this time. A run of a day then leaves
 about 100,000."""
@@ -211,10 +213,13 @@ def choose(
     needed: dict[str, float] = {}
     for learner, capacity in learners.items():
         overhead = traffic.fragments * capacity.overhead
+        for_overhead = _best_period(overhead, halving_period)
+        if len(learners) == 1:
+            for_overhead = max(for_overhead, overhead / LONE_OVERHEAD)
         own_limits[learner] = [
             *limits(traffic, capacity, learner),
             Limit(min(traffic.fragments, shortest) * capacity.step, "steps", learner),
-            Limit(_best_period(overhead, halving_period), "overhead", learner),
+            Limit(for_overhead, "overhead", learner),
         ]
         needed[learner] = max(floor, *prices, *closing, *own_limits[learner]).seconds
 
