@@ -1,8 +1,12 @@
 """What a round takes from the training loop."""
 
+import time
+
 import pytest
+from tests.syncer.test_period import Fleet, link
 
 from gradientmail.learner.step_time import LoopMeter
+from gradientmail.runtime.lanes import Lanes
 
 
 @pytest.mark.parametrize(
@@ -20,3 +24,20 @@ def test_the_overhead_of_a_round_of_a_second(cpu, background, lost):
     for step in range(6):
         load = meter.mark(step, in_step=0.03 * step, wall=step, cpu=cpu * step)
     assert load.overhead(background) == pytest.approx(0.03 + lost)
+
+
+def test_the_cpu_time_of_requests_counts_as_background_work():
+    def compute():
+        began = time.thread_time()
+        while time.thread_time() < began + 0.05:
+            pass
+
+    fleet = Fleet(link())
+    fleet.run(0.1)
+    measurements = fleet.nodes[0].node.context.measurements
+    measurements.began_snapshot()
+    lanes = Lanes(1, "store")
+    lanes.submit(compute)
+    lanes.submit(lanes.shutdown).result()
+    measurements.began_snapshot()
+    assert measurements.background_seconds >= 0.05

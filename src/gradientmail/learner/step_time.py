@@ -64,7 +64,7 @@ class LoopLoad(NamedTuple):
 
         They cost nothing if the loop never stalls, or if it mostly waits anyway, as for a device.
         """
-        lost = min(LOST_PER_STALL * self.stalled_seconds, background_seconds)
+        lost = min(LOST_PER_STALL * self.stalled_seconds, max(background_seconds, 0.0))
         return self.copy_seconds + self.busy_share * lost
 
 

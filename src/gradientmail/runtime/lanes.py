@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 from gradientmail.runtime.daemon_calls import PendingCall
 
@@ -29,6 +29,9 @@ class Lanes(ThreadPoolExecutor):
     The threads are daemons: a call that hangs does not keep the process alive. The base class is
     there only because an event loop accepts no other default executor.
     """
+
+    cpu_seconds: ClassVar[float] = 0.0
+    """About how long all lanes of this process have computed. Threads add to it without a lock."""
 
     def __init__(self, width: int, name: str, *, lasting: bool = False) -> None:
         """With ``lasting``, idle threads stay until ``shutdown``."""
@@ -97,7 +100,10 @@ class Lanes(ThreadPoolExecutor):
                 return
             call, bulk = queued
             del queued
+            began = time.thread_time()
             call.run()
+            seconds = time.thread_time() - began
+            Lanes.cpu_seconds += seconds
             del call  # releases its result
             if bulk:
                 with self._lock:

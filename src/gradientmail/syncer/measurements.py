@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from gradientmail.exchange.records import Estimates
 from gradientmail.run import Fragment, Run
+from gradientmail.runtime.lanes import Lanes
 from gradientmail.syncer.meter import Meter
 from gradientmail.syncer.watch.watch import Watch
 from gradientmail.timing import waits
@@ -32,8 +33,8 @@ class Measurements:
         self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]
         self._syncs = deque[float](maxlen=RECENT)
         self._own_step = 0.0
-        self._loop_times = deque[float](maxlen=rounds)
-        """The CPU time of the loop's thread at each of the last snapshots."""
+        self._cpu_times = deque[float](maxlen=rounds)
+        """The CPU time of all background threads at each of the last snapshots."""
         self._transfers: dict[int, float] = {}
         """The longest ``_transfer`` by the number of learners. Every poll asks for it."""
 
@@ -43,14 +44,13 @@ class Measurements:
 
     def began_snapshot(self) -> None:
         """Note that the work on another snapshot begins."""
-        self._loop_times.append(time.thread_time())
+        self._cpu_times.append(time.thread_time() + Lanes.cpu_seconds)
 
     @property
     def background_seconds(self) -> float:
-        """How long the loop's thread and the worker are busy in a round."""
-        times = self._loop_times
-        on_loop = (times[-1] - times[0]) / (len(times) - 1) if len(times) > 1 else 0.0
-        return on_loop + self.worker.per_round
+        """The CPU time of a round in the background: for tensors, hashes and requests."""
+        times = self._cpu_times
+        return (times[-1] - times[0]) / (len(times) - 1) if len(times) > 1 else 0.0
 
     def uploaded(self, fragment: int, seconds: float) -> None:
         """Note the time that the upload of a delta took."""
