@@ -16,7 +16,9 @@ nodes have joined. The loss is that of the first node's own model, saved on the 
 afterwards. The rate falls to 0 with the clock, since at a constant rate mere averaging would look
 like progress. So a method passes one machine's final loss before its own rate has fallen.
 
-A shared machine's speed drifts: run a method again if its forward pass took unusually long.
+Steps are paced by the clock, at about half of a core's speed. That stands for a GPU, beside which
+the host has time for exchanges, and it hides the drift of a shared machine's speed. With --pace 0,
+all background work slows the training.
 
 --rivals names the Python of an environment with the same Python and torch, and with numpy,
 safetensors, torchft==0.2.0, opentelemetry-sdk==1.39.1 and hivemind==1.1.12.
@@ -158,7 +160,7 @@ def train(method: str, folder: Path, args: argparse.Namespace) -> None:
         port = running.enter_context(store(net)) if method == "gradientmail" else None
         net.shape(args.mbit, args.down or args.mbit)
         for rank in range(net.nodes):
-            job = Job(method, rank, net.nodes, args.width, args.depth, args.unit, marks)
+            job = Job(method, rank, net.nodes, args.width, args.depth, args.unit, marks, args.pace)
             command = ["taskset", "-c", str(cores[rank % len(cores)]), str(python)]
             command += [str(ROOT / "benchmarks/links/node.py"), json.dumps(asdict(job))]
             running.callback(net.stop, rank)
@@ -184,6 +186,8 @@ def evaluate(method: str, folder: Path, args: argparse.Namespace) -> Result:
     seconds = sum(end["seconds"] for end in ends)
     mbit = f"{args.mbit} / {args.down}" if args.down else args.mbit
     size = f"{parameters / 1e6:.2g} M parameters"
+    if args.pace:
+        size += f", steps of {args.pace:g} s"
     return Result(
         method=method,
         setup=f"{args.nodes} nodes over {mbit} Mbit/s, a transformer of {size}",
@@ -301,6 +305,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--parameters", type=positive, default=60_000_000, help="with --traffic")
     parser.add_argument("--seconds", type=positive, default=130, help="of a case (default: 130)")
     parser.add_argument("--steps", type=positive, help="the length of a case, instead of seconds")
+    parser.add_argument("--pace", type=float, default=0.2, help="seconds a step (default: 0.2)")
     parser.add_argument("--marks", type=positive, default=10, help="evaluations in a case")
     parser.add_argument("--width", type=int, choices=(32, 64, 128, 256, 512, 1024), default=128)
     parser.add_argument("--depth", type=positive, default=4)
@@ -309,7 +314,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--picture", type=Path, metavar="SVG", help="default: beside the results")
     parser.add_argument("--verbose", action="store_true", help="show the output of the nodes")
     if parser.parse_args().short:
-        parser.set_defaults(seconds=4, marks=2, width=32, depth=1)
+        parser.set_defaults(seconds=4, pace=0.0, marks=2, width=32, depth=1)
         parser.set_defaults(results=Path("runs/link-short.jsonl"))
     if parser.parse_args().traffic:
         parser.set_defaults(nodes=4, down=100)

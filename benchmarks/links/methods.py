@@ -16,10 +16,10 @@ import gradientmail as gm
 from links.network import address, publish, wait_for
 
 BUCKET = "link"
-TORCHFT_PERIOD = 40
-"""So many steps of 0.09 s let the overlap hide a fragment of the default model at 20 Mbit/s."""
-HIVEMIND_PERIOD = 100
-"""hivemind's next step waits for the averaging, which takes about a tenth of so many steps."""
+TORCHFT_SECONDS = 4
+"""In so long a period, the overlap hides a fragment of the default model at 20 Mbit/s."""
+HIVEMIND_SECONDS = 10
+"""hivemind's next step waits for the averaging, which takes about a tenth of so long a period."""
 
 
 @dataclass
@@ -29,6 +29,7 @@ class Loop:
     rank: int
     nodes: int
     batch: int
+    step_seconds: float
     model: nn.Module
     optimizer: torch.optim.Optimizer
     after_step: Callable[[], object] = lambda: None
@@ -77,8 +78,9 @@ def torchft(loop: Loop) -> None:
     """Use Streaming DiLoCo, as in https://docs.pytorch.org/torchft/local_sgd.html.
 
     The outer optimizer, the two fragments and the overlap of half a round are those of torchft's
-    example, train_diloco.py. Its period of 20 steps needs a quicker link. Its quantization needs
-    a GPU, so deltas travel in float32. Local and merged parameters are mixed in equal parts.
+    example, train_diloco.py. At the default pace, so is the period of 20 steps.
+    Its quantization needs a GPU, so deltas travel in float32. Local and merged parameters are mixed
+    in equal parts.
     """
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
@@ -106,14 +108,15 @@ def torchft(loop: Loop) -> None:
     by_size = sorted(loop.model.parameters(), key=torch.numel)
     fragments = [nn.ParameterList(by_size[::2]), nn.ParameterList(by_size[1::2])]
     outer = [torch.optim.SGD(part, lr=0.7, momentum=0.9, nesterov=True) for part in fragments]
+    period = len(fragments) * max(round(TORCHFT_SECONDS / loop.step_seconds / len(fragments)), 1)
     diloco = DiLoCo(
         manager,
         fragments,
         loop.optimizer,
         outer,
-        TORCHFT_PERIOD,
+        period,
         pin_memory=False,
-        fragment_sync_delay=TORCHFT_PERIOD // len(fragments) // 2,
+        fragment_sync_delay=period // len(fragments) // 2,
         fragment_update_alpha=0.5,  # the default, 0, discards the steps of the overlap
     )
     loop.kept = server, store, diloco.__enter__()
@@ -144,7 +147,7 @@ def hivemind(loop: Loop) -> None:
         run_id="link",
         optimizer=loop.optimizer,
         batch_size_per_step=loop.batch,
-        target_batch_size=HIVEMIND_PERIOD * loop.batch * loop.nodes,
+        target_batch_size=round(HIVEMIND_SECONDS / loop.step_seconds) * loop.batch * loop.nodes,
         use_local_updates=True,
         delay_state_averaging=True,
         state_averaging_compression=Float16Compression(),

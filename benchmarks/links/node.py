@@ -21,6 +21,9 @@ from links.network import DEVICE, publish, wait_for
 sys.path.append(str(Path(__file__).parents[2] / "examples"))
 from byte_lm import BATCH, LEARNING_RATE, WARMUP, ByteModel, draw, source_text
 
+UNPACED_SECONDS = 0.1
+"""A step of the default model takes about this long on one core."""
+
 
 @dataclass(frozen=True)
 class Job:
@@ -35,6 +38,8 @@ class Job:
     """The unit of ``marks``: "seconds" or "steps"."""
     marks: list[float]
     """When the node saves its model. The learning rate reaches 0 at the last."""
+    pace: float
+    """A forward and a backward pass together take at least this many seconds."""
 
 
 def traffic() -> int:
@@ -57,7 +62,7 @@ def train(job: Job) -> None:
     text = source_text(0, parts=1)
     generator = torch.Generator().manual_seed(job.rank)
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.99), fused=True)
-    loop = Loop(job.rank, job.nodes, BATCH, model, optimizer)
+    loop = Loop(job.rank, job.nodes, BATCH, max(job.pace, UNPACED_SECONDS), model, optimizer)
     if job.method in RIVALS:
         importlib.import_module(job.method)  # so that the import does not count as joining
     began = meet(job, "started")
@@ -67,7 +72,14 @@ def train(job: Job) -> None:
     marks = []
     progress = 0.0
     forward_seconds = 0.0
+    before_step = time.monotonic()
+
+    def keep_pace(_gradient: torch.Tensor) -> None:
+        time.sleep(max(before_step + job.pace - time.monotonic(), 0))
+
+    model.embed.weight.register_hook(keep_pace)  # the last gradient, before DDP sends them all
     for step in itertools.count(1):
+        before_step = time.monotonic()
         optimizer.param_groups[0]["lr"] = LEARNING_RATE * min(1, step / WARMUP) * (1 - progress)
         optimizer.zero_grad()
         before_forward = time.thread_time()
