@@ -50,6 +50,12 @@ def test_the_closer_downloads_while_it_merges():
     assert seconds(found) == pytest.approx(4 * 8 * 9 / 8, rel=0.1)  # in turn: 64
 
 
+def test_rounds_make_up_for_the_upload_of_a_whole_version():
+    options = replace(PIPELINED, full_every=16, in_flight=2)
+    found = Fleet(link(3, 0.1), link(3, 0.1), poll=0.25, options=options).run(260)
+    assert seconds(found) == pytest.approx(planned(found), rel=0.05)
+
+
 def test_the_plan_counts_that_few_rounds_are_in_flight():
     options = replace(PIPELINED, in_flight=1)
     found = Fleet(link(2, 2), link(2, 2), options=options).run(240)

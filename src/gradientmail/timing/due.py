@@ -10,6 +10,8 @@ from gradientmail.timing.period import ROUND_POLLS
 from gradientmail.timing.policy import SinceSnapshot, TimingPolicy
 
 NEVER = math.inf
+CATCH_UP = 0.2
+"""A learner that is behind the plan shortens its gaps by this share."""
 DELAY_DECAY = 0.3
 """The weight of the newest commit in the moving average of the steps from snapshot to commit."""
 
@@ -51,20 +53,31 @@ class SnapshotTimer:
             even=ROUND_POLLS * poll_interval * self._fragments, sized=0.0, wait=0.0
         )
         self._commit_delay = 0.0
-        self._published_at = now()
+        self._planned_at = now()
+        """When the last snapshot was due, but at most half a period before it was taken."""
+        self._published_at = self._planned_at
+        """The time from which the next gap counts."""
 
     def published(self, round_number: int, step_seconds: float) -> None:
         """Note the snapshot for a round.
 
-        If it came at the step nearest to its time, the next gap counts from that time. So rounding
-        to whole steps does not add up.
+        Gaps count from the planned times, so that rounding to whole steps does not add up. If links
+        or arithmetic set the period, later gaps also make up for a delay, such as the upload of a
+        whole version, for which the period has room.
         """
         if self.shares_step(round_number):
             return
         now = self._now()
-        planned = self._published_at + self._policy.gap_seconds(self._period, round_number)
-        is_on_time = abs(now - planned) <= step_seconds / 2 and not self._period.bursts
-        self._published_at = planned if is_on_time else now
+        period = self._period
+        gap = self._policy.gap_seconds(period, round_number)
+        planned = self._planned_at + gap
+        rounding = step_seconds / 2
+        is_early = now < planned - rounding
+        stays_late = now > planned + rounding and period.sized <= period.even
+        if is_early or stays_late or period.bursts:
+            planned = now
+        self._planned_at = max(planned, now - max(rounding, period.sized / 2))
+        self._published_at = max(planned, now - max(rounding, CATCH_UP * gap))
 
     def aligned(self, record: RoundRecord, delay: int | None) -> None:
         """Note a commit that came ``delay`` steps after its snapshot; None without a snapshot."""
