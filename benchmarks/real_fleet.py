@@ -30,6 +30,10 @@ from links import paced
 from links.methods import BUCKET
 from links.network import network
 
+GOODPUT = 1448 / 1514
+"""The share of a full TCP packet that is payload."""
+ONE_XEON_THREAD = 2.3 * 3.6
+"""By both factors of ``fleet/scaling.py``, a simulated host is quicker than one such thread."""
 HEAD = (
     "Mbit/s up / down",
     "period",
@@ -78,6 +82,8 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument(
         "--starts", type=int, nargs=4, default=[0] * 4, metavar="SECOND", help="of each node"
     )
+    slowdown = "of a node's arithmetic here, against a simulated host of eight cores"
+    parser.add_argument("--slowdown", type=float, default=ONE_XEON_THREAD, help=slowdown)
     parser.add_argument("--layers", type=link.positive, default=12)
     parser.add_argument("--vocabulary", type=link.positive, default=50257)
     parser.add_argument("--verbose", action="store_true", help="show the output of the nodes")
@@ -90,7 +96,15 @@ def main() -> int:
     shapes = paced.gpt2_shapes(args.layers, args.vocabulary)
     parameters = sum(map(math.prod, shapes.values()))
     steps = round(args.seconds / paced.STEP_SECONDS)
-    fleet = Fleet(len(args.starts), parameters, paced.STEP_SECONDS, args.up, args.down, steps)
+    fleet = Fleet(
+        len(args.starts),
+        parameters,
+        paced.STEP_SECONDS,
+        GOODPUT * args.up,
+        GOODPUT * args.down,
+        steps,
+        slowdown=args.slowdown,
+    )
     nodes = run_nodes(fleet, args)
     for rank, node in enumerate(nodes):
         print(f"n{rank}: {json.dumps(node)}", file=sys.stderr)

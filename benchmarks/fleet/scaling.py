@@ -80,9 +80,12 @@ def _elements(value: object) -> int:
 class SlowHost(NumpyBackend):
     """A backend whose work takes virtual time, on the threads for tensors and two for hashes."""
 
-    def __init__(self, scale: float, in_step: Callable[[float], object] = ignore) -> None:
+    def __init__(
+        self, scale: float, in_step: Callable[[float], object] = ignore, slowdown: float = 1.0
+    ) -> None:
         """``in_step`` gets the seconds of each copy to or from the model."""
         self._nanosecond = scale * 1e-9
+        self._speed = SPREAD / slowdown
         self._in_step = in_step
         self._tensor_threads = asyncio.Lock()
         self._hash_threads = asyncio.Semaphore(2)
@@ -109,7 +112,7 @@ class SlowHost(NumpyBackend):
         """Do work on tensors, and take as long as the large model would."""
         async with self._tensor_threads:
             result = work(*args, **kwargs)
-            seconds = sum(_job_nanoseconds) * self._nanosecond / SPREAD
+            seconds = sum(_job_nanoseconds) * self._nanosecond / self._speed
             _job_nanoseconds.clear()
             return await asyncio.sleep(seconds, result)
 

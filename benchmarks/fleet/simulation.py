@@ -36,7 +36,7 @@ AWAY_SECONDS = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """Machines around a bucket. Parameters are float32, and links are in Mbit/s."""
+    """Machines around a bucket. Parameters are float32, and links in Mbit/s of payload."""
 
     nodes: int
     parameters: float
@@ -52,6 +52,8 @@ class Fleet:
     """The mean seconds of training between a node's preemptions."""
     has_merger: bool = False
     task: str = "small"
+    slowdown: float = 1.0
+    """The hosts' arithmetic takes this many times as long as that of ``scaling.SlowHost``."""
 
     @property
     def machines(self) -> int:
@@ -247,7 +249,7 @@ class Simulation:
         task = self._task
         seed = 1000 * self._seed + len(self._links)
         trainer, model = self._new_trainer(seed)
-        host = SlowHost(self.scale, in_step)
+        host = SlowHost(self.scale, in_step, fleet.slowdown)
         factor = fleet.links[index % len(fleet.links)]
         link = self._link(factor * fleet.up, factor * fleet.down)
         self._links.append(link)

@@ -282,14 +282,17 @@ def _delay(traffic: Traffic, closing: Sequence[Limit], learning: Sequence[Limit]
     A round passes the links and the arithmetic of the closer and of the slowest follower in turn.
     """
     closers = {limit.node for limit in closing}
+    # If the closer trains, its arithmetic includes that of a learner.
+    closer_trains = any(limit.node in closers for limit in learning)
+    causes = BY_SIZE - {"arithmetic"} if closer_trains else BY_SIZE
     followers = defaultdict[str, float](float)
     for limit in learning:
-        if limit.cause in BY_SIZE and limit.node not in closers:
+        if limit.cause in causes and limit.node not in closers:
             followers[limit.node] += limit.seconds
-    # The closer's own delta goes up beside those of the followers.
-    commits_share = (
-        1.0 if traffic.keeps_delta else traffic.stored / (traffic.stored + traffic.deltas)
-    )
+    if traffic.keeps_delta:  # no round waits for a whole version
+        commits_share = traffic.read / traffic.stored
+    else:  # the closer's own delta goes up beside those of the followers
+        commits_share = traffic.stored / (traffic.stored + traffic.deltas)
     shares = {"uplink": commits_share, "downlink": 1.0, "arithmetic": 1.0}
     of_closer = sum(shares.get(limit.cause, 0.0) * limit.seconds for limit in closing)
     in_turn = (of_closer + max(followers.values(), default=0.0)) / traffic.room
