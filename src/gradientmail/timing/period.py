@@ -227,28 +227,55 @@ def choose(
     counted = [learner for learner in needed if needed[learner] <= longest_allowed]
     counted.sort(key=lambda learner: (needed[learner], learner))
     if is_adaptive:
-        alone = 0.9 * max(speeds.values())  # not 1, or a second learner would be worth any period
-        together = 0.0
-        gains: list[float] = []
-        for learner in counted:
-            together += speeds[learner] / STEADY if learner in out else speeds[learner]
-            # The objective overrates the shortest periods, so no learner is left out for them.
-            cost = halving_period + max(needed[learner], AMPLE_STEPS * quickest_step)
-            gains.append((together - alone) / cost)
-        counted = counted[: 1 + gains.index(max(gains))]
+        # The objective overrates the shortest periods, so no learner is left out for them.
+        ample = AMPLE_STEPS * quickest_step
+        periods = {learner: max(needed[learner], ample) for learner in counted}
+        counted = _worth_waiting_for(periods, speeds, halving_period, out)
     learning = (*prices, *(limit for learner in counted for limit in own_limits[learner]))
     for_delay = 0.0
     if is_adaptive:
-        delay = _delay(traffic, closing, learning)
-        late_cost = LATE_SHARE * min(len(counted), MOST_LATE) * delay
-        # A learner publishes no round beyond those in flight until a step has loaded a commit.
-        # Where steps outlast the delay, the floor allows for that.
-        until_loaded = delay + min(quickest_step, delay)
-        for_flight = until_loaded * traffic.fragments / traffic.in_flight
-        for_delay = max(for_flight, _best_period(late_cost, halving_period))
+        for_delay = _period_for_delay(
+            traffic,
+            _delay(traffic, closing, learning),
+            learners=len(counted),
+            quickest_step=quickest_step,
+            halving_period=halving_period,
+        )
     return PeriodChoice(
         frozenset(counted), floor, tuple(closing), learning, Limit(for_delay, "delay")
     )
+
+
+def _worth_waiting_for(
+    periods: Mapping[str, float],
+    speeds: Mapping[str, float],
+    halving_period: float,
+    out: Container[str],
+) -> list[str]:
+    """The learners with whom the objective is highest.
+
+    ``periods`` has the period that each learner needs, the shortest first. ``speeds`` are in
+    samples a second.
+    """
+    alone = 0.9 * max(speeds.values())  # not 1, or a second learner would be worth any period
+    together = 0.0
+    gains: list[float] = []
+    for learner, period in periods.items():
+        together += speeds[learner] / STEADY if learner in out else speeds[learner]
+        gains.append((together - alone) / (halving_period + period))
+    return list(periods)[: 1 + gains.index(max(gains))]
+
+
+def _period_for_delay(
+    traffic: Traffic, delay: float, *, learners: int, quickest_step: float, halving_period: float
+) -> float:
+    """The shortest period that suits commits which arrive ``delay`` after their snapshots."""
+    # A learner publishes no round beyond those in flight until a step has loaded a commit.
+    # Where steps outlast the delay, the floor allows for that.
+    until_loaded = delay + min(quickest_step, delay)
+    for_flight = until_loaded * traffic.fragments / traffic.in_flight
+    late_cost = LATE_SHARE * min(learners, MOST_LATE) * delay
+    return max(for_flight, _best_period(late_cost, halving_period))
 
 
 def _best_period(cost: float, halving_period: float) -> float:
