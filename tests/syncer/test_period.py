@@ -390,10 +390,12 @@ def test_a_spare_merger_keeps_waiting():
 
 
 @pytest.mark.full_size
-def test_the_closer_keeps_up_with_many_distant_nodes():
+def test_the_closer_keeps_up_with_many_distant_nodes(monkeypatch):
+    # So many nodes would choose 26 s for the delay of commits, which would hide a slow closer.
+    monkeypatch.setattr("gradientmail.timing.period.LATE_SHARE", 0.0)
     options = replace(THIN, delta_dtype=None)
     found = Fleet(*[link(latency=0.15)] * 24, poll=1.0, options=options).run(70)
-    assert period_steps(found[-9:], 4) <= 20  # downloads in turn would take 28 s
+    assert period_steps(found[-9:], 4) <= 20  # downloads in turn would take 34 s
     assert len(found[-1].participants) == 24
 
 
