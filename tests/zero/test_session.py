@@ -203,7 +203,9 @@ def refuses():
     refused("round_robin_gradients", reordered)
 
     model = network()
-    early = gm.Session(model, f"early-{dist.get_rank()}")
+    # Both ranks must raise in the same step, so no clock may decide when their rounds are due.
+    by_steps = gm.DiLoCo(sync_every=4, fragments=1)
+    early = gm.Session(model, f"early-{dist.get_rank()}", algorithm=by_steps)
     with pytest.raises(ValueError, match="initialize first"), early:
         train(engine_of(model), 30, early)
 
