@@ -135,6 +135,7 @@ def with_lightning():
 
         def training_step(self, batch):
             if self.global_step == self.crash_at:
+                dist.barrier()  # or a rank that still fetches its batch raises SessionClosed
                 raise Crash
             return self.layer(batch).square().mean()
 
