@@ -1,9 +1,30 @@
-"""The callbacks offer what they offered in the releases."""
+"""The callbacks, ``gradientmail run`` and the training files do what they did in the releases."""
+
+import json
+import shutil
 
 import pytest
-from tests.promises.interface import RELEASES, broken_promises
+from tests.promises.commands import run_script, tokens_of_files
+from tests.promises.interface import GOLDEN, RELEASES, broken_promises
+
+SINCE_THE_COMMAND = RELEASES[RELEASES.index("0.6.0") :]
 
 
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_every_name_is_there_and_takes_what_it_took(release):
     assert broken_promises(release, "trainers") == []
+
+
+@pytest.mark.parametrize("release", SINCE_THE_COMMAND)
+def test_a_command_goes_on_with_the_same_rows_and_rates(release, tmp_path):
+    recorded = GOLDEN / f"version-{release}" / "command"
+    expected = json.loads((recorded / "next.json").read_text("utf-8"))
+    found = run_script(shutil.copytree(recorded / "run", tmp_path / "run"))
+    assert found["steps"] == expected["steps"]
+    assert found["weight"] == pytest.approx(expected["weight"], rel=1e-4)
+
+
+@pytest.mark.parametrize("release", SINCE_THE_COMMAND)
+def test_training_files_give_the_same_tokens(release):
+    recorded = GOLDEN / f"version-{release}" / "training_files.json"
+    assert tokens_of_files() == json.loads(recorded.read_text("utf-8"))

@@ -32,6 +32,11 @@ def half_net() -> nn.Module:
     return plain_net().to(torch.bfloat16)
 
 
+def table_net() -> nn.Module:
+    """Most of it is one tensor."""
+    return nn.Sequential(nn.Embedding(24, 4), nn.Linear(4, 2))
+
+
 def deep_net() -> nn.Module:
     """Three numbered blocks, each with the buffers of a batch norm."""
     blocks = [nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3)) for _ in range(3)]
@@ -101,6 +106,8 @@ PROGRAMS = {
     "thin": Program(plain_net, gm.DiLoCo(**WAITING, **THIN)),
     "auto-thin": Program(plain_net, gm.DiLoCo.auto(**THIN, fragments=2, total_samples=5000)),
     "auto-waiting": Program(plain_net, gm.DiLoCo.auto(**WAITING, sync_warmup=0, total_samples=500)),
+    "cut": Program(table_net, gm.DiLoCo(**WAITING, cut_tensors=True)),
+    "auto-cut": Program(table_net, gm.DiLoCo.auto(**WAITING, sync_warmup=0, cut_tensors=True)),
     "fork": Program(plain_net, gm.DiLoCo(**WAITING), fork_of="plain"),
 }
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from tests.promises.commands import record_command, tokens_of_files
 from tests.promises.dealing import record_dealing
 from tests.promises.interface import described, flags, to_implement
 from tests.promises.programs import (
@@ -36,11 +37,12 @@ MODULES: dict[str, tuple[str, ...]] = {
     "gradientmail.integrations.lightning": ("GradientMailCallback",),
     "gradientmail.integrations.pytorch_lightning": ("GradientMailCallback",),
     "gradientmail.integrations.transformers": ("GradientMailCallback",),
-    "gradientmail.mailbox.base": ("check_key",),
+    "gradientmail.mailbox.base": ("Caution", "Cautious", "check_key", "check_size"),
     "gradientmail.patterns.barrier": ("Barrier",),
     "gradientmail.patterns.shared_queue": ("shared_queue",),
     "gradientmail.testing.backend_contract": ("BackendContract",),
     "gradientmail.testing.mailbox_contract": ("MailboxContract",),
+    "gradientmail.training_files": (),
     "gradientmail.verification": (),
 }
 """The modules that the docs name, with the names to keep: by default all that are offered."""
@@ -106,5 +108,7 @@ if __name__ == "__main__":
         record_run(program, target / name)
     take_units(target / "queue", "node-0", 3)
     record_dealing(target / "dealing")
+    record_command(target / "command")
+    (target / "training_files.json").write_text(json.dumps(tokens_of_files()) + "\n")
     record_interface(target / "interface.jsonl")
     (target / "values.pickle").write_bytes(pickle.dumps(list(values()), protocol=0))

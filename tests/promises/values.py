@@ -23,3 +23,5 @@ def values():
     yield gm.DiLoCo(commit_dtype="F4", full_every=16, keep_every=32, weights="samples")
     yield gm.DiLoCo.auto()
     yield gm.DiLoCo.auto(total_samples=1000, merge=gm.Spectral(), full_every=8, guard=False)
+    yield gm.DiLoCo.auto(cut_tensors=False)
+    yield gm.events.DataDiffers(learner="a", other="b", kind="fields", fields=("label",))
