@@ -3,42 +3,47 @@
 To save time, the pretrained models keep only those rows of their vocabulary that the data uses.
 """
 
-import copy
 import functools
-import math
 import random
 import sysconfig
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from itertools import islice
 from pathlib import Path
 from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, logsigmoid
 
 MODULES = 24
+ADAMW = functools.partial(torch.optim.AdamW, fused=True)
+
+type Loss = Callable[[nn.Module, Tensor], Tensor]
+"""Gets a model and the numbers of some rows."""
 
 
 @dataclass(frozen=True)
 class Task:
-    """A model before training, and its data. The first ``held_out`` rows are for testing."""
+    """A model before training, and its job. The first ``held_out`` rows are for testing."""
 
+    name: str
+    """Tasks with one name differ only in their steps and nodes, and so share baselines."""
     model: nn.Module
-    logits: Callable[[nn.Module, Tensor], Tensor]
-    inputs: Tensor
-    targets: Tensor
+    loss: Loss
     held_out: int
     steps: int
     batch: int
     rate: float
+    """The peak learning rate that configurations usually have for such a job."""
+    best_rate: float
+    """One machine's best, among rates that are about twice each other."""
+    evaluate: Loss | None = None
+    """What is measured on the held-out rows, if not ``loss``."""
+    nodes: int = 4
     dtype: torch.dtype = torch.float32
-
-    def loss(self, model: nn.Module, rows: Tensor) -> Tensor:
-        """The mean cross entropy of these rows."""
-        logits = self.logits(model, self.inputs[rows])
-        return cross_entropy(logits.flatten(0, -2), self.targets[rows].flatten())
+    optimizer: Callable[..., torch.optim.Optimizer] = ADAMW
+    warmup: float = 0.05
+    """The share of the steps in which the rate rises."""
 
 
 @functools.cache
@@ -75,29 +80,46 @@ def _classify(model: nn.Module, x: Tensor) -> Tensor:
     return model(x, attention_mask=x > 0).logits
 
 
+def _disordered(rows: Tensor) -> Tensor:
+    """Pairs of each row and a copy in which four tokens are reversed."""
+    rejected = rows.clone()
+    draw = random.Random(0)
+    for row in rejected:
+        start = draw.randrange(1, 8)
+        row[start : start + 4] = row[start : start + 4].flip(0)
+    return torch.stack([rows, rejected], 1)
+
+
 def encoder() -> Task:
     """All of MiniLM learns from which module a line comes."""
     model, inputs = _minilm(MODULES)
-    return Task(model, _classify, inputs, lines()[1], held_out=500, steps=240, batch=4, rate=2e-4)
+
+    def loss(model: nn.Module, rows: Tensor) -> Tensor:
+        return cross_entropy(_classify(model, inputs[rows]), lines()[1][rows])
+
+    return Task("encoder", model, loss, 500, steps=240, batch=4, rate=5e-5, best_rate=2e-4)
+
+
+def encoder_sgd() -> Task:
+    """The encoder's job, by SGD with momentum."""
+    sgd = functools.partial(torch.optim.SGD, momentum=0.9)
+    return replace(encoder(), name="encoder-sgd", optimizer=sgd, rate=1e-3, best_rate=3e-2)
 
 
 def reward() -> Task:
     """All of MiniLM, as a reward model, learns to prefer a line to its tokens in a wrong order."""
     model, chosen = _minilm(1)
-    rejected, draw = chosen.clone(), random.Random(0)
-    for row in rejected:
-        start = draw.randrange(1, 8)
-        row[start : start + 4] = row[start : start + 4].flip(0)
+    pairs = _disordered(chosen)
 
-    def logits(model: nn.Module, x: Tensor) -> Tensor:
-        return _classify(model, x.flatten(0, 1)).view(-1, 2)
+    def loss(model: nn.Module, rows: Tensor) -> Tensor:
+        better, worse = _classify(model, pairs[rows].flatten(0, 1)).view(-1, 2).T
+        return -logsigmoid(better - worse).mean()
 
-    pairs, better = torch.stack([chosen, rejected], 1), torch.zeros(len(chosen), dtype=torch.long)
-    return Task(model, logits, pairs, better, held_out=300, steps=160, batch=2, rate=5e-5)
+    return Task("reward", model, loss, 300, steps=160, batch=2, rate=5e-5, best_rate=2e-4)
 
 
-def whole() -> Task:
-    """All blocks of distilgpt2 learn to continue the lines."""
+def _distilgpt2() -> tuple[nn.Module, Callable[[nn.Module, Tensor], Tensor], Tensor]:
+    """The model with a frozen embedding, a function for its logits, and 13 tokens of each line."""
     from transformers import AutoModel, AutoTokenizer
 
     name = "distilbert/distilgpt2"
@@ -112,23 +134,105 @@ def whole() -> Task:
     def logits(model: nn.Module, x: Tensor) -> Tensor:
         return model(x, use_cache=False).last_hidden_state @ table.T
 
-    inputs, targets = rows[:, :-1], rows[:, 1:]
-    return Task(model, logits, inputs, targets, held_out=150, steps=128, batch=2, rate=5e-5)
+    return model, logits, rows
+
+
+def _with_adapters(model: nn.Module) -> nn.Module:
+    from peft import LoraConfig, get_peft_model
+
+    adapters = LoraConfig(r=8, lora_alpha=16, target_modules=["c_attn"], fan_in_fan_out=True)
+    return get_peft_model(cast("Any", model), adapters).eval()
+
+
+def _log_likelihoods(logits: Tensor, tokens: Tensor) -> Tensor:
+    """For each of the ``tokens`` but the first, given the ``logits`` of all but the last."""
+    return -cross_entropy(logits.mT, tokens[:, 1:], reduction="none")
+
+
+def whole() -> Task:
+    """All blocks of distilgpt2 learn to continue the lines."""
+    model, logits, tokens = _distilgpt2()
+
+    def loss(model: nn.Module, rows: Tensor) -> Tensor:
+        return -_log_likelihoods(logits(model, tokens[rows, :-1]), tokens[rows]).mean()
+
+    return Task("whole", model, loss, 150, steps=128, batch=2, rate=5e-5, best_rate=2e-4)
 
 
 def bfloat16() -> Task:
     """The same, with parameters that are rounded to bfloat16 after every step."""
-    return replace(whole(), dtype=torch.bfloat16)
+    return replace(whole(), name="bfloat16", dtype=torch.bfloat16, best_rate=4e-4)
 
 
 def lora() -> Task:
     """The same for adapters of rank 8."""
-    from peft import LoraConfig, get_peft_model
-
     task = whole()
-    adapters = LoraConfig(r=8, lora_alpha=16, target_modules=["c_attn"], fan_in_fan_out=True)
-    model = get_peft_model(cast("Any", task.model), adapters).eval()
-    return replace(task, model=model, steps=160, rate=3e-3)
+    model = _with_adapters(task.model)
+    return replace(task, name="lora", model=model, steps=160, rate=2e-4, best_rate=3e-3)
+
+
+def lora_long() -> Task:
+    """The adapters' job with more steps."""
+    return replace(lora(), steps=400)
+
+
+def lora_8_bit() -> Task:
+    """The adapters' job, with AdamW's state in 8 bits."""
+    from bitsandbytes.optim import AdamW8bit
+
+    return replace(lora(), name="lora-8-bit", optimizer=AdamW8bit)
+
+
+def dpo() -> Task:
+    """Adapters of distilgpt2 learn by DPO, with β = 0.1, to prefer a line to a disordered one."""
+    model, logits, tokens = _distilgpt2()
+    pairs = _disordered(tokens[: 150 + 160 * 2])
+
+    def margins(model: nn.Module, rows: Tensor) -> Tensor:
+        both = pairs[rows].flatten(0, 1)
+        better, worse = _log_likelihoods(logits(model, both[:, :-1]), both).sum(1).view(-1, 2).T
+        return better - worse
+
+    with torch.no_grad():
+        reference = torch.cat([margins(model, rows) for rows in torch.arange(len(pairs)).split(50)])
+
+    def loss(model: nn.Module, rows: Tensor) -> Tensor:
+        return -logsigmoid(0.1 * (margins(model, rows) - reference[rows])).mean()
+
+    adapted = _with_adapters(model)
+    return Task("dpo", adapted, loss, 150, steps=160, batch=2, rate=2e-5, best_rate=1.5e-3)
+
+
+def grpo() -> Task:
+    """Adapters of distilgpt2 learn by GRPO to go on with the 30 commonest tokens of the lines.
+
+    A prompt has three tokens, and six completions of two. What is measured is the probability that
+    a completion's token is none of those 30.
+    """
+    model, logits, tokens = _distilgpt2()
+    common = tokens.flatten().bincount().topk(30).indices
+    prompt, group = 3, 6
+
+    @torch.no_grad()
+    def completed(model: nn.Module, rows: Tensor) -> Tensor:
+        text = tokens[rows, :prompt]
+        first = logits(model, text)[:, -1].softmax(1).multinomial(group, replacement=True)
+        text = torch.cat([text.repeat_interleave(group, 0), first.view(-1, 1)], 1)
+        return torch.cat([text, logits(model, text)[:, -1].softmax(1).multinomial(1)], 1)
+
+    def loss(model: nn.Module, rows: Tensor) -> Tensor:
+        text = completed(model, rows)
+        rewards = torch.isin(text[:, prompt:], common).float().mean(1).view(-1, group)
+        advantages = (rewards - rewards.mean(1, True)) / (rewards.std(1, keepdim=True) + 1e-4)
+        likelihoods = _log_likelihoods(logits(model, text[:, :-1]), text)[:, prompt - 1 :]
+        return -(advantages.flatten() * likelihoods.mean(1)).mean()
+
+    def evaluate(model: nn.Module, rows: Tensor) -> Tensor:
+        chances = logits(model, completed(model, rows)[:, :-1])[:, prompt - 1 :].softmax(2)
+        return 1 - chances[..., common].sum(2).mean()
+
+    rates = {"rate": 2e-4, "best_rate": 3e-3}
+    return Task("grpo", _with_adapters(model), loss, 150, 80, batch=1, evaluate=evaluate, **rates)
 
 
 def convolutions() -> Task:
@@ -142,52 +246,26 @@ def convolutions() -> Task:
     body = nn.Sequential(*layers, nn.AdaptiveMaxPool1d(1), nn.Flatten(), nn.Linear(96, MODULES))
     model = nn.ModuleDict({"embed": nn.Embedding(128, 16), "body": body})
 
-    def logits(model: nn.Module, x: Tensor) -> Tensor:
-        return model.get_submodule("body")(model.get_submodule("embed")(x).mT)
+    def loss(model: nn.Module, rows: Tensor) -> Tensor:
+        embedded = model.get_submodule("embed")(inputs[rows])
+        return cross_entropy(model.get_submodule("body")(embedded.mT), modules[rows])
 
-    return Task(model, logits, inputs, modules, held_out=3000, steps=800, batch=16, rate=1e-2)
-
-
-def epoch(task: Task, seed: int) -> Iterator[int]:
-    """The rows of the job, each once."""
-    rows = range(task.held_out, task.held_out + task.steps * task.batch)
-    return iter(random.Random(seed).sample(rows, len(rows)))
+    return Task("convolutions", model, loss, 3000, steps=800, batch=16, rate=1e-3, best_rate=1e-2)
 
 
-class Trainer:
-    """A copy of the task's model, and AdamW with a warmup and a linear decay over its steps."""
-
-    def __init__(self, task: Task, rows: Iterator[int]) -> None:
-        """``model`` has the task's dtype. Steps compute in float32, for speed on a CPU."""
-        frozen = {id(one): one for one in task.model.parameters() if not one.requires_grad}
-        self.model = self._wide = copy.deepcopy(task.model, frozen)
-        if task.dtype != torch.float32:
-            self.model = copy.deepcopy(task.model).to(task.dtype)
-        self._trained = [one for one in self._wide.parameters() if one.requires_grad]
-        self._optimizer = torch.optim.AdamW(self._trained, fused=True)
-        self._task, self._rows = task, rows
-
-    def step(self, number: int) -> None:
-        """Train on the next batch of the rows, which other trainers may share."""
-        task = self._task
-        warmup = min((number + 1) / math.ceil(task.steps / 20), 1)
-        self._optimizer.param_groups[0]["lr"] = task.rate * warmup * (1 - number / task.steps)
-        rows = torch.tensor(list(islice(self._rows, task.batch)))
-        _copy(self.model, self._wide)
-        task.loss(self._wide, rows).backward()
-        nn.utils.clip_grad_norm_(self._trained, 1.0)
-        self._optimizer.step()
-        self._optimizer.zero_grad()
-        _copy(self._wide, self.model)
-
-    @torch.no_grad()
-    def held_out_loss(self) -> float:
-        """Nats on the rows that nobody trains on. This ends the training."""
-        _copy(self.model, self._wide)
-        parts = torch.arange(self._task.held_out).split(50)
-        return sum(float(self._task.loss(self._wide.eval(), rows)) for rows in parts) / len(parts)
-
-
-def _copy(source: nn.Module, target: nn.Module) -> None:
-    if source is not target:
-        target.load_state_dict(source.state_dict())
+JOBS: dict[str, Callable[[], Task]] = {
+    "lora": lora,
+    "lora-2-nodes": lambda: replace(lora(), nodes=2),
+    "lora-long": lora_long,
+    "lora-long-8-nodes": lambda: replace(lora_long(), nodes=8),
+    "lora-warmup": lambda: replace(lora(), name="lora-warmup", warmup=0.3),
+    "lora-8-bit": lora_8_bit,
+    "dpo": dpo,
+    "grpo": grpo,
+    "whole": whole,
+    "bfloat16": bfloat16,
+    "encoder": encoder,
+    "encoder-sgd": encoder_sgd,
+    "reward": reward,
+    "convolutions": convolutions,
+}

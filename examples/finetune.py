@@ -107,7 +107,7 @@ def new_trainer(options: argparse.Namespace, callback: GradientMailCallback) -> 
         max_length=options.max_length,
         completion_only_loss=True,  # a text without a prompt is all completion
         gradient_accumulation_steps=options.accumulation,
-        learning_rate=options.learning_rate or (2e-3 if options.lora else 1e-4),
+        learning_rate=options.learning_rate or (2e-4 if options.lora else 5e-5),
         bf16=device == "cuda" and precision == torch.bfloat16,
         fp16=precision == torch.float16,  # with a scaler
         use_cpu=device == "cpu",
@@ -198,7 +198,7 @@ def parse_options() -> argparse.Namespace:
     add("--steps", type=int, help="of all nodes together, in place of --epochs")
     add("--batch-size", type=int, default=4, help="examples at once on a GPU (default: 4)")
     add("--accumulation", type=int, default=1, help="batches in a step (default: 1)")
-    add("--learning-rate", type=float, help="default 1e-4, with --lora 2e-3")
+    add("--learning-rate", type=float, help="for one machine: default 5e-5, with --lora 2e-4")
     add("--eval-every", type=int, help="steps of this node (default: ten times in the run)")
     add("--out", default=f"out/finetune-{os.getpid()}", help="gets the model (default: in out/)")
     options = parser.parse_args()

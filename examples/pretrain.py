@@ -44,6 +44,9 @@ LOG_STEPS = 50
 HELD_OUT_WINDOWS = 256
 PRIME = 2**61 - 1
 
+type Optimizers = dict[str, torch.optim.Optimizer]
+"""By their keys in a checkpoint."""
+
 
 def precision_on(device: torch.device) -> torch.dtype:
     """The dtype to compute in. Parameters stay float32, so all machines fit into one run."""
@@ -93,6 +96,18 @@ class Transformer(nn.Module):
             embedded = self.embed(tokens[:, :-1]) + self.position.weight
             logits = self.head(self.blocks(embedded))
         return functional.cross_entropy(logits.float().flatten(0, 1), tokens[:, 1:].flatten())
+
+
+def optimizers_for(model: Transformer, kind: str) -> Optimizers:
+    """AdamW for all parameters, or Muon for the blocks' matrices and AdamW for the rest."""
+    adamw = functools.partial(torch.optim.AdamW, betas=(0.9, 0.95), weight_decay=0.1)
+    if kind == "adamw":
+        return {"optimizer": adamw(model.parameters())}
+    matrices = [tensor for tensor in model.blocks.parameters() if tensor.ndim == 2]
+    rest = [tensor for tensor in model.parameters() if tensor not in set(matrices)]
+    # With this adjustment, both take the same learning rate.
+    muon = torch.optim.Muon(matrices, weight_decay=0.1, adjust_lr_fn="match_rms_adamw")
+    return {"optimizer": adamw(rest), "muon": muon}
 
 
 @functools.lru_cache(maxsize=128)  # a map keeps its file open, and macOS allows 256 open files
@@ -166,7 +181,7 @@ def save(state: dict, path: Path) -> None:
         unfinished.replace(path)
 
 
-def resume(session: gm.Session, optimizer: torch.optim.Optimizer, path: Path) -> int:
+def resume(session: gm.Session, optimizers: Optimizers, path: Path) -> int:
     """Load the checkpoint, if there is one of this run, and return its step."""
     saved = None
     if RANK == 0 and path.exists():
@@ -182,7 +197,9 @@ def resume(session: gm.Session, optimizer: torch.optim.Optimizer, path: Path) ->
     except ValueError:
         print(f"{path} is of another run, and will be replaced", flush=True)
         return 0
-    optimizer.load_state_dict(saved["optimizer"])
+    if ("muon" in saved) == ("muon" in optimizers):  # else --optimizer has changed
+        for name, optimizer in optimizers.items():
+            optimizer.load_state_dict(saved[name])
     print(f"resuming after step {saved['step']}", flush=True)
     return saved["step"]
 
@@ -200,14 +217,19 @@ def accumulate(model: nn.Module, batches: tuple[Tensor, ...], scaler: GradScaler
     return mean
 
 
-def update(model: nn.Module, optimizer: torch.optim.Optimizer, scaler: GradScaler) -> bool:
+def update(model: nn.Module, optimizers: Optimizers, scaler: GradScaler, rate: float) -> bool:
     """Apply the clipped gradients. If they have overflowed in float16, drop them and say False."""
     scale = scaler.get_scale()
-    scaler.unscale_(optimizer)
-    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-    scaler.step(optimizer)
+    for optimizer in optimizers.values():
+        scaler.unscale_(optimizer)
+    norm = nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    # The scaler would skip only an optimizer whose own gradients have overflowed.
+    if not scaler.is_enabled() or norm.isfinite():
+        for optimizer in optimizers.values():
+            optimizer.param_groups[0]["lr"] = rate
+            scaler.step(optimizer)
     scaler.update()
-    optimizer.zero_grad()
+    model.zero_grad()
     return scaler.get_scale() >= scale
 
 
@@ -218,15 +240,15 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
     model = Transformer(options.width, options.depth, options.context, options.vocabulary)
     model.to(device)
     trained = nn.parallel.DistributedDataParallel(model) if RANKS > 1 else model
-    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0.1)
+    optimizers = optimizers_for(model, options.optimizer)
     scaler = GradScaler(device.type, enabled=precision_on(device) == torch.float16)
     tokens = options.tokens or 20 * sum(parameter.numel() for parameter in model.parameters())
     checkpoint = options.out / "checkpoint.pt"
     committed = copy.deepcopy(model)
 
     def save_checkpoint() -> None:
-        state = {"session": session.state_dict(), "optimizer": optimizer.state_dict()}
-        save(state | {"step": step}, checkpoint)
+        state = {name: optimizer.state_dict() for name, optimizer in optimizers.items()}
+        save(state | {"session": session.state_dict(), "step": step}, checkpoint)
 
     with gm.Session(
         trained,
@@ -237,14 +259,13 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
         stop_on=(signal.SIGTERM, signal.SIGHUP),
     ) as session:
         evaluate(session, model, held_out, session.rounds_seen)
-        step = resume(session, optimizer, checkpoint)
+        step = resume(session, optimizers, checkpoint)
         for batches in itertools.batched(session.batches(loader), options.accumulation):
             step += 1
             warmup = min(step / WARMUP_STEPS, 1)  # by this node's steps, like its optimizer
             decay = 0.55 + 0.45 * math.cos(math.pi * session.progress)
-            optimizer.param_groups[0]["lr"] = options.learning_rate * warmup * decay
             loss = accumulate(trained, batches, scaler)
-            has_stepped = update(model, optimizer, scaler)
+            has_stepped = update(model, optimizers, scaler, options.learning_rate * warmup * decay)
             if has_stepped:
                 session.step(samples=sum(map(len, batches)) * options.context, loss=loss)
             if step % LOG_STEPS == 0 and RANK == 0:
@@ -278,6 +299,7 @@ def parse_options() -> argparse.Namespace:
     add("--tokens", type=int, help="of all nodes together (default: 20 for each parameter)")
     add("--batch-size", type=int, help="windows at once on a GPU (default: 16, or 4 to fit)")
     add("--accumulation", type=int, help="batches in a step (default: 8, or 32 to fit)")
+    add("--optimizer", choices=("adamw", "muon"), default="adamw", help="muon needs PyTorch 2.9")
     add("--learning-rate", type=float, help="the highest one (default: 6e-4)")
     add("--save-every", type=int, default=500, help="steps between checkpoints and evaluations")
     add("--out", type=Path, default="out", help="gets checkpoint.pt and model.pt (default: out)")

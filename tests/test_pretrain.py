@@ -2,6 +2,7 @@
 
 import math
 import runpy
+import signal
 import tracemalloc
 from pathlib import Path
 
@@ -94,5 +95,27 @@ def test_scaled_gradients_are_clipped_at_their_true_size_or_dropped(gradient, we
     model, scaler = torch.nn.Linear(1, 1, bias=False), torch.amp.GradScaler("cpu")
     torch.nn.init.zeros_(model.weight)
     example["accumulate"](model, (torch.tensor([gradient]),), scaler)
-    assert example["update"](model, torch.optim.SGD(model.parameters(), 1), scaler) == bool(weight)
-    assert model.weight.item() == pytest.approx(weight)
+    idle = torch.nn.Parameter(torch.ones(1))
+    idle.grad = torch.zeros(1)
+    model.register_parameter("idle", idle)
+    optimizers = {"a": torch.optim.SGD([model.weight]), "b": torch.optim.SGD([idle])}
+    assert example["update"](model, optimizers, scaler, 1.0) == bool(weight)
+    assert (model.weight.item(), idle.item()) == pytest.approx((weight, 1))
+
+
+def test_muon_trains_the_blocks_and_resumes_with_either_optimizer(example):
+    def run(optimizer):
+        flags = "--tiny", f"--tokens={10**9}", "--save-every=5", f"--optimizer={optimizer}"
+        with script(PATH, "run", *flags) as node:
+            node.until(lambda: node.stdout.count("held-out loss") > 1)  # after a checkpoint
+            node.send_signal(signal.SIGTERM)
+            assert node.wait() == 143
+            return node.stdout, torch.load("out/checkpoint.pt")
+
+    _, first = run("muon")
+    assert len(first["muon"]["state"]) == 4
+    said, second = run("muon")
+    assert f"resuming after step {first['step']}" in said
+    assert second["optimizer"]["state"][0]["step"] == second["step"]
+    _, third = run("adamw")
+    assert third["optimizer"]["state"][0]["step"] == third["step"] - second["step"]

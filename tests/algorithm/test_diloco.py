@@ -37,6 +37,7 @@ DEFAULTS: dict[str, Any] = {
     "adaptive": False,
     "automatic": None,
     "cut_tensors": None,
+    "rate_factor": None,
 }
 
 NO_COUNTS: list[Any] = [0, -1, True, False, 1.0, 2.5, "3", math.nan, math.inf, [], 2**53 + 1]
@@ -54,6 +55,7 @@ NO_FRACTIONS: list[Any] = [
     1j,
 ]
 BAD: dict[str, list[Any]] = {
+    "rate_factor": [0, "auto", *(x for x in NO_FRACTIONS if x is not None)],
     "sync_every": NO_COUNTS,
     "fragments": [*NO_COUNTS, 101],
     "in_flight": [*NO_COUNTS, 9],

@@ -1,13 +1,15 @@
-"""What a run of ``DiLoCo.auto`` chooses when it is created: its formats and its fragments."""
+"""What a run of ``DiLoCo.auto`` chooses when it is created: its formats, fragments and merge."""
 
 import math
-from collections.abc import Container
+from collections.abc import Callable, Container
 from dataclasses import replace
 from typing import Any
 
 from gradientmail.algorithm.cutting import needs_cut
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
+from gradientmail.algorithm.merge_rules import Rda, Spectral
 from gradientmail.algorithm.partition import ByBytes
+from gradientmail.algorithm.rate_factor import SQRT
 from gradientmail.schema import Schema
 
 ROUNDED_FROM = 16 * 2**20
@@ -70,3 +72,20 @@ def for_size(options: DiLoCo, *, nbytes: float, tensors: int) -> DiLoCo:
         automatic=() if shortest_period(options) else ("sync_every",),
         **formats,
     )
+
+
+def for_start(options: DiLoCo, is_fine_tuning: Callable[[], bool], *, shares_steps: bool) -> DiLoCo:
+    """Return the options of a new run, fitted to its first weights. ``for_schema`` follows.
+
+    A fine-tuning's rate is usually far below the best one, so its progress depends on how far it
+    moves. A flat spectrum would shorten its strongest directions, and shared steps its whole way.
+    A new model's rate is near the best, and there the reverse holds.
+    """
+    if options.automatic is None:
+        return options
+    changes: dict[str, Any] = {}
+    if "merge" in options.automatic and options.merge == Spectral():
+        changes["merge"] = Rda()
+    if options.rate_factor is None and options.total_samples and shares_steps:
+        changes["rate_factor"] = SQRT
+    return replace(options, **changes) if changes and is_fine_tuning() else options

@@ -18,6 +18,7 @@ from gradientmail.algorithm import option_codec
 from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, WeightedMean
 from gradientmail.algorithm.option_codec import DEFAULT_WARMUPS, USUAL_PERIOD
 from gradientmail.algorithm.partition import ByBytes, Strided
+from gradientmail.algorithm.rate_factor import SQRT
 from gradientmail.runtime.pickles import set_fields
 
 OUTER_LR = 0.7
@@ -97,6 +98,10 @@ class DiLoCo:
     cut_tensors: whether a new run may cut its largest tensors by rows, so that its fragments are
         about equal. Default: only with ``DiLoCo.auto`` and ``ByBytes``, from 16 MiB of parameters
         on. A node that joins follows the run.
+    rate_factor: what the nodes multiply their learning rate by, to make up for the steps that they
+        share: a number, 1 for none, or "sqrt" for the square root of the contributing nodes, up to
+        3. Default: "sqrt" if ``DiLoCo.auto`` begins a fine-tuning with ``total_samples`` (in a
+        callback: "trainer"), else none. A node that joins follows the run.
     """
 
     sync_every: _FilledInt = _UNSET
@@ -123,6 +128,7 @@ class DiLoCo:
     adaptive: bool = False
     automatic: tuple[str, ...] | None = None
     cut_tensors: bool | None = None
+    rate_factor: float | str | None = None
 
     __setstate__ = set_fields
 
@@ -130,7 +136,7 @@ class DiLoCo:
     def auto(cls, **options: Any) -> Self:
         """What a run without options has, with ``options`` changed.
 
-        A new run chooses its formats and fragments by the model, and flushes at ``close``.
+        A new run chooses its formats, fragments and merge by the model, and flushes at ``close``.
         It keeps choosing its period, unless you pass ``sync_every``, ``sync_warmup`` or
         ``overlap_steps``. A node that joins compares only ``options`` with those of the run.
         """
@@ -208,6 +214,8 @@ class DiLoCo:
         version of the library that could not follow these options refuses to read them.
         """
         options = _values(self) | _warmups_of_new_run(self)
+        if self.rate_factor == 1:
+            options["rate_factor"] = None  # an option that is off is not written
         return option_codec.encode(options, _DEFAULTS, has_buffers=has_buffers)
 
     @classmethod
@@ -232,7 +240,7 @@ class DiLoCo:
     def differences(self, other: "DiLoCo") -> list[str]:
         """Return one line for each option whose value differs in ``other``, the run's options."""
         ours = _values(self)
-        theirs = _values(with_warmups(other))
+        theirs = _values(with_warmups(other)) | {"rate_factor": other.rate_factor or 1.0}
         left_open = self._left_to_run()
         return [
             f"{name}: {ours[name]!r} here, {theirs[name]!r} in the run"
@@ -251,6 +259,8 @@ class DiLoCo:
             names.add("momentum_warmup")
         if not self.keep_every:
             names.add("keep_every")
+        if self.rate_factor is None:
+            names.add("rate_factor")
         return names
 
 
@@ -279,6 +289,7 @@ _CHECKS: dict[str, checks.OptionCheck] = {
     "adaptive": checks.flag,
     "automatic": checks.option_names,
     "cut_tensors": checks.optional_flag,
+    "rate_factor": checks.positive_or(SQRT, None),
 }
 
 _DEFAULTS = {option.name: option.default for option in fields(DiLoCo)}

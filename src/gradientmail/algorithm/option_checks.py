@@ -53,6 +53,20 @@ def positive(name: str, value: object) -> float:
     return number
 
 
+def positive_or(*words: str | None) -> OptionCheck:
+    """Return a check for a finite number over 0, or one of these words."""
+
+    def check(name: str, value: object) -> object:
+        if isinstance(value, str | None) and value in words:
+            return value
+        if not 0 < _float_or_nan(value) < math.inf:
+            allowed = ", ".join(map(repr, words))
+            raise ValueError(f"{name}={value!r} is not a finite number over 0, or one of {allowed}")
+        return _float_or_nan(value)
+
+    return check
+
+
 def optional_flag(name: str, value: object) -> bool | None:
     """Accept None, and what ``flag`` accepts."""
     return None if value is None else flag(name, value)

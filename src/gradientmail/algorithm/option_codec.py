@@ -29,6 +29,7 @@ FEATURES = {
     "adaptive": "0.3.0",
     "automatic": "0.3.0",
     "cut_tensors": "0.6.0",
+    "rate_factor": "0.7.0",
 }
 """The options that a node must know if a run uses them, and the release that added each."""
 

@@ -77,15 +77,16 @@ def _is_former_default(passed: DiLoCo, tensors: int) -> bool:
 
 
 def _former_merges(schema: Schema, *, has_frozen: bool) -> tuple[MergeRule, ...]:
-    """Return the merges that version 0.4.0 may have chosen by itself for this model.
+    """Return the merges that an earlier version may have chosen by itself for this model.
 
-    It chose ``Rda`` for 16-bit models and for adapters, which it knew by their narrow matrices or
-    by a larger frozen base. A manifest tells whether there are frozen tensors, but not their size.
+    Versions 0.5.0 and 0.6.0 chose ``Spectral``. Version 0.4.0 chose ``Rda`` for 16-bit models and
+    for adapters, which it knew by their narrow matrices or by a larger frozen base. A manifest
+    tells whether there are frozen tensors, but not their size.
     """
     elements = sum(spec.count for spec in schema)
     is_16_bit = sum(spec.nbytes for spec in schema) < 3 * elements
     matrices = (spec for spec in schema if len(spec.shape) == 2)
     narrow = sum(spec.count for spec in matrices if max(spec.shape) >= 8 * min(spec.shape))
-    if is_16_bit or narrow > 0.9 * elements:
-        return (Rda(),)
-    return (Rda(), Spectral()) if has_frozen else (Spectral(),)
+    if is_16_bit or narrow > 0.9 * elements or has_frozen:
+        return (Rda(), Spectral())
+    return (Spectral(),)

@@ -1,5 +1,6 @@
 """What JAX and Keras models share: a commit enters them by the assignment of whole arrays."""
 
+import math
 from abc import abstractmethod
 from collections.abc import Collection, Mapping
 
@@ -62,6 +63,10 @@ class AssignedParameters(Parameters):
                 bits = values.flat[sampled(values.size)].astype(bfloat16()).view(np.int16)
                 entries |= fingerprints(name, values.shape, bits.tolist(), values.dtype)
         return entries
+
+    def frozen_weights(self) -> int:
+        """The number of elements in the frozen arrays."""
+        return sum(math.prod(array.shape) for array in self._read(self._frozen).values())
 
     def stage(self, arrays: Arrays) -> Arrays:
         """Copy ``arrays``, since JAX may keep using the host memory that it is given."""

@@ -73,6 +73,10 @@ class Parameters(ABC):
         """Short hashes of the model's constants (see ``fingerprints.py``). Training thread."""
         return {}
 
+    def frozen_weights(self) -> int:
+        """The number of elements in the model's frozen parameters. Training thread."""
+        return 0
+
     def bind_as_before(self) -> bool:
         """Switch to the tensors and names of version 0.1.0; return whether they differ."""
         return False

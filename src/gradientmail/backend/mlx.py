@@ -118,6 +118,11 @@ class MlxParameters(Parameters):
                     entries |= fingerprints(name, array.shape, _sample(array), array.dtype)
         return entries
 
+    def frozen_weights(self) -> int:
+        """The number of elements in the arrays that are not exchanged."""
+        arrays = self._unique_arrays(self._model.parameters())
+        return sum(array.size for path, array in arrays if _name(path) not in self._specs)
+
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Keep references to the current parameters; the returned function copies them.
 

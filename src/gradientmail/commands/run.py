@@ -66,6 +66,13 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         metavar="NAME=VALUE",
         help="options of the run, as for DiLoCo.auto: sync_every=200 merge=WeightedMean",
     )
+    parser.add_argument(
+        "--rate-factor",
+        type=_rate_factor,
+        metavar="FACTOR",
+        help="multiplies the learning rate of a new run: a number, 1 for none, or sqrt for the "
+        "square root of the contributing nodes; default: sqrt in a fine-tuning",
+    )
     dealing = parser.add_mutually_exclusive_group()
     dealing.add_argument(
         "--deal",
@@ -89,6 +96,11 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         help="leave the run within this time after SIGTERM; default: 25 s after the checkpoint",
     )
     return parser
+
+
+def _rate_factor(text: str) -> object:
+    _, value = run_option(f"rate_factor={text}")
+    return value
 
 
 async def run(arguments: argparse.Namespace) -> int:
@@ -122,6 +134,8 @@ def _callback_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
     length = arguments.total_samples or arguments.total_tokens
     if length:
         options["total_samples"] = length
+    if arguments.rate_factor is not None:
+        options["rate_factor"] = arguments.rate_factor
     folder = path_of(arguments.url)
     return {
         # The command may change its working directory.

@@ -57,6 +57,23 @@ def _where(mailbox: str) -> str:
 
 
 @event_class(INFO)
+class RateScaled(Event):
+    """This node has begun to multiply its learning rate by ``Session.rate_factor``."""
+
+    factor: float | None
+    """The run's fixed factor; None if the factor follows the number of nodes."""
+
+    def __str__(self) -> str:
+        if self.factor is not None:
+            return f"this node multiplies its learning rate by {self.factor:g}, as the run asks"
+        return (
+            "the nodes share this job's steps. To go as far as one machine, this node multiplies "
+            "its learning rate by the square root of their number, up to 3. If you have raised the "
+            "rate yourself, undo that, or begin a new run with DiLoCo.auto(rate_factor=1)"
+        )
+
+
+@event_class(INFO)
 class Joined(Event):
     """This node holds a lease, and its model holds the newest committed parameters."""
 

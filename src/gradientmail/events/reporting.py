@@ -13,6 +13,7 @@ from gradientmail.events.lifecycle import (
     Closing,
     Joined,
     LearnerAppeared,
+    RateScaled,
     RunCreated,
     WaitingForCreator,
 )
@@ -29,6 +30,7 @@ SHOWN = (
     RunCreated,
     Joined,
     LearnerAppeared,
+    RateScaled,
     Closed,
     WaitingForCreator,
     Uploading,

@@ -63,8 +63,8 @@ class TrainerSession(Session):
         if count == "trainer":
             options = with_plan(options, steps.planned, steps.samples)
             self._counting = Counting(Unit(count, steps.samples), steps.done * steps.samples)
-        elif count:
-            self._counting = Counting(Unit(count))
+        else:
+            self._counting = Counting(Unit(count) if count else None, shares_steps=False)
         super().__init__(model, mailbox, **options)
         stored = self._terms.unit
         self.count = stored.count if count and stored and stored.count in UNITS else count

@@ -177,6 +177,8 @@ class LightningHooks:
         # ``global_step`` misses the steps of ``optimizers(use_pl_optimizer=False)``.
         for optimizer in filter(internals.has_step_hooks, trainer.optimizers):
             undo.callback(optimizer.register_step_post_hook(self._note_step).remove)
+        for optimizer in trainer.optimizers:
+            self._member.scale_rates(optimizer, undo)
         self._is_fresh = trainer.global_step == 0
         self._was_finished = self._member.stopping
         self._follow_run(trainer, undo)

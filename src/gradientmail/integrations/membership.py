@@ -5,7 +5,7 @@ import signal
 import threading
 import weakref
 from collections.abc import Mapping
-from dataclasses import replace
+from contextlib import ExitStack
 from functools import partial
 from multiprocessing import parent_process
 from multiprocessing.util import Finalize
@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from gradientmail.algorithm.diloco import DiLoCo, Rda
 from gradientmail.data.feed import Feed
 from gradientmail.events import Event, RunUnfinished, log_events
 from gradientmail.events.metrics import ROUND, metrics_of
@@ -32,6 +31,7 @@ from gradientmail.integrations.length import (
     with_total,
 )
 from gradientmail.integrations.position import RunPosition
+from gradientmail.integrations.rates import scale_rates
 from gradientmail.integrations.watching import pass_evaluation, show_progress
 from gradientmail.integrations.weights import WeightSample
 from gradientmail.mailbox.base import Mailbox
@@ -143,12 +143,6 @@ class Membership:
         """Let workers that start before ``join`` outlive the signals of ``stop_on`` too."""
         workers.shield(self, stop_signals.checked(self._options.get("stop_on", ())))
 
-    def prefer_merge(self, merge: Rda) -> None:
-        """Set the merge of a run that this node creates, unless the user has chosen one."""
-        algorithm = self._options.get("algorithm") or DiLoCo.auto()
-        if isinstance(algorithm, DiLoCo) and "merge" in (algorithm.automatic or ()):
-            self._options["algorithm"] = replace(algorithm, merge=merge)
-
     def join(self, model: nn.Module, plan: Plan, *, ranks: int, sharing: int = 1) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node.
 
@@ -187,6 +181,12 @@ class Membership:
         if parent_process() is not None and threading.current_thread() is threading.main_thread():
             # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
             Finalize(self, _leave_at_exit, (weakref.ref(self),), exitpriority=0)
+
+    def scale_rates(self, optimizer: Any, undo: ExitStack) -> None:
+        """If the run has a ``rate_factor``, apply it to ``optimizer`` until ``undo`` closes."""
+        session = self.session
+        if session is not None and session.algorithm.rate_factor is not None:
+            scale_rates(optimizer, lambda: session.rate_factor, undo)
 
     def _forget_last_training(self) -> None:
         self.stop_signal = None

@@ -26,7 +26,6 @@ except ModuleNotFoundError as error:
     _package = _module if _module in ("torch", "accelerate") else "transformers"
     raise MissingExtra("transformers", _package) from error
 
-from gradientmail.algorithm.diloco import Rda
 from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.loaders import checked_deal
 from gradientmail.data.streams import StreamFeed
@@ -135,11 +134,10 @@ class GradientMailCallback(TrainerCallback):
                 "GradientMailCallback"
             )
         plan = _plan_of(args, state)
-        if _learns_from_rewards(args):
-            self._member.prefer_merge(Rda())  # a flat spectrum slows the few directions of a reward
         model = trainer.model_wrapped if trainer.is_deepspeed_enabled else trainer.model
         self._member.join(model, plan, ranks=args.world_size, sharing=_sharing(trainer))
         self._attach(trainer)
+        self._member.scale_rates(trainer.optimizer, self._wrapped)
         self._member.shows_progress = not (args.disable_tqdm or _bars(trainer))  # in a notebook
         if checkpoint is not None:
             self._saved_at = state.global_step
@@ -416,15 +414,6 @@ def _plan_of(args: Any, state: Any) -> Plan:
         accumulation=int(args.gradient_accumulation_steps),
         done=state.global_step,
     )
-
-
-def _learns_from_rewards(args: Any) -> bool:
-    """Whether these are the arguments of one of TRL's methods other than supervised fine-tuning.
-
-    The arguments name the method more surely than the trainer's class, which may be a copy.
-    """
-    configs = {kind.__name__ for kind in type(args).__mro__ if kind.__module__.startswith("trl.")}
-    return bool(configs) and "SFTConfig" not in configs
 
 
 def _bars(trainer: Any) -> list[Any]:

@@ -13,6 +13,7 @@ from dataclasses import replace
 from time import perf_counter, thread_time
 from typing import NamedTuple
 
+from gradientmail.algorithm.rate_factor import RateFactor
 from gradientmail.backend.base import Parameters
 from gradientmail.events import Aligned, ParametersNotFinite, StopIgnored
 from gradientmail.exchange.records import RoundRecord
@@ -58,6 +59,7 @@ class Outlook(NamedTuple):
     signal: int | None = None
     progress: float | None = None
     seed: int = 0
+    rate_factor: float = 1.0
 
 
 def _work_off[T](entries: deque[T], apply: Callable[[T], None]) -> None:
@@ -102,6 +104,7 @@ class Learner:
         self._blocks = blocks
         self._handoff.rounds_seen = rounds_held(handoff.anchors)
         self._length = Length(run.algorithm.total_samples, handoff.samples)
+        self.rate_factor = RateFactor(run.algorithm.rate_factor, len(run.fragments))
         self.seed = secrets.randbits(SEED_BITS)
         self._is_flushing = False
         self._ended_at: float | None = None
@@ -216,12 +219,15 @@ class Learner:
     def outlook(self) -> Outlook:
         """The state of the run now."""
         handoff = self._handoff
-        live = max(handoff.live, 1)
-        stopping = handoff.is_stopping()
-        samples = self._length.committed
-        progress = handoff.progress()
         return Outlook(
-            handoff.rounds_seen, live, stopping, samples, handoff.signal, progress, self.seed
+            rounds_seen=handoff.rounds_seen,
+            live=max(handoff.live, 1),
+            stopping=handoff.is_stopping(),
+            samples_seen=self._length.committed,
+            signal=handoff.signal,
+            progress=handoff.progress(),
+            seed=self.seed,
+            rate_factor=self.rate_factor.at(self.counts.step),
         )
 
     def _check_overrun(self) -> None:
@@ -425,6 +431,8 @@ class Learner:
         self._handoff.rounds_seen = max(self.rounds_seen, record.round)
         self.counts.commit(fragment, merged, replaced)
         self._length.commit(record.samples_so_far, self.counts.tokens)
+        samples = [part.tokens for part in record.participants if part.scale]
+        self.rate_factor.note_round(samples, self.counts.step)
         event = Aligned(
             round=record.round,
             fragment=fragment,

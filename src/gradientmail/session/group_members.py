@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.same_batches import FirstBatches
+from gradientmail.events import Event
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
@@ -46,6 +47,9 @@ class FollowingMember:
     def outlook(self) -> Outlook:
         """The state of the run as of the last meeting, the same on all ranks."""
         return self._rank.outlook
+
+    def announce(self, event: Event) -> None:
+        """Do nothing, since the leader speaks for all ranks."""
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
         """Do nothing, since only the leader's evaluations count."""
@@ -117,6 +121,10 @@ class LeadingMember:
     def outlook(self) -> Outlook:
         """The state of the run as of the last meeting, the same on all ranks."""
         return self._rank.outlook
+
+    def announce(self, event: Event) -> None:
+        """Send an event to the callbacks."""
+        self._host.announce(event)
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
         """Store evaluations, without a meeting."""

@@ -204,6 +204,11 @@ class Host:
         """The state of the run now."""
         return self.learner.outlook()
 
+    def announce(self, event: Event) -> None:
+        """Send an event to the callbacks, while the node runs."""
+        if self._is_running:
+            self.handoff.announce(event)
+
     def _compare_start(self, described: Description) -> None:
         """Have the loop compare this node's first batches with those of other nodes."""
         node = self.node

@@ -10,8 +10,10 @@ from functools import partial
 from typing import Any
 
 from gradientmail import diagnostics
+from gradientmail.algorithm.auto import for_start
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.backend.base import Backend, Parameters
+from gradientmail.algorithm.fine_tuning import is_fine_tuning
+from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.fingerprints import STATISTIC
 from gradientmail.backend.slicing import taking_slices
 from gradientmail.backend.statistics import local_statistics
@@ -36,6 +38,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.billing import is_private
 from gradientmail.mailbox.filesystem.store import folder_of
 from gradientmail.run import Fragment, Run, arrays_over, costs_of, matching_run, planned
+from gradientmail.schema import TensorSpec
 from gradientmail.session.arguments import (
     arithmetic_for,
     check_finite,
@@ -137,7 +140,7 @@ class Joiner:
             if manifest is not None:
                 run = matching(manifest)
             else:
-                draft = self._draft(parameters, algorithm, counting or Counting())
+                draft = self._draft(parameters, fragments, wanted, counting or Counting())
                 run = matching(await self._on_loop(self._create(await draft)))
                 for warning in cost_warnings(self._store, run):
                     self._announce(warning)
@@ -241,7 +244,13 @@ class Joiner:
         if not await self._take_from_model(parameters, fragment, [key]):
             await self._keep(fragment, self._exchange.prefetch(key, blob.sha256, fragment.theta))
 
-    async def _draft(self, parameters: Parameters, algorithm: DiLoCo, counting: Counting) -> Draft:
+    async def _draft(
+        self,
+        parameters: Parameters,
+        fragments: Sequence[Fragment],
+        wanted: DiLoCo | None,
+        counting: Counting,
+    ) -> Draft:
         """Check and copy the model's parameters, for a new run."""
         self._at_hand.clear()
         check_finite(parameters)
@@ -252,11 +261,17 @@ class Joiner:
             advice = "pass the address of the run that you mean, or an empty folder for a new one"
             self._announce(MailboxCaution(subject="address", detail=detail, advice=advice))
         buffers: list[memoryview] = []
-        for fragment in planned(parameters.schema, algorithm, parameters.averaged):
+        arrays: dict[TensorSpec, Array] = {}
+        for fragment in fragments:
             buffer = self._copy(parameters, fragment).buffer
             if self._scratch is not None:
                 buffer = await self._on_loop(self._scratch.copy(buffer))
             buffers.append(buffer)
+            by_name = arrays_over(self._backend, buffer, fragment.theta)
+            arrays |= {spec: by_name[spec.name] for spec in fragment.specs}
+        judge = partial(is_fine_tuning, self._backend, arrays, parameters.frozen_weights())
+        fitted = for_start(wanted or DiLoCo.auto(), judge, shares_steps=counting.shares_steps)
+        algorithm = options_for(parameters, fitted)
         untrained = {name + STATISTIC: "" for name in local_statistics(parameters)}
         untrained |= parameters.fingerprints()
         return Draft(

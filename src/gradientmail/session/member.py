@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.same_batches import FirstBatches
-from gradientmail.events import Callback
+from gradientmail.events import Callback, Event
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.records import Unit
 from gradientmail.learner.learner import Outlook
@@ -77,6 +77,10 @@ class Member(Protocol):
     @property
     def outlook(self) -> Outlook:
         """The state of the run that a training loop may act on."""
+        ...
+
+    def announce(self, event: Event) -> None:
+        """Send an event to the node's callbacks. On any rank but the first, it does nothing."""
         ...
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:

@@ -16,7 +16,7 @@ from gradientmail.backend.base import Backend
 from gradientmail.data.feed import FeedOptions
 from gradientmail.data.loaders import checked_deal
 from gradientmail.errors import SessionClosed
-from gradientmail.events import Callback, log_events
+from gradientmail.events import Callback, RateScaled, log_events
 from gradientmail.events.reporting import checked
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.layout import MAX_ROUND
@@ -102,6 +102,7 @@ class Session:
     _is_finalizing = staticmethod(sys.is_finalizing)  # by then, a module's globals may be None
     _counting = Counting()
     _holds_commit = False
+    _has_told_of_rate = False
     _entry: OpenSession | None = None
 
     @refusing_run_options
@@ -307,6 +308,21 @@ class Session:
         A learning rate that follows it is right for a node that joins late, too.
         """
         return self._member.outlook.progress
+
+    @property
+    def rate_factor(self) -> float:
+        """What to multiply the learning rate by, so that the nodes go as far as one machine would.
+
+        It is 1 unless the run has the option ``rate_factor``, as a fine-tuning with
+        ``total_samples`` has by default. Also give Adam a β₁ of ``β₁ ** factor**2``, or a high rate
+        overshoots. The callbacks of transformers and Lightning do both.
+        """
+        factor = self._member.outlook.rate_factor
+        if factor != 1 and not self._has_told_of_rate:
+            self._has_told_of_rate = True
+            option = self.algorithm.rate_factor
+            self._member.announce(RateScaled(factor=option if isinstance(option, float) else None))
+        return factor
 
     @property
     def stopping(self) -> bool:

@@ -58,6 +58,12 @@ class ModuleParameters(TorchParameters):
         entries = fingerprints_of(self._model, [self._whole(spec.name) for spec in self.schema])
         return entries | {name + ALIAS: first for name, first in aliases(self._model)}
 
+    def frozen_weights(self) -> int:
+        """The number of elements in the parameters that need no gradient."""
+        tensors = (place.tensor for place in places(self._model, "parameter"))
+        frozen = (tensor for tensor in tensors if not tensor.requires_grad)
+        return sum(tensor.numel() for tensor in frozen if not torch.nn.parameter.is_lazy(tensor))
+
     def average_only(self, names: frozenset[str]) -> None:
         """Average only the buffers and masks in ``names``; do nothing if the model lacks any."""
         if names <= self._averageable.keys():

@@ -81,6 +81,10 @@ class WholeParameters(Parameters):
         """The fingerprints of the leader's model. This needs no meeting."""
         return self._part.own.fingerprints()
 
+    def frozen_weights(self) -> int:
+        """The frozen weights of the leader's model. A sharded tensor knows its whole size."""
+        return self._part.own.frozen_weights()
+
     def not_finite(self) -> list[str]:
         """Names of the parameters with a NaN or an infinity on any rank."""
         answers = self._order(Part.call, ModuleParameters.not_finite)

@@ -1,0 +1,61 @@
+"""Trains one copy of a task of ``pretrained_tasks.py``, as a trainer with usual settings would."""
+
+import copy
+import math
+import random
+from collections.abc import Iterator
+from itertools import islice
+
+import torch
+from pretrained_tasks import Task
+from torch import nn
+
+
+def epoch(task: Task, seed: int) -> Iterator[int]:
+    """The rows of the job, each once."""
+    rows = range(task.held_out, task.held_out + task.steps * task.batch)
+    return iter(random.Random(seed).sample(rows, len(rows)))
+
+
+class Trainer:
+    """A copy of the task's model, and its optimizer with a warmup and a linear decay."""
+
+    def __init__(self, task: Task, rows: Iterator[int]) -> None:
+        """``model`` has the task's dtype. Steps compute in float32, for speed on a CPU."""
+        frozen = {id(one): one for one in task.model.parameters() if not one.requires_grad}
+        self._wide = copy.deepcopy(task.model, frozen)
+        self.model = self._wide
+        if task.dtype != torch.float32:
+            self.model = copy.deepcopy(task.model).to(task.dtype)
+        self._trained = [one for one in self._wide.parameters() if one.requires_grad]
+        self.optimizer = task.optimizer(self._trained)
+        self._task = task
+        self._rows = rows
+
+    def step(self, number: int) -> None:
+        """Train on the next batch of the rows, which other trainers may share."""
+        task = self._task
+        warmup = min((number + 1) / math.ceil(task.steps * task.warmup), 1)
+        rate = task.rate * warmup * (1 - number / task.steps)
+        self.optimizer.param_groups[0]["lr"] = rate
+        rows = torch.tensor(list(islice(self._rows, task.batch)))
+        _copy(self.model, self._wide)
+        task.loss(self._wide, rows).backward()
+        nn.utils.clip_grad_norm_(self._trained, 1.0)
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        _copy(self._wide, self.model)
+
+    @torch.no_grad()
+    def held_out_loss(self) -> float:
+        """The loss on the rows that nobody trains on. This ends the training."""
+        _copy(self.model, self._wide)
+        torch.manual_seed(0)  # a task may draw its completions
+        evaluate = self._task.evaluate or self._task.loss
+        parts = torch.arange(self._task.held_out).split(50)
+        return sum(float(evaluate(self._wide.eval(), rows)) for rows in parts) / len(parts)
+
+
+def _copy(source: nn.Module, target: nn.Module) -> None:
+    if source is not target:
+        target.load_state_dict(source.state_dict())

@@ -1,0 +1,73 @@
+"""Tells a fine-tuning from the training of a new model, by the weights that a run starts from.
+
+A run is a *fine-tuning* if most of its model is frozen, as beside adapters, or if its matrices have
+been trained before. The rows of a new matrix are drawn independently, and training correlates them.
+For independent rows of ``n`` elements, ``n·cos²`` has a mean of 1 and a variance of at most 2.
+"""
+
+import itertools
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from random import Random
+from statistics import fmean
+
+from gradientmail.algorithm.spectral import matrix_shape
+from gradientmail.backend.base import Array, Backend
+from gradientmail.schema import TensorSpec
+from gradientmail.slices import byte_offset, whole_of, whole_schema
+
+FROZEN = 2
+"""Frozen weights must outnumber the trained ones so many times. A moving average only doubles."""
+MATRICES = 24
+ROWS = 48
+COLUMNS = 512
+"""Only a corner of so many rows and columns is read, in a sample of so many matrices."""
+FEWEST = 8
+"""A matrix with fewer rows or columns shows nothing."""
+SIGMAS = 6
+"""Rows are correlated if their mean ``n·cos²`` is so many standard errors above 1."""
+TRAINED = 0.25
+"""Over this share of the matrices must be correlated, since a new model may have a table of sines.
+In published language, speech and image models, more than half are."""
+
+
+def is_fine_tuning(backend: Backend, arrays: Mapping[TensorSpec, Array], frozen: int) -> bool:
+    """Whether a run of these tensors and slices, beside so many ``frozen`` weights, fine-tunes."""
+    if frozen > FROZEN * sum(spec.count for spec in arrays):
+        return True
+    matrices = [spec for spec in whole_schema(arrays) if min(matrix_shape(spec.shape)) >= FEWEST]
+    verdicts = list[bool]()
+    for matrix in Random(0).sample(matrices, min(len(matrices), MATRICES)):
+        corner = itertools.islice(_rows(backend, arrays, matrix), ROWS)
+        rows = [_centered_unit(row) for row in corner if min(row) < max(row)]
+        if len(rows) >= FEWEST:
+            verdicts.append(_are_correlated(rows))
+    return sum(verdicts) > TRAINED * len(verdicts)
+
+
+def _rows(
+    backend: Backend, arrays: Mapping[TensorSpec, Array], matrix: TensorSpec
+) -> Iterator[list[float]]:
+    """The first ``COLUMNS`` elements of each row of ``matrix``, which may be cut."""
+    _, width = matrix_shape(matrix.shape)
+    columns = min(width, COLUMNS)
+    buffer = memoryview(bytearray(4 * columns))
+    widened = backend.array(buffer, "F32", (columns,))
+    for spec in sorted((spec for spec in arrays if whole_of(spec) == matrix), key=byte_offset):
+        for start in range(0, spec.count, width):
+            row = backend.part(arrays[spec], start, start + columns)
+            backend.accumulate(widened, row, keep=0.0, scale=1.0)
+            yield list(buffer.cast("f"))
+
+
+def _centered_unit(row: Sequence[float]) -> list[float]:
+    mean = fmean(row)
+    centered = [value - mean for value in row]
+    norm = math.hypot(*centered)
+    return [value / norm for value in centered]
+
+
+def _are_correlated(rows: Sequence[Sequence[float]]) -> bool:
+    freedom = len(rows[0]) - 1  # the mean has taken one degree
+    squares = [freedom * math.sumprod(x, y) ** 2 for x, y in itertools.combinations(rows, 2)]
+    return fmean(squares) > 1 + SIGMAS * math.sqrt(2 / len(squares))

@@ -1,0 +1,67 @@
+"""The factor for the inner learning rate, by which nodes that share a job go as far as one would.
+
+N nodes make an N-th of the job's steps, each with N times the batch. With Adam, √N times the rate
+then keeps one machine's course, if its momentum spans an N-th of the steps (arXiv 2205.10287).
+A round with contributions of ``sᵢ`` samples counts as ``N = (Σ sᵢ)² / Σ sᵢ²`` nodes, so that a slow
+node counts as less than one.
+"""
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from statistics import fmean
+from typing import Final, NamedTuple
+
+SQRT: Final = "sqrt"
+"""The value of the option ``rate_factor`` with which the factor follows the nodes."""
+LARGEST = 3.0
+"""The factor stops here, at nine nodes. A longer step has not been measured."""
+CHANGE = 0.25
+"""The factor changes by at most this much in a step."""
+
+
+def effective_nodes(samples: Sequence[int]) -> float:
+    """The number of equal nodes that contributions of so many samples are worth; at least 1."""
+    squares = sum(count**2 for count in samples)
+    return sum(samples) ** 2 / squares if squares else 1.0
+
+
+def shortened(beta: float, factor: float) -> float:
+    """Adam's β₁ for a rate with this factor: ``β₁^N``, which spans as many samples as before."""
+    return beta ** (max(factor, 1.0) ** 2)
+
+
+class _Course(NamedTuple):
+    """The factor was ``start`` at ``step``, and has been moving towards ``target`` since."""
+
+    step: int
+    start: float
+    target: float
+
+
+class RateFactor:
+    """One learner's factor, step by step."""
+
+    def __init__(self, option: float | str | None, fragments: int) -> None:
+        """``option`` is the run's ``rate_factor``."""
+        self._follows_nodes = option == SQRT
+        self._rounds = deque[float](maxlen=fragments)
+        fixed = option if isinstance(option, float) else 1.0
+        self._course = _Course(step=0, start=fixed, target=fixed)
+
+    @property
+    def nodes(self) -> float:
+        """The mean of ``effective_nodes`` over the rounds of the last period."""
+        return fmean(self._rounds or [1.0])
+
+    def note_round(self, samples: Sequence[int], step: int) -> None:
+        """Count a commit that arrives at ``step``, with the ``samples`` of each merged delta."""
+        if self._follows_nodes:
+            self._rounds.append(effective_nodes(samples))
+            self._course = _Course(step, self.at(step), min(math.sqrt(self.nodes), LARGEST))
+
+    def at(self, step: int) -> float:
+        """The factor for the step that follows ``step``."""
+        since, start, target = self._course
+        reach = CHANGE * (step - since)
+        return min(max(target, start - reach), start + reach)

@@ -1,0 +1,80 @@
+"""Applies a session's ``rate_factor`` to a PyTorch optimizer: a higher rate, a shorter momentum.
+
+The values change only while the optimizer updates the weights. Schedulers, logs and checkpoints
+therefore see the script's own, and a scheduler that multiplies the last rate compounds nothing.
+"""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+from torch.optim import Optimizer
+
+from gradientmail.algorithm.rate_factor import shortened
+
+type Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+def scale_rates(optimizer: Any, factor: Callable[[], float], undo: ExitStack) -> None:
+    """Let each step of ``optimizer`` apply the present ``factor``, until ``undo`` closes."""
+    inner = _innermost(optimizer)
+    if inner is not None:
+        scaling = _Scaling(inner, factor)
+        undo.callback(scaling.restore)  # a step may have raised
+        undo.callback(inner.register_step_pre_hook(scaling.before_step).remove)
+        undo.callback(inner.register_step_post_hook(lambda *_: scaling.restore()).remove)
+
+
+def _innermost(optimizer: Any) -> Optimizer | None:
+    """The optimizer that does the work. Accelerate and DeepSpeed wrap it, and call no hooks."""
+    while (inner := getattr(optimizer, "optimizer", optimizer)) is not optimizer:
+        optimizer = inner
+    # A wrapper may inherit from ``Optimizer`` without calling its constructor, which sets these.
+    is_whole = isinstance(optimizer, Optimizer) and {"defaults", "state"} <= vars(optimizer).keys()
+    return optimizer if is_whole else None
+
+
+class _Scaling:
+    def __init__(self, optimizer: Optimizer, factor: Callable[[], float]) -> None:
+        self._optimizer = optimizer
+        self._factor = factor
+        self._replaced: list[tuple[dict[str, Any], dict[str, Any]]] = []
+        """Each changed group of parameters, with the script's own values."""
+
+    def before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
+        """Raise the rates. A closure runs the script's code, so it gets the script's rates."""
+        closure = kwargs.get("closure")
+        if closure is None:
+            self._apply()
+            return args, kwargs
+        return args, kwargs | {"closure": partial(self._apply_after, closure)}
+
+    def _apply_after(self, closure: Callable[[], object]) -> object:
+        self.restore()
+        loss = closure()
+        self._apply()
+        return loss
+
+    def _apply(self) -> None:
+        self.restore()
+        factor = self._factor()
+        if factor == 1:
+            return
+        # A schedule-free optimizer has modes, and converts its weights between them by β₁.
+        has_modes = hasattr(self._optimizer, "eval")
+        for group in self._optimizer.param_groups:
+            changes: dict[str, Any] = {}
+            if group.get("lr") is not None:
+                changes["lr"] = group["lr"] * factor
+            if group.get("betas") and not has_modes:
+                first, *others = group["betas"]
+                changes["betas"] = (shortened(first, factor), *others)
+            self._replaced.append((group, {name: group[name] for name in changes}))
+            group.update(changes)
+
+    def restore(self) -> None:
+        """Put the script's own values back."""
+        while self._replaced:
+            group, own = self._replaced.pop()
+            group.update(own)

@@ -1,0 +1,178 @@
+"""Which runs are fine-tunings, what those get, and how the rate's factor follows the nodes."""
+
+import asyncio
+import json
+import math
+
+import numpy as np
+import pytest
+import torch
+from tests.session.models import QUICK, Events
+from tests.syncer.worlds import World
+
+import gradientmail as gm
+from gradientmail.algorithm.rate_factor import CHANGE, LARGEST
+from gradientmail.commands import main
+from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.world import train_together
+
+
+def network(init=None):
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(48, 48) for _ in range(4)))
+    for layer in model if init else ():
+        init(layer.weight)
+    return model
+
+
+def trained():
+    """It has learned a linear map of rank 3."""
+    model = network()
+    optimizer = torch.optim.Adam(model.parameters(), 1e-2)
+    for _ in range(60):
+        inputs = torch.randn(32, 48)
+        (model(inputs) - inputs[:, :3].repeat(1, 16)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return model
+
+
+def adapted(size=0.0):
+    model = network().requires_grad_(False)
+    model.down = torch.nn.Parameter(torch.randn(8, 48))
+    model.up = torch.nn.Parameter(size * torch.randn(48, 8))
+    return model
+
+
+def with_moving_average():
+    return torch.nn.ModuleList([network(), network().requires_grad_(False)])
+
+
+def with_table_of_sines():
+    model = network()
+    model.table = torch.nn.Parameter((torch.arange(48)[:, None] / 1.2 ** torch.arange(48)).sin())
+    return model
+
+
+def run_of(model, store=None, **options):
+    algorithm = gm.DiLoCo.auto(**{"total_samples": 1000} | options)
+    with gm.Session(model, store or gm.MemoryMailbox(), algorithm=algorithm, **QUICK) as session:
+        return session.algorithm
+
+
+MODELS = {
+    "trained": (trained, True),
+    "trained, in 16 bits": (lambda: trained().bfloat16(), True),
+    "trained, in NumPy": (lambda: {k: v.numpy() for k, v in trained().state_dict().items()}, True),
+    "adapters": (adapted, True),
+    "large adapters": (lambda: adapted(size=10.0), True),
+    "new": (network, False),
+    "orthogonal": (lambda: network(torch.nn.init.orthogonal_), False),
+    "positive": (lambda: network(torch.nn.init.uniform_), False),
+    "constant": (lambda: network(torch.nn.init.ones_), False),
+    "with a moving average": (with_moving_average, False),
+    "with a table of sines": (with_table_of_sines, False),
+}
+
+
+@pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.parametrize("cut", [False, True])
+def test_a_fine_tuning_is_not_flattened_and_makes_up_for_its_steps(kind, cut):
+    new_model, is_fine_tuning = MODELS[kind]
+    run = run_of(new_model(), cut_tensors=cut)
+    expected = (gm.Rda(), "sqrt") if is_fine_tuning else (gm.Spectral(), None)
+    assert (run.merge, run.rate_factor) == expected
+
+
+def test_options_override_the_choice():
+    assert run_of(adapted(), merge=gm.Spectral()).merge == gm.Spectral()
+    assert run_of(adapted(), total_samples=None).rate_factor is None
+    assert run_of(network(), rate_factor="sqrt").rate_factor == "sqrt"
+    assert run_of(adapted(), rate_factor=np.float32(1.5)).rate_factor == 1.5
+
+
+@pytest.mark.parametrize(("given", "stored"), [(None, "sqrt"), (2, 2.0), (1, None)])
+def test_older_nodes_refuse_only_a_run_that_has_a_factor(given, stored, tmp_path):
+    run_of(adapted(), tmp_path, rate_factor=given)
+    algorithm = json.loads((tmp_path / "manifest.json").read_bytes())["algorithm"]
+    assert algorithm.get("rate_factor") == stored
+    assert ("0.7.0" in algorithm["outer_momentum"]["needs"]) == (stored is not None)
+    for joining in (None, given):
+        assert run_of(adapted(), tmp_path, rate_factor=joining).rate_factor == stored
+    with pytest.raises(gm.RunConfigMismatch, match="rate_factor"):
+        run_of(adapted(), tmp_path, rate_factor=3)
+
+
+def test_a_run_that_began_without_them_and_its_fork_keep_their_rules(tmp_path):
+    run_of(adapted(), tmp_path / "old", merge=gm.Spectral(), rate_factor=1)  # as 0.6.0 stores it
+    assert main(["fork", str(tmp_path / "old"), str(tmp_path / "new")]) == 0
+    for name in ("old", "new"):
+        run = run_of(adapted(), tmp_path / name)
+        assert (run.merge, run.rate_factor) == (gm.Spectral(), None)
+
+
+def test_a_node_may_still_name_the_merge_that_0_6_0_chose():
+    run_of(adapted(), store := gm.MemoryMailbox())
+    assert run_of(adapted(), store, merge=gm.Spectral()).merge == gm.Rda()
+
+
+def factors(*nodes):
+    """The first node's factor before each step. A node is its samples, and its steps' span."""
+    world = World(gm.DiLoCo(4, 2, flush_on_close=True, rate_factor="sqrt"))
+    seen = []
+
+    def change(model, _):
+        model["a"] += 1
+        model["b"] += 1
+        if model is world.nodes[0].training.model:
+            seen.append(world.nodes[0].learner.outlook().rate_factor)
+
+    async def live(node, start, stop):
+        await asyncio.sleep(start)
+        if stop is None:  # it holds a lease, and never trains
+            await node.join()
+            await asyncio.sleep(30)
+            await node.kill()
+        else:
+            await train_together([node], stop - start)
+
+    async def run():
+        lives = (live(node, *span) for node, (_, *span) in zip(world.nodes, nodes, strict=True))
+        await asyncio.gather(*lives)
+
+    for number, (samples, *_) in enumerate(nodes):
+        model = {name: np.zeros(4, np.float32) for name in "ab"}
+        world.node(f"n{number}", model=model, change=change, samples=samples)
+    run_virtual(run)
+    return seen
+
+
+@pytest.mark.parametrize(
+    ("samples", "expected"),
+    [([8] * 4, 2), ([8, 8], math.sqrt(2)), ([8, 2], math.sqrt(100 / 68)), ([8] * 12, LARGEST)],
+)
+def test_the_factor_counts_the_nodes_by_their_samples(samples, expected):
+    assert factors(*((count, 0, 30) for count in samples))[-3] == pytest.approx(expected, rel=0.02)
+
+
+def test_a_node_that_contributes_nothing_does_not_count():
+    assert set(factors((8, 0, 30), (8, 0, None))) == {1}
+
+
+def test_the_factor_changes_gently_and_is_1_again_for_a_lone_node():
+    seen = factors((8, 0, 70), *[(8, 10, 40)] * 8)
+    assert set(seen[:10]) == set(seen[-5:]) == {1}
+    assert max(seen) > 2.9
+    assert max(map(abs, np.diff(seen))) <= CHANGE + 1e-9
+
+
+def test_a_node_says_once_that_it_scales_its_rate():
+    events = Events()
+    run = gm.DiLoCo(2, 1, rate_factor=1.5)
+    with gm.Session(
+        network(), gm.MemoryMailbox(), algorithm=run, callbacks=[events], **QUICK
+    ) as session:
+        for _ in range(3):
+            assert session.rate_factor == 1.5
+            session.step(samples=1)
+    assert events.of(gm.events.RateScaled) == [gm.events.RateScaled(factor=1.5)]

@@ -1,0 +1,77 @@
+"""The trainers apply the run's ``rate_factor``, and their scripts do not see it."""
+
+import itertools
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+import torch
+from tests.integrations.test_plain_script import EVERY_STEP, Script, both, lightning, node
+from tests.integrations.test_run import launch  # noqa: F401
+
+import gradientmail as gm
+from gradientmail.integrations.rates import scale_rates
+
+DOUBLED = replace(EVERY_STEP, rate_factor=2, outer_momentum=0, outer_lr=1, guard=False)
+
+
+def moved(script):
+    return 1 - script.weight[0].item()
+
+
+@both
+def test_the_weights_move_further_and_the_schedule_stays_the_scripts(train):
+    plain = train(Script())
+    scaled = train(node(algorithm=DOUBLED))
+    assert moved(scaled) == pytest.approx(2 * moved(plain), rel=1e-3)
+    assert scaled.rates == plain.rates
+
+
+def test_a_script_that_multiplies_its_rate_inside_a_step_compounds_nothing():
+    class Decaying(Script):
+        def training_step(self, batch):
+            self.optimizers().param_groups[0]["lr"] *= 0.9
+            return self(**batch)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.01)
+
+    scaled = lightning(Decaying(total_samples="trainer", algorithm=DOUBLED))
+    assert moved(scaled) == pytest.approx(2 * moved(lightning(Decaying())), rel=1e-3)
+
+
+@both
+@pytest.mark.parametrize(("total", "expected"), [("trainer", "sqrt"), (72, None)])
+def test_only_the_trainers_own_length_is_a_shared_job(train, total, expected):
+    def with_base(script):
+        script.base = torch.nn.Parameter(torch.ones(100), requires_grad=False)
+        return script
+
+    alone = train(
+        with_base(node(total_samples=total, algorithm=replace(DOUBLED, rate_factor=None)))
+    )
+    with gm.Session(with_base(Script()), "runs/example") as session:
+        assert session.algorithm.rate_factor == expected
+    assert moved(alone) == pytest.approx(moved(train(Script())), rel=1e-3)
+
+
+@pytest.mark.parametrize(("word", "expected"), [("1", 1), ("1.5", 1.5), ("sqrt", "sqrt")])
+def test_the_command_has_a_flag(word, expected, launch):  # noqa: F811
+    assert launch("--rate-factor", word).read_arguments()["algorithm"].rate_factor == expected
+
+
+def adam_steps(factor, **options):
+    weight = torch.nn.Parameter(torch.zeros(3))
+    optimizer = torch.optim.AdamW([weight], **options)
+    with ExitStack() as undo:
+        scale_rates(optimizer, lambda: factor, undo)
+        for gradient in itertools.islice(itertools.cycle([1.0, -2.0, 3.0]), 7):
+            weight.grad = torch.full((3,), gradient)
+            optimizer.step()
+    return weight.tolist(), optimizer.state_dict()["param_groups"]
+
+
+def test_adam_gets_a_higher_rate_and_a_shorter_momentum():
+    weights, groups = adam_steps(2, lr=0.01)
+    assert weights == pytest.approx(adam_steps(1, lr=0.02, betas=(0.9**4, 0.999))[0])
+    assert groups == adam_steps(1, lr=0.01)[1]
