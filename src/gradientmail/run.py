@@ -21,7 +21,7 @@ from gradientmail.algorithm.precision import (
 )
 from gradientmail.algorithm.resolved import resolve
 from gradientmail.algorithm.schedule import Schedule
-from gradientmail.algorithm.tensor_deltas import Delta
+from gradientmail.algorithm.tensor_deltas import Delta, root_mean_square
 from gradientmail.backend.base import Array, Backend
 from gradientmail.costs import Costs, Sizes
 from gradientmail.errors import ProtocolError, RunConfigMismatch, SchemaMismatch
@@ -31,7 +31,7 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.runtime.buffers import Take
 from gradientmail.runtime.pool import each_tensor
 from gradientmail.schema import Schema, TensorSpec, schema_differences, schema_digest
-from gradientmail.slices import whole_of
+from gradientmail.slices import SliceSpec, whole_of
 from gradientmail.timing.adaptive import AdaptivePolicy
 from gradientmail.timing.fixed import FixedPolicy
 from gradientmail.timing.policy import TimingPolicy
@@ -50,6 +50,7 @@ class Fragment:
         self.outer = PayloadLayout(outer_specs(specs, commit_dtype=dtype))
         self.is_quantized = algorithm.delta_dtype in QUANTIZED
         """Whether deltas have to be decoded."""
+        self.has_slices = any(isinstance(spec, SliceSpec) for spec in specs)
 
 
 def fragments_of(
@@ -166,11 +167,12 @@ class Run:
         commits: int,
         mean: bool,
         bounded: bool,
+        rms: bool = False,
     ) -> Merge:
         """Return the merge of a round, for its closer and for ``verify`` alike.
 
         The ``squares`` of the participants' deltas must be known. ``theta`` and ``commits`` are the
-        fragment's before the round; ``mean`` and ``bounded`` are as in the round's record. The
+        fragment's before the round; ``mean``, ``bounded`` and ``rms`` are as in its record. The
         guard's scale of 0 leaves a delta out. If that leaves none, the merge is zero.
         """
         deltas = [
@@ -185,7 +187,7 @@ class Run:
         ]
         merged = [delta for delta in deltas if delta.scale] or deltas
         rule = rule_of_round(self.algorithm.merge, mean=mean, bounded=bounded)
-        return Merge(rule, merged, backend, take, self.averaged, theta, commits)
+        return Merge(rule, merged, backend, take, self.averaged, theta, commits, rms)
 
     def length(self, fragment: Fragment, squares: Mapping[str, float]) -> float:
         """The norm of a delta's trained tensors."""
@@ -197,7 +199,13 @@ class Run:
         return OuterStep(self.rules.outer_lr(commits), beta, self.algorithm.commit_dtype)
 
     def momentum(
-        self, backend: Backend, round_: int, old: FragmentState, parts: Sequence[Participant]
+        self,
+        backend: Backend,
+        round_: int,
+        old: FragmentState,
+        parts: Sequence[Participant],
+        *,
+        rms: bool,
     ) -> float | None:
         """The β for a round's record, given the fragment's state before it."""
         if not self.rules.caps_momentum:
@@ -212,7 +220,9 @@ class Run:
             length = self.length(fragment, squares)
         merged = [part for part in parts if part.scale]
         total = sum(part.weight for part in merged)
-        deltas = sum(part.weight / total * part.scale * (part.length or 0.0) for part in merged)
+        shares = [part.weight / total for part in merged]
+        lengths = [part.scale * (part.length or 0.0) for part in merged]
+        deltas = root_mean_square(shares, lengths) if rms else math.sumprod(shares, lengths)
         learners = self.rules.pair if len(merged) == 2 else len(merged)
         return rules.momentum(beta, old=length, deltas=deltas, learners=learners)
 

@@ -8,6 +8,9 @@ Learners that all change together raise each other's ``R``. A learner that goes 
 reference on its side. The norm does not tell why a delta is long, but the direction does: a learner
 with something new to teach points the same way period after period, and one whose rate is too high
 does not. Its *persistence* is the cosine between its successive long deltas.
+
+A slice alone proves nothing: one learner may train all its rows, and the others none. So a delta
+with slices is long only if it is also long in what all learners train, or over its whole period.
 """
 
 import math
@@ -25,6 +28,8 @@ DROP_RATIO = 8.0
 """A delta that does not persist is left out above this multiple of its expected norm."""
 PERSISTENT = 0.8
 """A learner's long deltas persist if the cosine between them is at least this."""
+DECAY = 0.9
+"""A delta is mere weight decay if its cosine with the parameters is above this."""
 BUCKETS = 127
 """The size of a sketch. It is prime, so that a matrix's column spreads over all buckets."""
 
@@ -62,6 +67,18 @@ def long_deltas(moves: Mapping[str, Move], reference: Move | None) -> dict[str, 
         if 0 < CLIP_RATIO * norm < own.norm:
             ratios[learner] = own.norm / norm
     return ratios
+
+
+def whole_period(moves: Collection[Move]) -> Move:
+    """One learner's moves of different fragments, as one move."""
+    longest = max(moves, key=lambda move: move.steps)
+    return longest._replace(norm=math.hypot(*(move.norm for move in moves)))
+
+
+def is_mere_decay(backend: Backend, delta: Array, theta: Array) -> bool:
+    """Whether ``delta`` only shrinks ``theta``, or is zero."""
+    norms = math.sqrt(backend.sum_of_squares(delta) * backend.sum_of_squares(theta))
+    return backend.sum_of_squares(delta) == 0 or backend.dot(delta, theta) > DECAY * norms
 
 
 def scale(ratio: float, persistence: float | None) -> float:

@@ -37,6 +37,8 @@ class Merge:
     """The parameters that the deltas start from. The weighted mean needs none."""
     commits: int = 0
     """The number of commits that the fragment has had."""
+    rms: bool = False
+    """Whether the length of a slice's deltas is their ``root_mean_square``."""
 
     def run(
         self, specs: Sequence[TensorSpec], use: Callable[[TensorSpec, Combination], object]
@@ -52,6 +54,7 @@ class Merge:
                 theta=self.theta.get(spec.name),
                 commits=self.commits,
                 is_buffer=spec.name in self.averaged,
+                rms=self.rms,
             )
             rule = WeightedMean() if self._is_direct(spec) else self.rule
             merged = rule.merge(deltas) if deltas.norms else ()

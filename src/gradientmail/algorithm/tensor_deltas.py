@@ -10,9 +10,19 @@ from gradientmail.backend.base import Array, Backend
 from gradientmail.runtime.buffers import HOST, Take
 from gradientmail.runtime.pool import each_piece
 from gradientmail.schema import TensorSpec
+from gradientmail.slices import SliceSpec
 
 NOISE = 2.0**-23
 """An fp32 sum of ``n`` unit vectors has a rounding error of at most ``(n + 1)·NOISE``."""
+
+
+def root_mean_square(shares: Sequence[float], norms: Sequence[float]) -> float:
+    """``√(Σ pᵢ·nᵢ²)``: the typical length of deltas that cover only a slice of a tensor.
+
+    If one of N learners trains a slice's rows, their mean length is an N-th of its delta's. In the
+    whole tensor, those rows would get ``1/√N`` of it, and so they do by this measure.
+    """
+    return math.sqrt(math.sumprod(shares, [norm * norm for norm in norms]))
 
 
 @dataclass(frozen=True)
@@ -60,6 +70,7 @@ class TensorDeltas:
         theta: Array,
         commits: int,
         is_buffer: bool,
+        rms: bool = False,
     ) -> None:
         self.spec = spec
         self.backend = backend
@@ -86,7 +97,11 @@ class TensorDeltas:
         ]
         """Each delta's share of the weight, times the factor by which the guard shortens it."""
         self.mean_norm = math.sumprod(self.guarded_shares, self.norms)
-        """The weighted mean of the deltas' norms, after the guard."""
+        """The weighted mean of the deltas' norms, after the guard. With ``rms``, a slice has the
+        root of their mean square."""
+        if rms and isinstance(spec, SliceSpec):
+            pairs = zip(self._nonzero, self.norms, strict=True)
+            self.mean_norm = root_mean_square(self.shares, [one.scale * n for one, n in pairs])
 
     def sum(self, factors: Sequence[float]) -> DeltaSum:
         """Sum the deltas, each times its factor. They are decoded one piece at a time."""

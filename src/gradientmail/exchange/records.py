@@ -511,6 +511,8 @@ class RoundRecord(_Record):
     """Whether the deltas got the weighted mean instead of the run's merge."""
     bounded: Annotated[bool, boolean] = False
     """Whether the closer has followed the manifest's ``bounded``."""
+    rms: Annotated[bool, boolean] = False
+    """Whether the fragment has slices, and its deltas' lengths count by their root mean square."""
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""

@@ -100,6 +100,7 @@ class Arithmetic:
             commits=record.version - 1,
             mean=record.mean or old is None,  # the cosine is the same under every rule
             bounded=record.bounded,
+            rms=record.rms,
         )
         specs = run.fragments[run.schedule.fragment(record.round)].specs
         cosine = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
@@ -164,7 +165,7 @@ class Arithmetic:
         fragment = run.fragments[run.schedule.fragment(record.round)]
         before = old.arrays(backend)
         after = new.arrays(backend)
-        beta = run.momentum(backend, record.round, before, record.participants)
+        beta = run.momentum(backend, record.round, before, record.participants, rms=record.rms)
         if not math.isclose(beta or 0.0, record.momentum or 0.0, rel_tol=MERGE_TOLERANCE):
             yield f"the recorded momentum is {record.momentum!r}, but the lengths give {beta!r}"
         if all(self._has_same_momentum(before, after, spec) for spec in fragment.specs):

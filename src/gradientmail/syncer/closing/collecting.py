@@ -14,9 +14,11 @@ from gradientmail.events import SnapshotRejected
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Direction, Participant, SnapshotRecord, Usual, expect_key
 from gradientmail.exchange.sealing import Payload
-from gradientmail.run import Fragment
+from gradientmail.run import Fragment, payload_arrays
 from gradientmail.runtime.daemon_calls import all_ended
-from gradientmail.syncer.closing.guarding import Guard
+from gradientmail.schema import TensorSpec
+from gradientmail.slices import SliceSpec
+from gradientmail.syncer.closing.guarding import FEW, Guard
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.scratch.budget import deltas_in_memory
 
@@ -178,7 +180,11 @@ class Collector:
             for learner, snapshot in self.accepted.items()
         }
         judging = Guard(run, self.fragment, context.watch.progress.history.values(), moves)
-        self.usual = judging.reference
+        if judging.long and self.fragment.has_slices:
+            periods = judging.periods()
+            has_no_yardstick = periods.keys() <= judging.long.keys()
+            judging.confirm(periods, await self._in_common(moves, with_slices=has_no_yardstick))
+        self.usual = judging.next_reference()
         for learner in judging.long:
             whole = partial(run.encoded(self.payloads[learner]).whole, take=context.take_for_round)
             tensors = (
@@ -188,6 +194,37 @@ class Collector:
                 guard.sketch, context.arithmetic, tensors, moves[learner].norm
             )
             self._verdicts[learner] = judging.judge(learner, sketch)
+
+    async def _in_common(
+        self, moves: Mapping[str, guard.Move], *, with_slices: bool
+    ) -> dict[str, guard.Move]:
+        """The ``moves`` in the whole tensors only, or also in the slices that most learners train.
+
+        Learners may train unequal parts of a slice, so a whole period is the better evidence.
+        """
+        context = self._context
+        common = list[TensorSpec]()
+        for spec in context.run.trained(self.fragment):
+            is_whole = not isinstance(spec, SliceSpec)
+            if is_whole or (with_slices and await context.offload(self._most_train, spec)):
+                common.append(spec)
+        if sum(spec.count for spec in common) < FEW:
+            return {}
+        squares = {learner: payload.squares or {} for learner, payload in self.payloads.items()}
+        return {
+            learner: move._replace(norm=math.sqrt(sum(squares[learner][s.name] for s in common)))
+            for learner, move in moves.items()
+        }
+
+    def _most_train(self, spec: TensorSpec) -> bool:
+        """Whether the median delta of a slice is more than weight decay. On a worker."""
+        context = self._context
+        backend = context.arithmetic
+        by_length = sorted(self.payloads.values(), key=lambda one: (one.squares or {})[spec.name])
+        median = by_length[(len(by_length) - 1) // 2]
+        delta = context.run.encoded(median).whole(backend, spec, context.take_for_round)
+        theta = payload_arrays(backend, context.versions.held(self.fragment.index))
+        return not guard.is_mere_decay(backend, delta, theta[spec.name])
 
     def release(self) -> None:
         """Release the merged deltas; their records stay."""

@@ -100,6 +100,7 @@ async def make_commit(
         without_momentum=step.without_momentum,
         mean=step.mean,
         bounded=context.run.manifest.bounded,
+        rms=collector.fragment.has_slices,
     )
     if step.clamped:
         context.announce(ParametersOutOfRange(round=round_number, tensors=step.clamped))
@@ -135,7 +136,8 @@ def compute(
     }
     old = state.arrays(backend)
     new = FragmentState(out["theta"], out["outer"])
-    beta = run.momentum(backend, collector.round, old, participants)
+    rms = collector.fragment.has_slices
+    beta = run.momentum(backend, collector.round, old, participants, rms=rms)
     outer_step = run.outer_step(state.version, beta)
     final = collector.all_final
     clamped = list[str]()
@@ -157,6 +159,7 @@ def compute(
         commits=state.version,
         mean=mean,
         bounded=run.manifest.bounded,
+        rms=rms,
     )
     cosine = merge.run(collector.fragment.specs, move)
     without_momentum = state.version > 0 and state.outer is None

@@ -1,11 +1,12 @@
 """Applies ``algorithm/guard.py`` to a round. All that it remembers is in the recent records."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import astuple
 from statistics import fmean
 
 from gradientmail.algorithm import guard
-from gradientmail.exchange.records import Direction, RoundRecord, Usual
+from gradientmail.exchange.records import Direction, Participant, RoundRecord, Usual
 from gradientmail.run import Fragment, Run
 
 FEW = 16
@@ -29,10 +30,15 @@ class Guard:
         """
         self._history = sorted(history, key=lambda record: record.round, reverse=True)
         self._fragment = fragment.index
+        self._fragments = len(run.fragments)
+        self._is_cut = bool(run.algorithm.cut_tensors)
+        self._all_moves = moves
         moves = {learner: move for learner, move in moves.items() if move.norm}
+        self._moves = moves
         earlier = (record.usual for record in self._history if record.fragment == fragment.index)
         last = next(earlier, None)
         reference = guard.Move(*astuple(last)) if last else None
+        self._reference = reference
         self.long = guard.long_deltas(moves, reference)
         """The learners to ``judge``, with their ratios."""
 
@@ -55,27 +61,60 @@ class Guard:
             self.long = {
                 learner: ratio for learner, ratio in self.long.items() if learner in suspects
             }
-        ordinary = [move for learner, move in moves.items() if learner not in self.long]
-        after = guard.next_reference(ordinary, reference)
-        self.reference = Usual(after.norm, after.steps, after.tokens) if after else None
+
+    def next_reference(self) -> Usual | None:
         """The fragment's reference after this round."""
+        ordinary = [move for learner, move in self._moves.items() if learner not in self.long]
+        after = guard.next_reference(ordinary, self._reference)
+        return Usual(after.norm, after.steps, after.tokens) if after else None
+
+    def periods(self) -> dict[str, guard.Move]:
+        """The last period of each learner in ``long``, and of the others if all of it is known."""
+        parts = defaultdict[str, dict[int, guard.Move]](dict)
+        for learner, move in self._all_moves.items():
+            parts[learner][self._fragment] = move
+        for record in self._history:
+            for part in record.participants:
+                move = guard.Move(part.length or 0.0, part.steps, part.tokens)
+                parts[part.learner].setdefault(record.fragment, move)
+        return {
+            learner: guard.whole_period(moves.values())
+            for learner, moves in parts.items()
+            if learner in self.long or len(moves) == self._fragments
+        }
+
+    def confirm(self, *measures: Mapping[str, guard.Move]) -> None:
+        """Let each delta be only as long as it is by one of these other measures too."""
+        moving = ({name: move for name, move in one.items() if move.norm} for one in measures)
+        found = [guard.long_deltas(moves, reference=None) for moves in moving]
+        self.long = {
+            learner: min(ratio, max(ratios.get(learner, 0.0) for ratios in found))
+            for learner, ratio in self.long.items()
+            if any(learner in ratios for ratios in found)
+        }
 
     def judge(self, learner: str, sketch: bytes) -> tuple[float, Direction]:
         """The factor for a long delta, and what the record keeps of it.
 
         The persistence is the mean over all fragments in which the learner's last delta was long,
-        and unknown until each has a cosine: some tensors persist even in a sick learner.
+        and unknown until each has a cosine: some tensors persist even in a sick learner. In a cut
+        run they count by their squares, since a slice's mere weight decay always persists.
         """
-        newest: dict[int, Direction | None] = {}
+        newest: dict[int, Participant] = {}
         for record in self._history:
-            for participant in record.participants:
-                if participant.learner == learner:
-                    newest.setdefault(record.fragment, participant.direction)
-        last = newest.get(self._fragment)
-        cosine = guard.cosine(sketch, bytes.fromhex(last.sketch)) if last else None
-        direction = Direction(sketch.hex(), cosine)
-        newest[self._fragment] = direction
-        cosines = [entry.cosine for entry in newest.values() if entry]
-        known = [value for value in cosines if value is not None]
-        persistence = fmean(known) if known == cosines else None
-        return guard.scale(self.long[learner], persistence), direction
+            if part := record.part_of(learner):
+                newest.setdefault(record.fragment, part)
+        last = newest.pop(self._fragment, None)
+        cosine = None
+        if last and last.direction:
+            cosine = guard.cosine(sketch, bytes.fromhex(last.direction.sketch))
+        entries = [(cosine, self._moves[learner].norm)]
+        entries += [
+            (part.direction.cosine, part.length or 0.0)
+            for part in newest.values()
+            if part.direction
+        ]
+        known = [value for value, _ in entries if value is not None]
+        weights = [length**2 if self._is_cut else 1.0 for _, length in entries]
+        persistence = fmean(known, weights) if len(known) == len(entries) else None
+        return guard.scale(self.long[learner], persistence), Direction(sketch.hex(), cosine)
