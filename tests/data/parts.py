@@ -2,6 +2,7 @@
 
 import datetime as dt
 import itertools
+import multiprocessing
 import random
 from dataclasses import dataclass
 
@@ -53,9 +54,11 @@ class ByLists(Table):
 class Stream(data.IterableDataset):
     epoch = 0
 
-    def __init__(self, table, order):
+    def __init__(self, table, order, model=None):
         self.table = table
         self.order = order
+        self.model = model
+        self.made = multiprocessing.get_context("fork").Value("q")
 
     def set_epoch(self, epoch):
         self.epoch = epoch
@@ -64,11 +67,32 @@ class Stream(data.IterableDataset):
         indices = list(range(len(self.table)))
         if worker := data.get_worker_info():
             indices = indices[worker.id :: worker.num_workers]
-        if self.order == "stream by epoch":
+        if self.order in ("stream by epoch", "stream by its own count"):
             random.Random(self.epoch).shuffle(indices)
         if self.order == "stream by global seed":
             random.shuffle(indices)
-        return (self.table[index] for index in indices)
+        for index in indices:
+            with self.made.get_lock():
+                self.made.value += 1
+            yield self.table[index] | self.new_row(index)
+
+    def new_row(self, index):
+        if self.order == "stream at random":
+            return {"row": int(torch.randint(10**12, ()))}
+        if self.order == "stream of the model":
+            return {"row": hash((index, self.model[0].bias.sum().item())) % 10**12}
+        return {}
+
+
+class CountingStream(Stream):
+    """It takes no epoch from outside."""
+
+    set_epoch = None
+    epoch = -1
+
+    def __iter__(self):
+        self.epoch += 1
+        return super().__iter__()
 
 
 class ByEpoch:
@@ -131,7 +155,10 @@ SAMPLERS = {
     "by epoch": ByEpoch,
     "own generator": OwnGenerator,
 }
-STREAMS = ["stream", "stream by epoch", "stream by global seed"]
+STREAMS = ["stream", "stream by epoch", "stream by its own count", "stream by global seed"]
+"""Each is the same on all nodes: the last one, if it has a name."""
+OWN_STREAMS = ["stream by global seed", "stream at random", "stream of the model"]
+"""Without a name, each node has another."""
 BATCHERS = {"plain": BatchSampler, "packing": Packing, "buckets": Buckets}
 DATA_SETS = ["table", "mixture", "by lists"]
 
@@ -150,6 +177,9 @@ class Recipe:
     size: int = 4
     drop_last: bool = False
     workers: int = 0
+    persistent: bool = False
+    is_named: bool = True
+    """Whether a stream that shuffles by the global generator has a name."""
 
     @property
     def is_plain_shuffle(self):
@@ -157,13 +187,19 @@ class Recipe:
             return self.batcher == "plain"
         return self.order == "stream by global seed"
 
-    def build(self, site="a", first_row=0):
+    def deal(self, name="name"):
+        return name if self.order == "stream by global seed" and self.is_named else True
+
+    def build(self, site="a", first_row=0, model=None):
         """The loader, and the part of it on which a script calls ``set_epoch``."""
         rows = range(first_row, first_row + self.length)
         table = Table(rows, self.field, site)
-        options = {"collate_fn": rows_of, "num_workers": self.workers}
-        if self.order in STREAMS:
-            stream = Stream(table, self.order)
+        workers = 0 if self.order == "stream of the model" else self.workers
+        options = {"collate_fn": rows_of, "num_workers": workers}
+        options["persistent_workers"] = self.persistent and workers > 0
+        if self.order.startswith("stream"):
+            kind = CountingStream if self.order == "stream by its own count" else Stream
+            stream = kind(table, self.order, model)
             return DataLoader(stream, self.size, drop_last=self.drop_last, **options), stream
         sampler = SAMPLERS[self.order](self.length)
         batcher = BATCHERS[self.batcher](sampler, self.size, self.drop_last)
@@ -180,7 +216,7 @@ class Recipe:
         loader, part = self.build()
         read = []
         for epoch in range(passes):
-            if hasattr(part, "set_epoch"):
+            if getattr(part, "set_epoch", None):
                 part.set_epoch(epoch)
             read.append(list(loader))
         return read

@@ -19,7 +19,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.data import drawn, streams
-from gradientmail.events import SameBatches, TaskFailed
+from gradientmail.events import DataDiffers, SameBatches, TaskFailed
+from gradientmail.launch import VARIABLE
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.testing.faults import FaultyMailbox
 
@@ -85,6 +86,11 @@ class Bar:
 
     def __iter__(self):
         yield from self.iterable
+
+
+class Tensors(Bar):
+    def __iter__(self):
+        return map(torch.tensor, self.iterable)
 
 
 LOADERS = {
@@ -210,43 +216,6 @@ def test_persistent_workers_are_dealt_to_and_left_as_they_were(has_begun):
     assert torch.cat(list(loader)).tolist() == ALL
 
 
-IN_ORDER = {
-    "loader": lambda rows: DataLoader(rows, 2),
-    "stream": lambda rows: DataLoader(Stream(rows), 2),
-    "list": lambda rows: torch.tensor(rows).split(2),
-}
-
-
-@pytest.mark.parametrize(
-    "kinds", sorted({*itertools.product(IN_ORDER, repeat=2)} - {("list", "stream")}), ids="-".join
-)
-def test_loaders_of_two_kinds_stay_pairs(kinds):
-    store = gm.MemoryMailbox()
-    life(store, IN_ORDER[kinds[0]](ALL), 3)
-    loaders = IN_ORDER[kinds[0]](ALL), IN_ORDER[kinds[1]]([-row for row in ALL])
-    with node(store, every=2) as session:
-        sums = map(torch.add, *map(session.batches, loaders))
-        assert train(session, sums, 32) == [0] * 64
-
-
-@pytest.mark.parametrize("second", [Stream, list])
-def test_a_stream_stays_paired_after_a_restart_with_another_batch_size(second):
-    store = gm.MemoryMailbox()
-    for size, steps in ((8, 30), (4, 4)):
-        loaders = DataLoader(Stream(), size), DataLoader(second([-row for row in ALL]), size)
-        with node(store, every=30) as session:
-            assert not any(train(session, map(torch.add, *map(session.batches, loaders)), steps))
-
-
-def test_a_stream_that_begins_a_step_later_keeps_a_place_of_its_own():
-    store = gm.MemoryMailbox()
-    life(store, DataLoader(Stream(), 2), 10)
-    with node(store) as session:
-        train(session, first := session.batches(DataLoader(Stream(), 2)), 1)
-        assert train(session, session.batches(DataLoader(Stream(ALL[::-1]), 2)), 1) == [59, 58]
-        first.close()
-
-
 class Drawing:
     def __init__(self):
         self.draw = random.Random(0)
@@ -264,9 +233,12 @@ class GoingOn:
 
 
 @pytest.mark.parametrize("kind", [Drawing, GoingOn])
-def test_a_stream_whose_passes_differ_repeats_nothing_after_a_restart(kind):
+@pytest.mark.parametrize("takes_epochs", [False, True])
+def test_a_stream_whose_passes_differ_goes_on_exactly_after_a_restart(kind, takes_epochs):
+    new = type("Own", (kind,), {"set_epoch": lambda *_: None} if takes_epochs else {})
     store = gm.MemoryMailbox()
-    assert len({row for _ in range(2) for row in life(store, kind(), 35, every=35)}) == 70
+    alone = itertools.chain.from_iterable(itertools.repeat(kind(), 7))
+    assert [row for _ in range(2) for row in life(store, new(), 35, every=35)] == list(alone)
 
 
 def test_two_shuffles_without_a_common_seed_stay_independent():
@@ -277,7 +249,8 @@ def test_two_shuffles_without_a_common_seed_stay_independent():
 
 def test_without_dealing_only_the_seed_differs():
     store = gm.MemoryMailbox()
-    assert life(store, torch.arange(60).split(6), 10, deal=False) == ALL
+    lists = [life(store, torch.arange(60).split(2), 60, deal=False) for _ in range(2)]
+    assert [sorted(rows) for rows in set(itertools.batched(lists[0] + lists[1], 60))] == [ALL] * 4
     first, second = (life(store, LOADERS["distributed"](30), 4, deal=False) for _ in range(2))
     assert [sorted(rows) for rows in set(itertools.batched(first + second, 60))] == [ALL] * 4
 
@@ -302,6 +275,48 @@ def test_a_node_that_joins_passes_over_the_present_pass_only():
     life(store := gm.MemoryMailbox(), Counting(), 203, every=100)
     assert life(store, stream := Counting(), 1, every=100) == ALL[18:24]
     assert (stream.epochs, stream.loaded) == ([0, 20], 5)
+
+
+def test_a_stream_whose_passes_are_equal_needs_no_epochs_for_that():
+    same = type("Same", (Counting,), {"set_epoch": None})
+    life(store := gm.MemoryMailbox(), same(), 203, every=100)
+    assert life(store, stream := same(), 1, every=100) == ALL[18:24]
+    assert stream.loaded == 5
+
+
+class RandomAfterOne:
+    made = 0
+
+    def __iter__(self):
+        while True:
+            self.made += 1
+            yield torch.randint(10**9, (2,)) * (self.made > 1)
+
+
+def test_a_stream_that_only_begins_alike_is_not_replayed():
+    life(store := gm.MemoryMailbox(), RandomAfterOne(), 200, every=100)
+    life(store, stream := RandomAfterOne(), 20, every=100, callbacks=[events := Events()])
+    assert stream.made == 20 + streams.COMPARED[0]
+    assert [event.kind for event in events.of(DataDiffers)] == ["later"]
+
+
+@pytest.mark.parametrize(
+    ("is_launched", "named"), [(False, 'deal="name"'), (True, "--deal NAME")], ids=["code", "run"]
+)
+def test_a_stream_that_shuffles_by_global_seeds_is_told_what_shares_it(
+    is_launched, named, caplog, monkeypatch
+):
+    def read(store, deal):
+        loaders = (parts.Recipe(order="stream by global seed", length=60).build()[0] for _ in "ab")
+        return [row for loader in loaders for row in life(store, Tensors(loader), 7, deal)]
+
+    if is_launched:
+        monkeypatch.setenv(VARIABLE, "a folder")
+    assert len(set(read(gm.MemoryMailbox(), "name"))) == 56
+    assert named not in caplog.text
+    assert len(set(read(gm.MemoryMailbox(), True))) < 56
+    assert named in caplog.text
+    assert ("deal=" in caplog.text) != is_launched
 
 
 @pytest.mark.parametrize(("reshuffle", "epochs"), [(None, []), (False, []), (True, [0, 1])])

@@ -1,23 +1,14 @@
-"""The batches that a node is dealt, and how far each of its loaders has read them.
-
-Loaders that have one order without us, such as those of inputs and of their targets, read the same
-assignments. So they stay pairs whatever the node is dealt.
-"""
+"""The batches that a node is dealt, and how far each of its loaders has read them."""
 
 import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from gradientmail.data.grant_queue import GrantQueue, PositionRange
-from gradientmail.exchange.cursors import Span
-
-HEAD_START = 64
-"""A loader may be so many batches ahead when another begins beside it."""
-BY_NUMBER = "by number"
-"""The order of loaders that make their own batches, and are only dealt the numbers of those."""
+from gradientmail.data.pairs import Pairing, has_drifted
+from gradientmail.data.recognizing import FoundCursor
 
 
 class Assignment(NamedTuple):
@@ -29,59 +20,42 @@ class Assignment(NamedTuple):
     """The granted positions that it uses up."""
 
 
-@dataclass(frozen=True, slots=True)
-class Pairing:
-    """What decides whether two loaders have one order."""
-
-    order: object
-    """None if no other loader can have this order."""
-    batches: int | None
-    """The length of a pass, if it is known."""
-    generator: object = None
-    """Two loaders that shuffle with the very same generator get different orders from it."""
-    is_shuffled: bool = False
-    """Whether the numbers of the batches come in any order. A stream cannot follow those."""
-    is_stream: bool = False
-
-
 class Assignments:
-    """A loader may read them far ahead. Only ``use`` tells the dealer that a step has one."""
+    """What one loader and its pairs read. They may do so far ahead of the steps."""
 
     def __init__(
         self,
-        cursor: str,
+        cursor: FoundCursor,
         grant_queue: GrantQueue | None,
         more: Iterator[Assignment],
         pairing: Pairing,
-        on_close: Callable[["Assignments"], None],
+        steps: Callable[[], int],
     ) -> None:
-        self._on_close = on_close
+        """``steps`` counts the node's steps. Only the first rank has a ``grant_queue``."""
         self.cursor = cursor
         self.grant_queue = grant_queue
         self.pairing = pairing
         self.bookmarks: list[Bookmark] = []
-        self.last_pass: tuple[int, Span] | None = None
-        """What the cursor knew of the passes when the first loader began."""
+        self.first = Bookmark(self, number=0)
+        """The bookmark of the loader whose data the cursor describes."""
+        self.asked = 0
+        """The loaders that have begun beside the first, and could be its pairs."""
+        self.apart = dict(cursor.apart)
+        """For the number of each loader that is no pair of the first: that of its group."""
+        self.groups: dict[int, Assignments] = {}
+        """What each of those groups reads instead."""
         self._more = more
+        self._steps = steps
+        self._first_step = steps()
+        self._sorted_at = self._first_step
         self._kept = deque[Assignment]()
         self._first_kept = 0
-        self._used = 0
         self._granted_ahead = 0
 
-    def admits(self, other: Pairing) -> bool:
-        """Whether a loader that begins now has this order, and serves the same first step."""
-        own = self.pairing
-        if own.order is None or own.order != other.order:
-            return False
-        if own.generator is not None and own.generator is other.generator:
-            return False
-        if own.is_shuffled and (other.is_stream or other.batches is None):
-            return False
-        if self._used > HEAD_START or (
-            self.grant_queue is not None and self.grant_queue.has_stepped
-        ):
-            return False
-        return own.batches == other.batches or None in (own.batches, other.batches)
+    @property
+    def is_in_first_step(self) -> bool:
+        """Whether a loader that begins now serves the same first step."""
+        return bool(self.bookmarks) and self._steps() == self._first_step
 
     def at(self, index: int) -> Assignment:
         """The node's batch number ``index``. It may wait for a grant."""
@@ -91,35 +65,52 @@ class Assignments:
         return self._kept[index - self._first_kept]
 
     def use(self, index: int) -> None:
-        """Note that the next step trains on batch ``index``, unless another loader has said so."""
-        if index == self._used:
-            granted = self.at(index).granted
-            self._used += 1
-            self._granted_ahead -= granted
-            if self.grant_queue is not None:
-                self.grant_queue.train_on(granted, self._granted_ahead)
-        needed = min(bookmark.used for bookmark in self.bookmarks) - HEAD_START
+        """Tell the dealer that the next step trains on the first loader's batch ``index``."""
+        granted = self.at(index).granted
+        self._granted_ahead -= granted
+        if self.grant_queue is not None:
+            self.grant_queue.train_on(granted, self._granted_ahead)
+        needed = 0 if self.is_in_first_step else min(bookmark.used for bookmark in self.bookmarks)
         while self._first_kept < needed:
             self._kept.popleft()
             self._first_kept += 1
 
-    def close(self) -> None:
-        """Give the unused positions back."""
-        self._on_close(self)
-        if self.grant_queue is not None:
-            self.grant_queue.is_released = True
+    def sort_out(self) -> None:
+        """Before the first draw of each step, close the bookmarks that have drifted away."""
+        if self._sorted_at == self._steps():
+            return
+        self._sorted_at = self._steps()
+        groups: dict[int, int] = {}  # loaders that leave with equal counts may be pairs still
+        for bookmark in self.bookmarks.copy():
+            lead = abs(bookmark.used - self.first.used)
+            if bookmark.first_lead is None:
+                bookmark.first_lead = lead
+            elif has_drifted(lead, bookmark.first_lead):
+                self.apart[bookmark.number] = groups.setdefault(bookmark.used, bookmark.number)
+                bookmark.close()
+        if groups and self.grant_queue is not None and self.first.is_open:
+            self.grant_queue.apart = self.apart.copy()
 
 
 class Bookmark:
     """One loader's place in the assignments."""
 
-    def __init__(self, assignments: Assignments) -> None:
+    def __init__(self, assignments: Assignments, number: int) -> None:
         self.assignments = assignments
-        self.number = len(assignments.bookmarks)
-        """0 for the loader whose data the cursor describes, and more for those beside it."""
+        self.number = number
+        """0 for the first loader. The others count from 1, in the order in which they began."""
         self.used = 0
+        self.first_lead: int | None = None
+        """How many batches it was from the first loader after their first step."""
+        self.rivals: list[tuple[Assignments, str]] = []
+        """Other loaders of this order that it cannot follow, each with the error that says so."""
         self._drawn = 0
         assignments.bookmarks.append(self)
+
+    @property
+    def is_open(self) -> bool:
+        """False once it has left, or has drifted away from the first loader."""
+        return self in self.assignments.bookmarks
 
     def upcoming(self) -> Iterator[Any]:
         """The batches from the first unused one on. Only the newest such iterator may be used."""
@@ -129,17 +120,25 @@ class Bookmark:
             yield batch
 
     def advance(self) -> None:
-        """Note that the next step trains on the next batch, if the loader has drawn one."""
+        """Note that the next step trains on the next batch, if the loader has drawn one.
+
+        Raises ``ValueError`` if that batch would be the wrong partner for one of a rival.
+        """
         if self.used < self._drawn:
             self.used += 1
-            self.assignments.use(self.used - 1)
+            if self is self.assignments.first:
+                self.assignments.use(self.used - 1)
+        for rival, error in self.rivals:
+            if rival.is_in_first_step and rival.first.used == self.used:
+                raise ValueError(error)
 
     def close(self) -> None:
         """Leave. The last loader to do so gives the unused positions back."""
         assignments = self.assignments
-        assignments.bookmarks.remove(self)
-        if not assignments.bookmarks:
-            assignments.close()
+        if self.is_open:
+            assignments.bookmarks.remove(self)
+        if not assignments.bookmarks and assignments.grant_queue is not None:
+            assignments.grant_queue.is_released = True
 
 
 def numbered(

@@ -4,10 +4,12 @@ import asyncio
 import itertools
 import queue
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from random import Random
 from statistics import median_low
+from typing import Any
 
 from gradientmail.clock import Signal, wait_or_sleep
 from gradientmail.data.account import Account, Moment
@@ -19,6 +21,7 @@ from gradientmail.data.spans import claim, with_returned
 from gradientmail.errors import ProtocolError
 from gradientmail.events import CursorDamaged
 from gradientmail.exchange import layout
+from gradientmail.exchange.catalog import DataDescription
 from gradientmail.exchange.cursors import Chain, Cursor, Grant, Spans
 from gradientmail.learner.handoff import Handoff
 from gradientmail.syncer.node import Node
@@ -51,7 +54,7 @@ class Dealer:
         self._woken = Signal()
         self._turn = asyncio.Lock()
         self._claim_seconds = deque[float](maxlen=5)
-        self._queries = deque[tuple[CursorQuery, queue.SimpleQueue[FoundCursor | None]]]()
+        self._queries = deque[tuple[Callable[[], Awaitable[object]], queue.SimpleQueue[Any]]]()
         self._recognizer = Recognizer(
             self._context.exchange.mailbox, self._context.learner, self._context.announce
         )
@@ -62,14 +65,22 @@ class Dealer:
 
     def find_cursor(self, query: CursorQuery) -> FoundCursor:
         """Look the data up in the run's catalog. Call it on the training thread, which waits."""
-        answers = queue.SimpleQueue[FoundCursor | None]()
-        self._queries.append((query, answers))
+        found = self._ask(partial(self._recognizer.find, query, self._chain))
+        return found or FoundCursor(query.new_name(), query.data.batch_size)
+
+    def goes_on_alike(self, place: str, batch: DataDescription) -> bool:
+        """Compare a stream's later batch with other nodes'. It waits as ``find_cursor`` does."""
+        return self._ask(partial(self._recognizer.goes_on_alike, place, batch)) is not False
+
+    def _ask[T](self, question: Callable[[], Awaitable[T]]) -> T | None:
+        """The answer from the loop's thread; None if the store fails or is silent."""
+        answers = queue.SimpleQueue[T | None]()
+        self._queries.append((question, answers))
         self._wake()
         try:
-            found = answers.get(timeout=CATALOG_SECONDS)
+            return answers.get(timeout=CATALOG_SECONDS)
         except queue.Empty:
-            found = None
-        return found or FoundCursor(query.new_name(), query.data.batch_size)
+            return None
 
     def open(self, source: Source) -> GrantQueue:
         """Begin to deal ``source`` to a loop. Call it on the training thread."""
@@ -100,14 +111,14 @@ class Dealer:
                     if account.is_due():
                         await self._serve(account)
             for _ in range(queries):
-                query, answers = self._queries.popleft()
-                answers.put(await self._answer(query))
+                question, answers = self._queries.popleft()
+                answers.put(await self._answer(question))
             await wait_or_sleep(self._context.clock, IDLE_SECONDS, woken)
 
-    async def _answer(self, query: CursorQuery) -> FoundCursor | None:
+    async def _answer(self, question: Callable[[], Awaitable[object]]) -> object:
         try:
-            return await self._recognizer.find(query, self._chain)
-        except Exception as error:  # the loop names its cursor itself
+            return await question()
+        except Exception as error:  # the loop goes on without an answer
             self._context.failures.failed("deal", error)
             return None
 
@@ -197,8 +208,14 @@ class Dealer:
         number = max(context.watch.next_round, cursor.round)
         if account.held or claimed:
             grants += (account.grant(context.learner, self._token, claimed, number),)
-        last_pass = max(filter(None, (cursor.last_pass, grant_queue.last_pass)), default=None)
-        return claimed, replace(cursor, round=number, grants=grants, last_pass=last_pass)
+        return claimed, replace(
+            cursor,
+            round=number,
+            grants=grants,
+            last_pass=max(filter(None, (cursor.last_pass, grant_queue.last_pass)), default=None),
+            equal_passes=cursor.equal_passes or grant_queue.equal_passes,
+            apart=tuple(sorted((grant_queue.apart | dict(cursor.apart)).items())),
+        )
 
     async def _abandoned(self, cursor: Cursor, *, is_ending: bool) -> list[Grant]:
         """The grants of nodes that are gone. Near the run's end, no lease is waited for."""

@@ -13,12 +13,13 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from gradientmail.data import samplers
-from gradientmail.data.assignments import BY_NUMBER, Assignment, Bookmark, Pairing, numbered
+from gradientmail.data.assignments import Assignment, Bookmark, numbered
 from gradientmail.data.contents import digest
 from gradientmail.data.describing import read_example
 from gradientmail.data.feed import FeedOptions
 from gradientmail.data.generators import RandomScope, generators_of, global_generators
 from gradientmail.data.grant_queue import PositionRange, Source
+from gradientmail.data.pairs import BY_NUMBER, Pairing
 from gradientmail.data.parts import length_of, parts_of
 from gradientmail.data.passes import END, Passes
 from gradientmail.data.probing import PROBES, probe_loader, spread
@@ -55,7 +56,7 @@ class DrawnOrder:
         self._pairing = Pairing(BY_NUMBER, self._batches())
         joined = reader.join(self._pairing)
         self.has_joined = joined is not None
-        self._seed_pass = reader.pass_seeder((options.name, joined.number if joined else 0))
+        self._seed_pass = reader.pass_seeder((options.name, reader.number))
         parts = parts_of(self._sampler, without=loader.dataset)
         self._shares_generator = any(part is loader.generator for part in parts)
         self._generators = generators_of(parts)
@@ -63,7 +64,7 @@ class DrawnOrder:
         self._passes = Passes(self._begin_pass)
         if joined is not None:
             self.bookmark = joined
-            self._passes.follow(joined)
+            self._passes.follow(joined.assignments)
         self._kept = deque[Any]()
         self._kept_indices = 0
         self._first_lists, repeats = self._look_ahead()
@@ -80,8 +81,9 @@ class DrawnOrder:
         per_step = max(self._reader.accumulation // self._repeats, 1) * self._size
         start = self._options.done // self._repeats * self._size
         source = Source(cursor.name, length=None, per_batch=per_step, start=start)
-        self.bookmark = self._reader.open(source, self._cut, self._pairing)
-        self._passes.connect(cursor, self.bookmark, self._size)
+        self.bookmark = self._reader.open(cursor, source, self._cut, self._pairing)
+        self._passes.follow(self.bookmark.assignments)
+        self._passes.tell(self.bookmark.assignments)
 
     def is_outdated(self) -> bool:
         """Always False, since the sampler itself follows a change of its data."""
@@ -117,23 +119,25 @@ class DrawnOrder:
         return list(key) if isinstance(key, Iterator) else copy.copy(key)
 
     def _look_ahead(self) -> tuple[list[Any], int]:
-        """The first lists, and how often the first one comes in a row."""
+        """The first lists with all their repeats, and how often the first one comes in a row."""
         lists = list[Any]()
         repeats = 0
         with self._scope.entered():
-            while len(lists) < FIRST_LISTS or len(lists) == repeats < MOST_REPEATS:
+            while len(lists) < FIRST_LISTS * max(repeats, 1):
                 key = self._passes.peek()
                 if key is END:
                     break
-                if repeats == len(lists) and (not lists or digest(key) == digest(lists[0])):
+                may_repeat = repeats == len(lists) < MOST_REPEATS
+                if may_repeat and (not lists or digest(key) == digest(lists[0])):
                     repeats += 1
                 lists.append(key)
-        return lists[:FIRST_LISTS], max(repeats, 1)
+        return lists, max(repeats, 1)
 
     def _list(self, number: int, *, stops_at_end: bool) -> Any:
         passes = self._passes
         while passes.position <= number:
-            if passes.leap_towards(number, REPLAYED_LISTS):
+            if passes.can_leap(number, REPLAYED_LISTS):
+                passes.leap_towards(number)
                 for generator in self._generators:  # or it would draw its first passes again
                     generator.shift(passes.number)
                 self._kept.clear()
@@ -163,9 +167,13 @@ class DrawnOrder:
         """The indices for which the loader asks its data set, to make one batch."""
         return [key] if self._loader.batch_sampler is None else list(key)
 
+    def _indices_in_all(self, keys: list[Any]) -> list[Any]:
+        return [index for key in keys for index in self._indices_in(key)]
+
     def _query(self, imitation: Sampling | None) -> CursorQuery:
         length = length_of(self._loader.dataset)
-        drawn = [index for key in self._first_lists for index in self._indices_in(key)]
+        drawn = self._indices_in_all(self._first_lists[:FIRST_LISTS])
+        distinct = self._indices_in_all(self._first_lists[:: self._repeats])
         probe = probe_loader(self._loader, _probed_keys(drawn, length))
         name = self._options.name
         data = DataDescription(
@@ -176,6 +184,7 @@ class DrawnOrder:
             batch_size=self._size,
             ranks=self._reader.ranks,
             draws=digest(read_example({"indices": drawn})),
+            distinct_draws=digest(read_example({"indices": distinct})) if self._repeats > 1 else "",
         )
         if imitation is None:
             return CursorQuery(data)

@@ -1,15 +1,17 @@
 """The interface of a loader as one node reads it, and the loaders that are not dealt."""
 
+import itertools
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from gradientmail.data import samplers
 from gradientmail.data.assignments import Bookmark
 from gradientmail.data.generators import generators_of
-from gradientmail.data.parts import parts_of
+from gradientmail.data.pairs import BY_NUMBER, Pairing
+from gradientmail.data.parts import length_of, parts_of
 from gradientmail.data.reader import Reader
 from gradientmail.data.reshuffling import set_stream_epoch
 
@@ -52,7 +54,7 @@ class Feed:
     @property
     def name(self) -> str:
         """The name of the data's cursor; empty while there is none."""
-        return "" if self._bookmark is None else self._bookmark.assignments.cursor
+        return "" if self._bookmark is None else self._bookmark.assignments.cursor.name
 
     def epoch(self) -> Iterator[Any]:
         """One pass over the loader. The node's next step trains on each batch."""
@@ -71,6 +73,19 @@ class Feed:
         self._close_bookmark()
         self._undo.close()
 
+    def _has_drifted(self) -> bool:
+        """Call it before a draw. A loader that is no longer a pair needs a cursor of its own."""
+        bookmark = self._bookmark
+        if bookmark is None:
+            return False
+        bookmark.assignments.sort_out()
+        if bookmark.is_open:
+            return False
+        self._reader.part_from(bookmark.assignments, bookmark.number)
+        self._options = replace(self._options, done=bookmark.used)
+        self._bookmark = None
+        return True
+
     def _close_bookmark(self) -> None:
         if self._bookmark is not None:
             self._bookmark.close()
@@ -83,7 +98,7 @@ class UndealtFeed(Feed):
     is_dealt = False
     advice = (
         "This loader is not dealt out among the nodes, since it has deal=False or a state of its "
-        "own. Shuffle it with session.seed, or give each node a shard"
+        "own. Give each node another seed or shard"
     )
 
     def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
@@ -98,6 +113,15 @@ class UndealtFeed(Feed):
             if not any(_divides_among_nodes(part, reader.ranks) for part in parts):
                 self._sampler = sampler
                 self._shift_seeds([self._inner.generator, *parts])
+        is_in_order = self._inner is None or samplers.is_sequential(self._inner)
+        pairing = Pairing(
+            BY_NUMBER if is_in_order else None,
+            options.limit or length_of(loader),
+            is_dealt=bool(options.deal),
+            restores_itself=bool(options.deal),  # nothing else keeps a loader from being dealt
+            is_forward_only=True,
+        )
+        self._bookmark = reader.join(pairing) or reader.open_undealt(itertools.count(), pairing)
 
     def _shift_seeds(self, parts: list[Any]) -> None:
         """A node that resumes has its old seed again, but must not repeat its first epochs.
@@ -123,7 +147,16 @@ class UndealtFeed(Feed):
         elif self._passes and self._inner is not None:
             samplers.set_epoch(self._sampler, self._inner.dataset, self._passes)
         self._passes += 1
-        return iter(self.loader)
+        for batch in self.loader:
+            self.count_batch()
+            yield batch
+            self._has_drifted()
+
+    def count_batch(self) -> None:
+        """Count the batch, for the loaders beside this one."""
+        if self._bookmark is not None:
+            next(self._bookmark.upcoming())
+        super().count_batch()
 
 
 def _divides_among_nodes(sampler: Any, ranks: int) -> bool:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
-from gradientmail.data.order import random_epoch
+from gradientmail.data.order import POSITIONS, random_epoch
 from gradientmail.exchange.cursors import Span
 from gradientmail.learner.counts import Counts
 
@@ -36,6 +36,8 @@ class Source:
     """How far into its first epoch a new cursor begins."""
     is_stream: bool = False
     """A stream cannot go back to positions that other nodes return."""
+    reached: int = 0
+    """Where the stream is already."""
 
 
 class PositionRange(NamedTuple):
@@ -72,14 +74,18 @@ class GrantQueue:
         self.is_forward_only = source.is_stream
         self.last_pass: tuple[int, Span] | None = None
         """The number and the batches of the newest pass that was read to its end."""
+        self.equal_passes = False
+        self.apart: dict[int, int] = {}
+        """Like ``last_pass`` and ``equal_passes``, it goes into the cursor's next record."""
         self.marks = deque[Mark]()
         """A mark for each batch. The dealer removes those whose fate is known."""
         self.drawn = 0
         """The granted positions that the loader has asked for. It works ahead of the steps."""
-        self.reached = 0
+        self.reached = source.reached
         """The end of the last piece that the training thread has taken."""
         self.is_released = False
         self._taken = 0
+        self._is_alone = False
 
         # From the dealer
         self.grants = queue.SimpleQueue[Span | None]()
@@ -93,7 +99,7 @@ class GrantQueue:
     def pieces(self, patience: float = PATIENCE_SECONDS) -> Iterator[PositionRange]:
         """The granted positions, without end. While there are none, the node chooses its own."""
         spare: Iterator[PositionRange] | None = None
-        while True:
+        while not self._is_alone:
             span = self._next_grant(0 if spare else patience)
             if span is None:
                 spare = spare or self._spare()
@@ -104,6 +110,12 @@ class GrantQueue:
                 self._taken += piece.stop - piece.start
             self.reached = piece.stop
             yield piece
+        yield PositionRange(self.reached, POSITIONS, is_granted=False)
+
+    def go_alone(self) -> None:
+        """Claim no more. After the present piece, the node reads every position."""
+        self._is_alone = True
+        self.is_released = True
 
     def _next_grant(self, patience: float) -> Span | None:
         self._draw(self._taken)
@@ -142,11 +154,6 @@ class GrantQueue:
         self.drawn = max(self.drawn, drawn)
         if before < self.refill_at <= drawn:
             self._wake()
-
-    @property
-    def has_stepped(self) -> bool:
-        """Whether the learner has made a step since this loop began."""
-        return self._counts.step > self.began.step
 
     @property
     def given_out(self) -> int:

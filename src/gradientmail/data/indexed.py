@@ -3,15 +3,17 @@
 import itertools
 from collections.abc import Iterator
 from functools import partial
+from random import Random
 from typing import Any
 
 from gradientmail.data import legacy, samplers
-from gradientmail.data.assignments import BY_NUMBER, Assignment, Bookmark, Pairing, numbered
+from gradientmail.data.assignments import Assignment, Bookmark, numbered
 from gradientmail.data.contents import digest
 from gradientmail.data.drawn import DrawnOrder
-from gradientmail.data.feed import Feed, FeedOptions
+from gradientmail.data.feed import Feed, FeedOptions, UndealtFeed
 from gradientmail.data.grant_queue import PositionRange, Source
-from gradientmail.data.order import shuffled
+from gradientmail.data.order import random_epoch, shuffled
+from gradientmail.data.pairs import BY_NUMBER, Pairing
 from gradientmail.data.parts import length_of
 from gradientmail.data.plain import PlainOrder
 from gradientmail.data.probing import probe, spread
@@ -24,7 +26,12 @@ from gradientmail.exchange.catalog import DataDescription
 class ListFeed(Feed):
     """A sequence of batches. It is shuffled, unless it is read beside an earlier loader."""
 
-    _length = 0
+    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+        super().__init__(loader, reader, options)
+        self._length = 0
+        self.is_dealt = bool(options.deal)
+        if not self.is_dealt:
+            self.advice = UndealtFeed.advice
 
     def epoch(self) -> Iterator[Any]:
         """As many of the node's batches as the sequence has."""
@@ -37,15 +44,23 @@ class ListFeed(Feed):
         for number in itertools.islice(self._bookmark.upcoming(), self._length):
             self.count_batch()
             yield self.loader[number % self._length]
+            if self._has_drifted():
+                return
 
     def _open(self) -> Bookmark:
-        pairing = Pairing(BY_NUMBER, self._length, is_shuffled=True)
-        joined = self._reader.join(pairing)
+        reader = self._reader
+        length = self._length
+        pairing = Pairing(BY_NUMBER, length, is_dealt=self.is_dealt, is_shuffled=True)
+        joined = reader.join(pairing)
         if joined is not None:
             return joined
-        cursor = self._reader.find_cursor(self._query)
-        source = Source(cursor.name, self._length, per_batch=1)
-        return self._reader.open(source, partial(_shuffled_numbers, self._length), pairing)
+        if not self.is_dealt:
+            first = random_epoch(length, Random(reader.seed + reader.samples_seen))
+            numbers = (shuffled(position, length) for position in itertools.count(first))
+            return reader.open_undealt(numbers, pairing)
+        cursor = reader.find_cursor(self._query)
+        source = Source(cursor.name, length, per_batch=1)
+        return reader.open(cursor, source, partial(_shuffled_numbers, length), pairing)
 
     def _query(self) -> CursorQuery:
         found = probe(self.loader, spread(range(self._length)))
@@ -76,6 +91,9 @@ class SamplerFeed(Feed):
         for batch in self.loader:
             self.count_batch()
             yield batch
+            if self._has_drifted():
+                self._order = None
+                return
 
     def deal_next_pass(self) -> None:
         """Let the loader's next pass read the node's batches."""

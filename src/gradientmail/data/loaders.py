@@ -25,10 +25,10 @@ def checked_deal(deal: object) -> bool | str:
 
 def feed_for(loader: Any, reader: Reader, options: FeedOptions) -> Feed:
     """The feed for this kind of loader."""
-    if not options.deal:
-        return UndealtFeed(loader, reader, options)
     if isinstance(loader, Sequence):
         return ListFeed(loader, reader, options)
+    if not options.deal:
+        return UndealtFeed(loader, reader, options)
     inner = samplers.indexed_loader(loader)
     if inner is None:
         return StreamFeed(loader, reader, options)

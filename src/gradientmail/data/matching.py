@@ -26,8 +26,13 @@ def partner_of(data: DataDescription, entries: Sequence[CatalogEntry]) -> Catalo
         if (entry.data.batch_size, entry.data.ranks) == (data.batch_size, data.ranks)
     ]
     if comparable and data.draws:
-        alike = [entry for entry in comparable if entry.data.draws == data.draws]
+        alike = [entry for entry in comparable if _draws_of(entry.data) & _draws_of(data)]
     return alike[0] if alike else None
+
+
+def _draws_of(data: DataDescription) -> set[str]:
+    """How often a sampler repeats each list may depend on a node's accumulation."""
+    return {data.draws, data.distinct_draws or data.draws}
 
 
 def is_same_data(ours: DataDescription, theirs: DataDescription) -> bool:

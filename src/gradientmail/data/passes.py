@@ -4,9 +4,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from gradientmail.data.assignments import Bookmark
+from gradientmail.data.assignments import Assignments
 from gradientmail.data.grant_queue import GrantQueue
-from gradientmail.data.recognizing import FoundCursor
 
 END = object()
 """Stands between two passes."""
@@ -31,25 +30,26 @@ class Passes:
         """The present pass."""
         self.position = 0
         """The number of the next batch."""
+        self.has_leapt = False
         self.is_used_up = False
         """Whether a pass was empty."""
-        self._start = 0
+        self.start = 0
+        """The number of the present pass's first batch."""
         self._known: Pass | None = None
         self._batches: Iterator[Any] | None = None
         self._peeked = deque[Any]()
         self._grant_queue: GrantQueue | None = None
 
-    def connect(self, cursor: FoundCursor, bookmark: Bookmark, batch_size: int) -> None:
-        """Learn of other nodes' passes and tell them of these, if the batch sizes agree."""
-        if batch_size == cursor.batch_size:
-            self._grant_queue = bookmark.assignments.grant_queue
-            bookmark.assignments.last_pass = cursor.last_pass
-            self.follow(bookmark)
+    def tell(self, assignments: Assignments) -> None:
+        """Tell other nodes of the passes that end from now on, if they number batches alike."""
+        if assignments.cursor.numbers_alike:
+            self._grant_queue = assignments.grant_queue
 
-    def follow(self, bookmark: Bookmark) -> None:
-        """Know the pass that the first of the loaders side by side knows, so all leap alike."""
-        if bookmark.assignments.last_pass is not None:
-            number, (start, stop) = bookmark.assignments.last_pass
+    def follow(self, assignments: Assignments) -> None:
+        """Know the pass that the cursor knew when it was opened, so that pairs leap alike."""
+        cursor = assignments.cursor
+        if cursor.numbers_alike and cursor.last_pass is not None:
+            number, (start, stop) = cursor.last_pass
             self._known = Pass(number, start, max(stop - start, 1))
 
     def peek(self) -> Any:
@@ -62,26 +62,26 @@ class Passes:
         batch = self._peeked.popleft() if self._peeked else self._fetch()
         if batch is not END:
             self.position += 1
-        elif self.position == self._start:
+        elif self.position == self.start:
             self.is_used_up = True
         else:
             self._note_pass()
             self._move_to(self.number + 1, self.position)
         return batch
 
-    def leap_towards(self, wanted: int, least: int = 0) -> bool:
-        """Go to the pass of batch ``wanted``, if that is a pass and ``least`` batches away.
-
-        The passes in between are taken to be as long as the known one. Returns whether it went.
-        """
+    def can_leap(self, wanted: int, least: int = 0) -> bool:
+        """Whether batch ``wanted`` is in a later pass, and a pass and ``least`` batches away."""
         known = self._known
         if known is None or wanted - self.position < max(known.batches, least):
             return False
-        later = (wanted - known.start) // known.batches
-        if known.number + later <= self.number:
-            return False
-        self._move_to(known.number + later, known.start + later * known.batches)
-        return True
+        return known.number + (wanted - known.start) // known.batches > self.number
+
+    def leap_towards(self, wanted: int) -> None:
+        """Go to the pass of batch ``wanted``, as if all were as long as the known one."""
+        if (known := self._known) is not None:
+            later = (wanted - known.start) // known.batches
+            self._move_to(known.number + later, known.start + later * known.batches)
+            self.has_leapt = True
 
     def close(self) -> None:
         """Let go of the present pass, and so of a loader's workers."""
@@ -97,11 +97,11 @@ class Passes:
         self.close()
         self.number = number
         self.position = start
-        self._start = start
+        self.start = start
 
     def _note_pass(self) -> None:
         if self._known is not None and self._known.number > self.number:
             return
-        self._known = Pass(self.number, self._start, self.position - self._start)
+        self._known = Pass(self.number, self.start, self.position - self.start)
         if self._grant_queue is not None:
-            self._grant_queue.last_pass = (self.number, (self._start, self.position))
+            self._grant_queue.last_pass = (self.number, (self.start, self.position))

@@ -6,14 +6,16 @@ So nodes with unequal batch sizes share a pass exactly, and a shuffle takes no m
 import itertools
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from gradientmail.data import samplers
-from gradientmail.data.assignments import BY_NUMBER, Assignment, Bookmark, Pairing, numbered
+from gradientmail.data.assignments import Assignment, Bookmark, numbered
 from gradientmail.data.contents import digest
 from gradientmail.data.feed import FeedOptions
 from gradientmail.data.grant_queue import PositionRange, Source
+from gradientmail.data.pairs import BY_NUMBER, Pairing
 from gradientmail.data.probing import probe_loader, spread
 from gradientmail.data.reader import Reader
 from gradientmail.data.recognizing import CursorQuery, FoundCursor
@@ -52,7 +54,7 @@ class PlainOrder:
             self._length = min(self._length, options.limit * self._batch_positions)
         self._pass_indices = min(len(batching.sampler), self._batches * batching.size)
         """The number of indices that the loader takes from its sampler in a pass."""
-        joined = None if cursor else reader.join(*self._pairings())
+        joined = None if cursor else reader.join(self._pairing())
         self.bookmark = joined or self._open(cursor or reader.find_cursor(self._query))
 
     def is_outdated(self) -> bool:
@@ -62,7 +64,7 @@ class PlainOrder:
     def keys(self) -> Iterator[list[Any]]:
         """The lists of indices for one pass of the loader."""
         examples = self._sampling.examples
-        is_numbered = self.bookmark.assignments.pairing.order == BY_NUMBER
+        is_numbered = self._is_sequential and not self.bookmark.assignments.pairing.is_recut
         for batch in itertools.islice(self.bookmark.upcoming(), self._batches):
             places = self._places_in(batch) if is_numbered else batch
             yield [examples[place] for place in self._batching.own(places)]
@@ -70,18 +72,17 @@ class PlainOrder:
     def _present_sizes(self) -> tuple[int, int]:
         return len(self._batching.sampler), len(self._loader)
 
-    def _pairings(self) -> list[Pairing]:
-        """The ways in which this loader can be dealt: by examples, and perhaps by batches."""
+    def _pairing(self) -> Pairing:
         sampler = self._batching.sampler
         shape = (self._sampling.order, self._length, self._batching.size)
         pairing = partial(Pairing, batches=self._batches)
         if self._is_sequential:
-            return [pairing(shape), pairing(BY_NUMBER)]
+            return pairing(BY_NUMBER, shape=shape)
         if attribute := samplers.seed_attribute(sampler):
-            return [pairing((shape, getattr(sampler, attribute)))]
+            return pairing((shape, getattr(sampler, attribute)))
         if sampler.generator is None:
-            return [pairing(None)]
-        return [pairing((shape, sampler.generator.initial_seed()), generator=sampler.generator)]
+            return pairing(None)
+        return pairing((shape, sampler.generator.initial_seed()), generator=sampler.generator)
 
     def _query(self) -> CursorQuery:
         keys: list[Any] = spread(self._sampling.examples)
@@ -102,12 +103,13 @@ class PlainOrder:
             per_batch=self._batch_positions,
             start=self._sampling.positions_in(done * self._batching.size),
         )
-        by_examples, *by_batches = self._pairings()
-        if cursor.is_inherited:
-            return self._reader.open(source, partial(self._recut, block=1), by_examples)
-        if by_batches and cursor.batch_size == self._batch_positions:
-            return self._reader.open(source, self._whole_batches, by_batches[0])
-        return self._reader.open(source, partial(self._recut, block=cursor.batch_size), by_examples)
+        pairing = self._pairing()
+        has_own_size = cursor.batch_size == self._batch_positions and not cursor.is_inherited
+        if self._is_sequential and has_own_size:
+            return self._reader.open(cursor, source, self._whole_batches, pairing)
+        recut = partial(self._recut, block=1 if cursor.is_inherited else cursor.batch_size)
+        pairing = replace(pairing, is_recut=self._is_sequential)
+        return self._reader.open(cursor, source, recut, pairing)
 
     def _whole_batches(self, pieces: Iterator[PositionRange]) -> Iterator[Assignment]:
         return numbered(pieces, self._batch_positions, self._length, self._batches)

@@ -7,34 +7,42 @@ ranks must ask the same things in the same order.
 import json
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
-from gradientmail.data.assignments import Assignment, Assignments, Bookmark, Pairing
+from gradientmail.data.assignments import Assignment, Assignments, Bookmark
 from gradientmail.data.dealer import Dealer
 from gradientmail.data.generators import SEEDS, global_generators
-from gradientmail.data.grant_queue import PositionRange, Source
+from gradientmail.data.grant_queue import GrantQueue, PositionRange, Source
+from gradientmail.data.pairs import Pairing, have_one_order, obstacle
 from gradientmail.data.recognizing import CursorQuery, FoundCursor
 from gradientmail.errors import SessionClosed
 from gradientmail.runtime.open_sessions import Board
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Reader:
-    """One process's way to the run's cursors."""
+    """One loop's way to the run's cursors, and to the session's other loops."""
 
     dealer: Dealer | None
     """None on any rank but the first."""
     board: Board | None
     seed: int
     samples_seen: int
+    steps: Callable[[], int]
+    """Counts the node's steps."""
     has_run_ended: Callable[[], bool]
-    open_assignments: list[Assignments]
-    """The assignments of this session's open loops, which a loader with the same order joins."""
+    neighbors: list[Assignments]
+    """The assignments that the session's loops have opened."""
     is_trainer: bool = False
     """A trainer restores its place in an epoch itself."""
     accumulation: int = 1
     """The batches of a step. They may belong together, as the repeats of a prompt do."""
+    number: int = 0
+    """How many loaders of this order had begun in the step of the first ``join``."""
+    _parted_from: tuple[Assignments, int] | None = None
+    """The assignments that this loader is apart from, and its group there."""
+    _rivals: list[tuple[Assignments, str]] = field(default_factory=list)
 
     @property
     def ranks(self) -> int:
@@ -45,20 +53,49 @@ class Reader:
         """The cursor of the data that ``query`` describes. Only the first rank calls that."""
         return FoundCursor(*self.ask_first_rank(lambda dealer: dealer.find_cursor(query())))
 
-    def join(self, *pairings: Pairing) -> Bookmark | None:
-        """A bookmark in the assignments of a loader that this one is read side by side with."""
+    def join(self, pairing: Pairing) -> Bookmark | None:
+        """A bookmark in the assignments of this loader's pair. If there is none, call ``open``."""
+        self._rivals.clear()
+        candidates = self._of_own_group() if self._parted_from else self._alike(pairing)
+        while candidates:
+            other = candidates.pop()
+            if error := obstacle(other.pairing, pairing):
+                self._rivals.append((other, error))
+                continue
+            other.asked += 1
+            self.number = self.number or other.asked
+            if other.asked not in other.apart:
+                self._parted_from = None
+                return Bookmark(other, other.asked)
+            self.part_from(other, other.asked)
+            candidates = self._of_own_group()
+        return None
 
-        def newest_partner(_: Dealer) -> int | None:
-            for index, assignments in reversed(list(enumerate(self.open_assignments))):
-                if any(map(assignments.admits, pairings)):
-                    return index - len(self.open_assignments)  # ranks may have closed older ones
-            return None
+    def part_from(self, assignments: Assignments, number: int) -> None:
+        """From now on, join only the loaders that have left ``assignments`` with this one."""
+        self._parted_from = assignments, assignments.apart[number]
 
-        index = self.ask_first_rank(newest_partner)
-        return None if index is None else Bookmark(self.open_assignments[index])
+    def _of_own_group(self) -> list[Assignments]:
+        if self._parted_from is None:
+            return []
+        former, group = self._parted_from
+        own = former.groups.get(group)
+        return [own] if own is not None and own.is_in_first_step else []
+
+    def _alike(self, pairing: Pairing) -> list[Assignments]:
+        """The assignments that have begun in this step with the same order, oldest first."""
+        neighbors = self.neighbors
+        neighbors[:] = [other for other in neighbors if other.is_in_first_step]
+
+        def indices(_: Dealer) -> list[int]:
+            every = range(-len(neighbors), 0)  # ranks may have closed older ones
+            return [index for index in every if have_one_order(neighbors[index].pairing, pairing)]
+
+        return [neighbors[index] for index in self.ask_first_rank(indices)]
 
     def open(
         self,
+        cursor: FoundCursor,
         source: Source,
         cut: Callable[[Iterator[PositionRange]], Iterator[Assignment]],
         pairing: Pairing,
@@ -67,11 +104,29 @@ class Reader:
         grant_queue = None if self.dealer is None else self.dealer.open(source)
         shared = self._of_first_rank(() if grant_queue is None else grant_queue.pieces())
         pieces = (PositionRange(*piece) for piece in shared)
-        assignments = Assignments(
-            source.name, grant_queue, cut(pieces), pairing, on_close=self.open_assignments.remove
-        )
-        self.open_assignments.append(assignments)
-        return Bookmark(assignments)
+        return self._enter(cursor, grant_queue, cut(pieces), pairing)
+
+    def open_undealt(self, numbers: Iterator[int], pairing: Pairing) -> Bookmark:
+        """Begin to read the batches of these ``numbers``, without a cursor."""
+        assignments = (Assignment(number, granted=0) for number in numbers)
+        return self._enter(FoundCursor(name="", batch_size=1), None, assignments, pairing)
+
+    def _enter(
+        self,
+        cursor: FoundCursor,
+        grant_queue: GrantQueue | None,
+        more: Iterator[Assignment],
+        pairing: Pairing,
+    ) -> Bookmark:
+        assignments = Assignments(cursor, grant_queue, more, pairing, self.steps)
+        assignments.first.rivals += self._rivals
+        if self._parted_from is None:
+            self.neighbors.append(assignments)
+        else:
+            former, group = self._parted_from
+            former.groups[group] = assignments
+            self._parted_from = None
+        return assignments.first
 
     def pass_seeder(self, salt: object) -> Callable[[int], None]:
         """A function that seeds the global generators for a pass, alike on all nodes.

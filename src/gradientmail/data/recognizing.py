@@ -7,8 +7,14 @@ from gradientmail.data import matching
 from gradientmail.data.contents import digest
 from gradientmail.events import DataDiffers, Event
 from gradientmail.exchange import layout
-from gradientmail.exchange.catalog import Catalog, CatalogEntry, DataDescription
-from gradientmail.exchange.cursors import Chain, Span
+from gradientmail.exchange.catalog import (
+    Catalog,
+    CatalogEntry,
+    DataDescription,
+    StreamSample,
+    first_sample,
+)
+from gradientmail.exchange.cursors import Chain, Cursor, Span
 from gradientmail.exchange.fields import canonical
 from gradientmail.mailbox.base import Mailbox
 
@@ -37,8 +43,12 @@ class FoundCursor(NamedTuple):
     """The batch size of the node that has begun the cursor."""
     is_inherited: bool = False
     """Whether version 0.5.0 has begun it."""
+    numbers_alike: bool = True
+    """Whether this node numbers the batches as that node did."""
     last_pass: tuple[int, Span] | None = None
-    """As in ``Cursor``."""
+    """This field and those below are as in ``Cursor``."""
+    equal_passes: bool = False
+    apart: Sequence[tuple[int, int]] = ()
 
 
 class Recognizer:
@@ -66,9 +76,27 @@ class Recognizer:
             self._told_kinds.add(event.kind)
             self._announce(event)
         first = next((other for other in entries if other.cursor == entry.cursor), entry)
-        cursor = await chain_of(entry.cursor).newest(lambda _: None)  # the first claim reports it
-        last_pass = None if cursor is None else cursor.last_pass
-        return FoundCursor(entry.cursor, first.data.batch_size, entry.inherited, last_pass)
+        newest = await chain_of(entry.cursor).newest(lambda _: None)  # the first claim reports it
+        cursor = newest or Cursor(end=0)
+        ours = query.data
+        return FoundCursor(
+            name=entry.cursor,
+            batch_size=first.data.batch_size,
+            is_inherited=entry.inherited,
+            numbers_alike=(first.data.batch_size, first.data.draws)
+            == (ours.batch_size, ours.draws),
+            last_pass=cursor.last_pass,
+            equal_passes=cursor.equal_passes,
+            apart=cursor.apart,
+        )
+
+    async def goes_on_alike(self, place: str, batch: DataDescription) -> bool:
+        """Whether a stream has at ``place`` what the first node found there. If not, warn."""
+        first = await first_sample(self._mailbox, place, StreamSample(self._learner, batch))
+        if matching.is_same_data(batch, first.data):
+            return True
+        self._announce(DataDiffers(learner=self._learner, other=first.learner, kind="later"))
+        return False
 
     async def _new_entry(self, query: CursorQuery, entries: Sequence[CatalogEntry]) -> CatalogEntry:
         data = query.data

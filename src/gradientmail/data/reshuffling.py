@@ -6,21 +6,25 @@ from typing import Any
 from gradientmail.data.parts import has_method, parts_of
 
 
-def set_stream_epoch(loader: Any, epoch: int, reshuffle: bool | None) -> None:
-    """Call ``set_epoch`` as a script would. With ``reshuffle=None``, only where that is safe."""
+def set_stream_epoch(loader: Any, epoch: int, reshuffle: bool | None) -> bool:
+    """Call ``set_epoch`` as a script would. With ``reshuffle=None``, only where that is safe.
+
+    Returns whether the stream has got the epoch.
+    """
     data = sys.modules.get("torch.utils.data")
     stream = loader
     if data is not None and isinstance(loader, data.DataLoader):
+        stream = loader.dataset
         if hasattr(loader, "set_epoch"):  # a prepared loader would set an epoch of its own
             loader.set_epoch(epoch)
-            return
-        stream = loader.dataset
+            return has_method(stream, "set_epoch")
     if not has_method(stream, "set_epoch"):
-        return
+        return False
     if reshuffle is None:
         reshuffle = not _may_be_split(stream)
     if reshuffle:
         stream.set_epoch(epoch)
+    return reshuffle
 
 
 def _may_be_split(stream: object) -> bool:

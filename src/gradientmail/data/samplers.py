@@ -56,6 +56,12 @@ def index_sampler(loader: Any) -> Any:
     return getattr(loader, sampler_attribute(loader))
 
 
+def is_sequential(loader: Any) -> bool:
+    """Whether a ``DataLoader`` over indexed data takes its examples in their own order."""
+    parts = parts_of(index_sampler(loader), without=loader.dataset)
+    return any(class_of(part) == "torch.SequentialSampler" for part in parts)
+
+
 def has_state(loader: object) -> bool:
     """Whether the loader saves and restores its own position."""
     return has_method(loader, "state_dict")

@@ -48,4 +48,5 @@ def claim(cursor: Cursor, count: int, least: int) -> tuple[Spans, Cursor]:
     if lacking:
         end = max(end, least) + lacking
         claimed += ((end - lacking, end),)
-    return claimed, replace(cursor, end=end, returned=behind + ahead)
+    left_out = ((cursor.end, least),) if lacking and least > cursor.end else ()
+    return claimed, replace(cursor, end=end, returned=behind + ahead + left_out)

@@ -6,23 +6,26 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from gradientmail.data import legacy, samplers
-from gradientmail.data.assignments import BY_NUMBER, Bookmark, Pairing, numbered
+from gradientmail.data import matching, samplers
+from gradientmail.data.assignments import Bookmark, numbered
 from gradientmail.data.contents import digest
-from gradientmail.data.describing import Example, field_digests, read_example
 from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.generators import RandomScope, generators_of, global_generators
 from gradientmail.data.grant_queue import Source
+from gradientmail.data.pairs import BY_NUMBER, Pairing
 from gradientmail.data.parts import length_of, parts_of
 from gradientmail.data.passes import END, Passes
 from gradientmail.data.reader import Reader
 from gradientmail.data.recognizing import CursorQuery
 from gradientmail.data.reshuffling import set_stream_epoch
+from gradientmail.data.stream_start import StreamShape, describe_batch
 from gradientmail.events.reporting import logger
+from gradientmail.events.spelling import as_user_writes
 from gradientmail.exchange.catalog import DataDescription
+from gradientmail.exchange.fields import canonical
 
-FIRST_EXAMPLES = 16
-"""A stream is known by so many examples, if they can be seen before they are batched."""
+COMPARED = (8, 64, 512)
+"""Nodes compare these batches too. A stream that the model makes begins alike on all of them."""
 SLOW_SECONDS = 30.0
 """A node says so if passing over takes this long, and again whenever that time has doubled."""
 
@@ -30,15 +33,16 @@ SLOW_SECONDS = 30.0
 class StreamFeed(Feed):
     """Any iterable. Its passes follow each other in one endless order.
 
-    It runs under the same global seeds on all nodes, so that it shuffles alike. A generator gets
-    those only if the user has named it: it often draws at random without end, and would then have
-    to be replayed from its beginning after every restart.
+    It keeps the node's own seeds, and shares a cursor if it turns out to be the same as the run's.
+    Only a stream that the user has named gets the same global seeds on all nodes. Any other might
+    draw at random without end, and every node would then make the batches of all.
     """
 
     advice = (
-        "Nodes share a stream only if it has the same order on all: give it one seed, and its "
-        "loader the same number of workers and ranks. With workers or ranks, the batch size must "
-        "be equal too. In place of a generator around a DataLoader, pass the DataLoader itself"
+        'If the stream shuffles by the global generators, pass the same deal="name" everywhere. '
+        "Otherwise give it one seed, and its loader the same number of workers and ranks. With "
+        "workers or ranks, the batch size must be equal too. In place of a generator around a "
+        "DataLoader, pass the DataLoader itself"
     )
 
     def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
@@ -47,22 +51,18 @@ class StreamFeed(Feed):
         """Whether the run has ended, or the nodes have used the stream up between them."""
         self._has_passed_over = False
         self._slow_seconds = SLOW_SECONDS
-        self._can_restart = not isinstance(loader, Iterator)
-        self._batcher = getattr(loader, "base_dataloader", loader)
-        workers = getattr(self._batcher, "num_workers", None)
-        size = getattr(self._batcher, "batch_size", None)
-        self._turns: list[object] | None = [workers, reader.ranks, size]
-        """Workers and ranks take turns batch by batch, so the order depends on these numbers.
-        Without them it is None, and a position is one example instead of one batch."""
-        self._batch_positions = 1
-        if samplers.is_dataloader(self._batcher) and not workers and reader.ranks == 1 and size:
-            self._turns = None
-            self._batch_positions = size
-        parts = parts_of(loader.dataset if samplers.is_dataloader(self._batcher) else loader)
+        self._shape = StreamShape(loader, reader.ranks)
+        batches = options.limit or length_of(loader)
+        self._pairing = Pairing(BY_NUMBER, batches, is_forward_only=True)
+        parts = parts_of(self._shape.source)
         generators = generators_of([*parts, getattr(loader, "generator", None)])
         self._first_states = [(generator, generator.state_text()) for generator in generators]
-        self._keeps_place = any(isinstance(part, Iterator) for part in parts)
-        """A stream that holds an iterator may go on in it, so none of its passes is left out."""
+        self._holds_iterator = any(isinstance(part, Iterator) for part in parts)
+        self._reshuffle = options.reshuffle
+        self._gets_epochs = False
+        self._first_batch: DataDescription | None = None
+        self._has_equal_passes = False
+        self._reads_all = False
         self._seed_pass: Callable[[int], None] | None = None
         self._scope = RandomScope([])
         self._passes = Passes(self._begin_pass)
@@ -89,15 +89,56 @@ class StreamFeed(Feed):
         if self._seed_pass is not None:
             self._seed_pass(number)
         if number or not samplers.has_state(self.loader):  # a restored state has its own epoch
-            set_stream_epoch(self.loader, number, self._options.reshuffle)
-        return itertools.islice(self.loader, self._options.limit if self._can_restart else None)
+            self._gets_epochs = set_stream_epoch(self.loader, number, self._reshuffle)
+        can_restart = not isinstance(self.loader, Iterator)
+        return itertools.islice(self.loader, self._options.limit if can_restart else None)
 
     def _own_batches(self) -> Generator[Any]:
         """The node's batches, with ``END`` between two passes."""
-        self._bookmark = self._open()
-        if self._bookmark is None:
-            return
-        for wanted in self._bookmark.upcoming():
+        joined = self._reader.join(self._pairing)
+        if name := self._options.name:
+            # Nodes that cannot share a cursor must not draw the same either.
+            salt = digest([name, self._shape.turns, self._reader.number])
+            self._seed_pass = self._reader.pass_seeder(salt)
+            self._scope = RandomScope(global_generators())
+        with self._scope.entered():
+            query = self._shape.query(self._passes, name)
+        while query is not None and not (self.has_ended or self._passes.is_used_up):
+            self._bookmark = self._open(query, joined)
+            yield from self._batches_of(self._bookmark)
+            joined = self._reader.join(self._pairing) if self._bookmark is None else None
+
+    def _open(self, query: CursorQuery, joined: Bookmark | None) -> Bookmark:
+        """Follow the loader that this one has ``joined``, or begin to claim batches."""
+        reader = self._reader
+        cursor = reader.find_cursor(lambda: query)  # for a pair too, since it warns of other data
+        if joined is not None:
+            if joined.assignments.grant_queue is not None:
+                joined.assignments.grant_queue.is_forward_only = True
+            if self._gets_epochs:  # its passes may differ in length, so both must leap alike
+                self._passes.follow(joined.assignments)
+            return joined
+        size = self._shape.batch_positions
+        source = Source(
+            cursor.name,
+            length=None,
+            per_batch=reader.accumulation * size,
+            start=self._options.done * size,
+            is_stream=True,
+            reached=self._passes.position * size,
+        )
+        bookmark = reader.open(cursor, source, partial(numbered, size=size), self._pairing)
+        self._has_equal_passes |= cursor.equal_passes
+        self._passes.follow(bookmark.assignments)
+        return bookmark
+
+    def _batches_of(self, bookmark: Bookmark) -> Iterator[Any]:
+        """The batches of ``bookmark``, until the stream ends or drifts away from its pair."""
+        assignments = bookmark.assignments
+        cursor = assignments.cursor
+        if cursor.is_inherited and cursor.last_pass is None and self._reshuffle is None:
+            self._reshuffle = False  # version 0.5.0 has begun the present pass without an epoch
+        for wanted in bookmark.upcoming():
             batch = END
             while batch is END:
                 with self._scope.entered():
@@ -106,19 +147,32 @@ class StreamFeed(Feed):
                     self.has_ended = self._has_passed_over
                 if self._passes.is_used_up or self.has_ended:
                     return
+                if batch is not END:
+                    self._arrive(bookmark)
                 yield batch
+            if self._has_drifted():
+                return
+
+    def _arrive(self, bookmark: Bookmark) -> None:
+        """The node has come to a batch of its own. What it finds from here on holds for the run."""
+        self._reshuffle = self._options.reshuffle
+        assignments = bookmark.assignments
+        if bookmark is assignments.first and assignments.grant_queue is not None:
+            assignments.grant_queue.equal_passes = self._has_equal_passes
+            self._passes.tell(assignments)
 
     def _read_on_to(self, wanted: int) -> Any:
         """Batch number ``wanted``; ``END`` if a pass or the run ends before it."""
         passes = self._passes
         began = time.monotonic()
-        if not self._keeps_place and passes.leap_towards(wanted):
-            for generator, first_state in self._first_states:
-                if generator.state_text() != first_state:  # it would draw its first passes again
-                    generator.shift(passes.number)
         while True:
+            if passes.can_leap(wanted) and self._may_leap():
+                passes.leap_towards(wanted)
             batch = passes.read()
-            if batch is END or passes.position > wanted:
+            if batch is END:
+                return batch
+            self._look_at(batch)
+            if passes.position > wanted or self._reads_all:
                 return batch
             self._has_passed_over = True
             if self._reader.has_run_ended():
@@ -126,85 +180,43 @@ class StreamFeed(Feed):
                 return END
             self._tell_if_slow(time.monotonic() - began, wanted - passes.position)
 
-    def _open(self) -> Bookmark | None:
-        """Join a loader beside this one, or begin to claim batches. None if the stream is empty."""
-        reader = self._reader
-        name = self._options.name
-        batches = self._options.limit or length_of(self.loader)
-        pairing = Pairing(BY_NUMBER, batches, is_stream=True)
-        joined = reader.join(pairing)
-        if self._can_restart or name:
-            # Nodes that cannot share a cursor must not draw the same either.
-            salt = digest([name, self._turns, joined.number if joined else 0])
-            self._seed_pass = reader.pass_seeder(salt)
-            self._scope = RandomScope(global_generators())
-        with self._scope.entered():
-            query = self._query()  # also beside another stream, so that their generators stay equal
-        if joined is not None:
-            if joined.assignments.grant_queue is not None:
-                joined.assignments.grant_queue.is_forward_only = True
-            self._passes.follow(joined)
-            return joined
-        if query is None:
-            return None
-        cursor = reader.find_cursor(lambda: query)
-        size = self._batch_positions
-        source = Source(
-            cursor.name,
-            length=None,
-            per_batch=reader.accumulation * size,
-            start=self._options.done * size,
-            is_stream=True,
-        )
-        bookmark = reader.open(source, partial(numbered, size=size), pairing)
-        self._passes.connect(cursor, bookmark, size)
-        return bookmark
+    def _may_leap(self) -> bool:
+        """Whether a pass is the same if those before it are left out.
 
-    def _query(self) -> CursorQuery | None:
-        """Describe the stream by its beginning, which is read only once. None if it is empty."""
-        if self._turns is None:
-            examples, digests = self._first_examples()
-        else:
-            batch = self._passes.peek()
-            examples = list[Example]() if batch is END else [read_example(batch)]
-            digests = [digest(batch)]
-        if not examples:
-            return None
-        name = self._options.name
-        data = DataDescription(
-            order=f"stream {digest(self._turns)}",
-            length=0,
-            fields=field_digests(examples),
-            name=name,
-            batch_size=self._batch_positions,
-        )
-        legacy_name = digest([name or digests[: legacy.STREAM_EXAMPLES], "stream", self._turns])
-        return CursorQuery(data, legacy_name)
+        A stream may count its own epochs, or go on in a generator or an iterator of its own. A
+        persistent worker may do so in its copy, where that cannot be seen.
+        """
+        if self._has_equal_passes:
+            return True
+        if not self._gets_epochs or self._holds_iterator or self._shape.has_persistent_workers:
+            return False
+        return all(generator.state_text() == first for generator, first in self._first_states)
 
-    def _first_examples(self) -> tuple[list[Example], list[str]]:
-        """The first examples and their digests, as they are before the loader batches them."""
-        examples = list[Example]()
-        digests = list[str]()
-        collate = self._batcher.collate_fn
+    def _look_at(self, batch: Any) -> None:
+        """Compare a few batches with the first one, and with those of other nodes."""
+        passes = self._passes
+        if self._first_batch is None:
+            self._first_batch = describe_batch(batch)
+        elif passes.number == 1 and passes.position == passes.start + 1:
+            self._has_equal_passes = matching.is_same_data(describe_batch(batch), self._first_batch)
+        if passes.position - 1 in COMPARED and not (passes.has_leapt or self._options.name):
+            self._compare(describe_batch(batch))
 
-        def noting(batch: Any) -> Any:
-            rows = batch if isinstance(batch, list) else [batch]
-            for example in rows[: FIRST_EXAMPLES - len(examples)]:
-                examples.append(read_example(example))
-                digests.append(digest(example))
-            return collate(batch)
-
-        self._batcher.collate_fn = noting
-        try:
-            while len(examples) < FIRST_EXAMPLES:
-                batch = self._passes.peek()
-                if batch is END:
-                    break
-                if not examples:  # this loader does not call its ``collate_fn``
-                    return [read_example(batch)], [digest(batch)]
-        finally:
-            self._batcher.collate_fn = collate
-        return examples, digests
+    def _compare(self, batch: DataDescription) -> None:
+        """Leave the cursor if a node whose stream began exactly like this one had another batch."""
+        dealer = self._reader.dealer
+        bookmark = self._bookmark
+        if dealer is None or bookmark is None or bookmark is not bookmark.assignments.first:
+            return
+        assignments = bookmark.assignments
+        grant_queue = assignments.grant_queue
+        if grant_queue is None or grant_queue.is_released:
+            return
+        place = digest([self.name, canonical(self._first_batch), self._passes.position])
+        if not dealer.goes_on_alike(place, batch):
+            grant_queue.go_alone()
+            # Pairs and ranks must all read the rest of the present piece.
+            self._reads_all = self._reader.ranks == 1 and len(assignments.bookmarks) == 1
 
     def _tell_if_slow(self, seconds: float, left: int) -> None:
         if seconds >= self._slow_seconds:
@@ -212,7 +224,8 @@ class StreamFeed(Feed):
             logger.warning(
                 "for %.0f s, this node has passed over batches of its stream that the run has "
                 "dealt already, and %d more follow. For a large corpus, let shared_queue deal its "
-                "files instead. A stream that draws its examples at random needs deal=False",
+                "files instead. A stream that draws its examples at random needs %s",
                 seconds,
                 left,
+                as_user_writes("deal=False"),
             )

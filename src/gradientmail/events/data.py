@@ -3,6 +3,7 @@
 from logging import WARNING
 
 from gradientmail.events.base import Event, event_class, shown_names
+from gradientmail.events.spelling import as_user_writes
 
 _OWN_SHARD = 'If each node has data of its own, say so by another deal="name" on each'
 _LEAK = (
@@ -19,10 +20,14 @@ _EXPLANATIONS = {
     "length": f"has another number of examples, so it is not shared. {_LEAK}. {_OWN_SHARD}",
     "order": "has the same examples, but its sampler draws other batches, so some come twice. Give "
     f"all nodes the same sampler and seed. {_LEAK}. {_OWN_SHARD}",
-    "stream": "is a stream that begins otherwise, so it is not shared. Give it one seed and no "
-    "restored position, and its loader the same workers, ranks and batch size. In place of a "
-    "generator around a DataLoader, pass the DataLoader itself. If only its augmentation differs, "
-    f'pass the same deal="name" everywhere. {_OWN_SHARD}',
+    "stream": "is a stream that begins otherwise, so examples may come twice. If it shuffles or "
+    'augments by the global generators, pass the same deal="name" everywhere. If it draws at '
+    "random or from the model, pass deal=False. Otherwise give it one seed and no restored "
+    "position, and its loader the same workers, ranks and batch size. In place of a generator "
+    f"around a DataLoader, pass the DataLoader itself. {_OWN_SHARD}",
+    "later": "is a stream that begins alike but goes on otherwise, so this node now reads all of "
+    "its own. If it draws at random or from the model, pass deal=False. To share it all the same, "
+    'pass the same deal="name" everywhere',
 }
 
 
@@ -34,7 +39,7 @@ class DataDiffers(Event):
     other: str
     """The node that has read the other data. It may be an earlier process of ``learner``."""
     kind: str
-    """``fields``, ``floats``, ``examples``, ``length``, ``order`` or ``stream``."""
+    """``fields``, ``floats``, ``examples``, ``length``, ``order``, ``stream`` or ``later``."""
     fields: tuple[str, ...] = ()
     """The keys of the fields that differ, or their indices in an example that is a tuple."""
 
@@ -42,4 +47,4 @@ class DataDiffers(Event):
         explanation = _EXPLANATIONS.get(self.kind, "differs")
         fields = shown_names([ascii(name) for name in self.fields]) if self.fields else ""
         subject = f"compared with what {self.other} has read before, the data of {self.learner}"
-        return f"{subject} {explanation.format(fields=fields)}"
+        return f"{subject} {as_user_writes(explanation).format(fields=fields)}"

@@ -14,6 +14,7 @@ from gradientmail.events.base import (
     shown_rate,
     shown_seconds,
 )
+from gradientmail.events.spelling import as_user_writes
 from gradientmail.runtime.pickles import set_fields
 
 
@@ -98,7 +99,7 @@ class BuffersStayLocal(Event):
     """True if ``buffers="average"`` was given, but they are infinite or not in the run."""
 
     def __str__(self) -> str:
-        fix = 'give every node of a new run buffers="average" (not with MLX)'
+        fix = as_user_writes('give every node of a new run buffers="average" (not with MLX)')
         if self.infinite:
             fix = "begin a new run in which they exist and are finite"
         return (

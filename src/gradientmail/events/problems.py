@@ -103,12 +103,17 @@ class RanksDiffer(Event):
 
 @event_class(WARNING)
 class ParametersStayLocal(Event):
-    """No longer raised. The class stays for programs that name it."""
+    """The model's optimizer also trains parameters outside the model, which are not exchanged."""
 
     tensors: tuple[str, ...]
+    """Their names, or else their shapes."""
 
     def __str__(self) -> str:
-        return f"not exchanged: {_shown(self.tensors)}, added or unfrozen since the session began"
+        return (
+            f"not exchanged, although the optimizer trains them: {_shown(self.tensors)}. Each node "
+            "learns its own, which may not fit the shared model. For a new run, make their module "
+            "an attribute of the model, as in model.head = loss.classifier"
+        )
 
 
 @event_class(WARNING)

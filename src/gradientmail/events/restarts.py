@@ -4,6 +4,7 @@ from logging import WARNING
 from typing import Literal
 
 from gradientmail.events.base import Event, event_class
+from gradientmail.events.spelling import as_user_writes
 
 
 @event_class(WARNING)
@@ -61,7 +62,7 @@ class SameBatches(Event):
         )
         return (
             f"{self.learner} seems to read the same examples as {self.other}, which wastes its "
-            f"work. {advice}"
+            f"work. {as_user_writes(advice)}"
         )
 
 

@@ -5,6 +5,7 @@ time, one names the cursor and the other finds that name. An entry holds hashes,
 """
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -59,6 +60,8 @@ class DataDescription:
     ranks: _Count = 1
     draws: _Text = ""
     """A digest of the first indices of a sampler that is run, at this batch size and ranks."""
+    distinct_draws: _Text = ""
+    """If that sampler repeats each list, the ``draws`` that it would have without the repeats."""
 
 
 def _is_cursor_name(name: str) -> bool:
@@ -87,7 +90,26 @@ class CatalogEntry:
     difference: Annotated[Difference | None, annotated(Difference)] = None
 
 
+@dataclass(frozen=True, slots=True)
+class StreamSample:
+    """One batch from the middle of a stream, as ``learner`` has found it."""
+
+    learner: _Text
+    data: Annotated[DataDescription, annotated(DataDescription)]
+
+
 _read = annotated(CatalogEntry)
+_read_sample = annotated(StreamSample)
+
+
+async def first_sample(mailbox: Mailbox, place: str, own: StreamSample) -> StreamSample:
+    """The sample that was stored first for ``place``. That is ``own`` if it is gone or damaged."""
+    key = layout.sample_key(place)
+    if not await mailbox.put_if_absent(key, canonical(own)):
+        with suppress(ProtocolError):
+            if data := await get_at_most(mailbox, key, ROUND_LIMIT):
+                return _read_sample(parse(data, key, ROUND_LIMIT), key)
+    return own
 
 
 class Catalog:

@@ -17,6 +17,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.fields import (
     annotated,
     any_text,
+    boolean,
     canonical,
     integer,
     number,
@@ -74,7 +75,12 @@ class Cursor:
     grants: Annotated[tuple[Grant, ...], sequence(annotated(Grant))] = ()
     last_pass: Annotated[tuple[int, Span] | None, pair(integer(), _span)] = None
     """The number of the newest pass of a stream or a sampler that a node has read to its end, and
-    the numbers of its batches at the cursor's first batch size. Nodes leave earlier passes out."""
+    the numbers of its batches at the cursor's first batch size. Nodes may leap there."""
+    equal_passes: Annotated[bool, boolean] = False
+    """Whether a node has seen the stream's second pass begin like its first."""
+    apart: Annotated[tuple[tuple[int, int], ...], sequence(pair(integer(1), integer(1)))] = ()
+    """The loaders that began beside this data, but were not drawn one for one with it. They are
+    numbered from 1 as they began. Each has the number of the first that it is still a pair of."""
 
     def __post_init__(self) -> None:
         """Refuse empty spans."""

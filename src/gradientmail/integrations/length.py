@@ -57,9 +57,16 @@ class TrainerSession(Session):
     """How the callback must count: a key of ``UNITS``, or empty for the user's function."""
 
     def __init__(
-        self, model: object, mailbox: Any, options: Mapping[str, Any], count: str, steps: Steps
+        self,
+        model: object,
+        mailbox: Any,
+        options: Mapping[str, Any],
+        count: str,
+        steps: Steps,
+        names: Mapping[int, str] | None = None,
     ) -> None:
         """``options`` are those of ``with_total``, and ``count`` is what the user has asked for."""
+        self._names = names or {}
         if count == "trainer":
             options = with_plan(options, steps.planned, steps.samples)
             self._counting = Counting(Unit(count, steps.samples), steps.done * steps.samples)

@@ -3,22 +3,16 @@
 import itertools
 import math
 import operator
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.parts import length_of
 from gradientmail.data.samplers import has_state, indexed_loader
 from gradientmail.data.streams import StreamFeed
-from gradientmail.events.reporting import logger
 from gradientmail.integrations import lightning_internals as internals
 from gradientmail.session.reading import open_feed
 from gradientmail.session.session import Session, member_of
-
-UNWRAPPED = (
-    "Give the trainer callback.stream(loader), so that the nodes share the stream and go on in it "
-    "after a restart. If you see to that yourself, give the callback deal=False"
-)
 
 
 class Stream:
@@ -26,10 +20,14 @@ class Stream:
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader
-        self.batch_size = getattr(loader, "batch_size", None)
         self.feed: StreamFeed | None = None
+        self.is_held_back = False
+        """Whether the next iterator is the one that the trainer fetches from before the joining."""
 
     def __iter__(self) -> Iterator[Any]:
+        if self.is_held_back:  # the loader stays untouched, and the trainer begins again
+            self.is_held_back = False
+            return iter([None])
         if self.feed is None:
             return iter(self.loader)
         if length := operator.length_hint(self):  # the trainer expects so many in each epoch
@@ -39,14 +37,84 @@ class Stream:
     def __len__(self) -> int:
         return len(self.loader)
 
+    def __getattr__(self, name: str) -> Any:
+        """A script may ask ``trainer.train_dataloader`` for its data set or its batch size."""
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self.loader, name)
+
     def __reduce__(self) -> tuple[Any, ...]:
         """A spawned worker gets the loader too, if its data set refers to the trainer."""
-        return Stream, (self.loader,)
+        return type(self), (self.loader,)
+
+
+class _StatefulStream(Stream):
+    """The trainer looks for these methods in the class."""
+
+    def state_dict(self) -> Any:
+        return self.loader.state_dict()
+
+    def load_state_dict(self, state: Any) -> None:
+        self.loader.load_state_dict(state)
+
+
+class WrappingStreams:
+    """Stands in for the strategy's hook ``process_dataloader``, and wraps training streams."""
+
+    def __init__(self, trainer: Any, callback: object) -> None:
+        self._trainer = trainer
+        self._callback = callback
+        self.holds_back = True
+        """Whether the node has yet to join."""
+        self._process: Callable[[Any], Any] = trainer.strategy.process_dataloader
+        self._own_attribute = vars(trainer.strategy).get("process_dataloader")
+        trainer.strategy.process_dataloader = self
+
+    def __call__(self, loader: Any) -> Any:
+        """A tuner trains without the callback, and nothing would begin its streams again."""
+        loader = self._process(loader)
+        if not (self._trainer.training and self._callback in self._trainer.callbacks):
+            return loader
+        if _is_bare(loader) and not isinstance(loader, Sequence):
+            loader = _StatefulStream(loader) if has_state(loader) else Stream(loader)
+        if isinstance(loader, Stream):
+            loader.is_held_back = self.holds_back
+        return loader
+
+    def withdraw(self) -> None:
+        """Give the strategy its own hook back."""
+        attributes = vars(self._trainer.strategy)
+        if attributes.get("process_dataloader") is self:
+            del attributes["process_dataloader"]
+            if self._own_attribute is not None:
+                attributes["process_dataloader"] = self._own_attribute
 
 
 def _is_bare(loader: object) -> bool:
-    """Whether this is a stream that the user has not wrapped."""
+    """Whether this is a stream that is not wrapped."""
     return not isinstance(loader, Stream) and indexed_loader(loader) is None
+
+
+def _has_streams(trainer: Any) -> bool:
+    return any(isinstance(loader, Stream) for loader in internals.train_loaders(trainer))
+
+
+def _restart(trainer: Any, *, unwraps: bool = False) -> None:
+    """Make new iterators. A resumed loader with a state of its own keeps its place."""
+    loaders = internals.train_loaders(trainer)
+    for loader in loaders:
+        if trainer.global_step and has_state(loader) and not isinstance(loader, Stream):
+            loader.load_state_dict(loader.state_dict())
+    if unwraps:
+        own = [loader.loader if isinstance(loader, Stream) else loader for loader in loaders]
+        internals.set_train_loaders(trainer, own)
+    internals.restart_loaders(trainer)
+
+
+def release_streams(trainer: Any) -> None:
+    """Let the trainer read its streams whole, in a run that deals nothing."""
+    if _has_streams(trainer):
+        _restart(trainer, unwraps=True)
 
 
 class Loaders:
@@ -60,8 +128,6 @@ class Loaders:
         self.feeds: list[Feed] = []
         self._has_begun = False
         self.begin_epoch()
-        if deal and trainer.is_global_zero and any(map(_is_bare, self._loaders)):
-            logger.warning("this node reads its stream from the first example on. %s", UNWRAPPED)
 
     def begin_epoch(self) -> None:
         """Deal the next pass of each loader. The trainer may have made new ones."""
@@ -75,16 +141,17 @@ class Loaders:
             self.feeds = [self._open(loader, number) for number, loader in enumerate(loaders)]
             if restarts:
                 self._deal_next_pass()
-                internals.restart_loaders(self._trainer)
+                _restart(self._trainer)
         self._deal_next_pass()
 
     def _must_restart(self) -> bool:
         """The trainer has fetched its first batches already, so the loaders begin again.
 
-        A bare stream could lose those batches, and a resumed loader with a state its place.
+        Unless a stream was held back, loaders that could lose a batch or their place are spared.
         """
         is_restored = self._trainer.global_step and any(map(has_state, self._loaders))
-        return not (self._has_begun or is_restored or any(map(_is_bare, self._loaders)))
+        is_spared = is_restored or any(map(_is_bare, self._loaders))
+        return not self._has_begun and (_has_streams(self._trainer) or not is_spared)
 
     def _deal_next_pass(self) -> None:
         for feed in self.feeds:
@@ -104,8 +171,6 @@ class Loaders:
         feed = open_feed(self._member, inner, options, accumulation=1)
         if isinstance(loader, Stream) and isinstance(feed, StreamFeed):
             loader.feed = feed
-        if _is_bare(loader):
-            feed.advice = UNWRAPPED
         return feed
 
     def count_batch(self) -> None:

@@ -15,7 +15,12 @@ from gradientmail.integrations import lightning_internals as internals
 from gradientmail.integrations import lightning_run
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.length import TotalSamples
-from gradientmail.integrations.lightning_data import Loaders, Stream
+from gradientmail.integrations.lightning_data import (
+    Loaders,
+    Stream,
+    WrappingStreams,
+    release_streams,
+)
 from gradientmail.integrations.lightning_epochs import LightningEpochs
 from gradientmail.integrations.membership import Membership
 from gradientmail.integrations.schedules import RunSchedule, rate_of
@@ -46,6 +51,7 @@ class LightningHooks:
     """Whether the training has ended with a validation of the commit."""
     _deal: bool | str = True
     _loaders: Loaders | None = None
+    _wrapping: WrappingStreams | None = None
     _preempted_at: int | None = None
     """The step that was saved after a signal. It is not saved again: a kill may come any time."""
     _common_batches = 0
@@ -103,7 +109,8 @@ class LightningHooks:
         A running trainer sends one to each spawned worker of a data module. A worker needs no
         options, so a lambda among them must not keep it from starting.
         """
-        idle: dict[str, Any] = dict.fromkeys(("_undo", "_loaders", "_trainer", "_metrics_before"))
+        unset = ("_undo", "_loaders", "_wrapping", "_trainer", "_metrics_before")
+        idle: dict[str, Any] = dict.fromkeys(unset)
         state = vars(self) | idle | {"_schedules": (), "_epochs": None, "_losses": []}
         trainer = None if self._trainer is None else self._trainer()
         if trainer and trainer.state.status == "running" and get_spawning_popen() is not None:
@@ -132,7 +139,7 @@ class LightningHooks:
 
     @staticmethod
     def stream(loader: Iterable[Any]) -> Iterable[Any]:
-        """Wrap the loader of a stream, so that it is dealt."""
+        """Wrap the loader of a stream. The callback does that by itself, so this is optional."""
         return Stream(loader)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
@@ -144,6 +151,18 @@ class LightningHooks:
         self._trainer = weakref.ref(trainer)
         if stage == "fit" and not trainer.fast_dev_run:
             self._member.shield_workers()  # they start before ``on_train_start``
+            self._stop_wrapping()
+            if self._deal:
+                self._wrapping = WrappingStreams(trainer, self)
+
+    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Leave the trainer as it was, also if no training has begun."""
+        self._stop_wrapping()
+
+    def _stop_wrapping(self) -> None:
+        if self._wrapping is not None:
+            self._wrapping.withdraw()
+            self._wrapping = None
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join the run, except in a ``fast_dev_run``, which must leave no trace."""
@@ -163,9 +182,9 @@ class LightningHooks:
         mesh = pl_module.device_mesh
         is_parallel = "tensor_parallel" in (getattr(mesh, "mesh_dim_names", None) or ())
         sharing = mesh["tensor_parallel"].size() if is_parallel else 1
-        self._member.join(
-            model, lightning_run.plan_of(trainer), ranks=trainer.world_size, sharing=sharing
-        )
+        plan = lightning_run.plan_of(trainer)
+        beside = {"": pl_module}
+        self._member.join(model, plan, ranks=trainer.world_size, sharing=sharing, beside=beside)
         self._member.shows_progress = trainer.progress_bar_callback is not None
         state = self._state
         self._state = dict[str, Any]()
@@ -188,7 +207,11 @@ class LightningHooks:
         session = self.session
         position = self._member.position
         if session is None or position is None:
+            self._stop_wrapping()
+            release_streams(trainer)
             return
+        if self._wrapping is not None:
+            self._wrapping.holds_back = False
         self._loaders = Loaders(trainer, session, self._deal)
         undo.callback(self._loaders.close)
         # Data that is not dealt would begin again after a shortened epoch, and its end would never
@@ -222,6 +245,7 @@ class LightningHooks:
         self._schedules = ()
         self._epochs = None
         self._loaders = None
+        self._stop_wrapping()
         if self._undo is not None:
             self._undo.close()
 

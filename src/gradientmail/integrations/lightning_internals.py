@@ -21,6 +21,11 @@ def train_loaders(trainer: Any) -> list[Any]:
     return trainer.fit_loop._combined_loader.flattened
 
 
+def set_train_loaders(trainer: Any, loaders: list[Any]) -> None:
+    """Replace the loaders that ``train_loaders`` returns."""
+    trainer.fit_loop._combined_loader.flattened = loaders
+
+
 def stop_workers(trainer: Any) -> None:
     """End the loaders' persistent workers, which keep the sampler that they began with."""
     trainer.fit_loop._combined_loader.reset()

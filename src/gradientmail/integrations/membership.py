@@ -143,10 +143,19 @@ class Membership:
         """Let workers that start before ``join`` outlive the signals of ``stop_on`` too."""
         workers.shield(self, stop_signals.checked(self._options.get("stop_on", ())))
 
-    def join(self, model: nn.Module, plan: Plan, *, ranks: int, sharing: int = 1) -> None:
+    def join(
+        self,
+        model: nn.Module,
+        plan: Plan,
+        *,
+        ranks: int,
+        sharing: int = 1,
+        beside: Mapping[str, object] | None = None,
+    ) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node.
 
-        Each batch goes to ``sharing`` consecutive ranks, of which the first counts it.
+        Each batch goes to ``sharing`` consecutive ranks, of which the first counts it. The modules
+        among ``beside`` give names to parameters that are trained, but are not in ``model``.
         """
         if self._is_stripped:
             raise ValueError(STRIPPED)
@@ -165,7 +174,13 @@ class Membership:
         if ranks > 1:
             options.setdefault("group", dist.group.WORLD)
         self._end_predecessor()
-        session = TrainerSession(model, self._mailbox, options, self._wanted_unit(), steps)
+        names = {
+            id(parameter): name
+            for prefix, module in (beside or {}).items()
+            if isinstance(module, nn.Module)
+            for name, parameter in module.named_parameters(prefix)
+        }
+        session = TrainerSession(model, self._mailbox, options, self._wanted_unit(), steps, names)
         self.session = session
         self._evaluated = session
         self._model = model

@@ -135,7 +135,8 @@ class GradientMailCallback(TrainerCallback):
             )
         plan = _plan_of(args, state)
         model = trainer.model_wrapped if trainer.is_deepspeed_enabled else trainer.model
-        self._member.join(model, plan, ranks=args.world_size, sharing=_sharing(trainer))
+        sharing = _sharing(trainer)
+        self._member.join(model, plan, ranks=args.world_size, sharing=sharing, beside=vars(trainer))
         self._attach(trainer)
         self._member.scale_rates(trainer.optimizer, self._wrapped)
         self._member.shows_progress = not (args.disable_tqdm or _bars(trainer))  # in a notebook

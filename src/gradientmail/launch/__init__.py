@@ -4,5 +4,7 @@
 finds the callback by its ``entry_points``, and transformers by the import hook in ``startup``.
 """
 
-VARIABLE = "GRADIENTMAIL_LAUNCH"
+from gradientmail.events.spelling import LAUNCH_VARIABLE
+
+VARIABLE = LAUNCH_VARIABLE
 """The environment variable that holds the path of the temporary folder."""

@@ -1,6 +1,6 @@
 """The members of a node of several ranks. Each call is a meeting of all ranks."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.data.dealer import Dealer
@@ -34,6 +34,7 @@ class FollowingMember:
         self.board: Board | None = rank.board
         self.step = rank.step
         self.note = rank.part.note
+        self.count_steps: Callable[[], int] = lambda: rank.steps
 
     def join(self) -> Terms:
         """Load the run's newest commits into this rank's part of the model."""
@@ -99,6 +100,7 @@ class LeadingMember:
         self.board: Board | None = rank.board
         self.step = rank.step
         self.note = rank.part.note
+        self.count_steps: Callable[[], int] = lambda: rank.steps
         self.identity = self._host.identity
         self.store = self._host.store
 

@@ -14,6 +14,7 @@ from gradientmail.clock import at_once, inline
 from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
 from gradientmail.diagnostics.model import model_warnings
+from gradientmail.diagnostics.optimizers import OptimizerWatch
 from gradientmail.diagnostics.same_batches import Description, FirstBatches, compare
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Closed, Event, NeverClosed, TaskFailed
@@ -68,11 +69,13 @@ class Host:
     least_samples = 1
     step: Callable[[int], None]
     note: Callable[[Mapping[str, object]], None]
+    count_steps: Callable[[], int]
     learner: Learner
     node: TrainingNode
     first_batches: FirstBatches
     dealer: Dealer | None = None
     peers: Peers | None = None
+    _optimizers: OptimizerWatch | None = None
     board: Board | None = None
 
     def __init__(self, request: Request, leader: "Leader | None" = None) -> None:
@@ -114,6 +117,7 @@ class Host:
         )
         self.step = learner.step
         self.note = learner.note
+        self.count_steps = lambda: handoff.counts.step
         self._has_joined = True
         self.peers = self._peers(run)
         self.dealer = Dealer(node, handoff, Random(), self.thread.notify)
@@ -122,6 +126,7 @@ class Host:
         self.first_batches = FirstBatches(own, self._compare_start)
         for event in model_warnings(self.parameters, run, request.buffers):
             handoff.announce(event)
+        self._optimizers = OptimizerWatch(self.identity, request.names, handoff.announce)
         return Terms(learner.name, run.algorithm, node.settings.steady_poll, run.manifest.unit)
 
     def _peers(self, run: Run) -> Peers:
@@ -354,6 +359,7 @@ class Host:
         if not self._is_running:
             return
         self._is_running = False
+        self._optimizers = None
         try:
             patience = self._life.limited(LEAVE_SECONDS) if clean else ABANDON_SECONDS
             self._sign_off(patience, finish=clean)

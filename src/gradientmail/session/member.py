@@ -30,6 +30,8 @@ class Request:
     algorithm: DiLoCo | None
     buffers: str
     counting: Counting
+    names: Mapping[int, str]
+    """By ``id``, the names that a trainer has for parameters outside the model."""
     callbacks: tuple[Callback, ...]
     options: Mapping[str, object]
     """The arguments that become the node's ``Settings``, by name."""
@@ -57,6 +59,8 @@ class Member(Protocol):
     """Claims the node's share of the data; None if this process does not use the mailbox."""
     board: Board | None
     first_batches: FirstBatches
+    count_steps: Callable[[], int]
+    """Returns a number that grows with each step in this process."""
     least_samples: int
     """The fewest samples that a step may have in this process."""
 

@@ -12,7 +12,7 @@ from gradientmail.data.loaders import feed_for, until_stopping
 from gradientmail.data.reader import Reader
 from gradientmail.session.member import Member
 
-_open_assignments = WeakKeyDictionary[Member, list[Assignments]]()
+_neighbors = WeakKeyDictionary[Member, list[Assignments]]()
 
 
 def open_feed(
@@ -26,8 +26,9 @@ def open_feed(
         board=member.board,
         seed=outlook.seed,
         samples_seen=outlook.samples_seen,
+        steps=member.count_steps,
         has_run_ended=lambda: _has_run_ended(member),
-        open_assignments=_open_assignments.setdefault(member, []),
+        neighbors=_neighbors.setdefault(member, []),
         is_trainer=accumulation is not None,
         accumulation=accumulation or 1,
     )

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from types import TracebackType
+from types import MappingProxyType, TracebackType
 from typing import Any, Literal, NoReturn, Self
 
 from gradientmail.algorithm.diloco import DiLoCo
@@ -101,6 +101,7 @@ class Session:
 
     _is_finalizing = staticmethod(sys.is_finalizing)  # by then, a module's globals may be None
     _counting = Counting()
+    _names: Mapping[int, str] = MappingProxyType({})
     _holds_commit = False
     _has_told_of_rate = False
     _entry: OpenSession | None = None
@@ -151,6 +152,7 @@ class Session:
             algorithm=algorithm,
             buffers=buffers,
             counting=self._counting,
+            names=self._names,
             callbacks=checked(callbacks),
             options=options,
         )

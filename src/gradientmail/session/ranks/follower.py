@@ -27,6 +27,7 @@ class Follower(Rank):
     def step(self, samples: int) -> None:
         """Count the step. If a meeting is scheduled for it, wait for the leader's message."""
         self._samples += samples
+        self.steps += 1
         self._steps_left -= 1
         if self._steps_left <= 0:
             self.meet("step", lambda: None)

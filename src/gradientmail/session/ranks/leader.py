@@ -51,6 +51,7 @@ class Leader(Rank):
     def step(self, samples: int) -> None:
         """Count the step. At a scheduled meeting, let the learner act if it has work to do."""
         self._learner.step(samples, acts=False)
+        self.steps += 1
         self._steps_left -= 1
         if self._steps_left > 1:
             return

@@ -62,6 +62,8 @@ class Rank(ABC):
         self.board = StoreBoard(link)
         self.outlook = Outlook()
         """The state of the run as of the last meeting, the same on all ranks."""
+        self.steps = 0
+        """The steps that this rank has made in its session."""
         self._steps_left = 0
         self._is_meeting = False
 

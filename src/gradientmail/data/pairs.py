@@ -1,0 +1,77 @@
+"""Decides which loaders are pairs, such as those of inputs and of their targets.
+
+Loaders that have one order without us, and that begin in the same step, read the same assignments.
+So they stay pairs whatever the node is dealt. That lasts only while they are drawn one for one:
+a loader that falls behind the first, or outruns it, gets a cursor of its own for good.
+"""
+
+from dataclasses import dataclass
+
+from gradientmail.events.spelling import as_user_writes
+
+BY_NUMBER = "by number"
+"""The order of loaders that make their own batches, and are only dealt the numbers of those."""
+
+_CAUSES = {
+    "shuffled": "the first is a list of batches, which is shuffled, and the other can only be read "
+    "forwards. Draw from the list after the other loader, and it is read in order",
+    "recut": "the first is cut anew, since the run began it with another batch size. Give all "
+    "nodes one batch size, or draw from the other loader first",
+    "restores": "only one of them saves and restores its own position. Make both alike, or pass "
+    "deal=False",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Pairing:
+    """What decides whether two loaders have one order, and whether they can keep it."""
+
+    order: object
+    """None if no other loader can have this order."""
+    batches: int | None
+    """The length of a pass, if it is known."""
+    generator: object = None
+    """Two loaders that shuffle with the very same generator get different orders from it."""
+    is_dealt: bool = True
+    """False for a loader with ``deal=False``, which the user has set apart from the dealt ones."""
+    restores_itself: bool = False
+    is_forward_only: bool = False
+    is_shuffled: bool = False
+    """Whether the numbers of the batches come in any order, if this loader is the first."""
+    shape: object = None
+    """An unshuffled loader's examples and batch size."""
+    is_recut: bool = False
+    """Whether the assignments list examples, which only a loader of this ``shape`` can read."""
+
+
+def have_one_order(first: Pairing, later: Pairing) -> bool:
+    """Whether the two loaders would give matching batches on one machine."""
+    if first.order is None or (first.order, first.is_dealt) != (later.order, later.is_dealt):
+        return False
+    if first.generator is not None and first.generator is later.generator:
+        return False
+    return first.batches == later.batches or None in (first.batches, later.batches)
+
+
+def obstacle(first: Pairing, later: Pairing) -> str:
+    """The error for loaders of one order that cannot keep it; empty if they can."""
+    if first.restores_itself != later.restores_itself:
+        cause = "restores"
+    elif first.is_shuffled and (later.is_forward_only or later.batches is None):
+        cause = "shuffled"
+    elif first.is_recut and first.shape != later.shape:
+        cause = "recut"
+    else:
+        return ""
+    return as_user_writes(
+        f"two loaders are drawn one for one, but their batches would not match: {_CAUSES[cause]}"
+    )
+
+
+def has_drifted(lead: int, first_lead: int) -> bool:
+    """Whether a loader that is ``lead`` batches from the first one is no longer its pair.
+
+    Pairs may keep the lead that they had after their first step, since one may be prefetched. One
+    more batch is allowed for a thread that is between their two draws.
+    """
+    return lead > first_lead + 1

@@ -1,0 +1,83 @@
+"""Describes a stream by its beginning, which is read only once, and by single later batches."""
+
+from typing import Any
+
+from gradientmail.data import legacy, samplers
+from gradientmail.data.contents import digest
+from gradientmail.data.describing import Example, field_digests, read_example
+from gradientmail.data.passes import END, Passes
+from gradientmail.data.recognizing import CursorQuery
+from gradientmail.exchange.catalog import DataDescription
+
+FIRST_EXAMPLES = 16
+"""A stream is known by so many examples, if they can be seen before they are batched."""
+
+
+def describe_batch(batch: object) -> DataDescription:
+    """One batch, in a form that ``matching.is_same_data`` compares."""
+    return DataDescription(order="batch", length=0, fields=field_digests([read_example(batch)]))
+
+
+class StreamShape:
+    """How a stream's loader makes batches."""
+
+    def __init__(self, loader: Any, ranks: int) -> None:
+        self._batcher = getattr(loader, "base_dataloader", loader)
+        is_dataloader = samplers.is_dataloader(self._batcher)
+        workers = getattr(self._batcher, "num_workers", None)
+        size = getattr(self._batcher, "batch_size", None)
+        self.source = loader.dataset if is_dataloader else loader
+        """What gives the examples."""
+        self.has_persistent_workers = is_dataloader and self._batcher.persistent_workers
+        self.turns: list[object] | None = [workers, ranks, size]
+        """Workers and ranks take turns batch by batch, so the order depends on these numbers.
+        Without them it is None, and a position is one example instead of one batch."""
+        self.batch_positions = 1
+        if is_dataloader and not workers and ranks == 1 and size:
+            self.turns = None
+            self.batch_positions = size
+
+    def query(self, passes: Passes, name: str) -> CursorQuery | None:
+        """Peek at the beginning of ``passes``, and describe it. None if the stream is empty."""
+        if self.turns is None:
+            examples, digests = self._first_examples(passes)
+        else:
+            batch = passes.peek()
+            examples = list[Example]() if batch is END else [read_example(batch)]
+            digests = [digest(batch)]
+        if not examples:
+            return None
+        data = DataDescription(
+            order=f"stream {digest(self.turns)}",
+            length=0,
+            fields=field_digests(examples),
+            name=name,
+            batch_size=self.batch_positions,
+        )
+        legacy_name = digest([name or digests[: legacy.STREAM_EXAMPLES], "stream", self.turns])
+        return CursorQuery(data, legacy_name)
+
+    def _first_examples(self, passes: Passes) -> tuple[list[Example], list[str]]:
+        """The first examples and their digests, as they are before the loader batches them."""
+        examples = list[Example]()
+        digests = list[str]()
+        collate = self._batcher.collate_fn
+
+        def noting(batch: Any) -> Any:
+            rows = batch if isinstance(batch, list) else [batch]
+            for example in rows[: FIRST_EXAMPLES - len(examples)]:
+                examples.append(read_example(example))
+                digests.append(digest(example))
+            return collate(batch)
+
+        self._batcher.collate_fn = noting
+        try:
+            while len(examples) < FIRST_EXAMPLES:
+                batch = passes.peek()
+                if batch is END:
+                    break
+                if not examples:  # this loader does not call its ``collate_fn``
+                    return [read_example(batch)], [digest(batch)]
+        finally:
+            self._batcher.collate_fn = collate
+        return examples, digests

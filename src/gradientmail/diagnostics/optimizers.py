@@ -1,0 +1,60 @@
+"""Finds parameters that a model's PyTorch optimizer trains, although they are not in the model.
+
+A session is not given the optimizer. So one global hook sees the steps of all optimizers, and each
+session examines the first that trains its model. The hook stays, since removing it could break
+the iteration of another thread's step.
+"""
+
+import sys
+import weakref
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import Any
+
+from gradientmail.events import Event, ParametersStayLocal
+
+_watches: list[weakref.ref["OptimizerWatch"]] = []
+
+
+class OptimizerWatch:
+    """Warns once, for as long as something refers to it."""
+
+    def __init__(
+        self, exchanged: frozenset[int], names: Mapping[int, str], announce: Callable[[Event], None]
+    ) -> None:
+        """``exchanged`` has the ``id`` of each of the model's parameters; ``names``, of others."""
+        self.exchanged = exchanged
+        self.is_waiting = True
+        self._names = names
+        self._announce = announce
+        if "torch" in sys.modules:
+            _install_hook()
+            _watches.append(weakref.ref(self, _watches.remove))
+
+    def examine(self, optimizer: Any, watches: list["OptimizerWatch"]) -> None:
+        """If ``optimizer`` trains this model, name its parameters that no session exchanges."""
+        trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+        if self.exchanged.isdisjoint(map(id, trained)):
+            return
+        self.is_waiting = False
+        private = tuple(
+            self._names.get(id(tensor), f"one of the shape {list(tensor.shape)}")
+            for tensor in trained
+            if tensor.requires_grad and not any(id(tensor) in other.exchanged for other in watches)
+        )
+        if private:
+            self._announce(ParametersStayLocal(tensors=private))
+
+
+@cache
+def _install_hook() -> None:
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(_after_step)
+
+
+def _after_step(optimizer: Any, *_: object) -> None:
+    if sys.modules["torch"].compiler.is_compiling():
+        return
+    watches = [watch for reference in _watches.copy() if (watch := reference())]
+    for watch in watches:
+        if watch.is_waiting:
+            watch.examine(optimizer, watches)

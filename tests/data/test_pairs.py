@@ -1,0 +1,156 @@
+"""Loaders side by side: pairs stay pairs or raise, and others keep places of their own."""
+
+import itertools
+from contextlib import nullcontext
+
+import pytest
+import torch
+import torch.distributed as dist
+from tests.data.test_loaders import ALL, Stream, life, node, train
+from tests.session.ranks.launch import on_ranks
+from torch.utils.data import DataLoader
+
+import gradientmail as gm
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+NEGATED = [-row for row in ALL]
+
+
+class Restoring(DataLoader):
+    def state_dict(self):
+        return {}
+
+
+IN_ORDER = {
+    "loader": lambda rows, size=2: DataLoader(rows, size),
+    "stream": lambda rows, size=2: DataLoader(Stream(rows), size),
+    "list": lambda rows, size=2: torch.tensor(rows).split(size),
+    "restoring": lambda rows, size=2: Restoring(rows, size),
+}
+
+
+def sums(session, *loaders, deal=True):
+    return map(torch.add, *(session.batches(loader, deal=deal) for loader in loaders))
+
+
+@pytest.mark.parametrize("deal", [True, False])
+@pytest.mark.parametrize("kinds", list(itertools.product(IN_ORDER, repeat=2)), ids="-".join)
+def test_loaders_of_two_kinds_stay_pairs_or_raise_before_a_wrong_batch(kinds, deal):
+    first, second = kinds
+    if deal:
+        raises = kinds == ("list", "stream") or kinds.count("restoring") == 1
+    else:
+        raises = first == "list" != second
+    store = gm.MemoryMailbox()
+    life(store, IN_ORDER[first](ALL), 3)
+    read = []
+    refusal = pytest.raises(ValueError, match="one for one") if raises else nullcontext()
+    with refusal, node(store) as session:
+        pairs = sums(session, IN_ORDER[first](ALL), IN_ORDER[second](NEGATED), deal=deal)
+        for _ in range(32):
+            read += train(session, pairs, 1)
+    assert read == ([] if raises else [0] * 64)
+
+
+@pytest.mark.parametrize(
+    "kinds", list(itertools.product(["stream", "loader"], repeat=2)), ids="-".join
+)
+def test_a_restart_with_another_batch_size_mispairs_nothing(kinds):
+    def restart(size, steps):
+        loaders = IN_ORDER[kinds[0]](ALL, size), IN_ORDER[kinds[1]](NEGATED, size)
+        with node(store, every=30) as session:
+            assert not any(train(session, sums(session, *loaders), steps))
+
+    store = gm.MemoryMailbox()
+    restart(8, 30)
+    with (
+        pytest.raises(ValueError, match="batch size")
+        if kinds == ("loader", "stream")
+        else nullcontext()
+    ):
+        restart(4, 4)
+
+
+def test_a_list_before_a_stream_may_be_mixed_in_another_ratio():
+    with node(gm.MemoryMailbox()) as session:
+        many = session.batches(IN_ORDER["list"](ALL))
+        few = session.batches(IN_ORDER["stream"](ALL))
+        steps = ([next(many), next(many), next(few)][-1] for _ in range(5))
+        assert train(session, steps, 5) == ALL[:10]
+
+
+def test_a_stream_that_begins_a_step_later_keeps_a_place_of_its_own():
+    store = gm.MemoryMailbox()
+    life(store, DataLoader(Stream(), 2), 10)
+    with node(store) as session:
+        train(session, first := session.batches(DataLoader(Stream(), 2)), 1)
+        assert train(session, session.batches(DataLoader(Stream(ALL[::-1]), 2)), 1) == [59, 58]
+        first.close()
+
+
+def prefetched(batches, depth):
+    waiting = list(itertools.islice(batches, depth))
+    for batch in batches:
+        waiting.append(batch)
+        yield waiting.pop(0)
+
+
+def in_fours(batches):
+    return itertools.chain.from_iterable(itertools.batched(batches, 4))
+
+
+@pytest.mark.parametrize("early", [0, 1])
+@pytest.mark.parametrize(
+    "ahead", [lambda batches: prefetched(batches, 100), in_fours], ids=["prefetched", "in fours"]
+)
+def test_a_pair_stays_one_if_one_loader_is_read_ahead(ahead, early):
+    store = gm.MemoryMailbox()
+    for _ in range(2):
+        with node(store) as session:
+            loops = [
+                session.batches(IN_ORDER[kind](rows))
+                for kind, rows in (("stream", ALL), ("list", NEGATED))
+            ]
+            loops[early] = ahead(loops[early])
+            assert not any(train(session, map(torch.add, *loops), 14))
+
+
+def mixture(store, ratio, steps=6, **options):
+    """What one life reads of each stream. The last one has the targets of the one before."""
+    streams = [ALL, [100 + row for row in ALL], [-100 - row for row in ALL]]
+    read = [[], [], []]
+    with node(store, **options) as session:
+        loops = [session.batches(IN_ORDER["stream"](rows, 1)) for rows in streams]
+        for _ in range(steps):
+            for loop, count, own in zip(loops, ratio, read, strict=True):
+                own.extend(map(int, itertools.islice(loop, count)))
+            session.step(samples=1)
+    return read
+
+
+@pytest.mark.parametrize("ratio", [(3, 1, 1), (1, 3, 3)])
+def test_a_pair_that_leaves_a_mixture_stays_a_pair(ratio):
+    store = gm.MemoryMailbox()
+    mixture(store, ratio)
+    life(store, IN_ORDER["stream"]([100 + row for row in ALL], 1), 4)  # only one cursor moves on
+    _, inputs, targets = mixture(store, ratio)
+    assert inputs[0] == 100 + 6 * ratio[1] + 4
+    assert inputs == [-row for row in targets]
+
+
+def test_what_a_loader_has_passed_over_beside_another_goes_to_a_later_node():
+    store = gm.MemoryMailbox()
+    life(store, IN_ORDER["stream"](ALL, 1), 20)  # as a run of version 0.6.0 has no other cursor
+    read = [row for _ in range(6) for row in mixture(store, (3, 1, 1))[1]]
+    assert set(range(102, 130)) <= set(read)
+
+
+def rank_mixes(folder):
+    return mixture(folder, (3, 1, 2), group=dist.group.WORLD)
+
+
+def test_the_ranks_of_a_group_part_their_streams_together(tmp_path):
+    first, second = (on_ranks(2, rank_mixes, tmp_path) for _ in range(2))
+    assert first[0] == first[1]
+    assert second[0] == second[1]
+    assert [rows[0] for rows in second[0]] == [18, 106, -112]
