@@ -74,8 +74,8 @@ def transformers(data, size, most=None, workers=0, resume=None, **arguments):
     return model.read
 
 
-def lightning(data, size, most=None, workers=0, wraps=True, **arguments):
-    callback, model = test_lightning.GradientMailCallback(RUN, **OPTIONS), Noting(most)
+def lightning(data, size, most=None, workers=0, wraps=False, options=OPTIONS, **arguments):
+    callback, model = test_lightning.GradientMailCallback(RUN, **options), Noting(most)
     loader = DataLoader(
         data, size, shuffle=data is ROWS, num_workers=workers, persistent_workers=workers > 0
     )
@@ -150,11 +150,54 @@ def test_a_late_node_of_lightning_reloads_the_loader_of_the_runs_epoch():
     assert fit(44) + fit(None) == ALL
 
 
-def test_lightning_warns_of_a_stream_without_the_line(caplog):
-    lightning(Stream(ROWS), 2, 4)
-    assert "callback.stream" not in caplog.text
-    assert lightning(Stream(ROWS), 2, 4, wraps=False) == ALL[:4]
-    assert "callback.stream" in caplog.text
+def test_lightning_deals_a_stream_with_or_without_its_wrapper():
+    lives = [lightning(Stream(ROWS), 2, 4, wraps=wraps) for wraps in (True, False, True)]
+    assert lives == [ALL[:4], ALL[4:8], ALL[8:12]]
+
+
+class UsedUp(Stream):
+    """Each of its batches can be read only once."""
+
+    def __init__(self):
+        super().__init__(iter(ROWS))
+
+
+@pytest.mark.parametrize("options", [OPTIONS, {}], ids=["with a length", "without"])
+def test_lightning_loses_no_batch_that_it_fetches_before_the_node_joins(options):
+    assert lightning(UsedUp(), 2, options=options) == ALL
+
+
+def test_a_script_still_finds_its_stream_in_lightning_and_a_tuner_reads_it():
+    class Tuned(Noting):
+        lr = 0.01
+
+        def on_train_start(self):
+            found.append(self.trainer.train_dataloader.dataset)
+
+    found = []
+    finder = L.pytorch.callbacks.LearningRateFinder(num_training_steps=3, update_attr=False)
+    callbacks = [test_lightning.GradientMailCallback(RUN, **OPTIONS), finder]
+    trainer = L.Trainer(callbacks=callbacks, max_steps=60, **QUIET)
+    trainer.fit(model := Tuned(None), DataLoader(stream := Stream(ROWS), 2))
+    assert found[-1] is stream
+    assert (model.read[:2], model.read[-60:]) == (ALL[:2], ALL)
+    assert "process_dataloader" not in vars(trainer.strategy)
+
+
+def test_a_stream_with_a_state_resumes_in_lightning():
+    stateful = pytest.importorskip("torchdata.stateful_dataloader")
+
+    def fit(steps, checkpoint):
+        callback = test_lightning.GradientMailCallback(RUN, **OPTIONS)
+        trainer = L.Trainer(callbacks=[callback], max_steps=steps, **QUIET)
+        trainer.fit(
+            model := Noting(None), stateful.StatefulDataLoader(files(), 2), ckpt_path=checkpoint
+        )
+        trainer.save_checkpoint("last.ckpt")
+        return model.read
+
+    assert fit(10, None) == ALL[:20]
+    assert fit(15, "last.ckpt")[0] >= 20
 
 
 @pytest.mark.parametrize("cut", [lambda x: x.skip(30), lambda x: split_dataset_by_node(x, 0, 2)])
@@ -185,6 +228,16 @@ def test_the_repeats_of_grpo_stay_together():
         assert (chunk[:6], chunk[::2]) == (chunk[6:], chunk[1::2])
 
 
+def test_nodes_share_the_prompts_of_grpo_whatever_their_accumulation():
+    def loader(repeats):
+        return DataLoader(ALL, 6, sampler=RepeatSampler(ALL, 2, 3, repeat_count=repeats, seed=0))
+
+    read = life(RUN, loader(1), 27, every=9)
+    read += life(RUN, loader(2), 10, every=10)
+    later = life(RUN, loader(1), 8, every=8)
+    assert set(read[120:] + later) == set(ALL)
+
+
 def test_examples_stay_grouped_by_length():
     def loader():
         return DataLoader(ALL, 3, sampler=LengthGroupedSampler(3, lengths=ALL))
@@ -196,8 +249,9 @@ def test_examples_stay_grouped_by_length():
 
 
 @pytest.mark.parametrize("kind", TRAINERS_LOADERS)
-def test_the_cursor_of_a_sampler_that_was_imitated_goes_on(kind, tmp_path):
-    check_goes_on(GOLDEN / "version-0.5.0" / "dealing", kind, tmp_path)
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
+def test_the_cursor_of_a_trainers_sampler_goes_on(release, kind, tmp_path):
+    check_goes_on(GOLDEN / f"version-{release}" / "dealing", kind, tmp_path)
 
 
 @pytest.mark.parametrize("kind", ["stream", "shuffle", "sampler"])

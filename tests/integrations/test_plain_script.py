@@ -342,3 +342,15 @@ def test_the_ranks_of_a_node_end_their_epochs_together(tmp_path, monkeypatch):
         lightning(node(total_samples=total, fits=2), size=8, max_epochs=12)  # makes no step
         lightning(node(total_samples=total, dies_at=8))
     assert on_ranks(2, late_ranks, tmp_path, cases) == [[[4, 16, 28]] * 2] * 2
+
+
+def test_a_trainer_names_the_weights_of_a_loss_that_are_not_exchanged():
+    events = []
+    script = Script()
+    callback = test_transformers.GradientMailCallback(RUN, callbacks=[events.append])
+    trainer = test_transformers.trainer_with(callback, model=script, data=table(4), max_steps=2)
+    trainer.loss = torch.nn.ModuleDict({"model": script, "classifier": torch.nn.Linear(2, 3)})
+    trainer.optimizer = torch.optim.SGD(trainer.loss.parameters())
+    trainer.train()
+    [event] = kit.of_kind(events, gm.events.ParametersStayLocal)
+    assert event.tensors == ("loss.classifier.weight", "loss.classifier.bias")

@@ -24,6 +24,7 @@ from tests.promises.programs import (
     take_units,
     two_learners,
 )
+from tests.promises.reading import record_reading
 from tests.promises.values import values
 
 from gradientmail.commands import main
@@ -108,6 +109,7 @@ if __name__ == "__main__":
         record_run(program, target / name)
     take_units(target / "queue", "node-0", 3)
     record_dealing(target / "dealing")
+    record_reading(target / "reading")
     record_command(target / "command")
     (target / "training_files.json").write_text(json.dumps(tokens_of_files()) + "\n")
     record_interface(target / "interface.jsonl")

@@ -26,6 +26,8 @@ from gradientmail.exchange.fields import canonical
 
 COMPARED = (8, 64, 512)
 """Nodes compare these batches too. A stream that the model makes begins alike on all of them."""
+FAR_AHEAD = 64
+"""Nodes that begin together pass over fewer batches than this before their first steps."""
 SLOW_SECONDS = 30.0
 """A node says so if passing over takes this long, and again whenever that time has doubled."""
 
@@ -151,7 +153,22 @@ class StreamFeed(Feed):
                     self._arrive(bookmark)
                 yield batch
             if self._has_drifted():
+                self._go_back(bookmark)
                 return
+
+    def _go_back(self, former: Bookmark) -> None:
+        """Begin again, if the stream has followed a loader far ahead that was not its pair.
+
+        That happens in a run of version 0.6.0, which has noted no loader as apart. A loader that
+        leaves with others stays where it is, since they may be unable to begin again.
+        """
+        groups = former.assignments.apart
+        is_single = list(groups.values()).count(groups[former.number]) == 1
+        is_far = self._passes.position - former.used > FAR_AHEAD
+        if is_single and is_far and not isinstance(self.loader, Iterator):
+            self._passes.close()
+            self._passes = Passes(self._begin_pass)
+            self._undo.callback(self._passes.close)
 
     def _arrive(self, bookmark: Bookmark) -> None:
         """The node has come to a batch of its own. What it finds from here on holds for the run."""

@@ -67,7 +67,7 @@ class RateScaled(Event):
     def __str__(self) -> str:
         if self.factor is not None:
             return f"this node multiplies its learning rate by {self.factor:g}, as the run asks"
-        return (
+        return as_user_writes(
             "the nodes share this job's steps. To go as far as one machine, this node multiplies "
             "its learning rate by the square root of their number, up to 3. If you have raised the "
             "rate yourself, undo that, or begin a new run with DiLoCo.auto(rate_factor=1)"

@@ -1,0 +1,48 @@
+"""A program reads its data no worse than it did with any release, and its cursors skip nothing."""
+
+import json
+import random
+import shutil
+
+import pytest
+from tests.promises.interface import GOLDEN
+from tests.promises.reading import BEGUN, PROGRAMS, harm, life, read
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+RECORDED = sorted(GOLDEN.glob("version-*/reading"))
+CHANCE = 0.08
+"""Independent orders repeat a little more or less from seed to seed."""
+
+
+@pytest.fixture(autouse=True)
+def _seeded_nodes(monkeypatch):
+    monkeypatch.setattr("secrets.randbits", random.Random(0).getrandbits)
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_program_reads_no_worse_than_with_any_release(name):
+    today = harm(name, read(PROGRAMS[name]))
+    releases = {path: json.loads((path / "read.json").read_text("utf-8")) for path in RECORDED}
+    before = {
+        path.parent.name: harm(name, one[name]) for path, one in releases.items() if name in one
+    }
+    print(today, before)
+    assert len(before) >= 2
+    for measure, share in today.items():
+        best = min(found[measure] for found in before.values())
+        assert share <= best + (CHANCE if best else 0), measure
+
+
+@pytest.mark.parametrize("name", BEGUN)
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
+def test_a_cursor_goes_on_without_skipping(release, name, tmp_path):
+    begun = GOLDEN / f"version-{release}" / "reading" / name.replace(" ", "-")
+    run = shutil.copytree(begun / "run", tmp_path / "run")
+    rows = json.loads((begun / "first.json").read_text("utf-8"))["rows"]
+    rows += life(PROGRAMS[name], run, 20)["rows"] + life(PROGRAMS[name], run, 70)["rows"]
+    if name == "mixture":
+        assert set(range(300)) <= set(rows)
+    else:  # the second pass ends in the order in which it began, and the third has a new one
+        second, third = rows[240:480], rows[480:]
+        assert sorted(second) == sorted(third) == list(range(240))
+        assert second != third
