@@ -79,7 +79,7 @@ def lightning(data, size, most=None, workers=0, wraps=False, options=OPTIONS, **
     loader = DataLoader(
         data, size, shuffle=data is ROWS, num_workers=workers, persistent_workers=workers > 0
     )
-    trainer = L.Trainer(callbacks=[callback], max_steps=60, **QUIET | arguments)
+    trainer = L.Trainer(callbacks=[callback], **QUIET | {"max_steps": 60} | arguments)
     with suppress(ZeroDivisionError):
         trainer.fit(model, callback.stream(loader) if wraps and data is not ROWS else loader)
     return model.read
@@ -151,8 +151,8 @@ def test_a_late_node_of_lightning_reloads_the_loader_of_the_runs_epoch():
 
 
 def test_lightning_deals_a_stream_with_or_without_its_wrapper():
-    lives = [lightning(Stream(ROWS), 2, 4, wraps=wraps) for wraps in (True, False, True)]
-    assert lives == [ALL[:4], ALL[4:8], ALL[8:12]]
+    lives = [lightning(Stream(ROWS), 2, wraps=wraps, max_steps=10) for wraps in (True, False, True)]
+    assert lives == [ALL[:20], ALL[20:40], ALL[40:]]
 
 
 class UsedUp(Stream):
@@ -164,7 +164,7 @@ class UsedUp(Stream):
 
 @pytest.mark.parametrize("options", [OPTIONS, {}], ids=["with a length", "without"])
 def test_lightning_loses_no_batch_that_it_fetches_before_the_node_joins(options):
-    assert lightning(UsedUp(), 2, options=options) == ALL
+    assert lightning(UsedUp(), 2, options=options, max_steps=30) == ALL
 
 
 def test_a_script_still_finds_its_stream_in_lightning_and_a_tuner_reads_it():
@@ -232,10 +232,9 @@ def test_nodes_share_the_prompts_of_grpo_whatever_their_accumulation():
     def loader(repeats):
         return DataLoader(ALL, 6, sampler=RepeatSampler(ALL, 2, 3, repeat_count=repeats, seed=0))
 
-    read = life(RUN, loader(1), 27, every=9)
-    read += life(RUN, loader(2), 10, every=10)
-    later = life(RUN, loader(1), 8, every=8)
-    assert set(read[120:] + later) == set(ALL)
+    lives = ((1, 27), (2, 10), (1, 8))  # the second node begins in the second pass
+    read = [row for repeats, steps in lives for row in life(RUN, loader(repeats), steps, every=1)]
+    assert sorted(Counter(read[120:]).values()) == [2] * 45 + [4] * 15
 
 
 def test_examples_stay_grouped_by_length():

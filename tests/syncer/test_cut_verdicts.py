@@ -6,14 +6,20 @@ from typing import NamedTuple
 
 import numpy as np
 import pytest
+from tests.algorithm.tensors import take
 from tests.session.models import Keeping
 from tests.sizes import full_size
 from tests.syncer.worlds import World
 
 import gradientmail as gm
+from gradientmail.algorithm.merge import Merge
+from gradientmail.algorithm.precision import Encoded
+from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend import NumpyBackend
 from gradientmail.clock import at_once
 from gradientmail.exchange.records import RoundRecord
+from gradientmail.schema import TensorSpec
+from gradientmail.slices import slice_of
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import train_together
 from gradientmail.verification import verify
@@ -110,11 +116,24 @@ def test_a_sick_node_is_left_out_and_no_other(nodes, own_rows, dense, sick_from)
     assert cut.loss == pytest.approx(uncut.loss, rel=0.1)
 
 
-def test_a_clipped_slice_moves_the_commit_no_further_than_a_healthy_one():
-    case = {"cut": True, "nodes": 2, "own_rows": False, "dense": 1, "steps": 8}
-    sick = train(0, sick_from=0, **case)
-    assert 0 < max(sick.scales("n1")) < 0.1
-    assert sick.loss == pytest.approx(train(0, **case).loss, rel=0.05)
+@pytest.mark.parametrize("rms", [False, True])
+def test_a_clipped_slice_counts_like_a_delta_that_was_that_short(rms):
+    backend = NumpyBackend()
+    spec = slice_of(TensorSpec("table", "F32", (8, 4)), 0, 2)
+
+    def merged(size, scale):
+        deltas = []
+        for row, (length, factor) in enumerate([(1.0, 1.0), (size, scale)]):
+            values = np.zeros(spec.shape, np.float32)
+            values[row] = length
+            tensors = Encoded(lambda _, values=values: memoryview(values.tobytes()), None)
+            deltas.append(Delta(tensors, tensors.squares(backend, [spec]), 1.0, factor))
+        found = []
+        merge = Merge(gm.Rda(), deltas, backend, take, (), theta={}, rms=rms)
+        merge.run([spec], lambda _, terms: found.extend(factor * array for factor, array in terms))
+        return sum(found)
+
+    assert merged(100.0, scale=0.01) == pytest.approx(np.full(spec.shape, 0.5**0.5))
 
 
 @pytest.mark.parametrize("tampered", [False, True])
