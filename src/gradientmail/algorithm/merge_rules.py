@@ -27,8 +27,7 @@ EPSILON = 1e-12
 SHORT_DELTA = 0.002
 """A tensor's delta is short below this share of the tensor's norm, times the root of its steps.
 
-That tells fine-tuning from training anew. A flat spectrum shortens the strongest
-directions, and so slows nodes whose steps are small already.
+A flat spectrum shortens the strongest directions, and so slows nodes whose steps are small already.
 """
 EARLY_COMMITS = 60
 """After so many commits of a fragment, short deltas are flattened too. By then the momentum is
@@ -76,8 +75,8 @@ class Spectral:
     """Radial-directional averaging of all tensors, then a flatter spectrum for each matrix.
 
     No singular value is multiplied by more than the number of contributions. A round of one is left
-    as it is. In the first 60 periods, so is a matrix that hardly moves, as in fine-tuning. Needs
-    NumPy or PyTorch.
+    as it is. In the first 60 periods, so is a matrix that hardly moves. It suits new models, and
+    slows fine-tuning. Needs NumPy or PyTorch.
     """
 
     kind = "spectral"

@@ -197,19 +197,20 @@ class Session:
         """Yield this node's batches of ``loader``, epoch after epoch, until it is ``stopping``.
 
         Nodes that have the same data share it, so that an epoch reads each example once. A node
-        that joins or restarts goes on where the commits are. Two loaders that have one order
-        keep one order, so you may zip their batches. The global generators of Python, NumPy and
-        PyTorch are shifted by ``seed``. In a group, all ranks call it.
+        that joins or restarts goes on where the commits are. Two loaders that have one order keep
+        it while you draw them one for one, so you may zip their batches. The global generators of
+        Python, NumPy and PyTorch are shifted by ``seed``. In a group, all ranks call it.
 
         Args:
             loader: a ``DataLoader``, a sequence of batches, or any other iterable of batches.
             deal: True recognizes the same data by some of its examples. Where that fails, pass a
-                name: nodes share the data that they name alike. False reads all of the loader.
+                name: nodes share the data that they name alike, and a named stream gets the same
+                global seeds on all of them. False reads all of the loader.
             reshuffle: whether a stream gets ``set_epoch`` before each pass. By default it does,
                 unless it offers ``take`` and ``skip``, whose split another epoch would change.
 
         Raises:
-            ValueError: the loader is empty, or cannot start again.
+            ValueError: the loader is empty, cannot start again, or cannot stay another's pair.
             SessionClosed: the session has been closed.
 
         """
