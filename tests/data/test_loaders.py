@@ -20,7 +20,6 @@ import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.data import drawn, streams
 from gradientmail.events import DataDiffers, SameBatches, TaskFailed
-from gradientmail.launch import VARIABLE
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.testing.faults import FaultyMailbox
 
@@ -300,23 +299,15 @@ def test_a_stream_that_only_begins_alike_is_not_replayed():
     assert [event.kind for event in events.of(DataDiffers)] == ["later"]
 
 
-@pytest.mark.parametrize(
-    ("is_launched", "named"), [(False, 'deal="name"'), (True, "--deal NAME")], ids=["code", "run"]
-)
-def test_a_stream_that_shuffles_by_global_seeds_is_told_what_shares_it(
-    is_launched, named, caplog, monkeypatch
-):
+def test_a_stream_that_shuffles_by_global_seeds_is_told_what_shares_it(caplog):
     def read(store, deal):
         loaders = (parts.Recipe(order="stream by global seed", length=60).build()[0] for _ in "ab")
         return [row for loader in loaders for row in life(store, Tensors(loader), 7, deal)]
 
-    if is_launched:
-        monkeypatch.setenv(VARIABLE, "a folder")
     assert len(set(read(gm.MemoryMailbox(), "name"))) == 56
-    assert named not in caplog.text
+    assert "deal=" not in caplog.text
     assert len(set(read(gm.MemoryMailbox(), True))) < 56
-    assert named in caplog.text
-    assert ("deal=" in caplog.text) != is_launched
+    assert 'deal="name"' in caplog.text
 
 
 @pytest.mark.parametrize(("reshuffle", "epochs"), [(None, []), (False, []), (True, [0, 1])])

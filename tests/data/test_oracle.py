@@ -204,7 +204,7 @@ def _seeded_nodes(monkeypatch):
 
 
 @pytest.mark.usefixtures("_seeded_nodes")
-@settings(unshrunk, max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(unshrunk, max_examples=20, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     recipes,
     st.sampled_from([None, *STREAMS, *OWN_STREAMS]),

@@ -15,9 +15,11 @@ import pytorch_lightning
 import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
+from tests.data.test_loaders import Stream
 from tests.docs.pages import snippets
 from tests.integrations import kit
 from tests.integrations.modules import QUIET, Module, Steps
+from tests.integrations.test_data import Noting
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
@@ -73,6 +75,7 @@ def launch(monkeypatch, tmp_path_factory):
         assert main(["run", kit.RUN, *flags, "--", "true"]) == 0
         return LaunchFolder.inherited()
 
+    monkeypatch.setattr("gradientmail.events.spelling._in_use", {})
     monkeypatch.setattr("gradientmail.launch.supervisor.supervise", adopt_this_process)
     return launch
 
@@ -187,3 +190,17 @@ def test_a_recipe_trains_without_its_tool(heading):
             threads.submit(names["train_func"], {"node": "a"}).result()
     assert not kit.same(kit.weights(model), kit.weights(kit.language_model()))
     assert kit.same(kit.weights(model), kit.commit(kit.language_model()))
+
+
+def test_a_stream_of_lightning_is_dealt_and_advice_names_flags(launch, caplog):
+    def fit(rows):
+        launch("--total-samples", "1000")
+        trainer = lightning.Trainer(max_steps=5, **QUIET)
+        trainer.fit(model := Noting(None), DataLoader(Stream(rows), 2))
+        return model.read
+
+    rows = [{"row": row} for row in range(60)]
+    assert fit(rows) + fit(rows) == list(range(20))
+    fit(rows[::-1])
+    assert "--deal NAME" in caplog.text
+    assert "deal=" not in caplog.text

@@ -27,7 +27,7 @@ class OptimizerWatch:
         self.is_waiting = True
         self._names = names
         self._announce = announce
-        if "torch" in sys.modules:
+        if "torch.optim.optimizer" in sys.modules:
             _install_hook()
             _watches.append(weakref.ref(self, _watches.remove))
 

@@ -1,9 +1,5 @@
 """Advice names an option in Python, or as a flag if the program runs below ``gradientmail run``."""
 
-import os
-
-LAUNCH_VARIABLE = "GRADIENTMAIL_LAUNCH"
-"""``gradientmail run`` sets it for its command."""
 FLAGS = {
     'deal="name"': "--deal NAME",
     "deal=False": "--no-deal",
@@ -12,9 +8,16 @@ FLAGS = {
 }
 
 
+_in_use: dict[str, str] = {}
+
+
+def use_flags() -> None:
+    """Name flags from now on: this process has its options from the command line."""
+    _in_use.update(FLAGS)
+
+
 def as_user_writes(advice: str) -> str:
-    """Return ``advice``, with flags in the place of arguments if the user has no code for those."""
-    if LAUNCH_VARIABLE in os.environ:
-        for argument, flag in FLAGS.items():
-            advice = advice.replace(argument, flag)
+    """Return ``advice``, with flags in the place of arguments after ``use_flags``."""
+    for argument, flag in _in_use.items():
+        advice = advice.replace(argument, flag)
     return advice

@@ -4,7 +4,5 @@
 finds the callback by its ``entry_points``, and transformers by the import hook in ``startup``.
 """
 
-from gradientmail.events.spelling import LAUNCH_VARIABLE
-
-VARIABLE = LAUNCH_VARIABLE
+VARIABLE = "GRADIENTMAIL_LAUNCH"
 """The environment variable that holds the path of the temporary folder."""

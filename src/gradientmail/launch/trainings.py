@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from gradientmail.errors import GradientMailError
 from gradientmail.events.reporting import logger
+from gradientmail.events.spelling import use_flags
 from gradientmail.launch.folder import LaunchFolder
 from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key
@@ -15,6 +16,7 @@ from gradientmail.mailbox.urls import open_with_key
 
 def make_callback[T](callback_class: Callable[..., T]) -> T:
     """Make a framework's ``GradientMailCallback`` as the command line has asked."""
+    use_flags()
     arguments = LaunchFolder.inherited().read_arguments()
     customer_key = os.environ.get(KEY_VARIABLE)
     if customer_key:
