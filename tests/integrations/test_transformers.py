@@ -327,50 +327,25 @@ def test_trainers_of_trl(kind, steps):
     assert {samples for samples, _ in steps} == {4 * per_row}
 
 
-@pytest.mark.parametrize(
-    ("trainer", "algorithm", "exists", "kind"),
-    [
-        ("DPO", None, False, "rda"),
-        ("DPO", gm.DiLoCo.auto(merge=gm.Spectral()), False, "spectral"),
-        ("DPO", None, True, "spectral"),
-        ("SFT", None, False, "spectral"),
-    ],
-    ids=["new", "chosen", "joined", "supervised"],
-)
-def test_trl_merges_rewards_by_rda_if_the_choice_is_open(trainer, algorithm, exists, kind):
+@pytest.mark.parametrize("trainer", ["SFT", "DPO"])
+@pytest.mark.parametrize(("adapts", "kind"), [(True, "rda"), (False, "spectral")])
+def test_the_model_decides_the_merge_whatever_the_trainer(trainer, adapts, kind):
     import trl
+    from peft import LoraConfig
 
-    class Own(getattr(trl, f"{trainer}Trainer")):
-        pass
-
-    row, more = {
-        "SFT": ({"text": "a b c d"}, {}),
-        "DPO": ({"prompt": "a", "chosen": " b", "rejected": " c"}, {"ref_model": language_model()}),
-    }[trainer]
-    if exists:
-        trainer_with(GradientMailCallback(RUN, count="samples")).train()
-    Own(
+    row = (
+        {"text": "a b c"} if trainer == "SFT" else {"prompt": "a", "chosen": " b", "rejected": " c"}
+    )
+    more = {"ref_model": language_model()} if trainer == "DPO" else {}
+    getattr(trl, f"{trainer}Trainer")(
         language_model(),
-        **more,
+        **{"peft_config": LoraConfig(r=2, task_type="CAUSAL_LM")} if adapts else more,
         args=getattr(trl, f"{trainer}Config")(**ARGUMENTS),
         train_dataset=Dataset.from_list([row] * 8),
         processing_class=kit.tokenizer(),
-        callbacks=[GradientMailCallback(RUN, algorithm=algorithm)],
+        callbacks=[GradientMailCallback(RUN)],
     ).train()
     assert json.loads(Path(RUN, "manifest.json").read_bytes())["algorithm"]["merge"]["kind"] == kind
-
-
-def test_a_copy_of_the_supervised_trainer_gets_the_same_merge():
-    import trl
-
-    class Copy(Trainer):
-        __module__ = "trl.copy"
-
-    callbacks = [GradientMailCallback(RUN)]
-    arguments = trl.SFTConfig(**ARGUMENTS)
-    Copy(language_model(), arguments, train_dataset=rows(6), callbacks=callbacks).train()
-    with gm.Session(language_model(), RUN) as session:
-        assert session.algorithm.merge == gm.Spectral()
 
 
 def test_an_old_accelerate_whose_eval_needs_a_schedule_free_optimizer(monkeypatch):
