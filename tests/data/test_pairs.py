@@ -1,6 +1,8 @@
 """Loaders side by side: pairs stay pairs or raise, and others keep places of their own."""
 
 import itertools
+import queue
+import threading
 from contextlib import nullcontext
 
 import pytest
@@ -35,10 +37,12 @@ def sums(session, *loaders, deal=True):
 
 @pytest.mark.parametrize("deal", [True, False])
 @pytest.mark.parametrize("kinds", list(itertools.product(IN_ORDER, repeat=2)), ids="-".join)
-def test_loaders_of_two_kinds_stay_pairs_or_raise_before_a_wrong_batch(kinds, deal):
+def test_loaders_of_two_kinds_stay_pairs_or_raise(kinds, deal):
     first, second = kinds
     if deal:
         raises = kinds == ("list", "stream") or kinds.count("restoring") == 1
+        if {*kinds} == {"restoring", "stream"}:
+            return  # they are taken to be unrelated: see the next test
     else:
         raises = first == "list" != second
     store = gm.MemoryMailbox()
@@ -49,7 +53,20 @@ def test_loaders_of_two_kinds_stay_pairs_or_raise_before_a_wrong_batch(kinds, de
         pairs = sums(session, IN_ORDER[first](ALL), IN_ORDER[second](NEGATED), deal=deal)
         for _ in range(32):
             read += train(session, pairs, 1)
-    assert read == ([] if raises else [0] * 64)
+    if not raises:
+        assert read == [0] * 64
+    else:  # without a length, only the second step shows that a stream is drawn one for one
+        assert len(read) == (2 if second == "stream" else 0)
+
+
+def test_a_stream_is_dealt_beside_a_loader_that_restores_itself():
+    def read(store):
+        with node(store) as session:
+            loops = (session.batches(IN_ORDER[kind](ALL)) for kind in ("restoring", "stream"))
+            return train(session, (batch for _, batch in zip(*loops, strict=False)), 4)
+
+    store = gm.MemoryMailbox()
+    assert read(store) + read(store) == ALL[:16]
 
 
 @pytest.mark.parametrize(
@@ -71,12 +88,16 @@ def test_a_restart_with_another_batch_size_mispairs_nothing(kinds):
         restart(4, 4)
 
 
-def test_a_list_before_a_stream_may_be_mixed_in_another_ratio():
+@pytest.mark.parametrize("ratio", [(2, 1), (1, 4), (2, 3)])
+def test_a_list_before_a_stream_may_be_mixed_in_another_ratio(ratio):
+    read = []
     with node(gm.MemoryMailbox()) as session:
-        many = session.batches(IN_ORDER["list"](ALL))
-        few = session.batches(IN_ORDER["stream"](ALL))
-        steps = ([next(many), next(many), next(few)][-1] for _ in range(5))
-        assert train(session, steps, 5) == ALL[:10]
+        listed, streamed = (session.batches(IN_ORDER[kind](ALL)) for kind in ("list", "stream"))
+        for _ in range(5):
+            list(itertools.islice(listed, ratio[0]))
+            read += torch.cat(list(itertools.islice(streamed, ratio[1]))).tolist()
+            session.step(samples=1)
+    assert read == ALL[: 10 * ratio[1]]
 
 
 def test_a_stream_that_begins_a_step_later_keeps_a_place_of_its_own():
@@ -113,6 +134,31 @@ def test_a_pair_stays_one_if_one_loader_is_read_ahead(ahead, early):
             ]
             loops[early] = ahead(loops[early])
             assert not any(train(session, map(torch.add, *loops), 14))
+
+
+def in_a_thread(batches):
+    """Its thread draws one more batch than the loop in each step, as while it fills a queue."""
+    waiting = queue.SimpleQueue()
+    while True:
+        thread = threading.Thread(target=lambda: [waiting.put(next(batches)) for _ in range(2)])
+        thread.start()
+        thread.join()
+        yield waiting.get()
+
+
+@pytest.mark.parametrize(
+    "wrappers",
+    [(iter, in_a_thread), (lambda batches: prefetched(batches, 3), in_fours)],
+    ids=["thread", "bursts"],
+)
+def test_a_pair_stays_one_if_its_lead_varies(wrappers):
+    store = gm.MemoryMailbox()
+    life(store, IN_ORDER["loader"](ALL), 7)
+    life(store, IN_ORDER["loader"](NEGATED), 20)  # a cursor of its own would be elsewhere
+    with node(store) as session:
+        loops = (session.batches(IN_ORDER["loader"](rows)) for rows in (ALL, NEGATED))
+        pairs = map(torch.add, *(wrap(loop) for wrap, loop in zip(wrappers, loops, strict=True)))
+        assert not any(train(session, pairs, 20))
 
 
 def mixture(store, ratio, steps=6, **options):

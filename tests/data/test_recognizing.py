@@ -85,6 +85,24 @@ def test_a_stream_that_differs_only_in_its_floats_is_shared_with_a_warning():
     assert second_node(gm.MemoryMailbox(), *streams) == ([4, 5], [("floats", "x")])
 
 
+def masking(rows):
+    return {"row": torch.tensor(rows), "tokens": torch.randint(10**6, (len(rows), 99))}
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("workers", [0, 1, 2])
+def test_a_stream_is_shared_whatever_its_collator_draws(workers):
+    def read(rows):
+        loader = DataLoader(Stream(rows), 4, collate_fn=masking, num_workers=workers)
+        return life(store, loader, 2, callbacks=[events])
+
+    store = gm.MemoryMailbox()
+    events = Events()
+    assert set(read(ALL)).isdisjoint(read(ALL))
+    assert not events.of(DataDiffers)
+    assert read(ALL[::-1])[0] == 59
+
+
 def test_a_fork_still_recognizes_the_data(tmp_path):
     life(tmp_path / "old", DataLoader(table(), 2), 2)
     assert main(["fork", str(tmp_path / "old"), str(tmp_path / "new")]) == 0

@@ -173,6 +173,7 @@ def test_a_script_still_finds_its_stream_in_lightning_and_a_tuner_reads_it():
 
         def on_train_start(self):
             found.append(self.trainer.train_dataloader.dataset)
+            assert len(list(self.trainer.train_dataloader)) == 30  # as to count the classes
 
     found = []
     finder = L.pytorch.callbacks.LearningRateFinder(num_training_steps=3, update_attr=False)

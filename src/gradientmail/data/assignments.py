@@ -2,8 +2,10 @@
 
 import itertools
 import math
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from gradientmail.data.grant_queue import GrantQueue, PositionRange
@@ -20,6 +22,24 @@ class Assignment(NamedTuple):
     """The granted positions that it uses up."""
 
 
+class Steps(NamedTuple):
+    """A node's training loop."""
+
+    count: Callable[[], int]
+    thread: int
+
+
+@dataclass(slots=True)
+class Rival:
+    """Another loader of the same order, which this one cannot follow."""
+
+    assignments: "Assignments"
+    error: str
+    has_one_length: bool
+    was_level: bool = False
+    """Whether both were drawn equally often in their first step."""
+
+
 class Assignments:
     """What one loader and its pairs read. They may do so far ahead of the steps."""
 
@@ -29,9 +49,9 @@ class Assignments:
         grant_queue: GrantQueue | None,
         more: Iterator[Assignment],
         pairing: Pairing,
-        steps: Callable[[], int],
+        steps: Steps,
     ) -> None:
-        """``steps`` counts the node's steps. Only the first rank has a ``grant_queue``."""
+        """Only the first rank has a ``grant_queue``."""
         self.cursor = cursor
         self.grant_queue = grant_queue
         self.pairing = pairing
@@ -45,17 +65,22 @@ class Assignments:
         self.groups: dict[int, Assignments] = {}
         """What each of those groups reads instead."""
         self._more = more
-        self._steps = steps
-        self._first_step = steps()
-        self._sorted_at = self._first_step
+        self.steps = steps
+        self._first_step = steps.count()
+        self._sorted_at = 0
         self._kept = deque[Assignment]()
         self._first_kept = 0
         self._granted_ahead = 0
 
     @property
+    def age(self) -> int:
+        """The node's steps since the first loader began."""
+        return self.steps.count() - self._first_step
+
+    @property
     def is_in_first_step(self) -> bool:
         """Whether a loader that begins now serves the same first step."""
-        return bool(self.bookmarks) and self._steps() == self._first_step
+        return bool(self.bookmarks) and self.age == 0
 
     def at(self, index: int) -> Assignment:
         """The node's batch number ``index``. It may wait for a grant."""
@@ -77,15 +102,17 @@ class Assignments:
 
     def sort_out(self) -> None:
         """Before the first draw of each step, close the bookmarks that have drifted away."""
-        if self._sorted_at == self._steps():
+        last_step = self._sorted_at
+        self._sorted_at = self.age
+        if last_step == self._sorted_at:
             return
-        self._sorted_at = self._steps()
         groups: dict[int, int] = {}  # loaders that leave with equal counts may be pairs still
         for bookmark in self.bookmarks.copy():
             lead = abs(bookmark.used - self.first.used)
+            is_in_step = bookmark.drawn_in_step == self.first.drawn_in_step == last_step
             if bookmark.first_lead is None:
                 bookmark.first_lead = lead
-            elif has_drifted(lead, bookmark.first_lead):
+            elif has_drifted(lead, bookmark.first_lead, is_in_step=is_in_step):
                 self.apart[bookmark.number] = groups.setdefault(bookmark.used, bookmark.number)
                 bookmark.close()
         if groups and self.grant_queue is not None and self.first.is_open:
@@ -102,8 +129,9 @@ class Bookmark:
         self.used = 0
         self.first_lead: int | None = None
         """How many batches it was from the first loader after their first step."""
-        self.rivals: list[tuple[Assignments, str]] = []
-        """Other loaders of this order that it cannot follow, each with the error that says so."""
+        self.drawn_in_step: int | None = None
+        """The ``age`` of the assignments at its last draw; None if another thread has drawn."""
+        self.rivals: list[Rival] = []
         self._drawn = 0
         assignments.bookmarks.append(self)
 
@@ -122,15 +150,22 @@ class Bookmark:
     def advance(self) -> None:
         """Note that the next step trains on the next batch, if the loader has drawn one.
 
-        Raises ``ValueError`` if that batch would be the wrong partner for one of a rival.
+        Raises ``ValueError`` if it turns out to be drawn one for one with a rival.
         """
+        assignments = self.assignments
         if self.used < self._drawn:
             self.used += 1
-            if self is self.assignments.first:
-                self.assignments.use(self.used - 1)
-        for rival, error in self.rivals:
-            if rival.is_in_first_step and rival.first.used == self.used:
-                raise ValueError(error)
+            is_training_thread = threading.get_ident() == assignments.steps.thread
+            self.drawn_in_step = assignments.age if is_training_thread else None
+            if self is assignments.first:
+                assignments.use(self.used - 1)
+        self.rivals = [rival for rival in self.rivals if rival.assignments.age < 2]
+        for rival in self.rivals:
+            is_level = rival.assignments.first.used == self.used
+            if rival.assignments.age == 0 and not rival.has_one_length:
+                rival.was_level = is_level  # a mixture may draw more in this step
+            elif is_level and (rival.has_one_length or rival.was_level):
+                raise ValueError(rival.error)
 
     def close(self) -> None:
         """Leave. The last loader to do so gives the unused positions back."""

@@ -5,6 +5,7 @@ same data under two cursors may be read in the same order twice.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from gradientmail.exchange.catalog import CatalogEntry, DataDescription, Difference, FieldDigest
 
@@ -58,6 +59,9 @@ def _examples_agree(ours: DataDescription, theirs: DataDescription) -> bool:
 
 def _compared(ours: DataDescription, theirs: DataDescription) -> dict[FieldDigest, bool]:
     """For each field of ``ours`` that ``theirs`` has too, whether the two agree."""
+    if ours.uncollated and theirs.uncollated:
+        ours = replace(ours, fields=ours.uncollated)
+        theirs = replace(theirs, fields=theirs.uncollated)
     their_hashes = {field.name: field.hashes for field in theirs.fields}
     compared = dict[FieldDigest, bool]()
     for field in ours.fields:

@@ -11,6 +11,8 @@ from gradientmail.events.spelling import as_user_writes
 
 BY_NUMBER = "by number"
 """The order of loaders that make their own batches, and are only dealt the numbers of those."""
+READ_AHEAD = 256
+"""A thread, or a loop that draws in bursts, may be so many batches ahead of its pair."""
 
 _CAUSES = {
     "shuffled": "the first is a list of batches, which is shuffled, and the other can only be read "
@@ -48,9 +50,16 @@ def have_one_order(first: Pairing, later: Pairing) -> bool:
     """Whether the two loaders would give matching batches on one machine."""
     if first.order is None or (first.order, first.is_dealt) != (later.order, later.is_dealt):
         return False
+    if first.restores_itself != later.restores_itself:  # alone, they would part at each restart
+        return have_one_length(first, later)
     if first.generator is not None and first.generator is later.generator:
         return False
     return first.batches == later.batches or None in (first.batches, later.batches)
+
+
+def have_one_length(first: Pairing, later: Pairing) -> bool:
+    """Whether both lengths are known and equal, which unrelated loaders' hardly ever are."""
+    return first.batches is not None and first.batches == later.batches
 
 
 def obstacle(first: Pairing, later: Pairing) -> str:
@@ -62,16 +71,16 @@ def obstacle(first: Pairing, later: Pairing) -> str:
     elif first.is_recut and first.shape != later.shape:
         cause = "recut"
     else:
-        return ""
-    return as_user_writes(
-        f"two loaders are drawn one for one, but their batches would not match: {_CAUSES[cause]}"
-    )
+        cause = ""
+    error = "two loaders are drawn one for one, but their batches would not match"
+    return as_user_writes(f"{error}: {_CAUSES[cause]}") if cause else ""
 
 
-def has_drifted(lead: int, first_lead: int) -> bool:
+def has_drifted(lead: int, first_lead: int, *, is_in_step: bool) -> bool:
     """Whether a loader that is ``lead`` batches from the first one is no longer its pair.
 
-    Pairs may keep the lead that they had after their first step, since one may be prefetched. One
-    more batch is allowed for a thread that is between their two draws.
+    Pairs may keep the lead that they had after their first step, since one may be prefetched. The
+    counts say more only if they are ``is_in_step``: the training thread has drawn from both loaders
+    in the last step. Otherwise one may be between two bursts, or filling a queue.
     """
-    return lead > first_lead + 1
+    return lead > first_lead + (1 if is_in_step else READ_AHEAD)

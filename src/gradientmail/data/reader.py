@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from gradientmail.data.assignments import Assignment, Assignments, Bookmark
+from gradientmail.data.assignments import Assignment, Assignments, Bookmark, Rival, Steps
 from gradientmail.data.dealer import Dealer
 from gradientmail.data.generators import SEEDS, global_generators
 from gradientmail.data.grant_queue import GrantQueue, PositionRange, Source
-from gradientmail.data.pairs import Pairing, have_one_order, obstacle
+from gradientmail.data.pairs import Pairing, have_one_length, have_one_order, obstacle
 from gradientmail.data.recognizing import CursorQuery, FoundCursor
 from gradientmail.errors import SessionClosed
 from gradientmail.runtime.open_sessions import Board
@@ -29,8 +29,7 @@ class Reader:
     board: Board | None
     seed: int
     samples_seen: int
-    steps: Callable[[], int]
-    """Counts the node's steps."""
+    steps: Steps
     has_run_ended: Callable[[], bool]
     neighbors: list[Assignments]
     """The assignments that the session's loops have opened."""
@@ -42,7 +41,7 @@ class Reader:
     """How many loaders of this order had begun in the step of the first ``join``."""
     _parted_from: tuple[Assignments, int] | None = None
     """The assignments that this loader is apart from, and its group there."""
-    _rivals: list[tuple[Assignments, str]] = field(default_factory=list)
+    _rivals: list[Rival] = field(default_factory=list)
 
     @property
     def ranks(self) -> int:
@@ -60,7 +59,7 @@ class Reader:
         while candidates:
             other = candidates.pop()
             if error := obstacle(other.pairing, pairing):
-                self._rivals.append((other, error))
+                self._rivals.append(Rival(other, error, have_one_length(other.pairing, pairing)))
                 continue
             other.asked += 1
             self.number = self.number or other.asked

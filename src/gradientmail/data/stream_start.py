@@ -1,5 +1,11 @@
 """Describes a stream by its beginning, which is read only once, and by single later batches."""
 
+import json
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from gradientmail.data import legacy, samplers
@@ -16,6 +22,24 @@ FIRST_EXAMPLES = 16
 def describe_batch(batch: object) -> DataDescription:
     """One batch, in a form that ``matching.is_same_data`` compares."""
     return DataDescription(order="batch", length=0, fields=field_digests([read_example(batch)]))
+
+
+class _NotingFirstBatch:
+    """A ``collate_fn`` that first writes down the examples of batch 0, in whichever process."""
+
+    def __init__(self, collate: Callable[[Any], Any], file: Path) -> None:
+        self._collate = collate
+        self._file = file
+        self._is_first = True
+
+    def __call__(self, batch: Any) -> Any:
+        worker = sys.modules["torch.utils.data"].get_worker_info()
+        if self._is_first and (worker is None or worker.id == 0):
+            rows = batch if isinstance(batch, list) else [batch]
+            with suppress(OSError):  # the batch then describes the stream
+                self._file.write_text(json.dumps(list(map(read_example, rows[:FIRST_EXAMPLES]))))
+        self._is_first = False
+        return self._collate(batch)
 
 
 class StreamShape:
@@ -39,10 +63,11 @@ class StreamShape:
 
     def query(self, passes: Passes, name: str) -> CursorQuery | None:
         """Peek at the beginning of ``passes``, and describe it. None if the stream is empty."""
+        uncollated = list[Example]()
         if self.turns is None:
             examples, digests = self._first_examples(passes)
         else:
-            batch = passes.peek()
+            batch, uncollated = self._first_batch(passes)
             examples = list[Example]() if batch is END else [read_example(batch)]
             digests = [digest(batch)]
         if not examples:
@@ -53,9 +78,26 @@ class StreamShape:
             fields=field_digests(examples),
             name=name,
             batch_size=self.batch_positions,
+            uncollated=field_digests(uncollated),
         )
         legacy_name = digest([name or digests[: legacy.STREAM_EXAMPLES], "stream", self.turns])
         return CursorQuery(data, legacy_name)
+
+    def _first_batch(self, passes: Passes) -> tuple[Any, list[Example]]:
+        """The first batch, and its examples as they were before a collator could mask them."""
+        if not samplers.is_dataloader(self._batcher):
+            return passes.peek(), []
+        collate = self._batcher.collate_fn
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+            file = Path(folder, "examples.json")
+            self._batcher.collate_fn = _NotingFirstBatch(collate, file)
+            try:
+                batch = passes.peek()
+            finally:
+                self._batcher.collate_fn = collate
+            with suppress(OSError, ValueError):  # the loader has not called its ``collate_fn``
+                return batch, json.loads(file.read_text())
+        return batch, []
 
     def _first_examples(self, passes: Passes) -> tuple[list[Example], list[str]]:
         """The first examples and their digests, as they are before the loader batches them."""

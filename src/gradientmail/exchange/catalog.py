@@ -62,6 +62,8 @@ class DataDescription:
     """A digest of the first indices of a sampler that is run, at this batch size and ranks."""
     distinct_draws: _Text = ""
     """If that sampler repeats each list, the ``draws`` that it would have without the repeats."""
+    uncollated: Annotated[tuple[FieldDigest, ...], sequence(annotated(FieldDigest))] = ()
+    """If ``fields`` are those of a stream's first batch: those of the examples in it."""
 
 
 def _is_cursor_name(name: str) -> bool:

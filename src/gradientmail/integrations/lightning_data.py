@@ -38,7 +38,7 @@ class Stream:
         return len(self.loader)
 
     def __getattr__(self, name: str) -> Any:
-        """A script may ask ``trainer.train_dataloader`` for its data set or its batch size."""
+        """Until the node has joined, a script may find this in ``trainer.train_dataloader``."""
         if name.startswith("_"):
             raise AttributeError(name)
         return getattr(self.loader, name)
@@ -99,22 +99,24 @@ def _has_streams(trainer: Any) -> bool:
     return any(isinstance(loader, Stream) for loader in internals.train_loaders(trainer))
 
 
-def _restart(trainer: Any, *, unwraps: bool = False) -> None:
-    """Make new iterators. A resumed loader with a state of its own keeps its place."""
-    loaders = internals.train_loaders(trainer)
-    for loader in loaders:
+def _unwrapped(loaders: list[Any]) -> list[Any]:
+    return [loader.loader if isinstance(loader, Stream) else loader for loader in loaders]
+
+
+def _keep_places(trainer: Any) -> None:
+    """Let a resumed loader with a state of its own keep its place in its next iterator."""
+    for loader in internals.train_loaders(trainer):
         if trainer.global_step and has_state(loader) and not isinstance(loader, Stream):
             loader.load_state_dict(loader.state_dict())
-    if unwraps:
-        own = [loader.loader if isinstance(loader, Stream) else loader for loader in loaders]
-        internals.set_train_loaders(trainer, own)
-    internals.restart_loaders(trainer)
 
 
 def release_streams(trainer: Any) -> None:
     """Let the trainer read its streams whole, in a run that deals nothing."""
     if _has_streams(trainer):
-        _restart(trainer, unwraps=True)
+        own = _unwrapped(internals.train_loaders(trainer))
+        _keep_places(trainer)
+        internals.set_train_loaders(trainer, own, shown=own)
+        internals.restart_loaders(trainer)
 
 
 class Loaders:
@@ -135,13 +137,16 @@ class Loaders:
         if list(map(id, loaders)) != list(map(id, self._loaders)):
             self.close()
             self._loaders = list(loaders)
+            # A hook that iterates the script's loader must take none of the node's batches.
+            internals.set_train_loaders(self._trainer, loaders, shown=_unwrapped(loaders))
             restarts = self._must_restart()
             if restarts:
                 internals.stop_workers(self._trainer)
             self.feeds = [self._open(loader, number) for number, loader in enumerate(loaders)]
             if restarts:
                 self._deal_next_pass()
-                _restart(self._trainer)
+                _keep_places(self._trainer)
+                internals.restart_loaders(self._trainer)
         self._deal_next_pass()
 
     def _must_restart(self) -> bool:

@@ -21,9 +21,11 @@ def train_loaders(trainer: Any) -> list[Any]:
     return trainer.fit_loop._combined_loader.flattened
 
 
-def set_train_loaders(trainer: Any, loaders: list[Any]) -> None:
-    """Replace the loaders that ``train_loaders`` returns."""
-    trainer.fit_loop._combined_loader.flattened = loaders
+def set_train_loaders(trainer: Any, loaders: list[Any], *, shown: list[Any]) -> None:
+    """Let the trainer read ``loaders``, while ``trainer.train_dataloader`` has those ``shown``."""
+    combined = trainer.fit_loop._combined_loader
+    combined.flattened = shown
+    combined._flattened = loaders
 
 
 def stop_workers(trainer: Any) -> None:

@@ -1,5 +1,6 @@
 """The members of a node of several ranks. Each call is a meeting of all ranks."""
 
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -35,6 +36,7 @@ class FollowingMember:
         self.step = rank.step
         self.note = rank.part.note
         self.count_steps: Callable[[], int] = lambda: rank.steps
+        self.thread_id = threading.get_ident()
 
     def join(self) -> Terms:
         """Load the run's newest commits into this rank's part of the model."""
@@ -101,6 +103,7 @@ class LeadingMember:
         self.step = rank.step
         self.note = rank.part.note
         self.count_steps: Callable[[], int] = lambda: rank.steps
+        self.thread_id = threading.get_ident()
         self.identity = self._host.identity
         self.store = self._host.store
 

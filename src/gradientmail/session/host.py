@@ -1,6 +1,7 @@
 """Runs a session's node in this process: starts its loop thread, and stops it again."""
 
 import math
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -86,6 +87,7 @@ class Host:
         self.identity = frozenset({id(request.model)})
         self.store: Mailbox | None = None
         self._is_running = False
+        self.thread_id = threading.get_ident()
         self._has_joined = False
         self._has_resumed = False
         self._has_warned_of_same_batches = False

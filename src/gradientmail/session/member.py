@@ -61,6 +61,8 @@ class Member(Protocol):
     first_batches: FirstBatches
     count_steps: Callable[[], int]
     """Returns a number that grows with each step in this process."""
+    thread_id: int
+    """The thread that has made the session."""
     least_samples: int
     """The fewest samples that a step may have in this process."""
 

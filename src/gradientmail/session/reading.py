@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from weakref import WeakKeyDictionary
 
-from gradientmail.data.assignments import Assignments
+from gradientmail.data.assignments import Assignments, Steps
 from gradientmail.data.contents import example_hashes
 from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.generators import shift_global_seeds
@@ -26,7 +26,7 @@ def open_feed(
         board=member.board,
         seed=outlook.seed,
         samples_seen=outlook.samples_seen,
-        steps=member.count_steps,
+        steps=Steps(member.count_steps, member.thread_id),
         has_run_ended=lambda: _has_run_ended(member),
         neighbors=_neighbors.setdefault(member, []),
         is_trainer=accumulation is not None,
