@@ -37,15 +37,19 @@ def trained():
     return model
 
 
-def adapted(size=0.0):
+def adapted(size=0.0, rank=8):
     model = network().requires_grad_(False)
-    model.down = torch.nn.Parameter(torch.randn(8, 48))
-    model.up = torch.nn.Parameter(size * torch.randn(48, 8))
+    model.down = torch.nn.Parameter(torch.randn(rank, 48))
+    model.up = torch.nn.Parameter(size * torch.randn(48, rank))
     return model
 
 
 def with_moving_average():
     return torch.nn.ModuleList([network(), network().requires_grad_(False)])
+
+
+def with_teacher():
+    return torch.nn.ModuleList([network(), torch.nn.Linear(300, 300).requires_grad_(False)])
 
 
 def with_table_of_sines():
@@ -66,6 +70,8 @@ MODELS = {
     "trained, in NumPy": (lambda: {k: v.numpy() for k, v in trained().state_dict().items()}, True),
     "adapters": (adapted, True),
     "large adapters": (lambda: adapted(size=10.0), True),
+    "adapters of a high rank": (lambda: adapted(rank=24), True),
+    "with a teacher": (with_teacher, False),
     "new": (network, False),
     "orthogonal": (lambda: network(torch.nn.init.orthogonal_), False),
     "positive": (lambda: network(torch.nn.init.uniform_), False),

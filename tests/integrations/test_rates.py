@@ -55,9 +55,28 @@ def test_only_the_trainers_own_length_is_a_shared_job(train, total, expected):
     assert moved(alone) == pytest.approx(moved(train(Script())), rel=1e-3)
 
 
-@pytest.mark.parametrize(("word", "expected"), [("1", 1), ("1.5", 1.5), ("sqrt", "sqrt")])
+@pytest.mark.parametrize(
+    ("word", "expected"), [("1", 1), ("none", 1), ("1.5", 1.5), ("sqrt", "sqrt")]
+)
 def test_the_command_has_a_flag(word, expected, launch):  # noqa: F811
     assert launch("--rate-factor", word).read_arguments()["algorithm"].rate_factor == expected
+
+
+def test_a_wrapper_without_hooks_trains_at_its_own_rate():
+    class Wrapper(torch.optim.Optimizer):
+        def __init__(self, base):
+            self.param_groups = base.param_groups
+            self.state = base.state
+            self.defaults = base.defaults
+            self.step = base.step
+
+    weight = torch.nn.Parameter(torch.zeros(1))
+    weight.grad = torch.ones(1)
+    wrapper = Wrapper(torch.optim.SGD([weight], lr=0.5))
+    with ExitStack() as undo:
+        scale_rates(wrapper, lambda: 2, undo)
+        wrapper.step()
+    assert weight.item() == -0.5
 
 
 def adam_steps(factor, **options):

@@ -1,7 +1,7 @@
 """Tells a fine-tuning from the training of a new model, by the weights that a run starts from.
 
-A run is a *fine-tuning* if most of its model is frozen, as beside adapters, or if its matrices have
-been trained before. The rows of a new matrix are drawn independently, and training correlates them.
+A run is a *fine-tuning* if it trains adapters beside a frozen base, or if its matrices have been
+trained before. The rows of a new matrix are drawn independently, and training correlates them.
 For independent rows of ``n`` elements, ``n·cos²`` has a mean of 1 and a variance of at most 2.
 """
 
@@ -18,6 +18,10 @@ from gradientmail.slices import byte_offset, whole_of, whole_schema
 
 FROZEN = 2
 """Frozen weights must outnumber the trained ones so many times. A moving average only doubles."""
+NARROW = 5
+"""An adapter's matrix is at least so many times as long as wide, or begins as zero."""
+ADAPTERS = 1 / 3
+"""Over this share of the matrices must be such. A new model beside a frozen teacher has few."""
 MATRICES = 24
 ROWS = 48
 COLUMNS = 512
@@ -33,7 +37,7 @@ In published language, speech and image models, more than half are."""
 
 def is_fine_tuning(backend: Backend, arrays: Mapping[TensorSpec, Array], frozen: int) -> bool:
     """Whether a run of these tensors and slices, beside so many ``frozen`` weights, fine-tunes."""
-    if frozen > FROZEN * sum(spec.count for spec in arrays):
+    if frozen > FROZEN * sum(spec.count for spec in arrays) and _are_adapters(backend, arrays):
         return True
     matrices = [spec for spec in whole_schema(arrays) if min(matrix_shape(spec.shape)) >= FEWEST]
     verdicts = list[bool]()
@@ -43,6 +47,17 @@ def is_fine_tuning(backend: Backend, arrays: Mapping[TensorSpec, Array], frozen:
         if len(rows) >= FEWEST:
             verdicts.append(_are_correlated(rows))
     return sum(verdicts) > TRAINED * len(verdicts)
+
+
+def _are_adapters(backend: Backend, arrays: Mapping[TensorSpec, Array]) -> bool:
+    """Whether these are no model of their own. Vectors alone never are."""
+    verdicts = dict[TensorSpec, bool]()
+    for spec, array in arrays.items():
+        whole = whole_of(spec)
+        short, long = sorted(matrix_shape(whole.shape))
+        if short > 1:
+            verdicts[whole] = long >= NARROW * short or backend.sum_of_squares(array) == 0
+    return not verdicts or sum(verdicts.values()) > ADAPTERS * len(verdicts)
 
 
 def _rows(

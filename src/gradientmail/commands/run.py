@@ -100,7 +100,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
 
 def _rate_factor(text: str) -> object:
     _, value = run_option(f"rate_factor={text}")
-    return value
+    return 1 if value in (None, "off") else value
 
 
 async def run(arguments: argparse.Namespace) -> int:

@@ -117,8 +117,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         total_samples: the length of a new run. With ``"trainer"``, the nodes share the steps that
             the creator's ``fit`` would make alone. Without ``batch_size``, a node then joins after
             its first batch, which shows the size.
-        learning_rate: a function from the run's progress, 0 to 1, to the optimizer's rate, which
-            is multiplied by ``Session.rate_factor``. The run must have ``total_samples``.
+        learning_rate: a function from the run's progress, 0 to 1, to the optimizer's rate. The run
+            must have ``total_samples``.
         batch_size: the samples in a batch. Default: what the model's loss metric counts. Pass it
             if you have your own ``train_step``.
         options: passed to ``Session``.
@@ -318,8 +318,7 @@ class GradientMailCallback(keras.callbacks.Callback):
                 'GradientMailCallback(mailbox, total_samples="trainer")'
             )
         if progress >= self._fit.rate_at:
-            rate = float(self._learning_rate(progress))
-            self.model.optimizer.learning_rate = rate * session.rate_factor
+            self.model.optimizer.learning_rate = float(self._learning_rate(progress))
             self._fit.rate_at = progress + RATE_EVERY
 
     # Leaving

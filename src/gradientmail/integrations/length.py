@@ -63,15 +63,21 @@ class TrainerSession(Session):
         options: Mapping[str, Any],
         count: str,
         steps: Steps,
+        *,
         names: Mapping[int, str] | None = None,
+        scales_rate: bool = False,
     ) -> None:
-        """``options`` are those of ``with_total``, and ``count`` is what the user has asked for."""
+        """``options`` are those of ``with_total``, and ``count`` is what the user has asked for.
+
+        ``names`` is as in ``Request``. If the callback ``scales_rate``, it applies ``rate_factor``.
+        """
         self._names = names or {}
         if count == "trainer":
             options = with_plan(options, steps.planned, steps.samples)
-            self._counting = Counting(Unit(count, steps.samples), steps.done * steps.samples)
+            unit = Unit(count, steps.samples)
+            self._counting = Counting(unit, steps.done * steps.samples, scales_rate)
         else:
-            self._counting = Counting(Unit(count) if count else None, shares_steps=False)
+            self._counting = Counting(Unit(count) if count else None, scales_rate=False)
         super().__init__(model, mailbox, **options)
         stored = self._terms.unit
         self.count = stored.count if count and stored and stored.count in UNITS else count

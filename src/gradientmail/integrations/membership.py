@@ -180,7 +180,9 @@ class Membership:
             if isinstance(module, nn.Module)
             for name, parameter in module.named_parameters(prefix)
         }
-        session = TrainerSession(model, self._mailbox, options, self._wanted_unit(), steps, names)
+        session = TrainerSession(
+            model, self._mailbox, options, self._wanted_unit(), steps, names=names, scales_rate=True
+        )
         self.session = session
         self._evaluated = session
         self._model = model

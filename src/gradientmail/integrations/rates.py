@@ -5,7 +5,7 @@ therefore see the script's own, and a scheduler that multiplies the last rate co
 """
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -18,21 +18,14 @@ type Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 def scale_rates(optimizer: Any, factor: Callable[[], float], undo: ExitStack) -> None:
     """Let each step of ``optimizer`` apply the present ``factor``, until ``undo`` closes."""
-    inner = _innermost(optimizer)
-    if inner is not None:
-        scaling = _Scaling(inner, factor)
-        undo.callback(scaling.restore)  # a step may have raised
-        undo.callback(inner.register_step_pre_hook(scaling.before_step).remove)
-        undo.callback(inner.register_step_post_hook(lambda *_: scaling.restore()).remove)
-
-
-def _innermost(optimizer: Any) -> Optimizer | None:
-    """The optimizer that does the work. Accelerate and DeepSpeed wrap it, and call no hooks."""
+    # Accelerate and DeepSpeed wrap the optimizer that does the work, and call no hooks themselves.
     while (inner := getattr(optimizer, "optimizer", optimizer)) is not optimizer:
         optimizer = inner
-    # A wrapper may inherit from ``Optimizer`` without calling its constructor, which sets these.
-    is_whole = isinstance(optimizer, Optimizer) and {"defaults", "state"} <= vars(optimizer).keys()
-    return optimizer if is_whole else None
+    scaling = _Scaling(optimizer, factor)
+    undo.callback(scaling.restore)  # a step may have raised
+    with suppress(AttributeError):  # a wrapper that skips ``Optimizer.__init__`` has no hooks
+        undo.callback(optimizer.register_step_post_hook(lambda *_: scaling.restore()).remove)
+        undo.callback(optimizer.register_step_pre_hook(scaling.before_step).remove)
 
 
 class _Scaling:

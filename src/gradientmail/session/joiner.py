@@ -270,7 +270,7 @@ class Joiner:
             by_name = arrays_over(self._backend, buffer, fragment.theta)
             arrays |= {spec: by_name[spec.name] for spec in fragment.specs}
         judge = partial(is_fine_tuning, self._backend, arrays, parameters.frozen_weights())
-        fitted = for_start(wanted or DiLoCo.auto(), judge, shares_steps=counting.shares_steps)
+        fitted = for_start(wanted or DiLoCo.auto(), judge, shares_steps=counting.scales_rate)
         algorithm = options_for(parameters, fitted)
         untrained = {name + STATISTIC: "" for name in local_statistics(parameters)}
         untrained |= parameters.fingerprints()

@@ -57,8 +57,8 @@ class Counting:
     unit: Unit | None = None
     done: int = 0
     """The samples that the model has been trained on already. The run counts on from them."""
-    shares_steps: bool = True
-    """Whether the run's length is that of the job on one machine. A plain loop is taken to."""
+    scales_rate: bool = True
+    """Whether the nodes share one machine's job, and can apply a factor. A plain loop may."""
 
 
 @dataclass(frozen=True, slots=True)
