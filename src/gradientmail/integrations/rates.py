@@ -24,7 +24,7 @@ def scale_rates(optimizer: Any, factor: Callable[[], float], undo: ExitStack) ->
     scaling = _Scaling(optimizer, factor)
     undo.callback(scaling.restore)  # a step may have raised
     with suppress(AttributeError):  # a wrapper that skips ``Optimizer.__init__`` has no hooks
-        undo.callback(optimizer.register_step_post_hook(lambda *_: scaling.restore()).remove)
+        undo.callback(optimizer.register_step_post_hook(scaling.after_step).remove)
         undo.callback(optimizer.register_step_pre_hook(scaling.before_step).remove)
 
 
@@ -42,6 +42,10 @@ class _Scaling:
             self._apply()
             return args, kwargs
         return args, kwargs | {"closure": partial(self._apply_after, closure)}
+
+    def after_step(self, *_: object) -> None:
+        """Lower the rates again."""
+        self.restore()
 
     def _apply_after(self, closure: Callable[[], object]) -> object:
         self.restore()
