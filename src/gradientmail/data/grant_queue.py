@@ -96,8 +96,11 @@ class GrantQueue:
         """The loops, on all nodes, that read this data."""
         self.has_failed = False
 
-    def pieces(self, patience: float = PATIENCE_SECONDS) -> Iterator[PositionRange]:
-        """The granted positions, without end. While there are none, the node chooses its own."""
+    def pieces(self, patience: float) -> Iterator[PositionRange]:
+        """The granted positions, without end.
+
+        If none come for ``patience`` seconds, the node chooses its own until they do.
+        """
         spare: Iterator[PositionRange] | None = None
         while not self._is_alone:
             span = self._next_grant(0 if spare else patience)

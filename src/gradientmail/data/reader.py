@@ -13,7 +13,7 @@ from typing import Any
 from gradientmail.data.assignments import Assignment, Assignments, Bookmark, Rival, Steps
 from gradientmail.data.dealer import Dealer
 from gradientmail.data.generators import SEEDS, global_generators
-from gradientmail.data.grant_queue import GrantQueue, PositionRange, Source
+from gradientmail.data.grant_queue import PATIENCE_SECONDS, GrantQueue, PositionRange, Source
 from gradientmail.data.pairs import Pairing, have_one_length, have_one_order, obstacle
 from gradientmail.data.recognizing import CursorQuery, FoundCursor
 from gradientmail.errors import SessionClosed
@@ -101,7 +101,8 @@ class Reader:
     ) -> Bookmark:
         """Begin to claim positions of ``source``, which ``cut`` turns into batches."""
         grant_queue = None if self.dealer is None else self.dealer.open(source)
-        shared = self._of_first_rank(() if grant_queue is None else grant_queue.pieces())
+        granted = () if grant_queue is None else grant_queue.pieces(PATIENCE_SECONDS)
+        shared = self._of_first_rank(granted)
         pieces = (PositionRange(*piece) for piece in shared)
         return self._enter(cursor, grant_queue, cut(pieces), pairing)
 
