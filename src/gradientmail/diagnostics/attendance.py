@@ -176,8 +176,7 @@ class Departure:
 
     def observe(self, fact: Fact) -> Iterator[Event]:
         """Yield the warning if ``fact`` makes it due."""
-        is_shared = self._handoff.has_queue or self._handoff.shares_data
-        if self._has_warned or is_shared or not isinstance(fact, RoundRead):
+        if self._has_warned or self._handoff.shares_data or not isinstance(fact, RoundRead):
             return
         if self._absent is not None and fact.record.part_of(self._absent.learner):
             self._absent = None

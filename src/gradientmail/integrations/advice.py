@@ -21,7 +21,7 @@ class Advice:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._member = member_of(session)
-        self._member.first_batches.advice = NO_LENGTH
+        self._member.companions.first_batches.advice = NO_LENGTH
         self._digests: list[str] = []
         self._samples_per_node = session.samples_seen / self._member.outlook.live
         self._first_rate: float | None = None
@@ -33,7 +33,7 @@ class Advice:
         if len(self._digests) < BATCHES:
             self._digests.append(digest(batch))
             if len(self._digests) == BATCHES and len(set(self._digests)) > 1:
-                self._member.first_batches.add_digest(digest(self._digests))
+                self._member.companions.first_batches.add_digest(digest(self._digests))
 
     def see_rate(self, rate: float, planned_samples: float) -> None:
         """Note a step of a schedule that began at 0, and that goes by this node's own steps."""

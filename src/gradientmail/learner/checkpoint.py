@@ -75,7 +75,7 @@ class Checkpoint:
                     "trained": trained,
                 }
             )
-            if trained or learner.keeps_steps():
+            if trained or learner.aligner.keeps_steps():
                 moved += fragment.specs
         return {
             "format": FORMAT,
@@ -83,9 +83,9 @@ class Checkpoint:
             "learner": learner.name,
             "seed": learner.seed,
             "local_step": counts.step,
-            "since_published": counts.step - learner.published_at,
-            "step_seconds": learner.step_seconds,
-            "in_flight": list(learner.in_flight()),
+            "since_published": counts.step - learner.snapshots.published_at,
+            "step_seconds": learner.step_time.seconds,
+            "in_flight": list(learner.snapshots.in_flight()),
             "fragments": rows,
             "parameters": self._whole_copies(moved),
         }

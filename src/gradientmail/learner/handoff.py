@@ -1,7 +1,6 @@
 """The only state that a node's training thread and its loop's thread share.
 
-No task of the loop refers to the ``Learner``, and training never reads the syncer's state. Dealt
-positions have a handoff of their own for each loader, in the package ``data``.
+No task of the loop refers to the ``Learner``, and training never reads the syncer's state.
 
 The training thread posts snapshots and takes arrivals (fetched commits); the loop does the reverse.
 Most fields have one writer. The rest change only by atomic operations. The loop adds to
@@ -157,13 +156,10 @@ class Handoff:
     # From the learner
 
     anchors: list[Version] = field(default_factory=list)
-    """For each fragment, the commit last written into the model. The loop fills it at joining."""
-    samples: int = 0
-    """The run's samples in the anchors at joining."""
+    """For each fragment, the commit last written into the model."""
     rounds_seen: int = -1
     """The newest round whose commit the model holds."""
     counts: Counts = field(default_factory=lambda: Counts(fragments=0))
-    """The learner's steps and samples. It replaces this object and ``length`` when it is made."""
     length: Length = field(default_factory=lambda: Length(total=None, committed=0))
     signal: int | None = None
     """The signal of ``stop_on`` that has come. Any thread may set it."""
@@ -177,10 +173,15 @@ class Handoff:
     """The round of the snapshot that the learner is copying, or of the last one that it copied."""
     is_copying: bool = False
     """Whether ``step`` is reading or writing a fragment of the model."""
-    has_queue: bool = False
-    """Whether a shared queue has fed this node. Either thread sets it."""
+
+    # From the session's companions, on either thread
+
+    needs_all_steps: bool = False
+    """Whether work is lost to the run unless commits hold this node's last steps."""
+    shares_data: bool = False
+    """Whether other nodes take over the data that this one does not read."""
     is_idle: bool = False
-    """Whether the learner waits at the end of a queue."""
+    """Whether the learner waits for data, and makes no steps."""
 
     # From the loop
 
@@ -193,8 +194,6 @@ class Handoff:
     """The run's recent records, the newest last. The model may not hold their commits yet."""
     others: tuple[int, int] = (-1, 0)
     """A round's number, and how many other learners have published a snapshot for that round."""
-    shares_data: bool = False
-    """Whether another node has been dealt from the same data."""
     live: int = 1
     """The number of live learners, including this one."""
     patience: float = 0.0
@@ -212,6 +211,13 @@ class Handoff:
     """Wakes a waiting learner. It is a queue because Ctrl-C could leave a lock held, which would
     hang the loop."""
 
+    def begin(self, anchors: list[Version], length: Length) -> None:
+        """Start from a version of each fragment. Until then, the handoff only reports a failure."""
+        self.anchors = anchors
+        self.rounds_seen = rounds_held(anchors)
+        self.counts = Counts(len(anchors))
+        self.length = length
+
     def progress(self) -> float | None:
         """The share of the run's ``total_samples`` that is done; None if it has no length."""
         return self.length.progress(self.counts.tokens)
@@ -225,6 +231,17 @@ class Handoff:
     def is_stopping(self) -> bool:
         """Whether the training loop should end."""
         return self.signal is not None or self.has_ended()
+
+    def will_stop(self) -> bool:
+        """Whether the node has failed, or its next steps would find it stopping. Any thread."""
+        if self.is_out or self.failure is not None or self.signal is not None:
+            return True
+        if not self.records:
+            return False
+        latest = self.records[-1]
+        stop_round = self.stop_round
+        is_stopped = stop_round is not None and latest.round >= stop_round
+        return is_stopped or self.length.is_reached_by(latest.samples_so_far)
 
     def release(self) -> None:
         """Release the queued buffers. Call it after the loop has ended."""

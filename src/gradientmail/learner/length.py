@@ -21,7 +21,11 @@ class Length:
     @property
     def is_reached(self) -> bool:
         """Whether the commits hold all samples of the run."""
-        return self._total is not None and self.committed >= self._total
+        return self.is_reached_by(self.committed)
+
+    def is_reached_by(self, samples: int) -> bool:
+        """Whether a commit that holds so many samples finishes the run."""
+        return self._total is not None and samples >= self._total
 
     def commit(self, samples: int, own: int) -> None:
         """Note that the model now holds a commit of so many ``samples``."""

@@ -1,17 +1,17 @@
 """The members of a node of several ranks. Each call is a meeting of all ranks."""
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.same_batches import FirstBatches
 from gradientmail.events import Event
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import open_sessions
-from gradientmail.runtime.open_sessions import Board, Peers
+from gradientmail.runtime.open_sessions import Board
+from gradientmail.session.companions import Companions
 from gradientmail.session.host import Host
 from gradientmail.session.member import Request, Terms
 
@@ -24,10 +24,8 @@ class FollowingMember:
     """Any rank but the first. It carries out the leader's orders, and does no work of its own."""
 
     least_samples = 0
-    first_batches: FirstBatches
+    companions: Companions
     store: Mailbox | None = None
-    dealer: Dealer | None = None
-    peers: Peers | None = None
 
     def __init__(self, request: Request, rank: "Rank") -> None:
         self._rank = rank
@@ -35,16 +33,19 @@ class FollowingMember:
         self.board: Board | None = rank.board
         self.step = rank.step
         self.note = rank.part.note
-        self.count_steps: Callable[[], int] = lambda: rank.steps
         self.thread_id = threading.get_ident()
 
     def join(self) -> Terms:
         """Load the run's newest commits into this rank's part of the model."""
         terms: Terms = self._rank.meet("Session", _nothing)
         self.identity |= self._rank.part.own.identity
-        self.first_batches = FirstBatches(self._rank.part.own, lambda *_: None)
+        self.companions = Companions(FirstBatches(self._rank.part.own, lambda *_: None))
         open_sessions.give_way_to(self.identity)
         return terms
+
+    def count_steps(self) -> int:
+        """This rank's steps."""
+        return self._rank.steps
 
     @property
     def outlook(self) -> Outlook:
@@ -92,9 +93,7 @@ class LeadingMember:
     """The first rank. It runs a host on the whole model."""
 
     least_samples = 0
-    first_batches: FirstBatches
-    dealer: Dealer | None = None
-    peers: Peers | None = None
+    companions: Companions
 
     def __init__(self, request: Request, rank: "Leader") -> None:
         self._rank = rank
@@ -102,7 +101,6 @@ class LeadingMember:
         self.board: Board | None = rank.board
         self.step = rank.step
         self.note = rank.part.note
-        self.count_steps: Callable[[], int] = lambda: rank.steps
         self.thread_id = threading.get_ident()
         self.identity = self._host.identity
         self.store = self._host.store
@@ -112,15 +110,17 @@ class LeadingMember:
         terms = self._rank.meet("Session", self._lead)
         self.identity = self._host.identity
         self.store = self._host.store
-        self.peers = self._host.peers
-        self.first_batches = self._host.first_batches
-        self.dealer = self._host.dealer
+        self.companions = self._host.companions
         return terms
 
     def _lead(self) -> Terms:
         terms = self._host.join()
         self._rank.lead(self._host.learner, self._host.withdraw)
         return terms
+
+    def count_steps(self) -> int:
+        """This rank's steps."""
+        return self._rank.steps
 
     @property
     def outlook(self) -> Outlook:

@@ -1,36 +1,28 @@
 """Runs a session's node in this process: starts its loop thread, and stops it again."""
 
-import math
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
-from random import Random
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.backend import backend_for
-from gradientmail.backend.slicing import taking_slices
 from gradientmail.clock import at_once, inline
-from gradientmail.data.dealer import Dealer
 from gradientmail.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
 from gradientmail.diagnostics.model import model_warnings
 from gradientmail.diagnostics.optimizers import OptimizerWatch
-from gradientmail.diagnostics.same_batches import Description, FirstBatches, compare
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Closed, Event, NeverClosed, TaskFailed
 from gradientmail.events.reporting import Announcer, in_words
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
-from gradientmail.exchange.records import Start
-from gradientmail.learner.checkpoint import Checkpoint
 from gradientmail.learner.handoff import Handoff
 from gradientmail.learner.learner import Learner, Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
-from gradientmail.run import Run
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.loop_thread import LoopThread
-from gradientmail.runtime.open_sessions import Board, Peers
+from gradientmail.runtime.open_sessions import Board
 from gradientmail.session.arguments import (
     bound,
     check_algorithm,
@@ -38,10 +30,10 @@ from gradientmail.session.arguments import (
     reopened,
     store_at,
 )
+from gradientmail.session.companions import Companions
 from gradientmail.session.joiner import Joiner
 from gradientmail.session.lifecycle import Machine
 from gradientmail.session.member import Request, Terms
-from gradientmail.session.queue_units import PendingUnits
 from gradientmail.session.ranks.membership import suggest_group
 from gradientmail.session.seeds import claim_seed
 from gradientmail.syncer.node import TrainingNode
@@ -68,14 +60,7 @@ class Host:
     """Gives a ``Lifecycle`` its threads. It is a ``Member``, and is used on the training thread."""
 
     least_samples = 1
-    step: Callable[[int], None]
-    note: Callable[[Mapping[str, object]], None]
-    count_steps: Callable[[], int]
-    learner: Learner
-    node: TrainingNode
-    first_batches: FirstBatches
-    dealer: Dealer | None = None
-    peers: Peers | None = None
+    companions: Companions
     _optimizers: OptimizerWatch | None = None
     board: Board | None = None
 
@@ -90,7 +75,6 @@ class Host:
         self.thread_id = threading.get_ident()
         self._has_joined = False
         self._has_resumed = False
-        self._has_warned_of_same_batches = False
 
     # Joining
 
@@ -106,57 +90,23 @@ class Host:
             counting=request.counting,
             close_other_sessions=partial(open_sessions.give_way_to, self.identity),
         )
-        self._life = at_once(joining)
-        self.node = self._life.node
-        self.learner = self._life.learner
-        node = self.node
-        learner = self.learner
-        handoff = self.handoff
-        run = node.context.run
-        parameters = taking_slices(self.parameters, node.context.backend, run.specs)
-        self._checkpoint = Checkpoint(
-            run, learner, handoff.anchors, parameters, node.context.backend
-        )
-        self.step = learner.step
-        self.note = learner.note
-        self.count_steps = lambda: handoff.counts.step
+        life = at_once(joining)
+        self._life = life
         self._has_joined = True
-        self.peers = self._peers(run)
-        self.dealer = Dealer(node, handoff, Random(), self.thread.notify)
-        self.thread.submit(self.dealer.run())
-        own = self.parameters if self._leader is None else self._leader.part.own
-        self.first_batches = FirstBatches(own, self._compare_start)
+        self.companions = Companions.start(
+            life,
+            self.thread,
+            self.parameters if self._leader is None else self._leader.part.own,
+            announce=self._announce,
+            has_resumed=lambda: self._has_resumed,
+            has_ranks=self._leader is not None,
+        )
+        run = life.node.context.run
         for event in model_warnings(self.parameters, run, request.buffers):
-            handoff.announce(event)
-        self._optimizers = OptimizerWatch(self.identity, request.names, handoff.announce)
-        return Terms(learner.name, run.algorithm, node.settings.steady_poll, run.manifest.unit)
-
-    def _peers(self, run: Run) -> Peers:
-        """What shared queues and barriers may ask of this node, and tell it."""
-        handoff = self.handoff
-        self._pending_units = PendingUnits(self.node, handoff, self.thread.notify)
-        self.thread.submit(self._pending_units.run())
-
-        def is_ending() -> bool:
-            if handoff.is_out or handoff.failure is not None or handoff.signal is not None:
-                return True
-            if not handoff.records:
-                return False
-            latest = handoff.records[-1]
-            stop_round = handoff.stop_round
-            if stop_round is not None and latest.round >= stop_round:
-                return True
-            return latest.samples_so_far >= (run.algorithm.total_samples or math.inf)
-
-        idle = self._idle if self._leader is None else None
-        return Peers(is_ending=is_ending, has_read=self._pending_units.add, idle=idle)
-
-    def _idle(self, reader: str | None) -> None:
-        """Publish all steps while ``reader`` waits at its queue's end. None ends the wait."""
-        self.handoff.is_idle = reader is not None
-        if reader is not None and not self.learner.has_left:
-            self._pending_units.drain(reader)
-            self.learner.publish_ahead()
+            life.handoff.announce(event)
+        self._optimizers = OptimizerWatch(self.identity, request.names, life.handoff.announce)
+        settings = life.node.settings
+        return Terms(settings.learner, run.algorithm, settings.steady_poll, run.manifest.unit)
 
     def _start(self, request: Request) -> Joiner:
         """Check the arguments, bind the model, and start the loop thread."""
@@ -207,6 +157,30 @@ class Host:
     # Training
 
     @property
+    def learner(self) -> Learner:
+        """The node's training half."""
+        return self._life.learner
+
+    @property
+    def node(self) -> TrainingNode:
+        """The node's half on the loop's thread."""
+        return self._life.node
+
+    @property
+    def step(self) -> Callable[[int], None]:
+        """Counts an optimizer step over so many samples, and exchanges what is due."""
+        return self.learner.step
+
+    @cached_property
+    def note(self) -> Callable[[Mapping[str, object]], None]:
+        """Adds metrics to the next step."""
+        return self.learner.snapshots.note
+
+    def count_steps(self) -> int:
+        """The learner's steps."""
+        return self.handoff.counts.step
+
+    @property
     def outlook(self) -> Outlook:
         """The state of the run now."""
         return self.learner.outlook()
@@ -215,27 +189,6 @@ class Host:
         """Send an event to the callbacks, while the node runs."""
         if self._is_running:
             self.handoff.announce(event)
-
-    def _compare_start(self, described: Description) -> None:
-        """Have the loop compare this node's first batches with those of other nodes."""
-        node = self.node
-        has_resumed = self._has_resumed
-        cursor = self.first_batches.cursor
-        advice = self.first_batches.advice
-
-        def counts(other: str) -> bool:  # a node that resumes may repeat its earlier process
-            return not has_resumed or node.watch.roster.lives(other)
-
-        async def work() -> None:
-            losses = await self.thread.offload(lambda: [float(loss) for loss in described.losses])
-            finite = tuple(filter(math.isfinite, losses))
-            own = Start(node.settings.learner, described.digest, finite, described.examples, cursor)
-            event = await compare(node.exchange, own, counts)
-            if event and not self._has_warned_of_same_batches:
-                self._has_warned_of_same_batches = True
-                self._announce(replace(event, advice=advice))
-
-        self.thread.notify(partial(node.advise, work))
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
         """Store evaluations in the background. After leaving, wait for the store."""
@@ -253,14 +206,15 @@ class Host:
 
     def save(self) -> dict[str, Any]:
         """The state for ``Session.state_dict``."""
-        return self._undisturbed(self._checkpoint.save)
+        return self._undisturbed(self._life.checkpoint.save)
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state, taking into account the commits made since it was saved."""
+        checkpoint = self._life.checkpoint
 
         def load() -> None:
-            adopted = self._checkpoint.adopted(state)
-            history = self.thread.call(self.node.history(self._checkpoint.replacing(adopted)))
+            adopted = checkpoint.adopted(state)
+            history = self.thread.call(self.node.history(checkpoint.replacing(adopted)))
             seed = adopted.get("seed")
             if seed is not None:  # states of 0.2.0 have none
                 is_free = self.thread.call(
@@ -273,9 +227,9 @@ class Host:
                     )
                 )
                 adopted = {**adopted, "seed": seed if is_free else self.learner.seed}
-            self.handoff.announce(self._checkpoint.restore(adopted, history))
+            self.handoff.announce(checkpoint.restore(adopted, history))
             self._has_resumed = True
-            if warning := self._checkpoint.outdated(adopted):
+            if warning := checkpoint.outdated(adopted):
                 self.handoff.announce(warning)
 
         self._undisturbed(load)
@@ -308,15 +262,15 @@ class Host:
         if not self._is_running:  # a signal handler has closed the session just now
             return
         learner = self.learner
-        run = self._checkpoint.run
+        run = self.node.context.run
         self.parameters.end_training()
         self.parameters.check()  # so that no commit goes into tensors that the model has dropped
-        moved_unseen = self._checkpoint.has_moved_unseen()
+        moved_unseen = self._life.checkpoint.has_moved_unseen()
         wait = partial(inline, self.handoff.wait)
         given_up = at_once(self._life.finish(wait, self._announce.unless_blocked))
         with suppress(Exception):  # at worst, some data is trained on twice
             patience = ABANDON_SECONDS if learner.signal or given_up else SETTLE_DATA_SECONDS
-            self.thread.call(self._settle_data(), patience)
+            self.thread.call(self.companions.settle(), patience)
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
         if event and learner.outlook().progress != 1 and not self._is_left_out():
             self._announce.unless_blocked(event)
@@ -330,11 +284,6 @@ class Host:
         parts = filter(None, (record.part_of(self.learner.name) for record in records))
         return self.handoff.is_out or any(part.scale == 0 for part in parts)
 
-    async def _settle_data(self) -> None:
-        await self._pending_units.close()
-        if self.dealer is not None:
-            await self.dealer.close()
-
     def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
         """Leave at once, without publishing or waiting for a round."""
         if not self._is_running:
@@ -345,7 +294,7 @@ class Host:
             self.handoff.events.append(NeverClosed(learner=self.learner.name))
         elif self._has_joined and isinstance(error, SystemExit | GeneratorExit):
             learner = self.learner
-            run = self._checkpoint.run
+            run = self.node.context.run
             self.handoff.events.extend(skipped_flush(learner.name, run, learner.counts))
         self._stop(clean=False, at_exit=error is None)
 

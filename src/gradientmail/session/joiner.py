@@ -31,9 +31,10 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.exchange.records import Manifest, Wanted
 from gradientmail.exchange.sealing import Payload, PayloadBuffer
-from gradientmail.learner.checkpoint import differs
+from gradientmail.learner.checkpoint import Checkpoint, differs
 from gradientmail.learner.handoff import Handoff, SnapshotBuffer, rounds_held
 from gradientmail.learner.learner import Learner
+from gradientmail.learner.length import Length
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.billing import is_private
 from gradientmail.mailbox.filesystem.store import folder_of
@@ -164,7 +165,8 @@ class Joiner:
             carry=self._settings.carry,
             poll_interval=self._settings.shortest_poll,
         )
-        return Lifecycle(node, learner, self._handoff, self._machine)
+        checkpoint = Checkpoint(run, learner, self._handoff.anchors, parameters, self._backend)
+        return Lifecycle(node, learner, self._handoff, checkpoint, self._machine)
 
     async def join_without_model(self, run: Run) -> Node:
         """Join an existing run only to close its rounds. Return the running node."""
@@ -348,10 +350,10 @@ class Joiner:
             clock=self._clock,
             announce=self._announce,
         )
-        self._handoff.anchors = anchors
-        self.presence.watch = watch
         held = watch.progress.history.get(rounds_held(anchors)) or watch.progress.latest
-        self._handoff.samples = run.manifest.samples if held is None else held.samples_so_far
+        samples = run.manifest.samples if held is None else held.samples_so_far
+        self._handoff.begin(anchors, Length(run.algorithm.total_samples, samples))
+        self.presence.follow(watch)
 
         measurements = Measurements(run, watch, self._settings.poll_interval, self._clock.now)
         self._exchange.timed = measurements.downlink.timed

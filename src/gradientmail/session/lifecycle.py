@@ -20,6 +20,8 @@ from gradientmail.events import (
     GaveUp,
     TaskFailed,
 )
+from gradientmail.learner.checkpoint import Checkpoint
+from gradientmail.learner.flushing import Flush
 from gradientmail.learner.handoff import Handoff
 from gradientmail.learner.learner import Learner
 from gradientmail.syncer.joining import report_pauses
@@ -51,11 +53,18 @@ class Lifecycle:
     """Both halves of a running node, as ``Joiner.join`` returns them."""
 
     def __init__(
-        self, node: TrainingNode, learner: Learner, handoff: Handoff, machine: Machine
+        self,
+        node: TrainingNode,
+        learner: Learner,
+        handoff: Handoff,
+        checkpoint: Checkpoint,
+        machine: Machine,
     ) -> None:
         self.node = node
         self.learner = learner
         self.handoff = handoff
+        self.checkpoint = checkpoint
+        self.flush = Flush(learner, node.context.run, handoff)
         self._machine = machine
         self._signalled_at = math.inf
 
@@ -109,18 +118,18 @@ class Lifecycle:
         learner = self.learner
         handoff = self.handoff
         now = self._machine.clock.now
-        learner.begin_to_leave()
+        self.flush.begin_to_leave()
         last_commit_at = now()
         seen = learner.rounds_seen
         has_warned = False
         began = last_commit_at
         report_times = itertools.accumulate(report_pauses())
         report_at = next(report_times)
-        while rounds := learner.publish_last():
+        while rounds := self.flush.publish_last():
             seconds = now() - began
             if seconds >= report_at:
                 report_at = next(later for later in report_times if later > seconds)
-                handoff.announce(Closing(rounds_left=learner.rounds_left(), seconds=seconds))
+                handoff.announce(Closing(rounds_left=self.flush.rounds_left(), seconds=seconds))
             if learner.signal:
                 self._signalled_at = min(self._signalled_at, now())
             limit, _ = self._hurried_seconds()

@@ -10,14 +10,13 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.data.dealer import Dealer
-from gradientmail.diagnostics.same_batches import FirstBatches
 from gradientmail.events import Callback, Event
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.records import Unit
 from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.runtime.open_sessions import Board, Peers
+from gradientmail.runtime.open_sessions import Board
+from gradientmail.session.companions import Companions
 from gradientmail.syncer.creating import Counting
 
 
@@ -53,14 +52,8 @@ class Member(Protocol):
     """The ``id`` of the model and of each parameter."""
     store: Mailbox | None
     """The mailbox, if this process uses it."""
-    peers: Peers | None
-    """What the node knows of the run, if this process uses the mailbox."""
-    dealer: Dealer | None
-    """Claims the node's share of the data; None if this process does not use the mailbox."""
+    companions: Companions
     board: Board | None
-    first_batches: FirstBatches
-    count_steps: Callable[[], int]
-    """Returns a number that grows with each step in this process."""
     thread_id: int
     """The thread that has made the session."""
     least_samples: int
@@ -78,6 +71,10 @@ class Member(Protocol):
     @property
     def note(self) -> Callable[[Mapping[str, object]], None]:
         """Adds metrics to the next step."""
+        ...
+
+    def count_steps(self) -> int:
+        """A number that grows with each step in this process."""
         ...
 
     @property

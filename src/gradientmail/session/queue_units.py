@@ -12,8 +12,7 @@ from functools import partial
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.layout import Marker, Note
-from gradientmail.learner.handoff import Handoff
-from gradientmail.syncer.node import Node
+from gradientmail.session.lifecycle import Lifecycle
 
 LOOKAHEAD_STEPS = 2
 """A trainer fetches batches early, so it trains on a unit's last one up to so many steps later."""
@@ -28,18 +27,18 @@ DROPPED_SHARE = 0.25
 class PendingUnits:
     """The units that a node has read, and whose steps no commits hold yet.
 
-    Only the loop's thread touches this state. ``add`` and ``drain`` pass their news to it.
+    Only the loop's thread touches the units. ``add`` and ``idle`` pass their news to it.
     """
 
-    def __init__(
-        self, node: Node, handoff: Handoff, notify: Callable[[Callable[[], None]], None]
-    ) -> None:
+    def __init__(self, life: Lifecycle, notify: Callable[[Callable[[], None]], None]) -> None:
         """``notify`` has the loop's thread call a function."""
+        node = life.node
+        self._life = life
         self._mailbox = node.exchange.mailbox
         self._settings = node.settings
         self._clock = node.context.clock
-        self._handoff = handoff
-        self._counts = handoff.counts
+        self._handoff = life.handoff
+        self._counts = life.handoff.counts
         self._notify = notify
         self._prefix = layout.notes_prefix(node.settings.learner, node.token)
         self._last_steps: dict[Marker, int] = {}
@@ -50,10 +49,17 @@ class PendingUnits:
         """By reader, the steps at which its last unit was begun, and read to its end."""
         self._notes: list[Note] = []
         self._lock = asyncio.Lock()
+        self._has_queue = False
+
+    def _note_queue(self) -> None:
+        """A queue feeds this node. Its units stay unfinished unless commits hold their steps."""
+        self._has_queue = True
+        self._handoff.needs_all_steps = True
+        self._handoff.shares_data = True
 
     def add(self, marker: Marker) -> None:
         """The training thread has read a unit to its end."""
-        self._handoff.has_queue = True
+        self._note_queue()
         self._notify(partial(self._note_read, marker, self._counts.step, LOOKAHEAD_STEPS))
 
     def _note_read(self, marker: Marker, step: int, ahead: int) -> None:
@@ -71,10 +77,13 @@ class PendingUnits:
         after, last = self._steps[marker]
         return self._counts.dropped_among(after, last) > DROPPED_SHARE * (last - after)
 
-    def drain(self, reader: str) -> None:
-        """The training thread makes no further step on the units that ``reader`` has read."""
-        self._handoff.has_queue = True
-        self._notify(partial(self._end_units, reader, self._counts.step))
+    def idle(self, reader: str | None) -> None:
+        """Publish all steps while ``reader`` waits at its queue's end. None ends the wait."""
+        self._handoff.is_idle = reader is not None
+        if reader is not None and not self._life.learner.has_left:
+            self._note_queue()
+            self._notify(partial(self._end_units, reader, self._counts.step))
+            self._life.flush.publish_ahead()
 
     def _end_units(self, reader: str, step: int) -> None:
         for marker, last_step in self._last_steps.items():
@@ -90,7 +99,7 @@ class PendingUnits:
         listed_step = counts.step
         due = 0.0
         while True:
-            await clock.sleep(max(settings.steady_poll, 0 if self._handoff.has_queue else 0.1))
+            await clock.sleep(max(settings.steady_poll, 0 if self._has_queue else 0.1))
             if self._handoff.failure is not None:  # the mailbox may hold another run
                 return
             with suppress(Exception):  # the next turn retries, and other tasks report the store
@@ -98,7 +107,7 @@ class PendingUnits:
                 if counts.step != listed_step and now >= due:
                     began = began or now
                     listed_step = counts.step
-                    pause = (now - began) * (LISTING_SHARE if self._handoff.has_queue else 1)
+                    pause = (now - began) * (LISTING_SHARE if self._has_queue else 1)
                     due = now + min(pause, settings.lease_every)
                     await self._list()
                 await self._settle()
@@ -126,7 +135,7 @@ class PendingUnits:
             notes = list(filter(None, map(layout.parse_note_key, keys)))
             self._notes = notes
             if notes:
-                self._handoff.has_queue = True
+                self._note_queue()
             ahead = LOOKAHEAD_STEPS + WORKER_STEPS * len({note.reader for note in notes})
             for marker in filter(None, (note.marker for note in notes)):
                 if marker not in self._last_steps:

@@ -22,7 +22,7 @@ def open_feed(
     outlook = member.outlook
     shift_global_seeds(outlook.seed + outlook.samples_seen)  # a node that resumes has its old seed
     reader = Reader(
-        dealer=member.dealer,
+        dealer=member.companions.dealer,
         board=member.board,
         seed=outlook.seed,
         samples_seen=outlook.samples_seen,
@@ -37,15 +37,16 @@ def open_feed(
 
 def _has_run_ended(member: Member) -> bool:
     """A single process learns of the end without making a step. Ranks agree only in a step."""
-    if member.board is None and member.peers is not None and member.peers.is_ending():
+    peers = member.companions.peers
+    if member.board is None and peers is not None and peers.is_ending():
         return True
     return member.outlook.stopping
 
 
 def note_batch(member: Member, batch: object, feed: Feed | None) -> None:
     """Have the node's first examples compared with those of other nodes."""
-    first = member.first_batches
-    if first.wants_examples and member.dealer is not None:
+    first = member.companions.first_batches
+    if first.wants_examples and member.companions.dealer is not None:
         if feed is not None:
             first.cursor = feed.name
             first.advice = feed.advice

@@ -178,7 +178,7 @@ class Session:
             learner_id=self._terms.learner_id,
             address=address,
             store=self._member.store,
-            peers=self._member.peers,
+            peers=self._member.companions.peers,
             board=self._member.board,
             poll_interval=self._terms.poll_interval,
             is_stopping=lambda: bool(self._closed_because) or self.stopping,
@@ -249,7 +249,7 @@ class Session:
         if loss is not None or metrics is not None:
             self._member.note(numbers_of(loss, metrics))
             if loss is not None:
-                self._member.first_batches.add_loss(loss)
+                self._member.companions.first_batches.add_loss(loss)
         self._step(samples)
 
     def log_evaluation(self, metrics: Mapping[str, object], *, commit: int | None = None) -> None:

@@ -87,7 +87,7 @@ class NodePresence:
         """Set when the node leaves cleanly, or has lost its id or its run."""
         self.leaving = Flag()
         """Set when the node leaves cleanly."""
-        self.watch: Watch | None = None
+        self._watch: Watch | None = None
         """The node's view of its run; None until it holds the run's parameters."""
 
     def _guarded(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
@@ -115,14 +115,18 @@ class NodePresence:
         )
         self._announce(event)
 
+    def follow(self, watch: Watch) -> None:
+        """The node has found its run. From now on, each listing of the leases informs its watch."""
+        self._watch = watch
+
     async def hold_lease(self) -> None:
         """Take the lease unless it is held, and keep it. An older session with this id stops."""
         if not self._holds_lease:
             self._holds_lease = True  # set first: a cancelled ``acquire`` may leave a beat
             await self._lease.acquire()
             self._renewal.start_endless(self.keeper.run(self._after_renewal))
-        if self.watch is not None:
-            await self.watch.refresh_leases()
+        if self._watch is not None:
+            await self._watch.refresh_leases()
 
     async def leave(self, *, patience: float, finish: bool) -> str | None:
         """Stop all tasks and delete the lease, within ``patience`` seconds.
@@ -152,13 +156,13 @@ class NodePresence:
         await self._renewal.cancel()
 
     def _observe_leases(self, keys: Sequence[str]) -> None:
-        if self.watch is not None:
-            self.watch.observe_leases(keys)
+        if self._watch is not None:
+            self._watch.observe_leases(keys)
 
     async def _after_renewal(self, is_held: bool) -> bool:
         """Return whether this node still has its run and its id."""
         learner = self._learner
-        watch = self.watch
+        watch = self._watch
         is_doubted = self._lease.had_vanished or not is_held or self._handoff.failure is not None
         if watch is not None and is_doubted and not await self.identity.confirm():
             # Remove what the new run would take for its own.

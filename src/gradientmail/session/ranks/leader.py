@@ -75,7 +75,7 @@ class Leader(Rank):
         learner = self._learner
         due_in = learner.steps_to_count() - self._steps_left
         if due_in > 0:
-            steps = steps_to_meeting(due_in, self._gap, learner.step_seconds)
+            steps = steps_to_meeting(due_in, self._gap, learner.step_time.seconds)
             try:
                 self._skipped = steps, tuple(learner.outlook())
                 self.link.training.send(self._skipped)
@@ -122,8 +122,8 @@ class Leader(Rank):
         steps = 1
         if call == "step":  # other calls apply no commits, so they must not delay the next meeting
             learner = self._learner
-            self._gap = learner.gap()
-            steps = steps_to_meeting(learner.steps_to_count(), self._gap, learner.step_seconds)
+            self._gap = learner.snapshots.gap()
+            steps = steps_to_meeting(learner.steps_to_count(), self._gap, learner.step_time.seconds)
         sent = None if error is None else portable(error, self.link.members.ranks[0])
         unused = self.parameters.take_unused()
         return Ending(call, outlook, steps, unused, result, error=sent)
