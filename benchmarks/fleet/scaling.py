@@ -1,15 +1,15 @@
-"""Makes a small model stand for a large one: in the host's time, and in limits on bytes."""
+"""Makes the host's work on a small model take as long as that on a large one."""
 
 import asyncio
 import math
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
-from pkgutil import resolve_name
+from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
 import numpy as np
 
+from gradientmail.algorithm import merge_rules
 from gradientmail.algorithm.spectral import flatten
 from gradientmail.backend import NumpyBackend
 from gradientmail.exchange.sealing import PayloadBuffer
@@ -41,14 +41,6 @@ SPECTRAL = 9.6
 """Nanoseconds an element for flattening a spectrum, measured like ``ARITHMETIC``."""
 HASH = 0.7
 """Nanoseconds a byte for hashing a payload."""
-IN_BYTES = (
-    "gradientmail.algorithm.auto.CUT_FROM",
-    "gradientmail.syncer.scratch.budget.HELD_BYTES",
-    "gradientmail.timing.waits.SLOWEST_UPLOAD",
-    "gradientmail.syncer.creating.SLOWEST_UPLOAD",
-    "gradientmail.syncer.creating.CHECKED_BYTES",
-)
-"""The constants that the library compares with the sizes of payloads."""
 _job_nanoseconds: list[float] = []
 """The nanoseconds of the job that is being computed, before scaling."""
 
@@ -57,13 +49,9 @@ def ignore(_: object) -> None:
     """A callback that does nothing."""
 
 
-def at_scale(scale: float) -> ExitStack:
-    """Until the exit, the library works as if all payloads were ``scale`` times as large."""
-    stack = ExitStack()
-    for name in IN_BYTES:
-        stack.enter_context(patch(name, resolve_name(name) / scale))
-    stack.enter_context(patch("gradientmail.algorithm.merge_rules.flatten", _flatten))
-    return stack
+def timed_spectra() -> AbstractContextManager[object]:
+    """Until the exit, flattening a spectrum takes time too. It is no method of a backend."""
+    return patch.object(merge_rules, "flatten", _flatten)
 
 
 def _flatten(buffer: memoryview, shape: tuple[int, ...], bound: float) -> None:

@@ -4,15 +4,16 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from statistics import median
 from typing import Any, NamedTuple
 
 from fleet.alone import TASKS, data_parallel_speedup, rate, steps_alone
-from fleet.scaling import SlowHost, at_scale, ignore
+from fleet.scaling import SlowHost, ignore, timed_spectra
 from fleet.shapes import as_deep_model, largest_share
 from gradientmail import DiLoCo, GradientMailError
+from gradientmail.algorithm.auto import may_cut
 from gradientmail.commands.runs.bill import Prices
 from gradientmail.costs import EGRESS, GB
 from gradientmail.events import Callback
@@ -87,7 +88,8 @@ class Simulation:
     def __init__(self, fleet: Fleet, options: DiLoCo, seed: int, listen: Callback = ignore) -> None:
         """``listen`` gets the events of all nodes."""
         self.fleet = fleet
-        self.options = options
+        is_cut = may_cut(options, nbytes=4 * fleet.parameters)
+        self.options = replace(options, cut_tensors=True) if is_cut else options
         self._seed = seed
         self._listen = listen
         self._task = TASKS[fleet.task]
@@ -108,7 +110,7 @@ class Simulation:
 
         Bits are those of the busiest node while it trains, per parameter and period.
         """
-        with at_scale(self.scale):
+        with timed_spectra():
             loss, seconds = run_virtual(self._main)
         fleet = self.fleet
         fragments = self.options.fragments
@@ -175,7 +177,11 @@ class Simulation:
         link = self._link(MERGER_MBIT, MERGER_MBIT)
         machine = Machine(self._clock, Random(0), host.offload, host.hashing, has_disk=False)
         settings = Settings(
-            "merge--1", lease_every=BEAT_SECONDS, quick_poll=QUICK_POLL, is_billed=True
+            "merge--1",
+            lease_every=BEAT_SECONDS,
+            quick_poll=QUICK_POLL,
+            is_billed=True,
+            byte_scale=self.scale,
         )
         merger = Merger(link, settings, host, machine, self._listen)
         try:
@@ -259,7 +265,13 @@ class Simulation:
             step_seconds=fleet.step_seconds / speed * (1 + 0.02 * index / fleet.nodes),
             samples=task.batch,
         )
-        settings = Settings(f"node-{index}", quick_poll=QUICK_POLL, is_billed=True, is_remote=True)
+        settings = Settings(
+            f"node-{index}",
+            quick_poll=QUICK_POLL,
+            is_billed=True,
+            is_remote=True,
+            byte_scale=self.scale,
+        )
         node = SimulatedNode(link, settings, self.options, training, seed)
         node.backend = host
         node.offload = host.offload

@@ -5,7 +5,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from functools import cached_property
 
 from gradientmail.algorithm import history, rules
-from gradientmail.algorithm.commit_storage import ThinCommits, WholeCommits
+from gradientmail.algorithm.commit_storage import ThinStorage, WholeStorage
 from gradientmail.algorithm.cutting import fragment_specs
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.algorithm.merge import Merge, contribution_weight
@@ -90,7 +90,7 @@ class Run:
         self.algorithm = algorithm
         self.rules = self.resolved.rules
         every = algorithm.full_every
-        self.storage = ThinCommits(every, len(manifest.plan)) if every else WholeCommits()
+        self.storage = ThinStorage(every, len(manifest.plan)) if every else WholeStorage()
         self.in_flight = min(algorithm.in_flight, len(manifest.plan))
         """The most rounds that a learner may have in flight. A fragment cannot be in flight twice:
         its first commit would outdate the second delta."""

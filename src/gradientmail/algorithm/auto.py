@@ -31,15 +31,19 @@ def for_schema(options: DiLoCo, schema: Schema, buffers: Container[str] = ()) ->
     ``cut_tensors`` is set only if a tensor is cut, so that older nodes can join any other run.
     """
     nbytes = sum(spec.nbytes for spec in schema)
-    may_cut = options.cut_tensors
-    if may_cut is None and options.automatic is not None:
-        may_cut = nbytes >= CUT_FROM and isinstance(options.partition, ByBytes)
-    if may_cut:
+    if may_cut(options, nbytes):
         rows = sum(spec.shape[0] if spec.count > 1 else 1 for spec in schema)
         cut = for_size(replace(options, cut_tensors=True), nbytes=nbytes, tensors=rows)
         if needs_cut(schema, cut, buffers):
             return cut
     return for_size(replace(options, cut_tensors=None), nbytes=nbytes, tensors=len(schema))
+
+
+def may_cut(options: DiLoCo, nbytes: float) -> bool:
+    """Whether a new run of a model of this size cuts the tensors that are too large."""
+    if options.cut_tensors is None and options.automatic is not None:
+        return nbytes >= CUT_FROM and isinstance(options.partition, ByBytes)
+    return bool(options.cut_tensors)
 
 
 def for_size(options: DiLoCo, *, nbytes: float, tensors: int) -> DiLoCo:

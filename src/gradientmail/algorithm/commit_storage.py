@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class WholeCommits:
+class WholeStorage:
     """Each commit stores all its payloads."""
 
     every = 1
@@ -31,7 +31,7 @@ class WholeCommits:
 
 
 @dataclass(frozen=True, slots=True)
-class ThinCommits:
+class ThinStorage:
     """A commit stores its update. One version in ``every`` is stored whole afterwards."""
 
     every: int

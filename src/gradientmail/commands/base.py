@@ -21,7 +21,7 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.urls import open_to_read
 from gradientmail.run import Run, read_run
 from gradientmail.syncer.joining import find_manifest
-from gradientmail.verification.reading import AT_ONCE, reading_exchange
+from gradientmail.verification.reading import AT_ONCE
 
 type Subcommands = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001 - no other
 
@@ -92,7 +92,7 @@ def customer_key() -> str:
 async def open_exchange(url: str) -> Exchange:
     """Open the existing store at ``url``, which may hold no run."""
     store = await asyncio.to_thread(open_to_read, url, at_once=AT_ONCE, customer_key=customer_key())
-    return reading_exchange(store)
+    return Exchange(store)
 
 
 async def find_run(exchange: Exchange, url: str) -> Run:

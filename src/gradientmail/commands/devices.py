@@ -19,9 +19,9 @@ from gradientmail.commands.stores.examining import MORE_TIME, Finding
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Event, TaskFailed
 from gradientmail.exchange.curves import LOSS
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.session.session import Session
-from gradientmail.verification.reading import reading_exchange
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, overlap_steps=1, quorum_size=2, sync_warmup=0)
 CASES = {
@@ -173,7 +173,7 @@ class _TwoNodes:
             results = await _on_thread(self._train, self._leave)
         except SessionClosed:
             raise _DeviceFault(self._failure) from None
-        records = await read_records(reading_exchange(self._mailbox), range(ROUNDS))
+        records = await read_records(Exchange(self._mailbox), range(ROUNDS))
         losses = [
             dict(part.metrics).get(LOSS) or math.nan
             for record in records

@@ -50,9 +50,9 @@ from gradientmail.mailbox.base import RESERVED, Mailbox
 from gradientmail.mailbox.cloud import soft_delete
 from gradientmail.mailbox.urls import CLOUD_OPTIONS, cloud_address, open_with_key, path_of
 from gradientmail.schema import PARAMETER_DTYPES, Schema, TensorSpec
-from gradientmail.syncer.scratch.budget import Budget, Where, default_folder, estimate
-from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, file_system
-from gradientmail.syncer.scratch.mapped_files import MappedFiles
+from gradientmail.syncer.memory.scratch.budget import Budget, Where, default_folder, estimate
+from gradientmail.syncer.memory.scratch.machine import IN_MEMORY, available_memory, file_system
+from gradientmail.syncer.memory.scratch.mapped_files import MappedFiles
 from gradientmail.syncer.settings import scratch_of
 
 type LinkRates = tuple[float, float] | None

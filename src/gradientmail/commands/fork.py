@@ -37,6 +37,7 @@ from gradientmail.exchange.catalog import Catalog
 from gradientmail.exchange.cursors import Cursor
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.fields import canonical
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import SMALL_LIMIT, Parent, Ref
 from gradientmail.exchange.scale import propose_scale, read_scale
 from gradientmail.exchange.sealing import PayloadBuffer
@@ -47,7 +48,7 @@ from gradientmail.run import Fragment, Run, planned
 from gradientmail.schema import Schema
 from gradientmail.slices import byte_offset, stored_schema, whole_of
 from gradientmail.syncer.joining import find_manifest
-from gradientmail.verification.reading import memory, reading_exchange
+from gradientmail.verification.reading import memory, payloads_in
 
 AT_ONCE = 32
 """This many of a queue's marks are copied at a time."""
@@ -94,16 +95,14 @@ async def run(arguments: argparse.Namespace) -> int:
     # A live run may sweep them while the parameters are copied.
     cursors = await cursors_at(source, len(old.fragments), parent.round, _warn_of_cursor)
     store = await asyncio.to_thread(open_with_key, arguments.new_url, customer_key())
-    target = reading_exchange(
-        RetryingMailbox(store, clock=MonotonicClock(), random=Random(), retries=5)
-    )
+    target = Exchange(RetryingMailbox(store, clock=MonotonicClock(), random=Random(), retries=5))
     taken = ValueError(f"there is a run in {arguments.new_url}: pass an empty folder or prefix")
     if await find_manifest(target) is not None:
         raise taken
     refs: dict[int, Ref] = {}
     with cancelled_by_signals():
         try:
-            await _copy(commits, old, fragments, target, refs)
+            await _copy(commits, old, fragments, payloads_in(target.mailbox), refs)
             await _copy_finished(source, target, parent.round)
             await _copy_scale(source, target)
             await _copy_cursors(source, target, cursors)
@@ -148,7 +147,7 @@ async def _copy(
     commits: CommittedModel,
     old: Run,
     new: Sequence[Fragment],
-    target: Exchange,
+    payloads: PayloadCache,
     refs: dict[int, Ref],
 ) -> None:
     """Store the initial parameters of each new fragment. ``refs`` gets each before its upload."""
@@ -160,9 +159,9 @@ async def _copy(
     async with aclosing(buffers):
         async for fragment, buffer in buffers:
             key_of = partial(layout.init_blob_key, fragment.index)
-            sealed = await target.seal(PayloadBuffer(buffer, fragment.theta), key_of)
+            sealed = await payloads.seal(PayloadBuffer(buffer, fragment.theta), key_of)
             refs[fragment.index] = sealed.ref
-            await target.store(sealed)
+            await payloads.store(sealed)
             del buffer, sealed
 
 

@@ -5,13 +5,11 @@ from multiprocessing import parent_process
 from typing import NamedTuple
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.clock import inline
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease_book import LeaseBook
 from gradientmail.exchange.records import BEAT_SECONDS, Beat
 from gradientmail.mailbox.blocking import Store
-from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.open_sessions import OpenSession, process_tag
 
 
@@ -29,7 +27,7 @@ class Fleet:
         self, store: Store, learner: str, session: Callable[[], OpenSession | None]
     ) -> None:
         """``session`` returns the reader's session, if one is open in this process."""
-        self._exchange = Exchange(store.mailbox, offload=inline, take=HOST.take)
+        self._exchange = Exchange(store.mailbox)
         self._clock = store.clock
         self._learner = learner
         self._session = session

@@ -13,6 +13,7 @@ from gradientmail.events.reporting import logger
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import BLOBS
 from gradientmail.exchange.nearby import other_runs
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.learner.handoff import rounds_held
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
@@ -31,6 +32,7 @@ from gradientmail.session.arguments import (
 from gradientmail.session.ranks.membership import connect
 from gradientmail.syncer.chains import Chains
 from gradientmail.syncer.joining import download_versions, find_manifest
+from gradientmail.syncer.memory.base import Memory
 from gradientmail.syncer.watch.progress import Progress
 
 
@@ -86,7 +88,7 @@ def _load(
         )
     store = Store(mailbox, "gradientmail-align", slow_prefixes=(BLOBS,))
     try:
-        exchange = Exchange(store.mailbox, offload=store.hash, take=backend.pool().take)
+        exchange = Exchange(store.mailbox)
         manifest = store.call(find_manifest(exchange))
         if manifest is None:
             log_events(_no_run(mailbox))
@@ -98,9 +100,17 @@ def _load(
         progress = Progress(exchange, len(run.fragments))
         store.call(progress.find_end())
         arithmetic = arithmetic_for(backend, run.schema, run.algorithm)
-        chains = Chains(run, exchange, lambda: arithmetic, store.hash)
+        payloads = PayloadCache(store.mailbox, offload=store.hash, take=backend.pool().take)
+        chains = Chains(run, exchange, payloads, lambda: arithmetic, store.hash)
         versions = store.call(
-            download_versions(chains, progress, backend, clock=store.clock, announce=log_events)
+            download_versions(
+                chains,
+                progress,
+                backend,
+                Memory(payloads.take),
+                clock=store.clock,
+                announce=log_events,
+            )
         )
         for event in model_warnings(parameters, run, buffers):
             names = local_statistics(parameters) if isinstance(event, BuffersStayLocal) else ()

@@ -36,8 +36,8 @@ from gradientmail.session.lifecycle import Machine
 from gradientmail.session.member import Request, Terms
 from gradientmail.session.ranks.membership import suggest_group
 from gradientmail.session.seeds import claim_seed
+from gradientmail.syncer.memory.scratch.machine import cores, spare_cores
 from gradientmail.syncer.node import TrainingNode
-from gradientmail.syncer.scratch.machine import cores, spare_cores
 from gradientmail.syncer.settings import Settings
 
 if TYPE_CHECKING:
@@ -245,7 +245,7 @@ class Host:
 
     def check_lease(self) -> None:
         """Check soon whether the learner id is still this node's."""
-        self.thread.notify(self._presence.keeper.check)
+        self.thread.notify(self._presence.renewer.check)
 
     # Leaving
 

@@ -56,10 +56,11 @@ from gradientmail.syncer.facts import Observe
 from gradientmail.syncer.first_upload import FirstUpload
 from gradientmail.syncer.joining import download_versions, useful_keys
 from gradientmail.syncer.measurements import Measurements
+from gradientmail.syncer.memory.base import Memory
+from gradientmail.syncer.memory.scratch.budget import Budget
+from gradientmail.syncer.memory.scratch.folder import open_scratch
 from gradientmail.syncer.node import Node, TrainingNode
 from gradientmail.syncer.presence import NodePresence
-from gradientmail.syncer.scratch.budget import Budget
-from gradientmail.syncer.scratch.folder import Scratch, open_scratch
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.versions import Versions
 from gradientmail.syncer.watch.watch import Listeners, Watch
@@ -101,10 +102,11 @@ class Joiner:
             announce=announce,
         )
         self._exchange = self.presence.exchange
-        self._scratch: Scratch | None = None
-        self._overflow: Scratch | None = None
+        self._payloads = self.presence.payloads
+        self._memory = Memory(self._pool.take)
+        self._overflow = self._memory
         self._at_hand: dict[int, Payload] = {}
-        """By fragment, parameters that this node need not download. The exchange finds a payload
+        """By fragment, parameters that this node need not download. The cache finds a payload
         only while something refers to it."""
 
     async def join(
@@ -195,7 +197,7 @@ class Joiner:
             gives_way=lambda: self._handoff.is_copying,
             announce=self._announce,
         )
-        self._scratch, self._overflow = await self._on_loop(opening)
+        self._memory, self._overflow = await self._on_loop(opening)
 
     def _check_formats(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
         schema = tuple(spec for fragment in fragments for spec in fragment.specs)
@@ -216,7 +218,9 @@ class Joiner:
             found = await self._on_loop(finding)
             if isinstance(found, Wanted):
                 poll = self._settings.poll_interval
-                upload = FirstUpload(self._exchange, found.init, self._clock, poll, self._announce)
+                upload = FirstUpload(
+                    self._exchange, self._payloads, found.init, self._clock, poll, self._announce
+                )
                 for fragment in fragments:
                     if await self._contribute(upload, parameters, fragment):
                         search.seen.add(self._at_hand[fragment.index].ref.key)
@@ -232,8 +236,8 @@ class Joiner:
         self, upload: FirstUpload, parameters: Parameters, fragment: Fragment
     ) -> bool:
         """Help to upload a fragment; return whether the model has the creator's parameters."""
-        sealing = seal_initial(self._exchange, fragment.index, self._copy(parameters, fragment))
-        return await self._keep(fragment, upload.contribute(await self._on_loop(sealing)))
+        sealing = seal_initial(self._payloads, fragment.index, self._copy(parameters, fragment))
+        return await self._hold(fragment, upload.contribute(await self._on_loop(sealing)))
 
     async def _prefetch(
         self, key: str, parameters: Parameters, fragments: Sequence[Fragment]
@@ -244,7 +248,7 @@ class Joiner:
             return
         fragment = fragments[blob.index]
         if not await self._take_from_model(parameters, fragment, [key]):
-            await self._keep(fragment, self._exchange.prefetch(key, blob.sha256, fragment.theta))
+            await self._hold(fragment, self._payloads.prefetch(key, blob.sha256, fragment.theta))
 
     async def _draft(
         self,
@@ -265,9 +269,7 @@ class Joiner:
         buffers: list[memoryview] = []
         arrays: dict[TensorSpec, Array] = {}
         for fragment in fragments:
-            buffer = self._copy(parameters, fragment).buffer
-            if self._scratch is not None:
-                buffer = await self._on_loop(self._scratch.copy(buffer))
+            buffer = await self._on_loop(self._memory.copy(self._copy(parameters, fragment).buffer))
             buffers.append(buffer)
             by_name = arrays_over(self._backend, buffer, fragment.theta)
             arrays |= {spec: by_name[spec.name] for spec in fragment.specs}
@@ -283,7 +285,7 @@ class Joiner:
     async def _create(self, draft: Draft) -> Manifest:
         """Create the run, on the loop. Return its manifest, which may be that of a faster node."""
         stored, payloads = await create_run(
-            self._exchange, draft, self._settings, self._clock, self._announce
+            self._exchange, self._payloads, draft, self._settings, self._clock, self._announce
         )
         self._at_hand = dict(enumerate(payloads))
         # The id alone would not tell, since a restart shares it.
@@ -321,7 +323,7 @@ class Joiner:
         watch = await self._on_loop(self._read_records(run, observe))
         for fragment in run.fragments:
             initial = run.manifest.init[fragment.index]
-            if parameters is not None and not self._exchange.held(initial):
+            if parameters is not None and not self._payloads.held(initial):
                 keys = useful_keys(run, watch.progress, fragment.index)
                 await self._take_from_model(parameters, fragment, keys)
         context = await self._on_loop(self._download(run, watch, arithmetic, observe))
@@ -331,7 +333,7 @@ class Joiner:
     async def _read_records(self, run: Run, observe: Observe) -> Watch:
         """Find the run's newest records, on the loop."""
         self._exchange.run_id = run.manifest.run_id
-        listeners = Listeners(self._announce, observe, self.presence.keeper.look_for_own)
+        listeners = Listeners(self._announce, observe, self.presence.renewer.look_for_own)
         identity = self.presence.identity
         watch = Watch(self._exchange, self._clock, run, self._settings, identity, listeners)
         await watch.progress.find_end()
@@ -341,12 +343,14 @@ class Joiner:
         self, run: Run, watch: Watch, arithmetic: Backend, observe: Observe
     ) -> Context:
         """Download the run's newest parameters into the handoff's anchors, on the loop."""
-        chains = Chains(run, self._exchange, lambda: arithmetic, self._machine.offload)
+        chains = Chains(
+            run, self._exchange, self._payloads, lambda: arithmetic, self._machine.offload
+        )
         anchors = await download_versions(
             chains,
             watch.progress,
             self._backend,
-            scratch=self._scratch,
+            self._memory,
             clock=self._clock,
             announce=self._announce,
         )
@@ -355,17 +359,20 @@ class Joiner:
         self._handoff.begin(anchors, Length(run.algorithm.total_samples, samples))
         self.presence.follow(watch)
 
-        measurements = Measurements(run, watch, self._settings.poll_interval, self._clock.now)
-        self._exchange.timed = measurements.downlink.timed
+        measurements = Measurements(run, watch, self._settings, self._clock.now)
+        payloads = replace(self._payloads, timed=measurements.downlink.timed)
         offload = measurements.worker.timing(self._machine.offload)
         newest = [(anchor.number, anchor.payload) for anchor in anchors]
         return Context(
             settings=self._settings,
             run=run,
             exchange=self._exchange,
+            payloads=payloads,
             watch=watch,
             measurements=measurements,
-            versions=Versions(replace(chains, offload=offload), newest, self._announce),
+            versions=Versions(
+                replace(chains, payloads=payloads, offload=offload), newest, self._announce
+            ),
             backend=self._backend,
             arithmetic=arithmetic,
             clock=self._clock,
@@ -373,7 +380,7 @@ class Joiner:
             announce=self._announce,
             observe=observe,
             failures=self.presence.failures,
-            scratch=self._scratch,
+            memory=self._memory,
             overflow=self._overflow,
         )
 
@@ -402,15 +409,14 @@ class Joiner:
         self, parameters: Parameters, fragment: Fragment, keys: list[str]
     ) -> bool:
         """Keep a copy of the model's fragment if one of ``keys`` names it; return whether so."""
-        recognizing = self._exchange.recognize(self._copy(parameters, fragment), keys)
-        return await self._keep(fragment, recognizing)
+        recognizing = self._payloads.recognize(self._copy(parameters, fragment), keys)
+        return await self._hold(fragment, recognizing)
 
-    async def _keep(self, fragment: Fragment, getting: Coroutine[Any, Any, Payload | None]) -> bool:
+    async def _hold(self, fragment: Fragment, getting: Coroutine[Any, Any, Payload | None]) -> bool:
         """Hold the payload that ``getting`` returns; return whether there is one."""
         payload = await self._on_loop(getting)
         if payload is None:
             return False
         self._at_hand[fragment.index] = payload
-        if self._scratch is not None:
-            await self._on_loop(self._scratch.set_aside(payload))
+        await self._on_loop(self._memory.set_aside(payload))
         return True

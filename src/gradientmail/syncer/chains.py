@@ -15,6 +15,7 @@ from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Ref, RoundRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.mailbox.download import Download
@@ -37,6 +38,7 @@ class Chains:
 
     run: Run
     exchange: Exchange
+    payloads: PayloadCache
     backend: Callable[[], Backend]
     """Returns the backend that adds updates. It is called only if there are any."""
     offload: Offload
@@ -66,10 +68,10 @@ class Chains:
             theta = Payload(commit.theta, buffer, fragment.theta.slots)
         if (
             not record.update
-            or await self.exchange.sha256(theta.buffer) != record.update.theta_digest
+            or await self.payloads.sha256(theta.buffer) != record.update.theta_digest
         ):
             raise PayloadCorrupt(f"the updates do not lead to the parameters of {record.key}")
-        return self.exchange.hold(record.theta, theta.buffer, fragment.theta)
+        return self.payloads.hold(record.theta, theta.buffer, fragment.theta)
 
     async def _record(self, fragment: Fragment, version: int) -> RoundRecord:
         round_number = self.run.schedule.round_of(fragment.index, version)
@@ -81,14 +83,14 @@ class Chains:
     async def _fetch(
         self, ref: Ref, payload_layout: PayloadLayout, download: Download | None = None
     ) -> Payload:
-        payload = await self.exchange.fetch_surely(ref, payload_layout, download)
+        payload = await self.payloads.fetch_surely(ref, payload_layout, download)
         if payload is None:
             raise Missing(ref.key)
         return payload
 
     def _sum(self, fragment: Fragment, base: Payload, update: Payload) -> memoryview:
         backend = self.backend()
-        take = self.exchange.take
+        take = self.payloads.take
         buffer = fragment.theta.blank(take)
         apply_update(
             backend,

@@ -1,5 +1,6 @@
 """The objects that the parts of one node share once it has joined."""
 
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
@@ -7,16 +8,18 @@ from gradientmail.backend.base import Backend
 from gradientmail.clock import Clock, Flag, Offload
 from gradientmail.events import Event
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload, Sealed
-from gradientmail.run import Run
+from gradientmail.run import Fragment, Run
 from gradientmail.syncer.facts import Observe
 from gradientmail.syncer.failures import Failures
 from gradientmail.syncer.measurements import Measurements
-from gradientmail.syncer.scratch.folder import Scratch
+from gradientmail.syncer.memory.base import Memory, deltas_in_memory
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.versions import Versions
 from gradientmail.syncer.watch.watch import Watch
+from gradientmail.timing.period import Capacity
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,6 +29,7 @@ class Context:
     settings: Settings
     run: Run
     exchange: Exchange
+    payloads: PayloadCache
     watch: Watch
     measurements: Measurements
     versions: Versions
@@ -39,19 +43,30 @@ class Context:
     announce: Callable[[Event], None]
     observe: Observe
     failures: Failures
-    scratch: Scratch | None
-    """The folder for the node's state; None if this node keeps everything in memory."""
-    overflow: Scratch | None
-    """Takes the deltas of a large round. A node without ``scratch`` may have it too."""
+    memory: Memory
+    """Holds the node's versions and outer state, and gives the closer its buffers."""
+    overflow: Memory
+    """Holds the deltas of a large round. It may use files even if ``memory`` does not."""
 
     @property
     def learner(self) -> str:
         """This node's learner id."""
         return self.settings.learner
 
-    def take_for_round(self, nbytes: int) -> memoryview:
-        """A buffer for the closer's work on one round, in the scratch folder if there is one."""
-        return (self.scratch or self.exchange).take(nbytes)
+    def capacity(self) -> Capacity:
+        """What this node has measured of its own link, polls and arithmetic."""
+        return Capacity(
+            uplink=self.measurements.uplink.rate or math.inf,
+            downlink=self.measurements.downlink.rate or math.inf,
+            poll=self.watch.shortest_poll,
+            arithmetic=self.measurements.worker.per_round,
+        )
+
+    def deltas_in_memory(self, fragment: Fragment) -> tuple[int, int]:
+        """How many deltas of the fragment this node holds in RAM, and downloads at once."""
+        scale = self.settings.byte_scale
+        fp32_bytes = 4 * sum(spec.count for spec in fragment.specs)
+        return deltas_in_memory(scale * fragment.delta.nbytes, scale * fp32_bytes)
 
     async def record(self, round_number: int) -> RoundRecord | None:
         """A round's record, from memory if it is recent; None if it is unreadable."""
@@ -61,7 +76,7 @@ class Context:
     async def store(self, sealed: Sealed) -> Payload:
         """Upload a payload, and time the link."""
         return await self.measurements.uplink.timed(
-            self.exchange.store(sealed), sealed.buffer.nbytes
+            self.payloads.store(sealed), sealed.buffer.nbytes
         )
 
     async def attempt(

@@ -20,6 +20,7 @@ from gradientmail.events import Callback, Event, WaitingForCreator
 from gradientmail.events.reporting import is_due
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import (
     BEAT_SECONDS,
     MANIFEST_LIMIT,
@@ -101,7 +102,9 @@ async def find_run(
     learner = settings.learner
     poll_interval = settings.poll_interval
     lease_timeout = settings.lease_timeout
-    patience = max(STALLED_POLLS * poll_interval, search.largest / SLOWEST_UPLOAD)
+    patience = max(
+        STALLED_POLLS * poll_interval, settings.byte_scale * search.largest / SLOWEST_UPLOAD
+    )
     longest_poll = poll_interval + min(OUTAGE_SECONDS, lease_timeout / 4)
     upload_timer = _StallTimer(clock)
     lease_timer = _StallTimer(clock, longest_poll)
@@ -167,7 +170,12 @@ def _is_init(key: str) -> bool:
 
 
 async def create_run(
-    exchange: Exchange, draft: Draft, settings: Settings, clock: Clock, announce: Callback
+    exchange: Exchange,
+    payloads: PayloadCache,
+    draft: Draft,
+    settings: Settings,
+    clock: Clock,
+    announce: Callback,
 ) -> tuple[Manifest, list[Payload]]:
     """Upload the initial parameters, one fragment after the other, then the manifest.
 
@@ -177,17 +185,18 @@ async def create_run(
     """
     fragments = planned(draft.schema, draft.algorithm, draft.averaged)
     ready = dict[int, Sealed]()
-    is_shared = max(buffer.nbytes for buffer in draft.buffers) >= CHECKED_BYTES
+    largest = max(buffer.nbytes for buffer in draft.buffers)
+    is_shared = settings.byte_scale * largest >= CHECKED_BYTES
 
     async def seal(index: int) -> Sealed:
         unsealed = PayloadBuffer(draft.buffers[index], fragments[index].theta)
-        sealed = ready.get(index) or await seal_initial(exchange, index, unsealed)
+        sealed = ready.get(index) or await seal_initial(payloads, index, unsealed)
         if sealed.stored is sealed.buffer or not is_shared:  # or large copies would pile up
             ready[index] = sealed
         return sealed
 
     refs = tuple([(await seal(fragment.index)).ref for fragment in fragments])
-    upload = FirstUpload(exchange, refs, clock, settings.poll_interval, announce)
+    upload = FirstUpload(exchange, payloads, refs, clock, settings.poll_interval, announce)
     with upload.reporting():
         if is_shared:
             await upload.lead(seal)
@@ -210,12 +219,12 @@ async def create_run(
     initial_keys = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))
     await exchange.delete(key for key in initial_keys if key not in used)
     layouts = [fragment.theta for fragment in fragments]
-    return stored, list(map(exchange.hold, refs, draft.buffers, layouts))
+    return stored, list(map(payloads.hold, refs, draft.buffers, layouts))
 
 
-async def seal_initial(exchange: Exchange, fragment: int, unsealed: PayloadBuffer) -> Sealed:
+async def seal_initial(payloads: PayloadCache, fragment: int, unsealed: PayloadBuffer) -> Sealed:
     """A fragment's initial parameters, ready for upload."""
-    return await exchange.seal(unsealed, partial(layout.init_blob_key, fragment))
+    return await payloads.seal(unsealed, partial(layout.init_blob_key, fragment))
 
 
 def _manifest(

@@ -32,11 +32,16 @@ class DeltaPayload:
     """The tensors whose delta is not finite. If there are any, the whole payload is zero."""
     metrics: Metrics = ()
 
+    @property
+    def length(self) -> float | None:
+        """The delta's norm; None without ``squares``."""
+        return None if self.squares is None else math.sqrt(sum(self.squares.values()))
 
-def make_delta(context: Context, outgoing: Outgoing, *, keep: bool) -> DeltaPayload:
+
+def make_delta(context: Context, outgoing: Outgoing, *, spares_copy: bool) -> DeltaPayload:
     """Compute ``anchor − θ``, by default in the buffer that holds the snapshot's copy of θ.
 
-    If ``keep`` or the run's ``delta_dtype`` is set, the delta gets a buffer of its own.
+    If ``spares_copy`` or the run's ``delta_dtype`` is set, the delta gets a buffer of its own.
 
     If a difference overflows the payload's precision, its tensor counts as not finite, because the
     closer would reject it.
@@ -48,8 +53,8 @@ def make_delta(context: Context, outgoing: Outgoing, *, keep: bool) -> DeltaPayl
     theta = arrays_over(backend, outgoing.copy.buffer, fragment.theta)
     buffer = outgoing.copy.buffer
     out = theta
-    if dtype is not None or keep:
-        buffer = fragment.delta.blank(context.exchange.take)
+    if dtype is not None or spares_copy:
+        buffer = fragment.delta.blank(context.payloads.take)
         out = arrays_over(backend, buffer, fragment.delta)
     if fragment.is_quantized:
         return DeltaPayload(buffer, None, _quantize(context, fragment, anchor, theta, out))
@@ -70,7 +75,7 @@ def _quantize(
     """Write the quantized delta into ``out``; return the tensors that are not finite."""
     backend = context.arithmetic
     dtype = context.run.algorithm.delta_dtype
-    take = context.exchange.take
+    take = context.payloads.take
     not_finite = encode_difference(backend, anchor, theta, fragment.specs, dtype, out, take)
     for spec in fragment.specs:  # a value that rounds up to 2**128 is infinite once decoded
         if format_of(spec, dtype) == "F8_E4M3":

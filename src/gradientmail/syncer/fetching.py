@@ -116,36 +116,28 @@ class Fetcher:
                     self._post(Arrival(record, version=None, staged={}))
                 continue
             if payload is not None:  # else a newer commit has replaced it, and a poll finds that
-                version = await self._deliver(record, payload)
-                await self._set_aside(version)
+                await self._deliver(record, payload)
         if unreadable:
             raise PayloadCorrupt(unreadable)
 
-    async def _deliver(self, record: RoundRecord, payload: Payload) -> Version:
-        """Stage a commit for the model and post it."""
-        scratch = self._context.scratch
-        if scratch is not None:
-            if self._handoff.arrivals:  # training has paused, and commits would pile up in memory
-                await scratch.set_aside(payload)
-            if self._origins.keeps_snapshots and record.part_of(self._context.learner) is None:
-                # The commit lacks this learner, so the anchor is the origin of its steps.
-                await scratch.page_in(self._handoff.anchors[record.fragment].payload.buffer)
-        version, arrival = await self._context.offload(self._stage, record, payload)
+    async def _deliver(self, record: RoundRecord, payload: Payload) -> None:
+        """Stage a commit for the model, post it, and set it aside as the next anchor."""
+        context = self._context
+        if self._handoff.arrivals:  # training has paused, and commits would pile up in RAM
+            await context.memory.set_aside(payload)
+        if self._origins.holds_snapshots and record.part_of(context.learner) is None:
+            # The commit lacks this learner, so the anchor is the origin of its steps.
+            await context.memory.page_in(self._handoff.anchors[record.fragment].payload.buffer)
+        viewed = payload.buffer
+        version, arrival = await context.offload(self._stage, record, payload)
         await self._snapshot_buffers.prepare(seen=record.round)
         if self._is_new(record):
             self._post(arrival)
             self._left_out.pop(record.fragment, None)
-        return version
-
-    async def _set_aside(self, version: Version) -> None:
-        """Move a version into the scratch folder, if the node has one."""
-        context = self._context
-        if context.scratch is None:
-            return
-        is_in_file = await context.scratch.set_aside(version.payload)
-        if is_in_file:
-            arrays = await context.offload(payload_arrays, context.backend, version.payload)
-            version.arrays.update(arrays)
+        del arrival  # the learner may release it while the payload moves
+        await context.memory.set_aside(payload)
+        if payload.buffer is not viewed:
+            version.arrays.update(await context.offload(payload_arrays, context.backend, payload))
 
     def _stage(self, record: RoundRecord, payload: Payload) -> tuple[Version, Arrival]:
         """Put a commit's arrays on the model's devices. Runs on a worker thread.

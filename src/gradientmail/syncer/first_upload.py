@@ -13,6 +13,7 @@ from gradientmail.clock import Clock
 from gradientmail.events import Callback, Uploading
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Ref, Wanted
 from gradientmail.exchange.sealing import Payload, Sealed
 from gradientmail.syncer.joining import reporting
@@ -24,12 +25,14 @@ class FirstUpload:
     def __init__(
         self,
         exchange: Exchange,
+        payloads: PayloadCache,
         refs: tuple[Ref, ...],
         clock: Clock,
         poll: float,
         announce: Callback,
     ) -> None:
         self._exchange = exchange
+        self._payloads = payloads
         self._refs = refs
         self._announce = announce
         self._clock = clock
@@ -88,7 +91,7 @@ class FirstUpload:
 
     async def upload(self, sealed: Sealed) -> None:
         """Upload a payload. One that is there already is checked."""
-        await self._exchange.store(sealed)
+        await self._payloads.store(sealed)
         self.stored.add(sealed.ref.key)
 
     async def lead(self, seal: Callable[[int], Awaitable[Sealed]]) -> None:
@@ -117,7 +120,7 @@ class FirstUpload:
         if await self._claim(sealed.ref):
             with self.reporting():
                 await self._race(sealed)
-        return self._exchange.hold(sealed.ref, sealed.buffer, sealed.layout)
+        return self._payloads.hold(sealed.ref, sealed.buffer, sealed.layout)
 
     async def clear(self) -> None:
         """Delete the list and the claims."""

@@ -16,8 +16,8 @@ from gradientmail.mailbox.download import Download
 from gradientmail.run import Fragment, Run, payload_arrays
 from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.syncer.chains import Chains, Missing
-from gradientmail.syncer.scratch.budget import DOWNLOADS
-from gradientmail.syncer.scratch.folder import Scratch
+from gradientmail.syncer.memory.base import Memory
+from gradientmail.syncer.memory.scratch.budget import DOWNLOADS
 from gradientmail.syncer.watch.progress import BEYOND, Progress
 
 FIRST_REPORT_SECONDS = 2.0
@@ -58,8 +58,8 @@ async def download_versions(
     chains: Chains,
     progress: Progress,
     backend: Backend,
+    memory: Memory,
     *,
-    scratch: Scratch | None = None,
     clock: Clock,
     announce: Callable[[Event], None],
 ) -> list[Version]:
@@ -80,7 +80,7 @@ async def download_versions(
         announce(Downloading(received_bytes=received, total_bytes=total, seconds=seconds))
 
     with reporting(clock, report):
-        versions = await _newest_versions(chains, progress, backend, scratch, downloads)
+        versions = await _newest_versions(chains, progress, backend, memory, downloads)
     if damage := await exchange.damage_of(progress.next_round):
         detail = f"round {progress.next_round - 1} is loaded, which may not be the newest"
         announce(MailboxCaution(subject="damage", detail=detail, advice=damage))
@@ -130,7 +130,7 @@ async def _newest_versions(
     chains: Chains,
     progress: Progress,
     backend: Backend,
-    scratch: Scratch | None,
+    memory: Memory,
     downloads: dict[int, Download],
 ) -> list[Version]:
     """If a payload is swept before it is fetched, read the new records and try again.
@@ -150,13 +150,12 @@ async def _newest_versions(
             download = Download()
             downloads[fragment.index] = download
             try:
-                payload = exchange.held(ref) or await chains.read(fragment, record, download)
+                payload = chains.payloads.held(ref) or await chains.read(fragment, record, download)
             except Missing as error:
                 missing[fragment.index] = str(error)
                 return
             download.parts = {0: ref.size}
-            if scratch is not None:
-                await scratch.set_aside(payload)
+            await memory.set_aside(payload)
             number = 0 if record is None else record.version
             versions[fragment.index] = Version(number, payload, payload_arrays(backend, payload))
 

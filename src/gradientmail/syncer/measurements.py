@@ -8,6 +8,7 @@ from gradientmail.exchange.records import Estimates
 from gradientmail.run import Fragment, Run
 from gradientmail.runtime.lanes import Lanes
 from gradientmail.syncer.meter import Meter
+from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.watch.watch import Watch
 from gradientmail.timing import waits
 from gradientmail.timing.waits import RECENT, RoundDurations, usual
@@ -19,7 +20,7 @@ class Measurements:
     """Combines this node's own timings with those in the records. Used on the loop's thread."""
 
     def __init__(
-        self, run: Run, watch: Watch, poll_interval: float, now: Callable[[], float]
+        self, run: Run, watch: Watch, settings: Settings, now: Callable[[], float]
     ) -> None:
         rounds = max(2 * len(run.fragments), 8)  # so that the largest fragment is there twice
         self.uplink = Meter(now, lambda: watch.next_round, rounds)
@@ -27,7 +28,8 @@ class Measurements:
         self.worker = Meter(now, lambda: watch.next_round, rounds)
         self._run = run
         self._watch = watch
-        self._slow_poll = poll_interval
+        self._slow_poll = settings.poll_interval
+        self._byte_scale = settings.byte_scale
         self._progress = watch.progress
         self._roster = watch.roster
         self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]
@@ -70,6 +72,7 @@ class Measurements:
             delta_bytes=nbytes,
             commit_bytes=nbytes * traffic.stored / traffic.deltas,
             learners=len(self._roster.present),
+            byte_scale=self._byte_scale,
         )
 
     @property

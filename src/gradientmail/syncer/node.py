@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import override
 
+from gradientmail.algorithm.commit_storage import ThinStorage
 from gradientmail.backend.base import Parameters
 from gradientmail.clock import Signal
 from gradientmail.errors import GradientMailError
@@ -19,6 +20,9 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.handoff import Handoff, rounds_held
 from gradientmail.mailbox.base import Cautious
 from gradientmail.syncer.closing.closer import Closer
+from gradientmail.syncer.commits.base import Commits
+from gradientmail.syncer.commits.thin import ThinCommits
+from gradientmail.syncer.commits.whole import WholeCommits
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.evaluating import Evaluations
 from gradientmail.syncer.fetching import Fetcher
@@ -45,11 +49,20 @@ class Node:
         self.exchange = context.exchange
         self.watch = context.watch
         self.token = presence.token
-        self._own_deltas = OwnDeltas()
+        self._own_deltas = OwnDeltas(context)
+        self._commits: Commits = (
+            ThinCommits(context, handoff, self._own_deltas)
+            if isinstance(context.run.storage, ThinStorage)
+            else WholeCommits(context)
+        )
         merge_backend = self.settings.merge_backend or context.arithmetic
         closers_context = replace(context, arithmetic=merge_backend)
         self.closer = Closer(
-            closers_context, self._own_deltas, presence.identity, presence.stop_closing
+            closers_context,
+            self._own_deltas,
+            self._commits,
+            presence.identity,
+            presence.stop_closing,
         )
 
         joined = Joined(
@@ -115,7 +128,7 @@ class TrainingNode(Node):
         """To be set whenever the learner has changed the handoff."""
         run = context.run
         snapshot_buffers = SnapshotBuffers(
-            run, handoff, context.backend, self.exchange.take, context.offload
+            run, handoff, context.backend, context.payloads.take, context.offload
         )
         self._origins = Origins(
             run, handoff, self.watch.progress, context.learner, self.settings.carry
@@ -130,6 +143,7 @@ class TrainingNode(Node):
             snapshot_buffers=snapshot_buffers,
             origins=self._origins,
             own_deltas=self._own_deltas,
+            commits=self._commits,
             evaluations=self.evaluations,
             woken=self.woken,
         )

@@ -11,7 +11,7 @@ from gradientmail.syncer.watch.progress import Progress
 
 
 class Origins:
-    """Keeps each uploaded snapshot until its commit arrives. Used on the loop's thread."""
+    """Holds each uploaded snapshot until its commit arrives. Used on the loop's thread."""
 
     def __init__(
         self, run: Run, handoff: Handoff, progress: Progress, learner: str, carry: float
@@ -20,13 +20,13 @@ class Origins:
         self._handoff = handoff
         self._progress = progress
         self._learner = learner
-        self.keeps_snapshots = run.carry(carry) > 0
+        self.holds_snapshots = run.carry(carry) > 0
         self._sent: dict[int, Outgoing] = {}
         """By fragment, this learner's newest snapshot."""
 
-    def keep(self, outgoing: Outgoing) -> None:
-        """Keep a snapshot that a commit may merge."""
-        if self.keeps_snapshots:
+    def hold(self, outgoing: Outgoing) -> None:
+        """Hold a snapshot that a commit may merge."""
+        if self.holds_snapshots:
             self._sent[outgoing.fragment] = outgoing
 
     def release_used(self) -> None:
@@ -49,7 +49,7 @@ class Origins:
         a commit since the anchor may have merged a snapshot that this node no longer has. Carried
         steps could then count twice.
         """
-        if not self.keeps_snapshots:
+        if not self.holds_snapshots:
             return None
         anchor = self._handoff.anchors[record.fragment]
         sent = self._sent.get(record.fragment)

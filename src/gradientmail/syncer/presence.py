@@ -25,12 +25,13 @@ from gradientmail.events import (
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease import Lease
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.learner.handoff import Handoff
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.syncer.failures import Failures
-from gradientmail.syncer.keeping import LeaseKeeper
+from gradientmail.syncer.renewing import LeaseRenewer
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.tasks import Tasks
 from gradientmail.syncer.watch.identity import REPLACED, RunIdentity
@@ -59,7 +60,8 @@ class NodePresence:
         self._clock = clock
         self._announce = announce
         self._retrying = self._guarded(mailbox, random)
-        self.exchange = Exchange(
+        self.exchange = Exchange(self._retrying)
+        self.payloads = PayloadCache(
             self._retrying, offload=hashing, take=take, compressed=settings.compressed
         )
         self.failures = Failures(announce)
@@ -77,7 +79,7 @@ class NodePresence:
             processes=settings.processes,
             timeout=settings.lease_timeout,
         )
-        self.keeper = LeaseKeeper(self._lease, clock, settings, self.failures)
+        self.renewer = LeaseRenewer(self._lease, clock, settings, self.failures)
         self._holds_lease = False
         self._renewal = Tasks(handoff.fail)
         """Renews the lease. It outlasts ``tasks``."""
@@ -120,11 +122,11 @@ class NodePresence:
         self._watch = watch
 
     async def hold_lease(self) -> None:
-        """Take the lease unless it is held, and keep it. An older session with this id stops."""
+        """Take the lease unless it is held, and renew it. An older session with this id stops."""
         if not self._holds_lease:
             self._holds_lease = True  # set first: a cancelled ``acquire`` may leave a beat
             await self._lease.acquire()
-            self._renewal.start_endless(self.keeper.run(self._after_renewal))
+            self._renewal.start_endless(self.renewer.run(self._after_renewal))
         if self._watch is not None:
             await self._watch.refresh_leases()
 
@@ -188,7 +190,7 @@ class NodePresence:
     def _on_replaced(self) -> None:
         """The mailbox holds another run. The next renewal of the lease cleans up."""
         self._fall_silent(ProtocolError(REPLACED))
-        self.keeper.check()
+        self.renewer.check()
 
     def _fall_silent(self, error: Exception) -> None:
         """Write nothing more, even if ``close`` is never called, and have ``step`` raise."""

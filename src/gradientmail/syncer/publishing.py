@@ -1,7 +1,6 @@
 """Publishes a learner's snapshots: computes each delta, uploads it, then creates its record."""
 
 import math
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from time import perf_counter
@@ -11,9 +10,10 @@ from gradientmail.errors import ProtocolError
 from gradientmail.events import SnapshotPublished
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Ref, SnapshotRecord, expect_key
-from gradientmail.exchange.sealing import PayloadBuffer, Sealed
+from gradientmail.exchange.sealing import Payload, PayloadBuffer, Sealed
 from gradientmail.learner.handoff import Handoff, Outgoing, Repair
 from gradientmail.syncer.closing.collecting import judge
+from gradientmail.syncer.commits.base import Commits
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.deltas import DeltaPayload, make_delta
 from gradientmail.syncer.evaluating import Evaluations
@@ -38,6 +38,7 @@ class Publisher:
         snapshot_buffers: SnapshotBuffers,
         origins: Origins,
         own_deltas: OwnDeltas,
+        commits: Commits,
         woken: Signal,
         evaluations: Evaluations,
     ) -> None:
@@ -49,6 +50,7 @@ class Publisher:
         self._origins = origins
         self._evaluations = evaluations
         self._own_deltas = own_deltas
+        self._commits = commits
         self._last_taken = -1, 0.0
         """The round and start time of the last snapshot taken from the outbox."""
         self._paged_in = -1
@@ -59,10 +61,7 @@ class Publisher:
         while True:
             woken = self._woken.next
             changed = self._context.watch.changed.next
-            if self._handoff.signal and self._own_deltas.kept:
-                self._own_deltas.finals_sent.clear()  # the signal may have come during a flush
-            if not self._keeps(final=False):
-                await self._upload_kept()
+            await self._commits.before_snapshot(final=False)
             while self._handoff.outbox:
                 # A local variable would keep the snapshot's buffers alive until the next one.
                 await self._publish(self._handoff.outbox.popleft())
@@ -86,12 +85,11 @@ class Publisher:
 
     async def _page_in_anchor(self) -> None:
         """Page in the next snapshot's anchor before the snapshot is due."""
-        scratch = self._context.scratch
         round_number = self._snapshot_buffers.next_round()
-        if scratch is not None and round_number is not None and round_number != self._paged_in:
+        if round_number is not None and round_number != self._paged_in:
             self._paged_in = round_number
             anchor = self._handoff.anchors[self._context.run.schedule.fragment(round_number)]
-            await scratch.page_in(anchor.payload.buffer)
+            await self._context.memory.page_in(anchor.payload.buffer)
 
     async def _publish(self, outgoing: Outgoing) -> None:
         """Upload one snapshot. Retries until that succeeds or the round closes without it."""
@@ -102,58 +100,24 @@ class Publisher:
         self._last_taken = round_number, outgoing.started
         context.measurements.began_snapshot()
         if outgoing.final:
-            if not self._could_keep(final=True):
+            if not self._commits.holds_back_finals:
                 self._own_deltas.finals_sent.clear()
             self._handoff.tell()  # the learner may copy the next fragment
         await self._prepare_buffer()  # first, as the next round may become due at any moment
-        if not self._keeps(final=outgoing.final):
-            await self._upload_kept()
+        await self._commits.before_snapshot(final=outgoing.final)
         delta = await self._delta(outgoing)
         if delta is None:
             return
         self._evaluations.add_rare(outgoing, delta.metrics)
         sealed: Sealed | None = None
 
-        async def upload() -> None:
+        async def attempt() -> None:
             nonlocal sealed
-            if sealed is None:
-                unsealed = PayloadBuffer(
-                    delta.buffer, context.run.fragments[outgoing.fragment].delta
-                )
-                key_of = partial(layout.snapshot_blob_key, round_number, context.learner)
-                sealed = await context.exchange.seal(unsealed, key_of)
-            await self._upload(outgoing, sealed, delta)
+            sealed = sealed or await self._seal(outgoing, delta)
+            await self._send(outgoing, sealed, delta)
 
-        if not await self._while_open(round_number, upload):
-            await context.attempt("publish", upload, round_number)  # only gives notice
-
-    def _keeps(self, *, final: bool) -> bool:
-        """Whether a delta need not be uploaded, because this node will merge it itself."""
-        return self._own_deltas.may_keep and self._could_keep(final=final)
-
-    def _could_keep(self, *, final: bool) -> bool:
-        """Whether this node, as the closer, would merge a delta without uploading it.
-
-        After a signal it may not live that long. And all deltas of a flush would take as much
-        memory as the model, unless they are quantized.
-        """
-        run = self._context.run
-        fits = not final or run.fragments[0].is_quantized
-        return run.traffic.keeps_delta and fits and not self._handoff.signal
-
-    async def _while_open(self, round_number: int, work: Callable[[], Awaitable[None]]) -> bool:
-        """Try ``work`` until it succeeds; False if the round closes first."""
-        while self._context.watch.next_round <= round_number:
-            if await self._context.attempt("publish", work, round_number):
-                return True
-            self._own_deltas.finals_sent.set()  # the retries may last until the round closes
-        return False
-
-    async def _upload_kept(self) -> None:
-        upload = partial(self._own_deltas.upload_kept, self._context.store)
-        while self._own_deltas.kept:
-            await self._while_open(min(self._own_deltas.kept), upload)
-            self.release_used()
+        if not await self._own_deltas.retry_while_open(round_number, attempt):
+            await context.attempt("publish", attempt, round_number)  # only gives notice
 
     async def _delta(self, outgoing: Outgoing) -> DeltaPayload | None:
         """Compute the delta. If that fails, or the delta is not finite, request a new snapshot.
@@ -175,59 +139,60 @@ class Publisher:
     def _make_delta(self, outgoing: Outgoing) -> DeltaPayload:
         """Wait for the parameters' copy, then compute the delta. Runs on a worker thread."""
         outgoing.ready()
-        delta = make_delta(self._context, outgoing, keep=self._origins.keeps_snapshots)
+        delta = make_delta(self._context, outgoing, spares_copy=self._origins.holds_snapshots)
         means: dict[str, float | None] = {}
         for name, (total, count) in sorted(outgoing.metrics.items()):
             mean = float(total) / count
             means[name] = mean if math.isfinite(mean) else None
         return replace(delta, metrics=tuple(means.items()))
 
-    async def _upload(self, outgoing: Outgoing, sealed: Sealed, delta: DeltaPayload) -> None:
+    async def _seal(self, outgoing: Outgoing, delta: DeltaPayload) -> Sealed:
+        context = self._context
+        unsealed = PayloadBuffer(delta.buffer, context.run.fragments[outgoing.fragment].delta)
+        key_of = partial(layout.snapshot_blob_key, outgoing.round, context.learner)
+        return await context.payloads.seal(unsealed, key_of)
+
+    async def _send(self, outgoing: Outgoing, sealed: Sealed, delta: DeltaPayload) -> None:
         """Make one attempt to store the delta and its record; give notice if they are too late."""
         context = self._context
-        round_number = outgoing.round
-        began = context.clock.now()
-        if context.watch.next_round > round_number:
+        if context.watch.next_round > outgoing.round:
             await self._give_notice(self._record(outgoing, delta, sealed.ref, None))
             return
-        is_ordinary = not (delta.not_finite or outgoing.final)  # no step follows a final one
-        if is_ordinary:
-            self._origins.keep(outgoing)
-        skips_upload = self._keeps(final=outgoing.final) and not delta.not_finite
-        if skips_upload:
-            payload = context.exchange.hold(sealed.ref, sealed.buffer, sealed.layout)
-            self._own_deltas.kept[round_number] = sealed, payload
-        else:
-            payload = await context.store(sealed)
-            context.measurements.uploaded(outgoing.fragment, context.clock.now() - began)
-        payload.squares = delta.squares
-        seconds = context.clock.now() - began
-        record = replace(self._record(outgoing, delta, payload.ref, seconds), kept=skips_upload)
-        length = None if delta.squares is None else math.sqrt(sum(delta.squares.values()))
-        context.observe(DeltaSent(record, seconds, length))
-        if context.watch.next_round > round_number:  # closed meanwhile: no closer will read it
+        if not (delta.not_finite or outgoing.final):  # no step follows a final snapshot
+            self._origins.hold(outgoing)
+        record, payload = await self._upload(outgoing, sealed, delta)
+        if context.watch.next_round > outgoing.round:  # closed meanwhile: no closer will read it
             await self._give_notice(record)
             await context.exchange.delete((payload.ref.key,))
             return
         stored_record = await self._put_record(record)
+        self._tell_own_closer(outgoing.round, stored_record, payload)
+        context.announce(_published(outgoing, record))
+
+    async def _upload(
+        self, outgoing: Outgoing, sealed: Sealed, delta: DeltaPayload
+    ) -> tuple[SnapshotRecord, Payload]:
+        """Send the delta. Return it, and the record that would name it."""
+        context = self._context
+        began = context.clock.now()
+        sent = await self._commits.send_delta(outgoing, sealed, is_finite=not delta.not_finite)
+        seconds = context.clock.now() - began
+        sent.payload.squares = delta.squares
+        record = replace(self._record(outgoing, delta, sealed.ref, seconds), kept=sent.is_held_back)
+        context.observe(DeltaSent(record, seconds, delta.length))
+        return record, sent.payload
+
+    def _tell_own_closer(self, round_number: int, record: bytes | None, payload: Payload) -> None:
+        """Spare this node the downloads of its own snapshot, and expect the commit."""
+        context = self._context
         # All deltas of a flush would take as much memory as the model, unless they are quantized.
         rounds_ahead = round_number - context.watch.next_round
         is_small = context.run.fragments[0].is_quantized
         if rounds_ahead >= 0 and (is_small or rounds_ahead < context.run.algorithm.in_flight):
             self._own_deltas.cached[round_number] = payload
-        if stored_record is not None:
-            context.watch.snapshots.add(round_number, context.learner, stored_record)
+        if record is not None:
+            context.watch.snapshots.add(round_number, context.learner, record)
         context.watch.hurry(round_number)
-        event = SnapshotPublished(
-            round=round_number,
-            fragment=outgoing.fragment,
-            steps=record.steps,
-            tokens=record.tokens,
-            nbytes=sealed.ref.size,
-            seconds=perf_counter() - outgoing.started,
-            final=record.final,
-        )
-        context.announce(event)
 
     async def _give_notice(self, record: SnapshotRecord) -> None:
         """Tell the closer that a round has closed before this link was done, so it can adapt."""
@@ -287,14 +252,26 @@ class Publisher:
     async def _can_merge(self, round_number: int, snapshot: bytes) -> bool:
         """Whether a closer would accept this learner's stored snapshot, with its payload."""
         run = self._context.run
-        exchange = self._context.exchange
+        run_id = self._context.exchange.run_id
         base_version = run.schedule.version(round_number) - 1
         try:
             record = SnapshotRecord.from_bytes(snapshot)
             expect_key(record, layout.snapshot_key(round_number, self._context.learner))
-            if judge(record, digest=run.digest, base_version=base_version, run_id=exchange.run_id):
+            if judge(record, digest=run.digest, base_version=base_version, run_id=run_id):
                 return False
             delta = run.fragments[run.schedule.fragment(round_number)].delta
-            return await exchange.fetch(record.payload, delta) is not None
+            return await self._context.payloads.fetch(record.payload, delta) is not None
         except ProtocolError:
             return False
+
+
+def _published(outgoing: Outgoing, record: SnapshotRecord) -> SnapshotPublished:
+    return SnapshotPublished(
+        round=record.round,
+        fragment=outgoing.fragment,
+        steps=record.steps,
+        tokens=record.tokens,
+        nbytes=record.payload.size,
+        seconds=perf_counter() - outgoing.started,
+        final=record.final,
+    )

@@ -14,7 +14,7 @@ from gradientmail.backend.base import Backend
 from gradientmail.exchange.compression import require_zstandard
 from gradientmail.exchange.layout import check_learner_id, default_learner_id
 from gradientmail.runtime.checks import count_of, seconds_of, share_of
-from gradientmail.syncer.scratch.budget import Where
+from gradientmail.syncer.memory.scratch.budget import Where
 
 POLL = 1.0
 QUICK_POLL = 0.02
@@ -110,6 +110,9 @@ class Settings:
     """The backend for the rounds that this node closes, if the user has chosen one."""
     processes: tuple[str, ...] = ()
     """The ``process_tag`` of each of the node's ranks."""
+    byte_scale: float = 1.0
+    """The bytes that each byte of a payload stands for, where a small model simulates a large one.
+    It counts wherever the node compares a payload's size with a constant."""
 
     @classmethod
     def from_arguments(cls, arguments: Mapping[str, object]) -> Self:

@@ -23,7 +23,6 @@ class Versions:
     ) -> None:
         """``newest`` holds the number and the parameters of a version of each fragment."""
         self._run = chains.run
-        self._exchange = chains.exchange
         self._announce = announce
         self._chains = chains
         self._newest = list(newest)
@@ -52,19 +51,21 @@ class Versions:
         or missing without a newer commit, raises ``PayloadCorrupt`` with their key.
         """
         fragment = self._run.fragments[record.fragment]
-        exchange = self._exchange
         async with self._reading[fragment.index]:
             theta = self.held(fragment.index)
             if theta.ref == record.theta:
                 return theta
             try:
                 theta = (
-                    exchange.held(record.theta)
+                    self._chains.payloads.held(record.theta)
                     or await self._rebuilt(record)
                     or await self._chains.read(fragment, record)
                 )
             except Missing as error:
-                if await exchange.round(record.round + len(self._run.fragments)) is None:
+                if (
+                    await self._chains.exchange.round(record.round + len(self._run.fragments))
+                    is None
+                ):
                     raise PayloadCorrupt(f"{error}. {REPAIR}") from None
                 return None
             self.put(record, theta)

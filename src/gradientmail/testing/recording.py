@@ -37,7 +37,7 @@ from gradientmail.testing.recomputing import (
 )
 from gradientmail.verification import INVARIANTS, Violation
 from gradientmail.verification.commits import CommitChecker
-from gradientmail.verification.reading import memory, reading_exchange
+from gradientmail.verification.reading import memory
 from gradientmail.verification.structure import (
     MOST_BEATS,
     leftover_violations,
@@ -107,7 +107,6 @@ class RecordingMailbox(MemoryMailbox):
         """By key of a compressed parameter payload: the sha256 of its uncompressed bytes."""
         self._history = hashlib.sha256()
         self._foreign: set[str] = set()
-        self._exchange: Exchange | None = None
         self._commits: CommitChecker | None = None
         self._states: dict[int, CommittedState | None] = {}
         self._restarted: set[str] = set()
@@ -240,9 +239,8 @@ class RecordingMailbox(MemoryMailbox):
     def _check_manifest(self, data: bytes) -> None:
         self.run = read_run(Manifest.from_bytes(data))
         self._run_id = self.run.manifest.run_id
-        self._exchange = reading_exchange(self)
         self._commits = CommitChecker(
-            self.run, self._exchange, self._backend, self._report_violation
+            self.run, Exchange(self), self._backend, self._report_violation
         )
         if self.run.averaged != self._averaged:
             self.report("manifest", layout.MANIFEST, f"buffers are {sorted(self.run.averaged)}")
@@ -292,14 +290,14 @@ class RecordingMailbox(MemoryMailbox):
     def _check_kept_delta(self, record: SnapshotRecord) -> None:
         """Find a kept delta among the expected ones, so that its commit can be checked."""
         assert self.run is not None
-        assert self._exchange is not None
+        assert self._commits is not None
         ref = record.payload
         fragment = self.run.fragments[self.run.schedule.fragment(record.round)]
         is_plain = ref.key.endswith(layout.RAW_EXT)
         for delta in self._expected.get((record.round, record.learner), {}).values():
             stored = delta if is_plain else compression.compress(fragment.delta, delta, memory)
             if sha256_hex(stored) == ref.sha256:
-                self._kept.append(self._exchange.hold(ref, delta, fragment.delta))
+                self._kept.append(self._commits.payloads.hold(ref, delta, fragment.delta))
                 self._check_delta(record)
                 return
         self.report("deltas", record.key, "its kept delta is not that of a snapshot, rounded once")
@@ -324,12 +322,12 @@ class RecordingMailbox(MemoryMailbox):
     def _delta(self, record: SnapshotRecord) -> Payload | None:
         """Fetch a snapshot's payload. If it is corrupt, record a violation and return None."""
         run = self.run
-        exchange = self._exchange
-        if run is None or exchange is None:
+        commits = self._commits
+        if run is None or commits is None:
             return None
         fragment = run.fragments[run.schedule.fragment(record.round)]
         try:
-            return at_once(exchange.fetch(record.payload, fragment.delta))
+            return at_once(commits.payloads.fetch(record.payload, fragment.delta))
         except PayloadCorrupt as error:
             self.report("snapshots", record.key, str(error))
             return None

@@ -13,7 +13,7 @@ from gradientmail.run import Fragment, Run
 from gradientmail.syncer.closing.collecting import judge
 from gradientmail.syncer.closing.outer_state import CommittedState
 from gradientmail.verification.arithmetic import COSINE_TOLERANCE, Arithmetic, Merged
-from gradientmail.verification.reading import read_snapshot
+from gradientmail.verification.reading import payloads_in, read_snapshot
 from gradientmail.verification.report import Violation
 
 
@@ -36,6 +36,7 @@ class CommitChecker:
         """
         self._run = run
         self._exchange = exchange
+        self.payloads = payloads_in(exchange.mailbox)
         self._arithmetic = None if backend is None else Arithmetic(run, backend)
         self._on_violation = on_violation
         self._on_fetch = on_fetch
@@ -67,7 +68,7 @@ class CommitChecker:
             return None
         self._on_fetch(self.counts["payloads"])
         try:
-            payload = await self._exchange.fetch_surely(ref, payload_layout)
+            payload = await self.payloads.fetch_surely(ref, payload_layout)
             fault = "it does not exist"
             if payload is not None:
                 self.counts["payloads"] += 1

@@ -9,6 +9,7 @@ from gradientmail.clock import inline
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import MANIFEST_LIMIT, RoundRecord, SnapshotRecord, expect_key
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
@@ -67,9 +68,9 @@ def memory(nbytes: int) -> memoryview:
     return memoryview(bytearray(nbytes))
 
 
-def reading_exchange(mailbox: Mailbox) -> Exchange:
-    """An exchange that reads ``mailbox``, and hashes on the calling thread."""
-    return Exchange(mailbox, offload=inline, take=memory)
+def payloads_in(mailbox: Mailbox) -> PayloadCache:
+    """The payloads of ``mailbox``, for a tool that hashes on the calling thread."""
+    return PayloadCache(mailbox, offload=inline, take=memory)
 
 
 async def read_concurrently[K, V](

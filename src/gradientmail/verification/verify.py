@@ -9,6 +9,7 @@ from contextlib import aclosing
 from gradientmail.backend.base import Backend
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord, expect_key
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import Run, read_run
@@ -21,7 +22,6 @@ from gradientmail.verification.reading import (
     read_concurrently,
     read_round,
     read_snapshot,
-    reading_exchange,
     with_unlisted,
 )
 from gradientmail.verification.report import Report, Violation
@@ -82,7 +82,7 @@ class Verification:
         ``only`` takes the ``suspects`` of an earlier pass. Other payloads and records of rounds
         then count as sound without being read, because objects never change.
         """
-        self._exchange = reading_exchange(mailbox)
+        self._exchange = Exchange(mailbox)
         self._backend = backend
         self._on_payload = on_payload or _ignore
         self._only = only

@@ -16,6 +16,7 @@ from gradientmail.schema import TensorSpec, is_spectral
 from gradientmail.slices import byte_offset, whole_of
 from gradientmail.syncer.chains import Chains, Missing
 from gradientmail.syncer.watch.progress import Progress
+from gradientmail.verification.reading import payloads_in
 
 
 class CommittedModel:
@@ -26,7 +27,9 @@ class CommittedModel:
         self._run = run
         self._wanted = wanted
         self._progress = Progress(exchange, len(run.fragments))
-        self._chains = Chains(run, exchange, cache(any_backend), inline)
+        self._chains = Chains(
+            run, exchange, payloads_in(exchange.mailbox), cache(any_backend), inline
+        )
         self.round = -1
         """The last round that the model includes; −1 for the initial parameters."""
         self.warnings: set[str] = set()

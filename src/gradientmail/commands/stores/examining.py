@@ -12,9 +12,9 @@ from gradientmail.commands.stores import checks
 from gradientmail.commands.stores.checks import BrokenGuarantee
 from gradientmail.commands.stores.trial import Trial
 from gradientmail.errors import GradientMailError, ProtocolError
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import Caution, Cautious, Mailbox
 from gradientmail.syncer.joining import find_manifest
-from gradientmail.verification.reading import reading_exchange
 
 SILENT_SECONDS = 20.0
 """A store that gives no answer for this long counts as unreachable."""
@@ -156,7 +156,7 @@ def no_answer(check: str, seconds: float) -> Finding:
 
 
 async def _look_for_run(store: Trial) -> str:
-    if await store.until_answered(partial(find_manifest, reading_exchange(store.reader))):
+    if await store.until_answered(partial(find_manifest, Exchange(store.reader))):
         return "one is here already: sessions with this address join it"
     return "none is here yet: the first session makes it"
 

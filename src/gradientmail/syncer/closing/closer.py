@@ -2,15 +2,15 @@
 
 It imports no framework: the backend handles tensors, the exchange handles bytes, and the watch
 tracks the mailbox. Any node can take over after any commit: all that the closer holds is in the
-mailbox too, except for the outer state of a thin run.
+mailbox too, unless its ``Commits`` leave the outer state out.
 """
 
 from gradientmail.clock import Flag
-from gradientmail.syncer.closing.election import Election
-from gradientmail.syncer.closing.full_versions import FullVersionUploader
+from gradientmail.syncer.closing.election import Election, RoundClaim
 from gradientmail.syncer.closing.outer_state import OuterStateCache
 from gradientmail.syncer.closing.sweeping import Sweeper
-from gradientmail.syncer.closing.term import CloserParts, RoundClaim, Term
+from gradientmail.syncer.closing.term import CloserParts, Term
+from gradientmail.syncer.commits.base import Commits
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.own_deltas import OwnDeltas
 from gradientmail.syncer.watch.identity import RunIdentity
@@ -22,7 +22,12 @@ class Closer:
     """Closes rounds when it is this node's turn. Used on the loop's thread."""
 
     def __init__(
-        self, context: Context, own_deltas: OwnDeltas, identity: RunIdentity, stopping: Flag
+        self,
+        context: Context,
+        own_deltas: OwnDeltas,
+        commits: Commits,
+        identity: RunIdentity,
+        stopping: Flag,
     ) -> None:
         """``stopping`` abandons a round that is collecting, but finishes one that is committing."""
         self._context = context
@@ -36,15 +41,15 @@ class Closer:
             context.clock,
             context.announce,
             stopping,
-            loses_momentum="outer" not in context.run.storage.stored,
+            loses_momentum=not commits.stores_outer,
         )
         self._parts = CloserParts(
             election=election,
             own_deltas=own_deltas,
             identity=identity,
-            outer_state=OuterStateCache(context),
+            outer_state=OuterStateCache(context, is_stored=commits.stores_outer),
             sweeper=Sweeper(context, identity),
-            full_versions=FullVersionUploader(context),
+            commits=commits,
             stopping=self._stopping,
             first_round=context.watch.next_round,
         )
@@ -66,11 +71,11 @@ class Closer:
                 failed_round = await self._attend()
                 if failed_round is not None:
                     await self._context.back_off(TASK, failed_round, self._stopping)
-            self._parts.full_versions.cancel()
+            self._parts.commits.yield_uplink()
             await self._parts.sweeper.wait()
         finally:
             self._parts.sweeper.cancel()
-            self._parts.full_versions.cancel()
+            self._parts.commits.yield_uplink()
 
     async def _attend(self) -> int | None:
         """Follow a round, or serve a term. Report a failure, and return the number of its round."""

@@ -20,7 +20,9 @@ from gradientmail.schema import TensorSpec
 from gradientmail.slices import SliceSpec
 from gradientmail.syncer.closing.guarding import FEW, Guard
 from gradientmail.syncer.context import Context
-from gradientmail.syncer.scratch.budget import deltas_in_memory
+
+MOST_COUNTED = 2**53
+"""A run's sample count is capped at this number, so that it always fits into a record."""
 
 
 def judge(
@@ -67,8 +69,7 @@ class Collector:
         self.usual: Usual | None = None
         """The fragment's reference delta after this round."""
         self._context = context
-        fp32_bytes = 4 * sum(spec.count for spec in self.fragment.specs)
-        self._in_memory, at_once = deltas_in_memory(self.fragment.delta.nbytes, fp32_bytes)
+        self._in_memory, at_once = context.deltas_in_memory(self.fragment)
         self._downloads = asyncio.Semaphore(at_once)
 
     @property
@@ -102,6 +103,35 @@ class Collector:
             )
             participants.append(participant)
         return tuple(participants)
+
+    def total_samples(self) -> int | None:
+        """The run's total of samples, including this round; None if the last record has none.
+
+        For each contributor, the total grows by the steps since its previous contribution,
+        multiplied by its current samples per step. If it has restarted or has no recent
+        contribution, the total grows by the samples in its snapshot.
+
+        Only merged steps count. So a delta that the guard leaves out adds nothing. A learner that
+        is too slow to be waited for misses most fragments, and adds only this fragment's share.
+        """
+        context = self._context
+        progress = context.watch.progress
+        total = context.run.manifest.samples if progress.latest is None else progress.latest.samples
+        if total is None:
+            return None
+        uncounted = {part.learner: part for part in self.participants() if part.scale}
+        period = progress.latest.period if progress.latest else None
+        for learner in uncounted.keys() & (period.too_slow if period else ()):
+            total += uncounted.pop(learner).tokens // len(context.run.fragments)
+        for round_number in sorted(progress.history, reverse=True):
+            if not uncounted:
+                break
+            for earlier in progress.history[round_number].participants:
+                part = uncounted.pop(earlier.learner, None)
+                if part is not None:
+                    steps = part.local_step - earlier.local_step  # negative after a restart
+                    total += part.tokens * steps // part.steps if steps >= 0 else part.tokens
+        return min(total + sum(part.tokens for part in uncounted.values()), MOST_COUNTED)
 
     async def take_new(self) -> bool:
         """Judge the snapshots that the watch has newly found; return whether there were any."""
@@ -147,7 +177,7 @@ class Collector:
         context = self._context
         measure = partial(context.offload, self._measure)
         try:
-            found = await context.exchange.examine(record.payload, self.fragment.delta, measure)
+            found = await context.payloads.examine(record.payload, self.fragment.delta, measure)
         except PayloadCorrupt as error:
             return "corrupt", str(error)
         if found is None:
@@ -158,7 +188,7 @@ class Collector:
         payload.squares = squares
         self.payloads[record.learner] = payload
         self._lengths[record.learner] = context.run.length(self.fragment, squares)
-        if len(self.payloads) > self._in_memory and context.overflow is not None:
+        if len(self.payloads) > self._in_memory:
             await context.overflow.set_aside(payload)
         return None
 
@@ -186,7 +216,7 @@ class Collector:
             judging.confirm(periods, await self._in_common(moves, with_slices=has_no_yardstick))
         self.usual = judging.next_reference()
         for learner in judging.long:
-            whole = partial(run.encoded(self.payloads[learner]).whole, take=context.take_for_round)
+            whole = partial(run.encoded(self.payloads[learner]).whole, take=context.memory.take)
             tensors = (
                 (whole(context.arithmetic, spec), spec.count) for spec in run.trained(self.fragment)
             )
@@ -220,9 +250,9 @@ class Collector:
         """Whether the median delta of a slice is more than weight decay. On a worker."""
         context = self._context
         backend = context.arithmetic
-        by_length = sorted(self.payloads.values(), key=lambda one: (one.squares or {})[spec.name])
+        by_length = sorted(self.payloads.values(), key=lambda held: (held.squares or {})[spec.name])
         median = by_length[(len(by_length) - 1) // 2]
-        delta = context.run.encoded(median).whole(backend, spec, context.take_for_round)
+        delta = context.run.encoded(median).whole(backend, spec, context.memory.take)
         theta = payload_arrays(backend, context.versions.held(self.fragment.index))
         return not guard.is_mere_decay(backend, delta, theta[spec.name])
 

@@ -9,6 +9,9 @@ own clock.
 Claims only avoid duplicate work: if two nodes close one round, the first record created counts.
 """
 
+from enum import Enum
+from typing import NamedTuple
+
 from gradientmail.clock import Clock, Flag, wait_any, wait_or_sleep
 from gradientmail.events import Callback, HandedOver, RoundClaimed, TookOver
 from gradientmail.exchange.exchange import Exchange
@@ -18,6 +21,52 @@ from gradientmail.timing import waits
 
 type StoredClaim = tuple[int, str | None]
 """A claim's attempt, counted from 1, and its claimant; None if the claim names nobody."""
+
+
+class RoundClaim(NamedTuple):
+    """The right to close a round. The first ``attempt`` is 1."""
+
+    round: int
+    attempt: int
+
+
+class Facts(NamedTuple):
+    """What a node knows of an open round at one moment."""
+
+    is_out: bool
+    """Whether ``gradientmail stop --node`` has taken this node out."""
+    has_read_claims: bool
+    holds_claim: bool
+    is_vacant: bool
+    """Whether the round has no claim, and this node expects no other node to make one."""
+    closer_lives: bool
+    """Whether the claimant, or else the last known closer, holds a lease."""
+    waited: float
+    """The seconds for which this node has waited for the round's record."""
+    timeout: float
+
+
+class Turn(Enum):
+    """What a node does about an open round. The reasons to claim it are those of ``TookOver``."""
+
+    STAND_BY = "stand by"
+    CLOSE = "close"
+    FOLLOW = "follow"
+    CLAIM_FOR_LEASE = "lease"
+    CLAIM_FOR_SILENCE = "silence"
+
+
+def decide(facts: Facts) -> Turn:
+    """A node claims a round only after it has read the claims, and has a reason."""
+    if facts.is_out:
+        return Turn.STAND_BY
+    if facts.holds_claim:
+        return Turn.CLOSE
+    if not facts.has_read_claims:
+        return Turn.FOLLOW
+    if facts.is_vacant or not facts.closer_lives:
+        return Turn.CLAIM_FOR_LEASE
+    return Turn.CLAIM_FOR_SILENCE if facts.waited > facts.timeout else Turn.FOLLOW
 
 
 class Election:
@@ -43,8 +92,8 @@ class Election:
         self._announce = announce
         self._stopping = stopping
         self._loses_momentum = loses_momentum
-        """True in thin runs, where a takeover resets the momentum. Its timer then runs only
-        while the round has a snapshot, so that a pause in training does not trigger it."""
+        """Whether a takeover resets the momentum. Its timer then runs only while the round has a
+        snapshot, so that a pause in training does not trigger it."""
         self._fresh = True
         """Whether this node has just joined and has not read any claims yet."""
         self._closer: str | None = None
@@ -79,17 +128,26 @@ class Election:
         claim = await self._exchange.last_claim(round_number) if has_read_claims else None
         while self._watch.next_round == round_number and not self._stopping.is_set():
             changed = self._watch.changed.next
-            if self._watch.roster.is_out:
+            attempt, closer = claim or (0, self._closer)
+            facts = Facts(
+                is_out=self._watch.roster.is_out,
+                has_read_claims=has_read_claims,
+                holds_claim=claim is not None and closer == self._learner,
+                is_vacant=fresh and claim is None,
+                closer_lives=self._watch.roster.lives(closer),
+                waited=self._clock.now() - began,
+                timeout=self._timeout(),
+            )
+            turn = decide(facts)
+            if turn is Turn.STAND_BY:
                 await wait_any(changed, self._stopping)
                 return None
-            if claim is not None:
-                attempt, self._closer = claim
-                if self._closer == self._learner:
-                    self._announce(RoundClaimed(round=round_number, claim=attempt))
-                    return attempt
-            reason = self._reason(began, fresh=fresh and claim is None) if has_read_claims else None
-            if reason is not None:
-                newest, is_own = await self._take_over(round_number, claim, reason, began)
+            self._closer = closer
+            if turn is Turn.CLOSE:
+                self._announce(RoundClaimed(round=round_number, claim=attempt))
+                return attempt
+            if turn is not Turn.FOLLOW:
+                newest, is_own = await self._take_over(round_number, claim, turn, began)
                 if is_own and newest is not None:
                     return newest[0]
                 if newest != claim:  # another node took over, so the timeout starts again
@@ -97,29 +155,22 @@ class Election:
                     began = self._clock.now()
                     continue
             pause = self._watch.poll
-            if has_read_claims and claim is not None:
-                # No need to poll: the watch signals a lost lease.
-                ends = began + waits.takeover(self._measurements.slowest())
-                pause = max(pause, ends - self._clock.now())
+            if claim is not None:  # no need to poll: the watch signals a lost lease
+                pause = max(pause, began + self._timeout() - self._clock.now())
             is_idle = self._loses_momentum and not self._watch.snapshots.of(round_number)
             await wait_or_sleep(self._clock, pause, changed, self._stopping)
             if is_idle:
                 began = self._clock.now()
-            if self._watch.next_round == round_number and (not has_read_claims or claim is None):
+            if self._watch.next_round == round_number and claim is None:
                 claim = await self._exchange.last_claim(round_number)
                 has_read_claims = True
         return None
 
-    def _reason(self, began: float, *, fresh: bool) -> str | None:
-        """The reason to take over now, ``lease`` or ``silence``; None if there is none."""
-        if fresh or not self._watch.roster.lives(self._closer):
-            return "lease"
-        if self._clock.now() - began > waits.takeover(self._measurements.slowest()):
-            return "silence"
-        return None
+    def _timeout(self) -> float:
+        return waits.takeover(self._measurements.slowest())
 
     async def _take_over(
-        self, round_number: int, claim: StoredClaim | None, reason: str, began: float
+        self, round_number: int, claim: StoredClaim | None, turn: Turn, began: float
     ) -> tuple[StoredClaim | None, bool]:
         """Recheck the leases and claims, then try to claim the round.
 
@@ -127,7 +178,7 @@ class Election:
         the claimant may have joined after the last listing.
         """
         previous = self._closer
-        if reason == "lease" and previous not in (None, self._learner):
+        if turn is Turn.CLAIM_FOR_LEASE and previous not in (None, self._learner):
             await self._watch.refresh_leases()
             if self._watch.roster.lives(previous):
                 return claim, False
@@ -142,7 +193,7 @@ class Election:
         else:
             waited = self._clock.now() - began
             event = TookOver(
-                round=round_number, previous=previous, reason=reason, after_seconds=waited
+                round=round_number, previous=previous, reason=turn.value, after_seconds=waited
             )
             self._announce(event)
         self._closer = self._learner

@@ -1,5 +1,8 @@
 """Holds the closer's outer state of each fragment, and loads it on demand."""
 
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from gradientmail.algorithm.outer import FragmentState
@@ -13,7 +16,6 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.mailbox.download import Download
 from gradientmail.run import Fragment, payload_arrays
 from gradientmail.syncer.context import Context
-from gradientmail.syncer.scratch.folder import Scratch
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +31,7 @@ class CommittedState:
     unrounded fp32 copy (the master).
     """
     spare: memoryview | None = None
-    """A scratch file for the next outer state, if ``outer`` cannot be overwritten."""
+    """A buffer for the next outer state, if ``outer`` cannot be overwritten."""
 
     def arrays(self, backend: Backend) -> FragmentState:
         """The arrays that the outer step reads."""
@@ -40,50 +42,60 @@ class CommittedState:
 class OuterStateCache:
     """The outer state that the newest records refer to. Used on the loop's thread."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, *, is_stored: bool) -> None:
+        """Unless the outer state ``is_stored`` in the mailbox, this cache has the only copy."""
         self._context = context
-        self._is_only_copy = "outer" not in context.run.storage.stored
-        """True in thin runs, whose mailbox has no copy of the outer state."""
+        self._is_stored = is_stored
         self._outers: dict[int, Payload] = {}
         """By fragment, the outer state of this node's last commit."""
-        self._ready: CommittedState | None = None
+        self._loading: asyncio.Future[bool] | None = None
+        self._ready: tuple[int, CommittedState] | None = None
+        """The fragment that was loaded last, and its state."""
         self._reported_until = 0
         self._damaged: set[int] = set()
         """Rounds whose outer state failed to load. If it fails again, the momentum is reset."""
 
-    def put(self, record: RoundRecord, state: CommittedState) -> None:
+    def put(self, record: RoundRecord, theta: Payload, outer: Payload) -> None:
         """Hold what this node has committed."""
-        self._context.versions.put(record, state.theta)
-        if state.outer is not None:
-            self._outers[record.fragment] = state.outer
+        self._context.versions.put(record, theta)
+        self._outers[record.fragment] = outer
 
-    def pop(self, fragment: int) -> CommittedState:
-        """Remove and return the fragment's state, which ``read`` has loaded."""
-        state = self._ready
+    def pop(self) -> CommittedState:
+        """Remove and return the state that was loaded last."""
+        if self._ready is None:
+            raise RuntimeError("no state is loaded")
+        fragment, state = self._ready
         self._ready = None
         self._outers.pop(fragment, None)
-        if state is None:
-            raise RuntimeError("call read before pop")
         return state
 
     def clear(self) -> None:
         """Release everything."""
         self._outers.clear()
         self._ready = None
-        if self._context.scratch is not None:
-            self._context.scratch.trim()
+        self._context.memory.trim()
 
-    async def read(self, round_number: int) -> bool:
-        """Load the state for a round, from the scratch folder or the mailbox if needed.
+    @asynccontextmanager
+    async def loading(self, round_number: int) -> AsyncGenerator[None]:
+        """Load the state for a round in the background, until the block ends."""
+        self._loading = asyncio.ensure_future(self._load(round_number))
+        try:
+            yield
+        finally:
+            self._loading.cancel()
+            await asyncio.gather(self._loading, return_exceptions=True)
+            self._loading = None  # its error refers to frames that hold deltas
 
-        Returns False if the round is committed already, so that a sweep may have deleted the state.
-        """
+    async def is_loaded(self) -> bool:
+        """Wait for the state. False if the round is committed, so that it may have been swept."""
+        return self._loading is not None and await self._loading
+
+    async def _load(self, round_number: int) -> bool:
         context = self._context
         fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
         record = context.watch.progress.newest(fragment.index)
         self._ready = None
-        if context.scratch is not None:
-            await self._turn_to(fragment, context.scratch)
+        await self._turn_to(fragment)
         try:
             if record is None:
                 theta = context.versions.held(fragment.index)
@@ -100,16 +112,17 @@ class OuterStateCache:
             await context.watch.progress.read_next()
             return False
         spare = None if outer and outer.is_exclusive else await self._spare(fragment)
-        self._ready = CommittedState(record.version if record else 0, theta, outer, spare)
+        version = record.version if record else 0
+        self._ready = fragment.index, CommittedState(version, theta, outer, spare)
         return True
 
     async def _outer(self, record: RoundRecord, fragment: Fragment) -> Payload | None:
         """Load a commit's outer state. After two failures, the run goes on without it."""
         context = self._context
-        download = Download(None if context.scratch is None else context.scratch.take)
+        download = Download(context.memory.take)
         try:
-            outer = await context.exchange.fetch(record.outer, fragment.outer, download)
-            if outer is None and not self._is_only_copy:
+            outer = await context.payloads.fetch(record.outer, fragment.outer, download)
+            if outer is None and self._is_stored:
                 raise PayloadCorrupt(f"{record.outer.key} is missing from the mailbox. {REPAIR}")
         except PayloadCorrupt as error:
             if record.round not in self._damaged:
@@ -127,22 +140,22 @@ class OuterStateCache:
         return outer
 
     async def _spare(self, fragment: Fragment) -> memoryview | None:
-        """A buffer for the next outer state in the scratch folder, if there is one with room."""
-        scratch = self._context.scratch
-        file = None if scratch is None else await scratch.blank(fragment.outer.nbytes + CACHE_LINE)
-        return None if file is None else fragment.outer.blank(lambda nbytes: file[:nbytes])
+        """A lasting buffer for the next outer state, if the node's memory has such buffers."""
+        buffer = await self._context.memory.blank(fragment.outer.nbytes + CACHE_LINE)
+        return None if buffer is None else fragment.outer.blank(lambda nbytes: buffer[:nbytes])
 
-    async def _turn_to(self, fragment: Fragment, scratch: Scratch) -> None:
-        """Move the outer state of all other fragments into files, and page in this one's.
+    async def _turn_to(self, fragment: Fragment) -> None:
+        """Set the outer state of all other fragments aside, and page in this one's.
 
         State that cannot be read back is dropped. If it cannot be written, it is dropped only if
         the mailbox has a copy.
         """
+        memory = self._context.memory
         for index, outer in tuple(self._outers.items()):
             if index == fragment.index:
-                kept = await scratch.page_in(outer.buffer, write=True)
+                stays = await memory.page_in(outer.buffer, write=True)
             else:
-                kept = await scratch.set_aside(outer) or self._is_only_copy
-            if not kept:
-                self._context.exchange.forget(outer)
+                stays = await memory.set_aside(outer) or not self._is_stored
+            if not stays:
+                self._context.payloads.forget(outer)
                 del self._outers[index]

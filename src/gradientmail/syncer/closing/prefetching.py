@@ -8,7 +8,6 @@ from gradientmail.exchange.records import SnapshotRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.runtime.daemon_calls import all_ended
 from gradientmail.syncer.context import Context
-from gradientmail.syncer.scratch.budget import deltas_in_memory
 
 
 def is_worthwhile(context: Context, round_number: int) -> bool:
@@ -22,25 +21,24 @@ def is_worthwhile(context: Context, round_number: int) -> bool:
 async def prefetch(context: Context, round_number: int) -> list[Payload | None]:
     """Download a round's stored deltas, and keep as many in memory as a ``Collector`` does.
 
-    The exchange finds them again while the result is held. The round's ``Collector`` repeats and
+    The cache finds them again while the result is held. The round's ``Collector`` repeats and
     reports whatever fails here.
     """
     snapshots = context.watch.snapshots
     fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
-    fp32_bytes = 4 * sum(spec.count for spec in fragment.specs)
-    in_memory, at_once = deltas_in_memory(fragment.delta.nbytes, fp32_bytes)
+    in_memory, at_once = context.deltas_in_memory(fragment)
     beyond_memory = asyncio.Semaphore(at_once)
 
     async def fetch(raw: bytes) -> Payload | None:
         with suppress(GradientMailError):
             ref = SnapshotRecord.from_bytes(raw).payload
-            return await context.exchange.fetch(ref, fragment.delta)
+            return await context.payloads.fetch(ref, fragment.delta)
         return None
 
     async def fetch_into_file(raw: bytes) -> Payload | None:
         async with beyond_memory:
             payload = await fetch(raw)
-            if payload is not None and context.overflow is not None:
+            if payload is not None:
                 await context.overflow.set_aside(payload)
             return payload
 

@@ -10,7 +10,7 @@ import asyncio
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import LISTED_ROUNDS
 from gradientmail.exchange.lease import sweep_beats
-from gradientmail.syncer.closing.committing import CollectedRound
+from gradientmail.syncer.closing.recording import CollectedRound
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.retention import Retention
 from gradientmail.syncer.watch.identity import RunIdentity

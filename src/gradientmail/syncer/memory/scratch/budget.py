@@ -11,8 +11,9 @@ from gradientmail.algorithm.precision import QUANTIZED
 from gradientmail.costs import Costs
 from gradientmail.events import Event, MemoryPlanned, MemoryShort, ScratchFailed
 from gradientmail.runtime.pool import PIECE
-from gradientmail.syncer.scratch.machine import IN_MEMORY, available_memory, file_system
-from gradientmail.syncer.scratch.mapped_files import MappedFiles, room_in
+from gradientmail.syncer.memory.base import deltas_in_memory
+from gradientmail.syncer.memory.scratch.machine import IN_MEMORY, available_memory, file_system
+from gradientmail.syncer.memory.scratch.mapped_files import MappedFiles, room_in
 
 type Where = Path | Literal["auto"] | None
 """A session's ``scratch``: a folder, "auto" to let the node choose, or None for memory."""
@@ -23,18 +24,8 @@ REPORTED_FROM = 64 * 2**20
 """If a joining node expects to need this many bytes or more, it reports its estimate."""
 DOWNLOADS = 4
 """A joining node downloads up to this many fragments at a time."""
-HELD_BYTES = 16 * 2**20
 STAGING = 32
 """A thread of the pool takes up to this many bytes for each element of a piece."""
-
-
-def deltas_in_memory(delta: int, fp32: int) -> tuple[int, int]:
-    """How many of a round's deltas the closer keeps in memory, and how many it downloads at once.
-
-    It keeps two, or as many as fit into 16 MiB or a float32 fragment. The rest go into files.
-    """
-    kept = max(int(max(HELD_BYTES, fp32)) // max(delta, 1), 2)
-    return kept, min(kept // 2, 32)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,15 +4,16 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import cast
+from typing import cast, override
 
 from gradientmail.clock import Clock, Flag, MonotonicClock, Offload, wait_or_sleep
 from gradientmail.events import Event, ScratchFailed
 from gradientmail.events.reporting import is_due
 from gradientmail.exchange.sealing import Payload
 from gradientmail.runtime.buffers import SMALL, BufferPool
-from gradientmail.syncer.scratch.budget import Budget, Where, plan_memory, temporary_folder
-from gradientmail.syncer.scratch.mapped_files import MappedFiles, is_mapped
+from gradientmail.syncer.memory.base import Memory
+from gradientmail.syncer.memory.scratch.budget import Budget, Where, plan_memory, temporary_folder
+from gradientmail.syncer.memory.scratch.mapped_files import MappedFiles, is_mapped
 
 PATIENCE_SECONDS = 20.0
 """A disk call times out after this many seconds, plus the time that its bytes would take at the
@@ -28,8 +29,8 @@ async def open_scratch(
     memory: Callable[[int], memoryview],
     gives_way: Callable[[], bool],
     announce: Callable[[Event], None],
-) -> "tuple[Scratch | None, Scratch | None]":
-    """Choose a session's folders, and report the memory needed. None means no folder.
+) -> tuple[Memory, Memory]:
+    """Choose a session's memories, and report how much RAM they need.
 
     The first is for the node's state. The second is for the deltas of large rounds, which "auto"
     puts into files even if the model is small.
@@ -50,17 +51,18 @@ async def open_scratch(
         files, overflow_files, events = plan(None)
     for event in events:
         announce(event)
+    ram = Memory(memory)
     if overflow_files is None:
-        return None, None
+        return ram, ram
     overflow_files.gives_way = gives_way
     offload = cast("Offload", asyncio.to_thread)
     clock = MonotonicClock()
     opened = Scratch(overflow_files, memory=memory, clock=clock, offload=offload, announce=announce)
-    return (opened, opened) if files else (None, opened)
+    return (opened, opened) if files else (ram, opened)
 
 
-class Scratch:
-    """Keeps buffers in files. All methods except ``take`` run on the loop's thread."""
+class Scratch(Memory):
+    """Holds buffers in files."""
 
     def __init__(
         self,
@@ -72,8 +74,8 @@ class Scratch:
         announce: Callable[[Event], None],
     ) -> None:
         """``memory`` supplies buffers when files cannot; ``offload`` runs the disk calls."""
+        super().__init__(memory)
         self._files = files
-        self._memory = memory
         self._clock = clock
         self._offload = offload
         self._announce = announce
@@ -84,12 +86,14 @@ class Scratch:
         self._overdue: Flag | None = None
         """Set when the last timed-out call finally ends. No new call begins before that."""
 
+    @override
     async def copy(self, buffer: memoryview) -> memoryview:
         """Return a read-only copy of ``buffer`` in a file, or ``buffer`` if the folder fails."""
         if is_mapped(buffer):
             return buffer
         return await self._attempt(partial(self._files.copy, buffer), buffer.nbytes) or buffer
 
+    @override
     async def set_aside(self, payload: Payload) -> bool:
         """Move a payload into a file; return whether it is in one now. Older views stay valid."""
         buffer = payload.buffer
@@ -99,6 +103,7 @@ class Scratch:
             payload.is_exclusive = False
         return is_mapped(payload.buffer)
 
+    @override
     async def blank(self, nbytes: int) -> memoryview | None:
         """A writable, paged-in buffer in its own file; None if the folder cannot provide one."""
         if not self._files.writable:
@@ -106,6 +111,7 @@ class Scratch:
         buffer = await self._attempt(partial(self._files.blank, nbytes), nbytes)
         return buffer if buffer and await self.page_in(buffer, write=True) else None
 
+    @override
     async def page_in(self, buffer: memoryview, *, write: bool = False) -> bool:
         """Page ``buffer`` in from the disk. If this returns False, the buffer must not be used."""
 
@@ -115,16 +121,15 @@ class Scratch:
 
         return not is_mapped(buffer) or await self._attempt(work, buffer.nbytes) is not None
 
+    @override
     def take(self, nbytes: int) -> memoryview:
-        """Return a buffer for the work of one round, from a pool of files if possible.
-
-        This may block, so call it from a worker thread.
-        """
+        """Return a buffer for the work of one round, from a pool of files if possible."""
         if self._works and self._files.writable and nbytes >= SMALL:
             with suppress(OSError):  # the next ``_attempt`` will fail too, and report the error
                 return self._working.take(nbytes)
-        return self._memory(nbytes)
+        return super().take(nbytes)
 
+    @override
     def trim(self) -> None:
         """Release the files that ``take`` keeps for reuse."""
         self._working = BufferPool(allocate=self._files.blank)

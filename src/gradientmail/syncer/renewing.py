@@ -1,4 +1,4 @@
-"""Keeps a node's lease, and notices when the node has lost its id or its run."""
+"""Renews a node's lease, and notices when the node has lost its id or its run."""
 
 from collections.abc import Awaitable, Callable, Sequence
 
@@ -8,7 +8,7 @@ from gradientmail.syncer.failures import Failures
 from gradientmail.syncer.settings import Settings
 
 
-class LeaseKeeper:
+class LeaseRenewer:
     """Renews a lease on time, and at once if there is a doubt. Used on the loop's thread."""
 
     def __init__(self, lease: Lease, clock: Clock, settings: Settings, failures: Failures) -> None:

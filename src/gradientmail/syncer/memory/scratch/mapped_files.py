@@ -23,7 +23,7 @@ from time import sleep
 from typing import IO, Any
 
 from gradientmail.runtime.pages import libc, populate
-from gradientmail.syncer.scratch.machine import OVERWRITING, file_system
+from gradientmail.syncer.memory.scratch.machine import OVERWRITING, file_system
 
 RESERVE_BYTES = 2**30
 """This many bytes of disk stay free for other programs. On a disk under 20 GiB, 5 % stay free."""

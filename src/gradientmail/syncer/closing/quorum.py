@@ -1,0 +1,194 @@
+"""Waits for a round's snapshots: until it has its quorum, and then for the grace.
+
+``PeriodController`` says which learners are worth waiting for, and ``timing.waits`` for how long.
+"""
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+from gradientmail.clock import Flag, wait_any, wait_or_sleep
+from gradientmail.runtime.daemon_calls import all_ended
+from gradientmail.syncer.closing.collecting import Collector
+from gradientmail.syncer.commits.base import Commits
+from gradientmail.syncer.context import Context
+from gradientmail.syncer.facts import QuorumLacking
+from gradientmail.timing import waits
+from gradientmail.timing.controller import PeriodController, mean_step
+
+
+class Facts(NamedTuple):
+    """What the closer knows of a round at one moment."""
+
+    accepted: int
+    """The snapshots that can be merged."""
+    quorum_size: int
+    have_all_reported: bool
+    """Whether each live learner's snapshot was accepted or rejected."""
+    needs_last_commit: bool
+    """Whether a learner that counts may be waiting for the commit that is still under way."""
+    is_sending_finals: bool
+    """Whether this node's own final deltas are going up."""
+    grace_left: float | None
+    """The seconds until the grace ends; None if it has not begun."""
+
+
+class State(Enum):
+    """Where a round stands. In all states but ``CLOSE``, the closer goes on collecting."""
+
+    AWAIT_COMMIT = auto()
+    LACK_QUORUM = auto()
+    AWAIT_FINALS = auto()
+    BEGIN_GRACE = auto()
+    GRACE = auto()
+    CLOSE = auto()
+
+
+def decide(facts: Facts) -> State:
+    """A round has its quorum with ``quorum_size`` snapshots, or with one if no more can come."""
+    has_quorum = facts.accepted >= (1 if facts.have_all_reported else facts.quorum_size)
+    if facts.needs_last_commit:
+        return State.AWAIT_COMMIT
+    if not has_quorum:
+        return State.LACK_QUORUM
+    if facts.is_sending_finals:
+        return State.AWAIT_FINALS
+    if facts.grace_left is None:
+        return State.BEGIN_GRACE
+    return State.GRACE if facts.grace_left > 1e-9 else State.CLOSE
+
+
+class Waited(NamedTuple):
+    """The seconds for which a round was open before its quorum, and after it."""
+
+    quorum_seconds: float
+    grace_seconds: float
+
+
+class SnapshotWaiter:
+    """Gathers the facts for ``decide``, and acts on its answer. Used on the loop's thread."""
+
+    def __init__(
+        self,
+        context: Context,
+        controller: PeriodController,
+        commits: Commits,
+        *,
+        finals_sent: Flag,
+        stopping: Flag,
+        first_round: int,
+    ) -> None:
+        """``first_round`` was open when this node joined."""
+        self._context = context
+        self._watch = context.watch
+        self._controller = controller
+        self._commits = commits
+        self._stopping = stopping
+        self._first_round = first_round
+        self._finals_sent = finals_sent
+        self._quorum_size = context.run.algorithm.quorum_size
+
+    async def collect(self, collector: Collector) -> Waited | None:
+        """Collect until the round may close; None if it is committed, or this node stops."""
+        watch = self._watch
+        clock = self._context.clock
+        began = clock.now()
+        quorum_at = None
+        while (
+            not (self._stopping.is_set() or watch.roster.is_out)
+            and watch.next_round <= collector.round
+        ):
+            changed = watch.changed.next
+            if await collector.take_new():
+                continue
+            own = collector.accepted.get(self._context.learner)
+            if own is not None and own.final:
+                self._commits.yield_uplink()  # to the last commits
+            now = clock.now()
+            facts = self._facts(collector, quorum_at, now)
+            match decide(facts):
+                case State.AWAIT_COMMIT:  # no time counts against a learner that waits for it
+                    await wait_any(changed, self._stopping)
+                    began = clock.now()
+                    quorum_at = None
+                case State.LACK_QUORUM:
+                    if facts.have_all_reported:
+                        watch.snapshots.forget_others(collector.round)
+                    self._tell_what_lacks(collector)
+                    quorum_at = None
+                    await wait_or_sleep(clock, watch.poll, changed, self._stopping)
+                case State.AWAIT_FINALS:
+                    self._commits.yield_uplink()
+                    await wait_any(changed, self._finals_sent, self._stopping)
+                case State.BEGIN_GRACE:
+                    quorum_at = now
+                    await self._look_around(collector)
+                case State.GRACE:
+                    await wait_or_sleep(clock, facts.grace_left or 0.0, changed, self._stopping)
+                case State.CLOSE:
+                    await self._finish(collector, everyone=facts.have_all_reported)
+                    quorum_at = now if quorum_at is None else quorum_at
+                    return Waited(quorum_at - began, now - quorum_at)
+        return None
+
+    def _facts(self, collector: Collector, quorum_at: float | None, now: float) -> Facts:
+        is_ahead = self._watch.next_round < collector.round
+        return Facts(
+            accepted=len(collector.accepted),
+            quorum_size=self._quorum_size,
+            have_all_reported=self._watch.roster.live <= collector.reported,
+            needs_last_commit=is_ahead
+            and (self._is_new(collector.round) or bool(self._missing(collector))),
+            is_sending_finals=not self._finals_sent.is_set(),
+            grace_left=None if quorum_at is None else quorum_at + self._grace(collector) - now,
+        )
+
+    async def _finish(self, collector: Collector, *, everyone: bool) -> None:
+        """Take the last snapshots in, unless ``everyone`` has reported, and end the collection."""
+        if not everyone:  # a poll requests only some of the snapshots
+            await self._watch.snapshots.ask_for_all(collector.round)
+            await collector.take_new()
+        await collector.settle()
+
+    def _tell_what_lacks(self, collector: Collector) -> None:
+        durations = self._context.measurements.slowest(mean_step(collector.accepted.values()))
+        live = self._watch.roster.live
+        accepted = collector.accepted.keys()
+        rejected = collector.rejected.keys()
+        fact = QuorumLacking(
+            collector.round, accepted, rejected, live, durations.gap * durations.step
+        )
+        self._context.observe(fact)
+
+    async def _look_around(self, collector: Collector) -> None:
+        """Before closing, find other snapshots of the round, and learners that have just joined."""
+        watch = self._watch
+        round_number = collector.round
+        if len(collector.accepted) < self._quorum_size or self._is_new(round_number):
+            await watch.list_snapshots(round_number)
+            await watch.refresh_leases()
+        else:
+            await all_ended((watch.list_snapshots(round_number), watch.look_for_newcomers()))
+
+    def _is_new(self, round_number: int) -> bool:
+        """Whether this node has seen too few rounds to know the run's timing."""
+        return round_number - self._first_round < waits.FIRST_ROUNDS
+
+    def _missing(self, collector: Collector) -> set[str]:
+        """The learners that count, and have not reported."""
+        return self._controller.expected(self._watch.roster.live - collector.reported)
+
+    def _grace(self, collector: Collector) -> float:
+        round_number = collector.round
+        options = self._context.run.algorithm
+        accepted = collector.accepted
+        is_new = self._is_new(round_number)
+        history = self._watch.progress.history
+        # With these two options, every step counts for more than time does.
+        is_in_step = options.flush_on_close and options.overlap_steps == 0
+        return waits.stays_open(
+            self._context.measurements.durations(mean_step(accepted.values()) if is_new else None),
+            self._missing(collector),
+            [history[past] for past in (round_number - 1, round_number - 2) if past in history],
+            is_new=is_new,
+            is_ending=is_in_step or any(snapshot.final for snapshot in accepted.values()),
+        )

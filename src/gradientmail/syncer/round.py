@@ -1,0 +1,133 @@
+"""One round, from the closer's side. Start here to read the protocol.
+
+The model is cut into F fragments. Round r exchanges fragment ``r mod F``, and makes its next
+version. Nodes share only a mailbox, in which an object is created once and never changed.
+
+Every node trains without waiting. When round r is due, its learner copies the fragment
+(``learner/snapshots.py``). In the background the node uploads its *delta*, the last commit minus
+that copy, and then creates a small *snapshot record* that names the delta (``publishing.py``).
+
+One node is the *closer*, because it holds the newest claim on the round
+(``closing/election.py``). It runs ``close_round``:
+
+1. **Collect.** It checks and downloads each snapshot as it appears. Once it has a quorum, it waits
+   a grace for the other live learners (``closing/quorum.py``).
+2. **Merge.** It combines the deltas, and takes one outer step from the fragment's last version.
+3. **Store.** It uploads the result, under keys that hold its hash. No node reads it yet.
+4. **Record.** It creates the round's record, which names the result and the deltas that made it.
+   This one write is the commit. If two nodes close the same round, the first record counts, and
+   the other node deletes what it has stored.
+
+Every node polls for that record, downloads the new version (``fetching.py``), and writes it into
+its model at the next step (``learner/aligning.py``). Meanwhile the closer claims round r + 1, and
+deletes what the run no longer needs (``closing/term.py``).
+
+A closer may die after any write. Until the record exists the snapshots stay in the mailbox, so the
+node that takes over closes the round again from step 1.
+"""
+
+from collections.abc import AsyncGenerator
+from enum import Enum, auto
+from typing import NamedTuple
+
+from gradientmail.events import RoundSuperseded
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.sealing import Payload
+from gradientmail.syncer.closing.collecting import Collector
+from gradientmail.syncer.closing.election import RoundClaim
+from gradientmail.syncer.closing.merging import compute, takes_mean
+from gradientmail.syncer.closing.outer_state import OuterStateCache
+from gradientmail.syncer.closing.quorum import SnapshotWaiter
+from gradientmail.syncer.closing.recording import CollectedRound, committed, plan_next, record_of
+from gradientmail.syncer.commits.base import Commits
+from gradientmail.syncer.context import Context
+from gradientmail.syncer.own_deltas import OwnDeltas
+from gradientmail.syncer.watch.identity import RunIdentity
+from gradientmail.timing.controller import PeriodController
+
+
+class RoundParts(NamedTuple):
+    """What the rounds of one closer share."""
+
+    waiter: SnapshotWaiter
+    controller: PeriodController
+    outer_state: OuterStateCache
+    own_deltas: OwnDeltas
+    commits: Commits
+    identity: RunIdentity
+
+
+class Stage(Enum):
+    """What a round does next."""
+
+    COLLECT = auto()
+    MERGE = auto()
+    STORE = auto()
+
+
+class Commit(NamedTuple):
+    """A round that this node has committed."""
+
+    record: RoundRecord
+    theta: Payload
+    collected: CollectedRound
+
+
+async def close_round(
+    context: Context, parts: RoundParts, claim: RoundClaim
+) -> AsyncGenerator[Stage | Commit]:
+    """Collect, merge, store and record the claimed round, and yield its ``Commit`` last.
+
+    It ends without one if another node commits the round first, or if this one stops. It also
+    yields before each ``Stage``, so that a ``Pipeline`` can work on the next rounds meanwhile.
+    """
+    number = claim.round
+    progress = context.watch.progress
+
+    # 1. Collect
+    collector = Collector(context, number)
+    async with parts.outer_state.loading(number):
+        yield Stage.COLLECT
+        waited = await parts.waiter.collect(collector)
+        if waited is None or not await parts.outer_state.is_loaded():
+            return
+
+    # 2. Merge. It consumes the old outer state, even if it fails.
+    yield Stage.MERGE
+    began = context.clock.now()
+    mean = takes_mean(context, collector)
+    step = await context.offload(compute, context, collector, parts.outer_state.pop(), mean)
+    collector.release()
+    parts.own_deltas.cached.pop(number, None)
+    merge_seconds = context.clock.now() - began
+
+    # 3. Store
+    yield Stage.STORE
+    began = context.clock.now() - merge_seconds
+    plan = plan_next(context, parts.controller, collector)
+    collected = CollectedRound(collector, claim.attempt, waited, plan)
+    stored = await parts.commits.store(number, step)
+
+    # 4. Record
+    ours = record_of(context, collected, step, stored)
+    if not await parts.identity.confirm(progress.history.get(number - 1)):
+        return  # the run was deleted, and the mailbox holds another one
+    record = await context.exchange.commit(ours)
+    if progress.next_round == number:
+        progress.advance(record)
+    if unused := _payload_keys(ours) - _payload_keys(record):
+        context.announce(RoundSuperseded(round=number))
+        await context.exchange.delete(sorted(unused))
+        return
+
+    # The record may be another closer's, with the same payloads as ours but more snapshots.
+    sync_seconds = context.clock.now() - began
+    context.measurements.committed(sync_seconds)
+    parts.own_deltas.release_before(number + 1)
+    parts.outer_state.put(record, stored.theta, stored.outer)
+    context.announce(committed(record, sync_seconds))
+    yield Commit(record, stored.theta, collected)
+
+
+def _payload_keys(record: RoundRecord) -> set[str]:
+    return {ref.key for ref in record.payloads}
