@@ -5,7 +5,6 @@ fetched here stays cached for as long as anything refers to it. So a node never 
 that it still has, and two users of one version share one buffer.
 """
 
-import asyncio
 from collections.abc import Awaitable, Buffer, Callable, Iterable
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
@@ -179,34 +178,6 @@ class PayloadCache:
         with suppress(PayloadCorrupt):
             return await self.fetch(ref, payload_layout, download)
         return await self.fetch(ref, payload_layout, download)
-
-    async def examine[T](
-        self, ref: Ref, payload_layout: PayloadLayout, look: Callable[[Payload], Awaitable[T]]
-    ) -> tuple[Payload, T] | None:
-        """Fetch a payload, and return it with the result of ``look(payload)``.
-
-        ``look`` may run while the hash is still being checked, so it must tolerate any bytes.
-        """
-        payload = self.held(ref)
-        if payload is None:
-            stored = await self._download(ref, payload_layout)
-            if stored is None:
-                return None
-            plain = not ref.key.endswith(layout.ZSTD_EXT)
-            if plain and ref.size == payload_layout.nbytes and payload_layout.matches(stored):
-                payload = Payload(ref, stored, payload_layout.slots)
-                looking = asyncio.ensure_future(look(payload))
-                try:
-                    await self.offload(_check, stored, ref)
-                finally:
-                    await asyncio.gather(looking, return_exceptions=True)
-                self._held[ref.key] = payload
-                try:
-                    return payload, looking.result()
-                finally:
-                    del looking  # its error refers to this frame, and keeps the payload alive
-            payload = await self._open(stored, ref, payload_layout, self.take)
-        return payload, await look(payload)
 
     async def _open(
         self, stored: memoryview, ref: Ref, payload_layout: PayloadLayout, take: Take

@@ -175,14 +175,13 @@ class Collector:
     async def _hold(self, record: SnapshotRecord) -> tuple[str, str] | None:
         """Fetch and measure a delta. If it cannot be merged, return reason and detail."""
         context = self._context
-        measure = partial(context.offload, self._measure)
         try:
-            found = await context.payloads.examine(record.payload, self.fragment.delta, measure)
+            payload = await context.payloads.fetch(record.payload, self.fragment.delta)
         except PayloadCorrupt as error:
             return "corrupt", str(error)
-        if found is None:
+        if payload is None:
             return "missing", f"{record.payload.key} does not exist"
-        payload, squares = found
+        squares = await context.offload(self._measure, payload)
         if not all(map(math.isfinite, squares.values())):
             return "corrupt", f"{record.payload.key} holds values that are not finite"
         payload.squares = squares
