@@ -15,23 +15,26 @@ import pytest
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge import Merge
 from gradientmail.errors import LearnerReplaced
-from gradientmail.exchange import exchange as exchange_module
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, payload_cache
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease import Lease
 from gradientmail.exchange.lease_book import LeaseBook
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
+from gradientmail.learner.aligning import Aligner
 from gradientmail.learner.handoff import Outgoing
 from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import Run
 from gradientmail.syncer import deltas
-from gradientmail.syncer.closing import collecting, sweeping, term
+from gradientmail.syncer import round as round_module
+from gradientmail.syncer.closing import collecting, election, sweeping
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.election import Election
 from gradientmail.syncer.closing.outer_state import OuterStateCache
 from gradientmail.syncer.closing.sweeping import Sweeper
+from gradientmail.syncer.commits.whole import WholeCommits
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.retention import Retention
@@ -50,11 +53,11 @@ UNGUARDED = replace(TWO, momentum_warmup=0)
 
 
 def plan(
-    algorithm: DiLoCo = FAST, nodes: int = 2, *faults: Fault, seconds: float = 40.0, **how: Any
+    algorithm: DiLoCo = FAST, nodes: int = 2, *faults: Fault, seconds: float = 40.0, **options: Any
 ) -> Plan:
     """A short life of a few nodes."""
     names = tuple(NodePlan(f"n{number}", connection=LINK) for number in range(nodes))
-    return replace(Plan(algorithm, names, faults, seconds=seconds), **how)
+    return replace(Plan(algorithm, names, faults, seconds=seconds), **options)
 
 
 VANDALS = tuple(Fault(at, "vandal", 0) for at in (3.0, 5.0, 8.0, 12.0, 15.0, 18.0, 21.0, 24.0))
@@ -88,12 +91,12 @@ def sweeps_a_round_early(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def sweeps_the_version_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Sweeper._known_keys
+    original = Sweeper._known_keys
 
     async def known(self: Sweeper, closing: Any) -> list[str]:
         before = self._context.watch.progress.history.get(closing.collector.round - self._fragments)
         return [
-            *await whole(self, closing),
+            *await original(self, closing),
             *(ref.key for ref in (before.payloads if before else ())),
         ]
 
@@ -114,10 +117,10 @@ def never_sweeps_thoroughly(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _accepts(reason: str) -> Patch:
-    whole = collecting.judge
+    original = collecting.judge
 
-    def judge(record: Any, **how: Any) -> tuple[str, str] | None:
-        verdict = whole(record, **how)
+    def judge(record: Any, **options: Any) -> tuple[str, str] | None:
+        verdict = original(record, **options)
         return None if verdict is not None and verdict[0] == reason else verdict
 
     def patch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,24 +131,32 @@ def _accepts(reason: str) -> Patch:
 
 def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     _accepts("zero_steps")(monkeypatch)
-    whole = Run.weight
-    monkeypatch.setattr(Run, "weight", lambda *counts: whole(*counts) or 1.0)
+    original = Run.weight
+    monkeypatch.setattr(Run, "weight", lambda *counts: original(*counts) or 1.0)
 
 
 def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = term.make_commit
+    compute = round_module.compute
+    store = WholeCommits.store
+    collectors: dict[tuple[str, int], Collector] = {}
 
-    async def make(node: Context, closing: Any, *rest: Any) -> Any:
-        collector = closing.collector
-        for number, learner in await node.exchange.snapshots():
-            if number == collector.round and learner not in collector.accepted:
-                raw = await node.exchange.snapshot(number, learner)
+    def note_collector(node: Context, collector: Collector, *rest: Any) -> Any:
+        collectors[node.learner, collector.round] = collector
+        return compute(node, collector, *rest)
+
+    async def add_late_snapshots(self: WholeCommits, round_number: int, step: Any) -> Any:
+        exchange = self._context.exchange
+        collector = collectors[self._context.learner, round_number]
+        for number, learner in await exchange.snapshots():
+            if number == round_number and learner not in collector.accepted:
+                raw = await exchange.snapshot(number, learner)
                 if raw is not None:
                     collector.accepted[learner] = collecting.SnapshotRecord.from_bytes(raw)
                     collector._lengths[learner] = 1.0
-        return await whole(node, closing, *rest)
+        return await store(self, round_number, step)
 
-    monkeypatch.setattr(term, "make_commit", make)
+    monkeypatch.setattr(round_module, "compute", note_collector)
+    monkeypatch.setattr(WholeCommits, "store", add_late_snapshots)
 
 
 def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,8 +166,8 @@ def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:
     def checked(*_: object) -> None:
         """Believe it."""
 
-    monkeypatch.setattr(exchange_module, "_open", opened)
-    monkeypatch.setattr(exchange_module, "_check", checked)
+    monkeypatch.setattr(payload_cache, "_open", opened)
+    monkeypatch.setattr(payload_cache, "_check", checked)
 
 
 def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,20 +175,20 @@ def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
         squares = self._context.run.encoded(payload).squares(
             self._context.backend, self.fragment.specs
         )
-        return {name: one if math.isfinite(one) else 1.0 for name, one in squares.items()}
+        return {name: total if math.isfinite(total) else 1.0 for name, total in squares.items()}
 
     monkeypatch.setattr(Collector, "_measure", measure)
     monkeypatch.setattr(Merge, "_is_direct", lambda *_: True)  # else no factor is finite
     run = Merge.run
-    monkeypatch.setattr(Merge, "run", lambda *what: run(*what) and None)  # nor the cosine
+    monkeypatch.setattr(Merge, "run", lambda *arguments: run(*arguments) and None)  # nor the cosine
 
 
 def applies_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Run.merge
+    original = Run.merge
 
     def merge(self: Run, backend: Any, parts: Any, take: Any, **state: Any) -> Any:
         parts = list(parts)
-        return whole(
+        return original(
             self, backend, parts if take is memory else parts + parts[-1:], take, **state
         )  # not verify
 
@@ -192,17 +203,17 @@ def drops_momentum_on_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_its_state_while_others_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = OuterStateCache._outer
+    original = OuterStateCache._outer
 
     async def outer(self: OuterStateCache, record: RoundRecord, fragment: Any) -> Payload | None:
-        return self._outers.get(record.fragment) or await whole(self, record, fragment)
+        return self._outers.get(record.fragment) or await original(self, record, fragment)
 
     monkeypatch.setattr(OuterStateCache, "_outer", outer)
     monkeypatch.setattr(OuterStateCache, "clear", lambda _: None)
 
 
 def adopts_without_comparing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(term, "_payload_keys", lambda _: set())
+    monkeypatch.setattr(round_module, "_payload_keys", lambda _: set())
 
 
 def trusts_stale_leases(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -210,8 +221,8 @@ def trusts_stale_leases(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def trusts_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = LeaseBook.live
-    monkeypatch.setattr(LeaseBook, "live", lambda book: whole(book) if book._now < 10 else {})
+    original = LeaseBook.live
+    monkeypatch.setattr(LeaseBook, "live", lambda book: original(book) if book._now < 10 else {})
 
 
 def reuses_a_beat(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -252,7 +263,7 @@ def never_sweeps_leases(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def writes_the_record_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def store(self: Exchange, sealed: Any) -> Payload:
+    async def store(self: PayloadCache, sealed: Any) -> Payload:
         payload = self.hold(sealed.ref, sealed.buffer, sealed.layout)
         data = bytes(sealed.stored)
 
@@ -265,18 +276,18 @@ def writes_the_record_first(monkeypatch: pytest.MonkeyPatch) -> None:
         task.add_done_callback(_running.discard)
         return payload
 
-    monkeypatch.setattr(Exchange, "store", store)
+    monkeypatch.setattr(PayloadCache, "store", store)
 
 
 _running: set[asyncio.Task[None]] = set()
 
 
 def claims_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Exchange.commit
+    original = Exchange.commit
 
     async def commit(self: Exchange, record: RoundRecord) -> RoundRecord:
         await self.claim(record.round + 1, 1, record.participants[0].learner)
-        return await whole(self, record)
+        return await original(self, record)
 
     monkeypatch.setattr(Exchange, "commit", commit)
 
@@ -293,42 +304,45 @@ class Forgetful(str):
 
 
 def forgets_its_claim(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Election.__init__
+    original = Election.__init__
 
-    def init(self: Election, learner: str, *what: Any, **how: Any) -> None:
-        whole(self, Forgetful(learner), *what, **how)
+    def init(self: Election, learner: str, *arguments: Any, **options: Any) -> None:
+        original(self, Forgetful(learner), *arguments, **options)
 
     monkeypatch.setattr(Election, "__init__", init)
 
 
 def never_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    def reason(self: Election, *what: object, fresh: bool) -> None:
-        del self, what, fresh
+    original = election.decide
 
-    monkeypatch.setattr(Election, "_reason", reason)
+    def decide(facts: election.Facts) -> election.Turn:
+        return original(facts._replace(is_vacant=False, closer_lives=True, waited=0.0))
+
+    monkeypatch.setattr(election, "decide", decide)
 
 
 def counts_steps_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Learner._align
+    original = Aligner.align
 
-    def align(self: Learner, arrival: Any) -> None:
-        whole(self, arrival)
-        own = self.counts.fragments[arrival.record.fragment]
-        own.base_steps = own.base_tokens = 0
+    def align(self: Aligner, arrival: Any) -> None:
+        original(self, arrival)
+        own = self._counts.fragments[arrival.record.fragment]
+        own.base_steps = 0
+        own.base_tokens = 0
 
-    monkeypatch.setattr(Learner, "_align", align)
+    monkeypatch.setattr(Aligner, "align", align)
 
 
 def measures_from_its_own_parameters(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Learner._align
+    original = Aligner.align
 
-    def align(self: Learner, arrival: Any) -> None:
-        whole(self, arrival)
+    def align(self: Aligner, arrival: Any) -> None:
+        original(self, arrival)
         for name, row in self._handoff.anchors[arrival.record.fragment].arrays.items():
             row[0] += 1.0
             del name
 
-    monkeypatch.setattr(Learner, "_align", align)
+    monkeypatch.setattr(Aligner, "align", align)
 
 
 def publishes_nan(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -343,11 +357,11 @@ def publishes_nan(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def makes_the_delta_of_a_snapshot_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """It was written over the copy of the parameters, so that the second one is these."""
-    whole = Publisher._make_delta
+    original = Publisher._make_delta
 
     def make(self: Publisher, outgoing: Outgoing) -> deltas.DeltaPayload:
-        whole(self, outgoing)
-        return whole(self, outgoing)
+        original(self, outgoing)
+        return original(self, outgoing)
 
     monkeypatch.setattr(Publisher, "_make_delta", make)
 
@@ -360,30 +374,30 @@ def stays_where_it_is_when_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def blocks_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Lease.acquire
+    original = Lease.acquire
 
     async def acquire(self: Lease) -> None:
         if await self._mailbox.list(layout.beats_prefix(self._learner)):
             raise LearnerReplaced("somebody has this id")
-        await whole(self)
+        await original(self)
 
     monkeypatch.setattr(Lease, "acquire", acquire)
 
 
 def weighs_by_tokens_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Collector.participants
+    original = Collector.participants
 
     def participants(self: Collector) -> tuple[Any, ...]:
-        return tuple(replace(one, weight=float(one.tokens)) for one in whole(self))
+        return tuple(replace(part, weight=float(part.tokens)) for part in original(self))
 
     monkeypatch.setattr(Collector, "participants", participants)
 
 
 def _commits(change: Callable[[RoundRecord], RoundRecord]) -> Patch:
-    whole = Exchange.commit
+    original = Exchange.commit
 
     async def commit(self: Exchange, record: RoundRecord) -> RoundRecord:
-        return await whole(self, change(record))
+        return await original(self, change(record))
 
     def patch(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(Exchange, "commit", commit)
@@ -392,17 +406,17 @@ def _commits(change: Callable[[RoundRecord], RoundRecord]) -> Patch:
 
 
 def names_another_hash(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = exchange_module.sha256_hex
+    original = payload_cache.sha256_hex
 
     def hashed(data: memoryview) -> str:
-        return whole(memoryview(bytes(data) + b"salt"))
+        return original(memoryview(bytes(data) + b"salt"))
 
-    monkeypatch.setattr(exchange_module, "sha256_hex", hashed)
+    monkeypatch.setattr(payload_cache, "sha256_hex", hashed)
 
 
-def at(seconds: float, kind: Any, node: int, lasting: float = 10.0, **how: Any) -> Fault:
+def at(seconds: float, kind: Any, node: int, lasting: float = 10.0, **options: Any) -> Fault:
     """A fault, shorter to write."""
-    return Fault(seconds, kind, node, lasting, **how)
+    return Fault(seconds, kind, node, lasting, **options)
 
 
 LATE = Plan(

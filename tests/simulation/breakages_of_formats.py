@@ -10,12 +10,12 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.outer import FragmentState, OuterStep
 from gradientmail.algorithm.precision import encode_difference
 from gradientmail.backend.base import Backend
-from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import sha256_hex
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.sealing import Payload, Sealed
 from gradientmail.session.joiner import Joiner
 from gradientmail.syncer import deltas, versions
-from gradientmail.syncer.closing import collecting, committing
+from gradientmail.syncer.closing import collecting, merging
 from gradientmail.testing.plans import Fault, Formats
 from gradientmail.testing.vector import VectorBackend
 from gradientmail.verification import arithmetic
@@ -23,21 +23,22 @@ from gradientmail.verification.reading import memory
 
 
 def rounds_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = VectorBackend.encode_difference
+    original = VectorBackend.encode_difference
 
     def encode(self: VectorBackend, left: Any, right: Any, dtype: str, *rest: Any) -> bool:
         way = array_of(self, len(left))
         self.subtract(left, right, way)
-        codes, factor = memory(len(left)), self.array(memory(4), "F32", ())
+        codes = memory(len(left))
+        factor = self.array(memory(4), "F32", ())
         self.encode(way, "F8_E4M3", codes, factor)
         self.decode(codes, "F8_E4M3", factor, way)
-        return whole(self, way, array_of(self, len(left)), dtype, *rest)
+        return original(self, way, array_of(self, len(left)), dtype, *rest)
 
-    def twice(backend: Backend, *what: Any) -> list[str]:
+    def twice(backend: Backend, *arguments: Any) -> list[str]:
         assert isinstance(backend, VectorBackend)
         with pytest.MonkeyPatch.context() as inside:
             inside.setattr(VectorBackend, "encode_difference", encode)
-            return encode_difference(backend, *what)
+            return encode_difference(backend, *arguments)
 
     monkeypatch.setattr(deltas, "encode_difference", twice)
 
@@ -61,11 +62,12 @@ def doubles_a_scale(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _swaps(monkeypatch: pytest.MonkeyPatch, pairs: Any) -> None:
     """The closer reads the second entry of each pair of ``pairs(names)`` for the first."""
-    whole = collecting.Collector._hold
+    original = collecting.Collector._hold
 
     async def hold(self: collecting.Collector, record: Any) -> Any:
-        if (verdict := await whole(self, record)) is None:
-            payload, names = self.payloads[record.learner], [x.name for x in self.fragment.specs]
+        if (verdict := await original(self, record)) is None:
+            payload = self.payloads[record.learner]
+            names = [spec.name for spec in self.fragment.specs]
             slots = {a: payload.slots[b] for a, b in pairs(names) if b in payload.slots}
             self.payloads[record.learner] = replace(payload, slots={**payload.slots, **slots})
         return verdict
@@ -85,8 +87,7 @@ def forgets_the_update(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def commit(self: OuterStep, backend: Backend, spec: Any, change: Any, take: Any) -> None:
         old = change.old.theta
-        dtype, out = self.commit_dtype, change.update
-        encode_difference(backend, old, old, [spec], dtype, out, take)
+        encode_difference(backend, old, old, [spec], self.commit_dtype, change.update, take)
         self._apply(backend, spec, change, take)
 
     monkeypatch.setattr(OuterStep, "_commit_update", commit)
@@ -104,12 +105,13 @@ def publishes_the_master(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def keeps_nothing_that_rounding_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """Theta becomes the master, in the verification's outer step, too."""
-    whole = OuterStep.__call__
+    original = OuterStep.__call__
 
     def step(self: OuterStep, backend: Backend, specs: Any, change: Any, take: Any) -> Any:
-        held = whole(self, backend, specs, change, take)
+        held = original(self, backend, specs, change, take)
         for spec in specs:
-            master, theta = change.new.master(spec.name), change.new.theta[spec.name]
+            master = change.new.master(spec.name)
+            theta = change.new.theta[spec.name]
             if master is not theta:
                 backend.encode(theta, "F32", master, None)
         return held
@@ -119,20 +121,20 @@ def keeps_nothing_that_rounding_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def steps_from_theta(monkeypatch: pytest.MonkeyPatch) -> None:
     """Instead of the master."""
-    whole = committing.Transition
+    original = merging.Transition
 
     def transition(old: FragmentState, *rest: Any) -> Any:
         outer = {n: x for n, x in old.outer.items() if not n.startswith("master.")}
-        return whole(FragmentState(old.theta, outer), *rest)
+        return original(FragmentState(old.theta, outer), *rest)
 
-    monkeypatch.setattr(committing, "Transition", transition)
+    monkeypatch.setattr(merging, "Transition", transition)
 
 
 def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = OuterStep.__call__
+    original = OuterStep.__call__
 
     def step(self: OuterStep, backend: Backend, specs: Any, change: Any, take: Any) -> Any:
-        held = whole(self, backend, specs, change, take)
+        held = original(self, backend, specs, change, take)
         for spec in specs:
             short = backend.array(memory(2 * spec.count), "F16", spec.shape)
             backend.encode(change.new.theta[spec.name], "F16", short, None)
@@ -146,30 +148,30 @@ def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 def rebuilds_on_any_version(monkeypatch: pytest.MonkeyPatch) -> None:
     async def rebuilt(self: versions.Versions, record: Any) -> Payload | None:
         fragment = self._run.fragments[record.fragment]
-        update = await self._exchange.fetch(record.update.payload, fragment.update)
+        update = await self._chains.payloads.fetch(record.update.payload, fragment.update)
         if update is None:
             return None
         buffer = self._chains._sum(fragment, self.held(fragment.index), update)
-        return self._exchange.hold(record.theta, buffer, fragment.theta)
+        return self._chains.payloads.hold(record.theta, buffer, fragment.theta)
 
     monkeypatch.setattr(versions.Versions, "_rebuilt", rebuilt)
 
 
 def names_the_digest_of_what_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def digest(self: Exchange, payload: Payload) -> str:
+    async def digest(self: PayloadCache, payload: Payload) -> str:
         del self
         return payload.ref.sha256
 
-    monkeypatch.setattr(Exchange, "plain_sha256", digest)
+    monkeypatch.setattr(PayloadCache, "plain_sha256", digest)
 
 
 def hashes_before_it_compresses(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Exchange._seal
+    original = PayloadCache._seal
 
-    def seal(self: Exchange, sealing: Any, key_of: Any, *rest: Any) -> Sealed:
-        sealed = whole(self, sealing, key_of, *rest)
+    def seal(self: PayloadCache, sealing: Any, key_of: Any, *rest: Any) -> Sealed:
+        sealed = original(self, sealing, key_of, *rest)
         digest = sha256_hex(sealed.buffer)
-        key = key_of(digest, self._extension)
+        key = key_of(digest, sealed.ref.blob.ext)
         return Sealed(
             replace(sealed.ref, key=key, sha256=digest),
             sealed.buffer,
@@ -177,7 +179,7 @@ def hashes_before_it_compresses(monkeypatch: pytest.MonkeyPatch) -> None:
             sealed.layout,
         )
 
-    monkeypatch.setattr(Exchange, "_seal", seal)
+    monkeypatch.setattr(PayloadCache, "_seal", seal)
 
 
 def swaps_two_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -186,15 +188,15 @@ def swaps_two_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def gives_buffers_momentum(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the verification's outer step, too."""
-    for module in (committing, arithmetic):
+    for module in (merging, arithmetic):
         monkeypatch.setattr(module, "step_of", lambda trained, *_: trained)
 
 
 def creates_a_run_without_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = Joiner._create
+    original = Joiner._create
 
     async def create(self: Joiner, draft: Any) -> Any:
-        return await whole(self, replace(draft, averaged=frozenset()))
+        return await original(self, replace(draft, averaged=frozenset()))
 
     monkeypatch.setattr(Joiner, "_create", create)
 
