@@ -30,8 +30,6 @@ from transformers.utils.logging import disable_progress_bar
 HERE = Path(__file__).absolute().parent
 NODES = ("a", "b")
 PATIENCE_SECONDS = 1800
-LAST_STEPS_DIFFERENCE = 0.01
-"""Ten steps of Adam at the trials' rate of 1e-3 move a weight about this far."""
 SETTINGS = {
     "CUDA_VISIBLE_DEVICES": "",
     "DO_NOT_TRACK": "1",
@@ -122,8 +120,7 @@ class Outcome:
     @property
     def has_passed(self) -> bool:
         """Whether the nodes have shared one epoch, and have ended with one model."""
-        allowed = LAST_STEPS_DIFFERENCE if self.rounds_apart else 0.0
-        return self.share_read >= 0.97 and self.epochs < 1.5 and self.weight_difference <= allowed
+        return self.share_read >= 0.97 and self.epochs < 1.5 and self.weight_difference == 0
 
 
 def write_inputs(folder: Path, examples: int) -> None:

@@ -39,6 +39,7 @@ from gradientmail.syncer.context import Context
 from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.retention import Retention
 from gradientmail.syncer.watch import roster
+from gradientmail.syncer.watch.ending import Ending
 from gradientmail.syncer.watch.roster import Roster
 from gradientmail.testing.plans import Fault, NodePlan, Plan, Strike
 from gradientmail.testing.simulated import Connection
@@ -414,6 +415,22 @@ def names_another_hash(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payload_cache, "sha256_hex", hashed)
 
 
+def ignores_the_gate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Exchange, "is_shut", _nothing)
+    monkeypatch.setattr(Ending, "shut", _give_up)
+
+
+async def _give_up(ending: Ending) -> None:
+    ending.shut_round = ending._progress.next_round
+
+
+def sweeps_the_best_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def no_round(*_: object) -> int:
+        return -1
+
+    monkeypatch.setattr(Retention, "_best_round", no_round)
+
+
 def at(seconds: float, kind: Any, node: int, lasting: float = 10.0, **options: Any) -> Fault:
     """A fault, shorter to write."""
     return Fault(seconds, kind, node, lasting, **options)
@@ -452,8 +469,11 @@ LONG = Plan(
     lease_timeout=120.0,
 )
 GONE = plan(replace(TWO, quorum_size=3), 3, at(12.0, "crash", 2, 1.0, again=False), seconds=200.0)
+AWAY_AT_THE_END = plan(DiLoCo.auto(total_samples=500), 2, at(20.0, "pause", 1, 100.0), seconds=30.0)
 
 BREAKAGES = [
+    Breakage("commits after the end", ignores_the_gate, "end", AWAY_AT_THE_END),
+    Breakage("sweeps the best state", sweeps_the_best_state, "deletes", plan(evaluate_every=1)),
     Breakage("commits without put-if-absent", commits_over_a_record, "told", RACE),
     Breakage("sweeps one round too early", sweeps_a_round_early, "deletes", TAKEOVER),
     Breakage("sweeps the version before", sweeps_the_version_before, "deletes", plan()),

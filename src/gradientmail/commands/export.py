@@ -34,6 +34,7 @@ from gradientmail.commands.models.like import (
 )
 from gradientmail.commands.models.matching import untrained_of
 from gradientmail.commands.models.safetensors_file import TensorEntry, sharded, writing
+from gradientmail.commands.runs.best import BEST_HELP, in_words, read_best
 from gradientmail.events.base import counted, shown_names
 from gradientmail.exchange.records import Manifest
 
@@ -49,7 +50,9 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument("out", type=local_path, help="a file NAME.safetensors, or a folder")
-    parser.add_argument(
+    state = parser.add_mutually_exclusive_group()
+    state.add_argument("--best", action="store_true", help=BEST_HELP)
+    state.add_argument(
         "--round", type=round_number, metavar="N", help="as of this round, while it is kept"
     )
     parser.add_argument(
@@ -77,7 +80,8 @@ async def run(arguments: argparse.Namespace) -> int:
     target.check_target(out, folder, arguments.like)
     changes = None if is_one_file else target.changes_to(folder, like)
 
-    commits = CommittedModel(exchange, found, arguments.round)
+    best = await read_best(exchange, found) if arguments.best else None
+    commits = CommittedModel(exchange, found, best.round if best else arguments.round)
     await commits.find()
     tensors = [
         TensorEntry(like.names.get(spec.name, spec.name), spec.dtype, spec.shape, spec.nbytes)
@@ -96,6 +100,8 @@ async def run(arguments: argparse.Namespace) -> int:
 
     for warning in (*like.warnings, *sorted(commits.warnings)):
         warn(warning)
+    if best:
+        print(f"the best state is {in_words(best)}")
     when = f"as of round {commits.round}" if commits.round >= 0 else "from before the first round"
     copied = f", {len(like.tensors)} of them from {arguments.like}" if like.tensors else ""
     print(f"{out}: {counted(len(tensors), 'tensor')} {when}{copied}")

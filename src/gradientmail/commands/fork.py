@@ -29,6 +29,7 @@ from gradientmail.commands.base import (
     warn,
 )
 from gradientmail.commands.models.commits import CommittedModel
+from gradientmail.commands.runs.best import BEST_HELP, in_words, read_best
 from gradientmail.data.departed import cursors_at
 from gradientmail.errors import GradientMailError
 from gradientmail.events import CursorDamaged
@@ -65,7 +66,9 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument("new_url", help="where the new run will be")
-    parser.add_argument(
+    state = parser.add_mutually_exclusive_group()
+    state.add_argument("--best", action="store_true", help=BEST_HELP)
+    state.add_argument(
         "--round", type=round_number, metavar="N", help="the newest kept state up to this round"
     )
     parser.add_argument(
@@ -88,7 +91,8 @@ async def run(arguments: argparse.Namespace) -> int:
     if not needs_cut(old.schema, options, old.averaged):
         options = replace(options, cut_tensors=None)
     fragments = planned(old.schema, options, old.averaged)
-    commits = CommittedModel(source, old, arguments.round)
+    best = await read_best(source, old) if arguments.best else None
+    commits = CommittedModel(source, old, best.round if best else arguments.round)
     await commits.find()
     commits.go_back()
     parent = await _parent(source, old, commits.round)
@@ -124,6 +128,8 @@ async def run(arguments: argparse.Namespace) -> int:
             raise
     for warning in sorted(commits.warnings):
         warn(warning)
+    if best:
+        print(f"the best state is {in_words(best)}")
     state = f"round {parent.round}" if parent.round >= 0 else "the initial parameters"
     print(f"{arguments.new_url}: a new run from {state} of {arguments.url}")
     return FINE

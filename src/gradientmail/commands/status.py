@@ -21,6 +21,7 @@ from gradientmail.commands.base import (
     open_exchange,
     table,
 )
+from gradientmail.commands.runs.best import in_words
 from gradientmail.commands.runs.kept import MEAN_ROUNDS, KeptRound, MeanCache
 from gradientmail.commands.runs.learners import LearnerStatus
 from gradientmail.commands.runs.problems import Problem, expected, problems_of
@@ -162,6 +163,8 @@ def _lines(url: str, status: Status, now: float) -> Iterator[Line]:
     if status.period:
         limit = f", limited by {status.period_limit}" if status.period_limit else ""
         yield Line(f"period: {status.period:,} steps{limit}")
+    if status.best:
+        yield Line(f"best, for export --best and fork --best: {in_words(status.best)}")
     if status.kept_rounds:
         yield Line("kept rounds, for export and fork:")
         rows = [("", str(kept.round), _kept_loss(kept)) for kept in status.kept_rounds]
@@ -193,6 +196,8 @@ def _ending(status: Status) -> Iterator[str]:
     if status.progress is not None:
         left = f", about {shown_seconds(status.seconds_left)} left" if status.seconds_left else ""
         yield f"{int(100 * status.progress + 1e-9)}% of total_samples{left}"
+    if status.is_cut_short:
+        yield "the training has ended early"
     if request := status.stop or status.passed_stop:
         unit, number = request
         point = f"round {number}" if unit == "round" else f"{number:,} samples"
@@ -202,7 +207,7 @@ def _ending(status: Status) -> Iterator[str]:
         elif status.stop_reached:
             outcome = ", which it has reached"
         yield f"asked to stop after {point}{outcome}"
-    if status.progress == 1 or (status.stop_reached and not expected(status)):
+    if status.is_finished or (status.stop_reached and not expected(status)):
         yield "the run is finished: gradientmail export writes its model"
 
 

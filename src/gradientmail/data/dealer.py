@@ -190,9 +190,11 @@ class Dealer:
         return is_written
 
     def _fork_rounds(self) -> list[int]:
-        """The rounds of the initial model and the kept ones, and that of two periods ago."""
+        """The rounds of the initial model, the kept ones and the best, and two periods ago."""
         last = self._context.watch.next_round - 1
-        return [-1, *self._context.run.kept_rounds(last), last - 2 * self._fragments]
+        latest = self._context.watch.progress.latest
+        best = [latest.best.round] if latest and latest.best else []
+        return [-1, *self._context.run.kept_rounds(last), *best, last - 2 * self._fragments]
 
     def _changed(self, cursor: Cursor, account: Account, wanted: int) -> tuple[Spans, Cursor]:
         """The claimed positions, and the next record. It claims before it returns anything."""

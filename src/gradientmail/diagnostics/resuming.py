@@ -3,18 +3,15 @@
 from collections.abc import Callable
 from typing import Literal
 
-from gradientmail.run import Run
 from gradientmail.syncer.watch.watch import Watch
 
 
 def resumed_state(
-    run: Run, watch: Watch, learner: str, now: float | None, has_other_weights: Callable[[], bool]
+    watch: Watch, learner: str, now: float | None, has_other_weights: Callable[[], bool]
 ) -> Literal["finished", "stopped", "idle"] | None:
     """The state for ``RunResumed``; None if there is nothing to say. ``now`` is wall time."""
     latest = watch.progress.latest
-    total = run.algorithm.total_samples
-    samples = run.manifest.samples if latest is None else latest.samples_so_far
-    if total and samples >= total:
+    if watch.ending.is_due:
         return "finished"
     if latest is not None and watch.stops.is_passed(latest):
         return "stopped"

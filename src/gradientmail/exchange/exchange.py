@@ -31,6 +31,8 @@ REPAIR = "Put the object back from a copy of the mailbox; gradientmail verify li
 LISTED_ROUNDS = 32
 """Frequent listings begin this many rounds back. A bucket with versions keeps a marker for each
 deleted key, so a listing from round 0 would slow down as the run grows."""
+OPEN_GATE = b'{"shut":false}'
+SHUT_GATE = b'{"shut":true}'
 CREATE_ATTEMPTS = 5
 """A write is tried this many times if the store says that the key exists but returns no object."""
 
@@ -216,6 +218,17 @@ class Exchange:
                 return newest
             newest = (attempt, _learner_of(data))
             attempt += 1
+
+    async def create_gate(self, number: int, *, shut: bool) -> bool:
+        """Create a round's gate unless it exists. Return whether the stored one is shut."""
+        gate = SHUT_GATE if shut else OPEN_GATE
+        if await self.mailbox.put_if_absent(layout.gate_key(number), gate):
+            return shut
+        return await self.is_shut(number)
+
+    async def is_shut(self, number: int) -> bool:
+        """Whether the run has ended before round ``number``."""
+        return await self._read_small(layout.gate_key(number)) == SHUT_GATE
 
     # Removal
 

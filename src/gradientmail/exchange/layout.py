@@ -34,6 +34,9 @@ STOPS = "leases/_stop/"
 """The prefix of stop requests. Every node sees them when it lists the leases."""
 OUT = "leases/_out/"
 """The prefix of the names of nodes that are taken out of the run. Older versions ignore it."""
+END = "leases/_end.json"
+"""The request to end the run before its length. Older versions ignore it."""
+GATES = "gates/"
 EVALUATIONS_ALL = "evaluations/all/"
 EVALUATIONS_NEWEST = "evaluations/newest/"
 BLOBS = "blobs/"
@@ -72,6 +75,7 @@ _LEARNER = rf"({_ID.pattern})"
 _BLOB_NAME = rf"({_SHA256.pattern})(\.safetensors(?:\.zst)?)"
 
 _ROUND = re.compile(rf"rounds/{_TEN_DIGITS}\.json")
+_GATE = re.compile(rf"{GATES}{_TEN_DIGITS}\.json")
 _SNAPSHOT = re.compile(rf"snapshots/{_TEN_DIGITS}/{_LEARNER}\.json")
 _CLAIM = re.compile(rf"claims/(?:manifest|{_TEN_DIGITS})/{_THREE_DIGITS}\.json")
 _BEAT = re.compile(rf"leases/{_LEARNER}/{_TEN_DIGITS}\.json")
@@ -299,6 +303,17 @@ def parse_cursor_key(key: str) -> tuple[str, str, int] | None:
     """The data set's name, the kind and the number in a cursor's key."""
     match = _CURSOR.fullmatch(key)
     return (match[1], match[2], int(match[3])) if match else None
+
+
+def gate_key(number: int) -> str:
+    """The key that says whether round ``number`` may be committed, once the run's end is due."""
+    return GATES + round_key(number).removeprefix(ROUNDS)
+
+
+def parse_gate_key(key: str) -> int | None:
+    """The round in a gate's key."""
+    match = _GATE.fullmatch(key)
+    return int(match[1]) if match else None
 
 
 def stop_key(after: Literal["round", "samples"], number: int) -> str:

@@ -332,6 +332,24 @@ class Start(_Record):
 
 
 @dataclass(frozen=True, slots=True)
+class Best:
+    """The lowest held-out loss so far, and the committed state that stands for it."""
+
+    round: Annotated[int, integer(-1, layout.MAX_ROUND)]
+    """The last round of that state. It is ``measured``, unless that round was gone too soon."""
+    name: Annotated[str, text(is_metric, "the name of a metric")]
+    value: Annotated[float, signed_number]
+    measured: Annotated[int, integer(-1, layout.MAX_ROUND)]
+    """The newest round that the measured model held."""
+    learner: _Learner
+    model: Annotated[str, any_text] = ""
+    """As in ``Evaluation``."""
+
+
+_Best = Annotated[Best | None, or_default(annotated(Best), None)]
+
+
+@dataclass(frozen=True, slots=True)
 class SnapshotRecord(_Record):
     """A learner's contribution to a round. The closer rejects one with 0 steps or 0 tokens."""
 
@@ -368,6 +386,8 @@ class SnapshotRecord(_Record):
     """The time that a round costs the threads that work on tensors."""
     kept: Annotated[bool, boolean] = False
     """Whether the payload may be unstored, because its learner expects to close the round."""
+    best: _Best = None
+    """The learner's best evaluation, while that beats the run's."""
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or learner."""
@@ -513,6 +533,8 @@ class RoundRecord(_Record):
     """Whether the closer has followed the manifest's ``bounded``."""
     rms: Annotated[bool, boolean] = False
     """Whether the fragment has slices, and its deltas' lengths count by their root mean square."""
+    best: _Best = None
+    """The state that the run keeps as its best, from this round on."""
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""

@@ -35,7 +35,7 @@ class Flush:
         handoff = self._handoff
         handoff.is_copying = False  # a signal handler may have interrupted a step
         self._snapshots.post()
-        came_after_the_end = handoff.length.was_reached and self._snapshots.highest_round < 0
+        came_after_the_end = self._snapshots.came_late and self._snapshots.highest_round < 0
         flushes = self._algorithm.flush_on_close or handoff.signal or handoff.needs_all_steps
         if flushes and not came_after_the_end:
             self._snapshots.is_flushing = True

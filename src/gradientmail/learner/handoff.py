@@ -203,7 +203,9 @@ class Handoff:
     stop_round: int | None = None
     """The round after which the run stops; None unless a stop was requested."""
     is_out: bool = False
-    """Whether ``gradientmail stop --node`` has taken this node out. It then publishes nothing."""
+    """Whether ``gradientmail stop --node`` has taken this node out."""
+    stands_by: bool = False
+    """Whether the learner publishes nothing: it is out, or the run has had its last round."""
     failure: BaseException | None = None
     """Why this node cannot go on; ``step`` raises it."""
 

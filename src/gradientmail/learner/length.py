@@ -15,17 +15,17 @@ class Length:
         self._own_at_commit = 0
         self._floor = 0
         """The estimate before the last commit. Progress never falls below it."""
-        self.was_reached = self.is_reached
-        """Whether the run was finished before this learner joined."""
+        self.is_cut_short = False
+        """Whether a node has ended the run before its length. Any thread may set it."""
 
     @property
     def is_reached(self) -> bool:
-        """Whether the commits hold all samples of the run."""
+        """Whether the commits hold all samples of the run, or it was cut short."""
         return self.is_reached_by(self.committed)
 
     def is_reached_by(self, samples: int) -> bool:
         """Whether a commit that holds so many samples finishes the run."""
-        return self._total is not None and samples >= self._total
+        return self.is_cut_short or (self._total is not None and samples >= self._total)
 
     def commit(self, samples: int, own: int) -> None:
         """Note that the model now holds a commit of so many ``samples``."""

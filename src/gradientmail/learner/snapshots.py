@@ -52,6 +52,8 @@ class Snapshots:
         self._step_time = step_time
         self._measure_load = measure_load
         self._carries = carries
+        self.came_late = handoff.length.is_reached
+        """Whether the run was finished before this learner joined."""
         self.is_flushing = False
         """Whether all fragments go out at once, since no more steps may follow."""
         self.published_at = 0
@@ -76,7 +78,7 @@ class Snapshots:
     def due_at(self) -> float:
         """The step at which the next snapshot is due; infinity if a commit must come first."""
         handoff = self._handoff
-        if handoff.is_out:
+        if handoff.stands_by:
             return NEVER
         algorithm = self._run.algorithm
         counters = self._counters()
@@ -89,13 +91,13 @@ class Snapshots:
         due = due_at(
             counters, self._run.schedule, algorithm.in_flight, closing=closing, least=least
         )
-        if handoff.length.was_reached:  # the steps before a loop notices must not reach the model
+        if self.came_late:  # the steps before a loop notices must not reach the model
             due = max(due, self._counts.resumed_at + OVERRUN_STEPS)
         return max(due, held_back_until(counters, self._run.timing, handoff.stop_round))
 
     def can_take(self, in_flight: int) -> bool:
         """Whether the next round may go out before it is due: its fragment has been trained."""
-        if self._handoff.is_out:
+        if self._handoff.stands_by:
             return False
         counters = self._counters()
         if self.is_flushing and self._carries:  # carried steps also count as training
@@ -185,7 +187,7 @@ class Snapshots:
 
     def in_flight(self) -> tuple[int, ...]:
         """The rounds that this learner published and whose commits the model lacks."""
-        if self._handoff.is_out:  # they may never close
+        if self._handoff.stands_by:  # they may never close
             return ()
         seen = self._handoff.rounds_seen
         return tuple(round_number for round_number, _ in self._published if round_number > seen)
@@ -193,7 +195,7 @@ class Snapshots:
     def waits_at(self) -> float:
         """The step at which ``step`` starts to wait for a commit; infinity if it will not."""
         overlap = self._run.algorithm.overlap_steps
-        if overlap is None or self._handoff.is_out:
+        if overlap is None or self._handoff.stands_by:
             return NEVER
         seen = self._handoff.rounds_seen
         sent_at = (step for round_number, step in self._published if round_number > seen)

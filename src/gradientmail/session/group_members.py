@@ -14,6 +14,7 @@ from gradientmail.runtime.open_sessions import Board
 from gradientmail.session.companions import Companions
 from gradientmail.session.host import Host
 from gradientmail.session.member import Request, Terms
+from gradientmail.syncer.last_round import EarlyStop
 
 if TYPE_CHECKING:
     from gradientmail.session.ranks.leader import Leader
@@ -71,6 +72,12 @@ class FollowingMember:
     def hurry(self, signal: int) -> None:
         """Keep the signal for the leader's next ping."""
         self._rank.part.signal = signal
+
+    def end_run(self) -> None:
+        """Do nothing, since the leader speaks for all ranks."""
+
+    def stop_early(self, why: EarlyStop) -> None:
+        """Do nothing, since the leader speaks for all ranks."""
 
     def check_closable(self) -> None:
         """Do nothing, since a follower waits for no thread of its own."""
@@ -148,6 +155,14 @@ class LeadingMember:
     def hurry(self, signal: int) -> None:
         """Note the signal. The ranks learn of it at their next meeting."""
         self._host.hurry(signal)
+
+    def end_run(self) -> None:
+        """Ask all nodes to end the run. The ranks learn of it at their next meeting."""
+        self._host.end_run()
+
+    def stop_early(self, why: EarlyStop) -> None:
+        """Note that the training chooses to end before the run, and will close."""
+        self._host.stop_early(why)
 
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""

@@ -36,6 +36,7 @@ from gradientmail.session.lifecycle import Machine
 from gradientmail.session.member import Request, Terms
 from gradientmail.session.ranks.membership import suggest_group
 from gradientmail.session.seeds import claim_seed
+from gradientmail.syncer.last_round import EarlyStop
 from gradientmail.syncer.memory.scratch.machine import cores, spare_cores
 from gradientmail.syncer.node import TrainingNode
 from gradientmail.syncer.settings import Settings
@@ -252,6 +253,15 @@ class Host:
     def hurry(self, signal: int) -> None:
         """Note a signal of ``stop_on``."""
         self._life.hurry(signal)
+
+    def end_run(self) -> None:
+        """Ask all nodes to end the run."""
+        self.handoff.length.is_cut_short = True
+        self.thread.notify(self.node.end_run)
+
+    def stop_early(self, why: EarlyStop) -> None:
+        """Note that the training chooses to end before the run, and will close."""
+        self._life.early_stop = why
 
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""

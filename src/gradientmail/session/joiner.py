@@ -152,6 +152,7 @@ class Joiner:
         context = await self._read_run(run, parameters)
         close_other_sessions()
         await self._on_loop(self.presence.hold_lease())
+        await self._on_loop(context.watch.ending.poll())
         if existing is not None:
             self._tell_if_resumed(parameters, context)
         for version in self._handoff.anchors:
@@ -388,9 +389,7 @@ class Joiner:
         run = context.run
         anchors = self._handoff.anchors
         model_differs = partial(differs, parameters, self._backend, run, anchors)
-        state = resumed_state(
-            run, context.watch, context.learner, self._clock.wall(), model_differs
-        )
+        state = resumed_state(context.watch, context.learner, self._clock.wall(), model_differs)
         if state:
             where = called(self._store)
             self._announce(RunResumed(mailbox=where, round=rounds_held(anchors), state=state))

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, cast
 
-from gradientmail.clock import Clock, MonotonicClock, Offload
+from gradientmail.clock import Clock, MonotonicClock, Offload, inline
 from gradientmail.events import (
     Callback,
     Closing,
@@ -25,6 +25,7 @@ from gradientmail.learner.flushing import Flush
 from gradientmail.learner.handoff import Handoff
 from gradientmail.learner.learner import Learner
 from gradientmail.syncer.joining import report_pauses
+from gradientmail.syncer.last_round import EarlyStop
 from gradientmail.syncer.node import TrainingNode
 
 HURRIED_SECONDS = 20.0
@@ -65,6 +66,8 @@ class Lifecycle:
         self.handoff = handoff
         self.checkpoint = checkpoint
         self.flush = Flush(learner, node.context.run, handoff)
+        self.early_stop: EarlyStop | None = None
+        """Set before ``finish``, if the training has chosen to end before the run."""
         self._machine = machine
         self._signalled_at = math.inf
 
@@ -102,17 +105,44 @@ class Lifecycle:
         if gave_up:
             warn(gave_up)
         if not gave_up or handoff.unreadable >= 0:
-            patience = self.limited(handoff.patience)
-            try:
-                failed = await self._machine.call(self.node.fetcher.bring_newest(), patience)
-            except TimeoutError:
-                error = f"they did not arrive within {patience:g} s"
-                warn(TaskFailed(task="fetch", error=error, repeated=False))
-            learner.take_news()
+            failed = await self._load_newest(warn)
+        is_ending = self.early_stop is not None or self.node.watch.ending.is_due
+        if is_ending and not (gave_up or failed or learner.signal or handoff.stands_by):
+            await self._await_last_round()
+            failed = await self._load_newest(warn)
         learner.settle()
         if failed is not None:
             raise failed
         return gave_up.rounds if gave_up else ()
+
+    async def _load_newest(self, warn: Callback) -> Exception | None:
+        """Write the newest commits into the model. Return the error of one that is unreadable."""
+        failed = None
+        patience = self.limited(self.handoff.patience)
+        try:
+            failed = await self._machine.call(self.node.fetcher.bring_newest(), patience)
+        except TimeoutError:
+            error = f"they did not arrive within {patience:g} s"
+            warn(TaskFailed(task="fetch", error=error, repeated=False))
+        self.learner.take_news()
+        return failed
+
+    async def _await_last_round(self) -> None:
+        """Wait until the run is over, while commits come and no signal does."""
+        learner = self.learner
+        call = self._machine.call
+        now = self._machine.clock.now
+        task = await call(inline(self.node.see_run_out, self.early_stop), None)
+        seen = learner.rounds_seen
+        last_commit_at = now()
+        while (
+            not (task.done() or learner.signal) and now() - last_commit_at < self.handoff.patience
+        ):
+            await call(asyncio.wait([task], timeout=0.2), None)
+            learner.take_news()
+            if learner.rounds_seen != seen:
+                seen = learner.rounds_seen
+                last_commit_at = now()
 
     async def _finish_rounds(self, wait: Callable[[float], Awaitable[object]]) -> GaveUp | None:
         learner = self.learner

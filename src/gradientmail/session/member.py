@@ -18,6 +18,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime.open_sessions import Board
 from gradientmail.session.companions import Companions
 from gradientmail.syncer.creating import Counting
+from gradientmail.syncer.last_round import EarlyStop
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,6 +101,14 @@ class Member(Protocol):
 
     def hurry(self, signal: int) -> None:
         """Note a signal of ``stop_on``. It only sets a flag."""
+        ...
+
+    def end_run(self) -> None:
+        """Ask all nodes to end the run."""
+        ...
+
+    def stop_early(self, why: EarlyStop) -> None:
+        """Note that the training chooses to end before the run, and will close."""
         ...
 
     def check_closable(self) -> None:

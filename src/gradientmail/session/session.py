@@ -331,8 +331,9 @@ class Session:
     def stopping(self) -> bool:
         """Whether to leave the training loop. If you stay, ``step`` still works.
 
-        It is true after a signal of ``stop_on``, when ``progress`` is 1, once the model holds the
-        round at which ``gradientmail stop`` ends the run, and while that command has this node out.
+        It is true after a signal of ``stop_on``, when ``progress`` is 1, after any node's
+        ``end_run``, once the model holds the round at which ``gradientmail stop`` ends the run, and
+        while that command has this node out.
         """
         return self._member.outlook.stopping
 
@@ -383,12 +384,29 @@ class Session:
 
     # Leaving
 
+    def end_run(self) -> None:
+        """End the run for all nodes and for good, as if it had reached its ``total_samples``.
+
+        ``stopping`` turns true here at once, in a group within a few steps, and on the other nodes
+        within a few rounds. All leave with the same model. To train on later, fork the run. In a
+        group, only the first rank's call counts.
+
+        Raises:
+            SessionClosed: the session has been closed.
+
+        """
+        self._check_open()
+        self._member.end_run()
+
     def close(self) -> None:
         """Leave the run: wait for this learner's rounds in flight, then load the newest commit.
 
         In a run without ``flush_on_close``, steps since a fragment's last snapshot are dropped. The
         wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout, or later on
         a slow link or beside a node with a longer lease. Closing twice is not an error.
+
+        In a finished run it also waits for the other nodes' last steps. After that, the run takes
+        no more commits.
 
         After a signal of ``stop_on`` it flushes in any run, within ``stop_timeout``.
 

@@ -11,8 +11,9 @@ from gradientmail.events import TaskFailed
 from gradientmail.events.reporting import in_words
 from gradientmail.exchange.curves import LOSS
 from gradientmail.exchange.evaluations import MOST_IN_BATCH, Evaluation, EvaluationLog
-from gradientmail.exchange.records import Metrics
+from gradientmail.exchange.records import Best, Metrics
 from gradientmail.learner.handoff import Outgoing
+from gradientmail.syncer.best import better, offers_in
 from gradientmail.syncer.context import Context
 
 PAUSE_POLLS = 60
@@ -36,16 +37,33 @@ class Evaluations:
         """The learner's step at its last snapshot."""
         self._regular: dict[str, Evaluation] = {}
         """The metrics that every snapshot has had so far. The newest rounds show these."""
+        self._best: Best | None = None
 
-    def add(self, evaluations: Iterable[Evaluation]) -> None:
-        """Queue evaluations. Those of the node's own model count only if its steps are merged."""
+    def offer(self) -> Best | None:
+        """This node's best evaluation, if it beats the run's."""
+        latest = self._context.watch.progress.latest
+        known = latest.best if latest else None
+        best = better(known, filter(None, [self._best]))
+        return None if best is known else best
+
+    def _is_out(self) -> bool:
         learner = self._context.learner
         watch = self._context.watch
         parts = (record.part_of(learner) for record in watch.progress.history.values())
-        is_out = learner in watch.roster.out or any(part.scale == 0 for part in parts if part)
-        self._waiting.extend(
-            evaluation for evaluation in evaluations if evaluation.model == "commit" or not is_out
-        )
+        return learner in watch.roster.out or any(part.scale == 0 for part in parts if part)
+
+    def _note_best(self, evaluations: Iterable[Evaluation]) -> None:
+        if self._context.run.rules.keep_every != 0:
+            latest = self._context.watch.progress.latest
+            known = better(latest.best if latest else None, filter(None, [self._best]))
+            self._best = better(known, offers_in(evaluations))
+
+    def add(self, evaluations: Iterable[Evaluation]) -> None:
+        """Queue evaluations. Those of the node's own model count only if its steps are merged."""
+        is_out = self._is_out()
+        counted = [found for found in evaluations if found.is_of_commit or not is_out]
+        self._note_best(counted)
+        self._waiting.extend(counted)
         if self._waiting:
             self._added.set()
 
@@ -60,6 +78,8 @@ class Evaluations:
             for name, value in metrics
             if name != LOSS
         }
+        if not self._is_out():
+            self._note_best(current.values())
         before = current if self._step is None else self._regular
         self._regular = {name: evaluation for name, evaluation in current.items() if name in before}
         self._step = snapshot.local_step

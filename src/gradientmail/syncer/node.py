@@ -15,7 +15,7 @@ from gradientmail.backend.base import Parameters
 from gradientmail.clock import Signal
 from gradientmail.errors import GradientMailError
 from gradientmail.events import Joined, MailboxCaution, TaskFailed
-from gradientmail.events.reporting import called
+from gradientmail.events.reporting import called, in_words
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.handoff import Handoff, rounds_held
 from gradientmail.mailbox.base import Cautious
@@ -26,6 +26,7 @@ from gradientmail.syncer.commits.whole import WholeCommits
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.evaluating import Evaluations
 from gradientmail.syncer.fetching import Fetcher
+from gradientmail.syncer.last_round import EarlyStop, await_last_round, stop_if_last
 from gradientmail.syncer.origins import Origins
 from gradientmail.syncer.own_deltas import OwnDeltas
 from gradientmail.syncer.presence import NodePresence
@@ -72,7 +73,7 @@ class Node:
         )
         context.announce(joined)
         presence.tasks.start_endless(self.watch.run(context.failures))
-        presence.tasks.start_finite(self.closer.run())
+        self._closing = presence.tasks.start_finite(self.closer.run())
         if isinstance(presence.mailbox, Cautious):
             self.advise(partial(self._tell_cautions, presence.mailbox))
 
@@ -98,6 +99,33 @@ class Node:
         unknown = sorted(set(rounds) - known.keys())
         records = await asyncio.gather(*map(self.exchange.readable_round, unknown))
         return known | {record.round: record for record in records if record}
+
+    def end_run(self) -> None:
+        """Ask all nodes to end the run, in the background."""
+
+        async def work() -> None:
+            request = self.watch.ending.request
+            while not await self.context.attempt("end", request, self.watch.next_round):
+                pass
+
+        self.presence.tasks.start_finite(work())
+
+    def see_run_out(self, early_stop: EarlyStop | None) -> asyncio.Task[None]:
+        """Take no more part in the rounds. The task ends once this node knows the last of them."""
+
+        async def work() -> None:
+            self.presence.stop_closing.set()
+            await asyncio.wait([self._closing])
+            try:
+                await self.presence.give_up_lease()
+                if early_stop is not None:
+                    await stop_if_last(self.context, early_stop)
+                if self.watch.ending.is_due:
+                    await await_last_round(self.context)
+            except Exception as error:  # the model holds a commit, and the program may save it
+                self.context.announce(TaskFailed(task="end", error=in_words(error), repeated=False))
+
+        return self.presence.tasks.start_finite(work(), patience=0.0)
 
     async def leave(self, *, patience: float, finish: bool) -> None:
         """Leave as ``NodePresence.leave`` does, and report a lease that stays behind."""

@@ -130,6 +130,12 @@ class NodePresence:
         if self._watch is not None:
             await self._watch.refresh_leases()
 
+    async def give_up_lease(self) -> None:
+        """Delete the lease before leaving, while the tasks go on."""
+        await self._renewal.cancel()
+        await self._lease.release()
+        self._holds_lease = False
+
     async def leave(self, *, patience: float, finish: bool) -> str | None:
         """Stop all tasks and delete the lease, within ``patience`` seconds.
 

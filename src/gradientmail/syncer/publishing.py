@@ -222,6 +222,7 @@ class Publisher:
             final=outgoing.final,
             payload=payload,
             metrics=delta.metrics,
+            best=self._evaluations.offer(),
             run=self._context.exchange.run_id,
             upload_seconds=seconds,
             uplink=self._context.measurements.uplink.rate,

@@ -85,6 +85,12 @@ class Relay:
             if handoff.is_out:
                 context.announce(TakenOut(learner=context.learner))
             handoff.tell()
+        if watch.ending.is_requested and not handoff.length.is_cut_short:
+            handoff.length.is_cut_short = True
+            handoff.tell()
+        if handoff.stands_by != watch.stands_by:
+            handoff.stands_by = watch.stands_by
+            handoff.tell()
         live_before = handoff.live
         handoff.live = len(watch.roster.present)
         if round_number is not None:

@@ -1,8 +1,8 @@
 """The one rule for which objects of a run are still needed. The sweep and ``verify`` share it.
 
 A round's snapshots and claims go with its commit. Its payloads stay for two versions. After that,
-only the parameters of the run's older versions stay. In a thin run, each kept version also needs
-the whole version that its record names, and the updates since.
+only the parameters of the run's older versions and of its best state stay. In a thin run, each kept
+version also needs the whole version that its record names, and the updates since.
 """
 
 from bisect import bisect_left
@@ -73,15 +73,22 @@ class Retention:
             dropped += [
                 version for version in self._run.older_versions(newest - 1) if version not in kept
             ]
+        versions = [(fragment, version) for version in dropped]
+        former_best = await self._best_round(self._last - 1)
+        if former_best != await self._best_round(self._last):
+            for index in range(len(self._run.fragments)):
+                version = schedule.commits(index, former_best)
+                if 0 < version < schedule.commits(index, self._last) - 1:
+                    versions.append((index, version))
         keys = list[str]()
-        for version in dropped:
-            start = await self._chain_start(fragment, version)
+        for index, version in versions:
+            start = await self._chain_start(index, version)
             for older in range(max(start, 1), version + 1):
-                round_number = schedule.round_of(fragment, older)
-                is_due = older == newest - 2 or not await self._is_kept(round_number)
-                record = await self._record(round_number) if is_due else None
-                if record is not None:
-                    keys += [ref.key for ref in record.payloads]
+                round_number = schedule.round_of(index, older)
+                is_due = (index, older) == (fragment, newest - 2)
+                if is_due or not await self._is_kept(round_number):
+                    record = await self._record(round_number)
+                    keys += [ref.key for ref in record.payloads] if record else []
         return await self.stale(dict.fromkeys(keys))
 
     async def _is_kept(self, round_number: int) -> bool:
@@ -93,7 +100,15 @@ class Retention:
         kept = self._run.older_versions(newest)
         index = bisect_left(kept, version)
         later = kept[index] if index < len(kept) else newest - 1
+        best = schedule.commits(fragment, await self._best_round(self._last))
+        if version <= best:
+            later = min(later, best)
         return await self._chain_start(fragment, later) <= version
+
+    async def _best_round(self, last: int) -> int:
+        """The last round of the best state after round ``last``; −1 if there is none."""
+        record = await self._record(last) if last >= 0 else None
+        return record.best.round if record and record.best else -1
 
     async def _chain_start(self, fragment: int, version: int) -> int:
         """The oldest version whose payloads it takes to read ``version``."""

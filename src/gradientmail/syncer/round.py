@@ -24,6 +24,8 @@ deletes what the run no longer needs (``closing/term.py``).
 
 A closer may die after any write. Until the record exists the snapshots stay in the mailbox, so the
 node that takes over closes the round again from step 1.
+
+The rounds go on until a node has left with the run's result (``watch/ending.py``).
 """
 
 from collections.abc import AsyncGenerator
@@ -112,6 +114,9 @@ async def close_round(
     ours = record_of(context, collected, step, stored)
     if not await parts.identity.confirm(progress.history.get(number - 1)):
         return  # the run was deleted, and the mailbox holds another one
+    if not await context.watch.ending.admits(number):  # a node has left with the run's result
+        await context.exchange.delete(sorted(_payload_keys(ours)))
+        return
     record = await context.exchange.commit(ours)
     if progress.next_round == number:
         progress.advance(record)

@@ -24,9 +24,11 @@ class Tasks:
         """Run ``work`` until it is cancelled."""
         self._endless.append(self._start(work))
 
-    def start_finite(self, work: Work, patience: float = math.inf) -> None:
+    def start_finite(self, work: Work, patience: float = math.inf) -> asyncio.Task[None]:
         """Run ``work``, which ends by itself. ``finish`` gives it up to ``patience`` seconds."""
-        self._finite.append((self._start(work), patience))
+        task = self._start(work)
+        self._finite.append((task, patience))
+        return task
 
     async def finish(self, patience: float) -> None:
         """Wait for the finite tasks, up to ``patience`` seconds for each."""

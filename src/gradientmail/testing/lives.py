@@ -16,7 +16,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.lease_book import kept_seconds
 from gradientmail.testing.faults import INJECTED
-from gradientmail.testing.plans import PLAIN, Formats, NodePlan, Plan
+from gradientmail.testing.plans import PLAIN, SAMPLES_A_STEP, Formats, NodePlan, Plan
 from gradientmail.testing.recording import RecordingMailbox, SweepChecker
 from gradientmail.testing.simulated import SimulatedMailbox, SimulatedStore
 from gradientmail.testing.striking import StrikingMailbox, StrikingWork
@@ -223,6 +223,10 @@ class Life:
             self.node.learner.hurry(SIGTERM)
         for task in self._joining:
             task.cancel()
+        await self.ended()
+
+    async def ended(self) -> None:
+        """Wait until the newest process has ended."""
         if self._tasks:
             await asyncio.wait([self._tasks[-1]])
 
@@ -253,6 +257,7 @@ class Life:
                 model_of(self.number, plan.formats),
                 drift(self.number),
                 step_seconds=own.step_seconds,
+                samples=SAMPLES_A_STEP,
                 average_buffers=plan.formats.buffers,
             ),
             seed=1000 * plan.seed + 10 * self.number + process,
@@ -288,7 +293,7 @@ class Life:
             self.node = node
             self._joined = process
         batches = _batches(node.deal(DATA)) if self.plan.deals_data else repeat(None)
-        while process > self._told_to_leave:
+        while process > self._told_to_leave and not node.handoff.length.is_reached:
             if self.is_training:
                 next(batches)
                 await node.train(1)
@@ -302,13 +307,16 @@ class Life:
         if missed and self.fault_free:
             self._report("progress", f"left with rounds {missed} in flight")
         self._check_settled(node, missed)
+        was_hurried = node.learner.signal or node.handoff.is_out
+        if node.handoff.length.is_reached and not (missed or was_hurried):
+            self.recording.results.append((self.own.name, node.learner.rounds_seen))
 
     def _evaluate_if_due(self, node: SimulatedNode) -> None:
         step = node.learner.counts.step
         if self.plan.evaluate_every and step % self.plan.evaluate_every == 0:
             evaluation = Evaluation(
                 name="eval_loss",
-                value=1 / step,
+                value=(step * 7 % 23) + 100 / step,  # so that the best state is often an old one
                 learner=self.own.name,
                 round=node.learner.rounds_seen,
                 at=node.clock.wall(),

@@ -23,6 +23,7 @@ BASIC_FAULTS = get_args(BasicFault.__value__)
 FURTHER_FAULTS = get_args(FurtherFault.__value__)
 """The kinds that ``random_plan`` adds."""
 PERFECT = Connection()
+SAMPLES_A_STEP = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +166,14 @@ def random_plan(seed: int) -> Plan:
     elif seed % 4 == 2:
         plan = with_several_rounds_a_step(plan)
     return with_random_formats(plan, seed)
+
+
+def ending_plan(seed: int) -> Plan:
+    """Draw a plan as ``random_plan`` does, whose run reaches its length amid the faults."""
+    plan = random_plan(seed)
+    steps = sum(plan.seconds / node.step_seconds for node in plan.nodes)
+    total = 1 + round(Random(f"length {seed}").uniform(0.2, 0.8) * steps * SAMPLES_A_STEP)
+    return replace(plan, algorithm=replace(plan.algorithm, total_samples=total))
 
 
 def with_several_rounds_a_step(plan: Plan) -> Plan:

@@ -16,7 +16,7 @@ from gradientmail.clock import at_once
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import compression, layout
 from gradientmail.exchange.cursors import Cursor, read_cursor
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.exchange import SHUT_GATE, Exchange
 from gradientmail.exchange.layout import BlobKey
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
@@ -105,6 +105,8 @@ class RecordingMailbox(MemoryMailbox):
         """The deltas of open rounds that a closer has not uploaded, as this store expects them."""
         self._plain: dict[str, str] = {}
         """By key of a compressed parameter payload: the sha256 of its uncompressed bytes."""
+        self.results: list[tuple[str, int]] = []
+        """The nodes that have left a finished run, each with the last round that it held."""
         self._history = hashlib.sha256()
         self._foreign: set[str] = set()
         self._commits: CommitChecker | None = None
@@ -152,6 +154,11 @@ class RecordingMailbox(MemoryMailbox):
         """Record a violation of ``invariant``, with the current time."""
         assert invariant in SIMULATED_INVARIANTS, invariant
         self.violations.append(Violation(invariant, key, f"{detail} (at {self._now():.3f} s)"))
+
+    def is_finished(self) -> bool:
+        """Whether the commits hold the run's ``total_samples``."""
+        total = self.run.algorithm.total_samples if self.run else None
+        return bool(total and self.records and self.records[-1].samples_so_far >= total)
 
     # Every operation that changes something
 
@@ -337,6 +344,8 @@ class RecordingMailbox(MemoryMailbox):
             self.report("records", key, f"round {len(self.records)} comes next")
             return
         record = RoundRecord.from_bytes(data)
+        if self._objects.get(layout.gate_key(number)) == SHUT_GATE:
+            self.report("end", key, "its gate is shut")
         for violation in record_violations(self.run, number, record):
             self._report_violation(violation)
         fragment = self.run.schedule.fragment(number)
@@ -443,6 +452,8 @@ class RecordingMailbox(MemoryMailbox):
             return None
         versions = self.records[run.schedule.fragment(blob.index) :: len(run.fragments)]
         older = [versions[version - 1] for version in run.older_versions(len(versions))]
+        if best := self.records[-1].best:
+            older += [record for record in versions if record.round <= best.round][-1:]
         needed: set[str] = set()
         for record in versions[-2:]:
             needed |= self._payloads_of(record, is_newest=True)

@@ -98,7 +98,9 @@ class Simulation:
                 raise result
         if not any(life.alive() for life in self.lives):
             self.lives[0].start()
-        if await self._next_commits(len(self.recording.records) + 2):
+        if self.plan.algorithm.total_samples:
+            await self._check_end()
+        elif await self._next_commits(len(self.recording.records) + 2):
             self._check_old_beats()
             await self._converge_and_leave()
             await self._check_sweeping()
@@ -235,6 +237,8 @@ class Simulation:
             healthy = [life.healthy_since for life in self.lives if life.healthy_since is not None]
             if not healthy or not all(life.is_training for life in self.lives):
                 continue
+            if self.recording.is_finished():
+                return
             open_round = len(self.recording.records)
             waited = self._now() - max(min(healthy), self.recording.committed_at)
             if waited > self.bound_seconds() and open_round != reported_round:
@@ -253,6 +257,15 @@ class Simulation:
                     return False
                 await asyncio.sleep(0.5)
         return True
+
+    async def _check_end(self) -> None:
+        """Wait until all nodes have left the finished run, and check that they have one result."""
+        for life in self.lives:
+            await life.ended()
+        last = len(self.recording.records) - 1
+        for name, held in self.recording.results:
+            if held != last:
+                self.recording.report("end", name, f"has left with round {held}, not {last}")
 
     def _check_old_beats(self) -> None:
         """Check that a long-running closer has swept the beats of long-dead learners."""

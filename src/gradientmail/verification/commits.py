@@ -132,10 +132,16 @@ class CommitChecker:
         return new
 
     async def check_kept(self, fragment: Fragment, last: int) -> None:
-        """Check the fragment's older versions after round ``last``; if thin, the newest too."""
+        """Check the older and the best version after round ``last``; if thin, the newest too."""
         run = self._run
         newest = self._run.schedule.commits(fragment.index, last)
         versions = list(run.older_versions(newest))
+        latest = await self._exchange.readable_round(last) if last >= 0 else None
+        best = (
+            run.schedule.commits(fragment.index, latest.best.round) if latest and latest.best else 0
+        )
+        if 0 < best < newest - 1 and best not in versions:
+            versions.append(best)
         if newest > 0 and "theta" not in run.storage.stored:
             versions.append(newest)
         for version in versions:

@@ -126,6 +126,8 @@ def is_known(key: str) -> bool:
         or layout.parse_beat_key(key) is not None
         or layout.parse_swept_key(key) is not None
         or layout.parse_stop_key(key) is not None
+        or layout.parse_gate_key(key) is not None
+        or key == layout.END
         or bool(layout.out_among([key]))
         or layout.is_evaluations_key(key)
         or layout.parse_blob_key(key) is not None

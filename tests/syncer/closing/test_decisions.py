@@ -7,7 +7,7 @@ from gradientmail.syncer.closing.election import Turn
 from gradientmail.syncer.closing.quorum import State
 
 FOLLOWING = election.Facts(
-    is_out=False,
+    stands_by=False,
     has_read_claims=True,
     holds_claim=False,
     is_vacant=False,
@@ -31,8 +31,8 @@ TURNS = {
     ),
     "the node holds the claim": ({"holds_claim": True}, Turn.CLOSE),
     "its own claim never times out": ({"holds_claim": True, "waited": 99.0}, Turn.CLOSE),
-    "a node that is out ignores its claim": ({"is_out": True, "holds_claim": True}, Turn.STAND_BY),
-    "a node that is out claims nothing": ({"is_out": True, "is_vacant": True}, Turn.STAND_BY),
+    "a node that is out ignores its claim": ({"stands_by": True, "holds_claim": True}, Turn.STAND_BY),
+    "a node that is out claims nothing": ({"stands_by": True, "is_vacant": True}, Turn.STAND_BY),
 }
 
 

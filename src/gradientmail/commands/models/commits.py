@@ -55,8 +55,17 @@ class CommittedModel:
         """After ``find``: choose the newest round up to the wanted one whose model is kept."""
         newest = self._progress.next_round - 1
         if self.round < newest - len(self._run.fragments):
-            kept = (-1, *self._run.kept_rounds(newest))
+            kept = (-1, *self._kept_rounds())
             self.round = max(number for number in kept if number <= self.round)
+
+    def _kept_rounds(self) -> list[int]:
+        """The older rounds whose whole model the run keeps, the best one included."""
+        last = self._progress.next_round - 1
+        latest = self._progress.latest
+        kept = set(self._run.kept_rounds(last))
+        if latest and latest.best and latest.best.round < last - len(self._run.fragments):
+            kept.add(latest.best.round)
+        return sorted(kept)
 
     async def fragments(self) -> AsyncGenerator[tuple[Fragment, Payload]]:
         """Yield each fragment with its parameters, in the order in which they will be swept.
@@ -98,7 +107,7 @@ class CommittedModel:
             await self._progress.catch_up()
             newer = self._progress.newest(fragment.index)
             last = self._progress.next_round - 1
-            kept = self._run.kept_rounds(last)
+            kept = self._kept_rounds()
             is_newest = newer is None or newer == record
             is_kept = self._wanted is not None and self.round in (-1, *kept)
             if is_newest or is_kept:  # so no sweep explains its absence

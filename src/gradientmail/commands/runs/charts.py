@@ -9,6 +9,7 @@ from importlib.resources import files
 from itertools import groupby, pairwise
 from statistics import fmean
 
+from gradientmail.commands.runs.best import best_of, in_words
 from gradientmail.commands.runs.bill import MONTH_SECONDS, Prices, monthly_dollars, plan_of
 from gradientmail.commands.runs.comparison import Comparison
 from gradientmail.commands.runs.history import History
@@ -121,8 +122,10 @@ def _facts(history: History, learners: int) -> list[tuple[str, str]]:
     rounds_per_record = history.rounds / max(len(records), 1)
     uploaded = rounds_per_record * sum(up for up, _ in traffic)
     downloaded = rounds_per_record * sum(down for _, down in traffic)
+    best = best_of(history.run, records[-1] if records else None, history.evaluations)
     return [
         *((f"{found.name}, {found.source}", shown_value(found.value)) for found in headlines),
+        *([(f"best: {in_words(best)}", shown_value(best.value))] if best else []),
         ("rounds", f"{history.rounds:,}"),
         ("learners", f"{learners:,}"),
         (time_label, shown_seconds(seconds) if times else "-"),

@@ -34,7 +34,7 @@ class Problem:
 
 def problems_of(status: Status, now: float) -> list[Problem]:
     """The problems of a run at the time ``now``; none for a healthy run."""
-    if status.progress == 1:
+    if status.is_finished:
         return [*_damage(status), *_data(status), *_guarded(status)]
     return [
         *_damage(status),
@@ -96,7 +96,7 @@ def _attendance(status: Status) -> Iterator[Problem]:
 def _guarded(status: Status) -> Iterator[Problem]:
     """Deltas that the guard has scaled. After a learner's end, only those that it left out."""
     for node in status.learners:
-        is_over = node.state == "left" or status.progress == 1
+        is_over = node.state == "left" or status.is_finished
         rounds = node.left_out if is_over else node.scaled
         if rounds and node.state != "out":
             advice = f". gradientmail stop URL --node {node.learner} takes it out"

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
+from gradientmail.commands.runs.best import best_of
 from gradientmail.commands.runs.kept import KeptRound, MeanCache, read_kept_rounds
 from gradientmail.commands.runs.learners import LearnerStatus, learners_of, read_beats
 from gradientmail.commands.runs.records import (
@@ -22,7 +23,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.curves import mean_loss, period_limit, period_steps
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import Beat, RoundRecord
+from gradientmail.exchange.records import Beat, Best, RoundRecord
 from gradientmail.run import Run
 from gradientmail.verification.reading import sound_round
 
@@ -92,6 +93,15 @@ class Status:
     """The warnings of the nodes whose data differs from what the run had read before."""
     evaluations: tuple[Evaluation, ...]
     """The newest value of each rare metric, held-out losses first."""
+    best: Best | None = None
+    """The state that the run keeps for its lowest held-out loss."""
+    is_cut_short: bool = False
+    """Whether a script, or the early stopping of all nodes, has ended the run for good."""
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run trains no more."""
+        return self.progress == 1 or self.is_cut_short
 
     @property
     def stop_reached(self) -> bool:
@@ -163,6 +173,8 @@ async def read_status(
         seconds_left=seconds_left,
         data_differences=await read_differences(exchange.mailbox),
         evaluations=tuple(newest_values(evaluations)),
+        best=best_of(run, records[-1] if records else None, stored),
+        is_cut_short=layout.END in leases,
     )
 
 

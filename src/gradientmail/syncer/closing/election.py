@@ -33,8 +33,8 @@ class RoundClaim(NamedTuple):
 class Facts(NamedTuple):
     """What a node knows of an open round at one moment."""
 
-    is_out: bool
-    """Whether ``gradientmail stop --node`` has taken this node out."""
+    stands_by: bool
+    """Whether this node was taken out, or the run is over."""
     has_read_claims: bool
     holds_claim: bool
     is_vacant: bool
@@ -58,7 +58,7 @@ class Turn(Enum):
 
 def decide(facts: Facts) -> Turn:
     """A node claims a round only after it has read the claims, and has a reason."""
-    if facts.is_out:
+    if facts.stands_by:
         return Turn.STAND_BY
     if facts.holds_claim:
         return Turn.CLOSE
@@ -130,7 +130,7 @@ class Election:
             changed = self._watch.changed.next
             attempt, closer = claim or (0, self._closer)
             facts = Facts(
-                is_out=self._watch.roster.is_out,
+                stands_by=self._watch.stands_by,
                 has_read_claims=has_read_claims,
                 holds_claim=claim is not None and closer == self._learner,
                 is_vacant=fresh and claim is None,

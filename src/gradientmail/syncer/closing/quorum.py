@@ -94,8 +94,7 @@ class SnapshotWaiter:
         began = clock.now()
         quorum_at = None
         while (
-            not (self._stopping.is_set() or watch.roster.is_out)
-            and watch.next_round <= collector.round
+            not (self._stopping.is_set() or watch.stands_by) and watch.next_round <= collector.round
         ):
             changed = watch.changed.next
             if await collector.take_new():

@@ -6,6 +6,7 @@ from typing import NamedTuple
 from gradientmail.events import Contribution, ParametersOutOfRange, RoundCommitted
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
+from gradientmail.syncer.best import best_after
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.quorum import Waited
 from gradientmail.syncer.commits.base import ComputedStep, StoredStep
@@ -50,6 +51,8 @@ def record_of(
     collector = collected.collector
     round_number = collector.round
     schedule = context.run.schedule
+    previous = context.watch.progress.history.get(round_number - 1)
+    offers = [snapshot.best for _, snapshot in sorted(collector.accepted.items()) if snapshot.best]
     record = RoundRecord(
         round=round_number,
         step=collected.plan.step,
@@ -79,6 +82,7 @@ def record_of(
         mean=step.mean,
         bounded=context.run.manifest.bounded,
         rms=collector.fragment.has_slices,
+        best=best_after(context.run, previous, offers),
     )
     if step.clamped:
         context.announce(ParametersOutOfRange(round=round_number, tensors=step.clamped))

@@ -70,7 +70,7 @@ class Term:
     @property
     def lasts(self) -> bool:
         """Whether this node has claimed the open round, and is not leaving."""
-        is_leaving = self._parts.stopping.is_set() or self._watch.roster.is_out
+        is_leaving = self._parts.stopping.is_set() or self._watch.stands_by
         return self.claim.round == self._watch.next_round and not is_leaving
 
     async def __aenter__(self) -> None:

@@ -23,6 +23,7 @@ from gradientmail.run import Run
 from gradientmail.syncer.facts import LeasesRead, Observe, RoundRead
 from gradientmail.syncer.failures import Failures
 from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.watch.ending import Ending
 from gradientmail.syncer.watch.identity import RunIdentity
 from gradientmail.syncer.watch.progress import Progress
 from gradientmail.syncer.watch.roster import Roster
@@ -74,6 +75,7 @@ class Watch:
             exchange, self.progress, self.roster, settings.learner, self.changed
         )
         self.stops = StopRequests(run.algorithm.in_flight)
+        self.ending = Ending(exchange, run, self.progress, self.changed)
         self._commits = polls.CommitTimes(settings.shortest_poll, clock.now())
         self._latencies = deque([0.0] * 2, maxlen=polls.TIMED_REQUESTS)
         """The seconds of the last requests for a record. The zeros outvote a slow start."""
@@ -97,6 +99,11 @@ class Watch:
     def next_round(self) -> int:
         """The first round that is not committed, as far as this node knows."""
         return self.progress.next_round
+
+    @property
+    def stands_by(self) -> bool:
+        """Whether this node neither publishes nor closes: it was taken out, or the run is over."""
+        return self.roster.is_out or self.ending.is_over
 
     @property
     def poll(self) -> float:
@@ -166,6 +173,8 @@ class Watch:
         is_first = math.isinf(self._leases_listed_at)
         self._leases_listed_at = self._clock.now()
         self.stops.observe(keys, self.progress.latest)
+        if layout.END in keys:
+            self.ending.note_request()
         self.roster.out = layout.out_among(keys)
         self.roster.book.observe(keys, self._leases_listed_at)
         if is_first:
@@ -249,6 +258,7 @@ class Watch:
         self.shortest_poll = max(self._settings.shortest_poll, poll_seconds)
 
     async def _poll_others(self) -> None:
+        await self.ending.poll()
         now = self._clock.now()
         timeout = self._settings.lease_timeout
         if now > self.roster.next_expiry or polls.are_leases_due(

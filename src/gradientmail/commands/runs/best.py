@@ -1,0 +1,43 @@
+"""Finds the state that a run keeps as its best, and says which one it is."""
+
+from collections.abc import Sequence
+
+from gradientmail.commands.runs.records import newest_round, shown_value
+from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import Best, RoundRecord
+from gradientmail.run import Run
+from gradientmail.syncer.best import best_after, offers_in
+
+BEST_HELP = "the state with the lowest held-out loss, which status names"
+
+
+def best_of(run: Run, latest: RoundRecord | None, stored: Sequence[Evaluation]) -> Best | None:
+    """The record's best state, unless one of the newest was found better since."""
+    last = latest.round if latest else -1
+    recent = [found for found in stored if found.round >= last - len(run.fragments)]
+    return best_after(run, latest, offers_in(recent))
+
+
+async def read_best(exchange: Exchange, run: Run) -> Best:
+    """The run's best state; ``ValueError`` if it has none."""
+    stored = await EvaluationLog(exchange.mailbox, exchange.run_id).summary()
+    newest = await newest_round(exchange, run)
+    best = best_of(run, await exchange.round(newest) if newest >= 0 else None, stored)
+    if best is None:
+        raise ValueError(
+            "the run keeps no best state. That takes a held-out loss, such as eval_loss, from a "
+            "trainer's evaluation or session.log_evaluation, and a keep_every other than 0"
+        )
+    return best
+
+
+def in_words(best: Best) -> str:
+    """The state, its loss, and the model on which that was measured."""
+    state = f"round {best.round}" if best.round >= 0 else "the initial parameters"
+    loss = f"{best.name} {shown_value(best.value)}"
+    if best.model == "commit" and best.measured == best.round:
+        return f"{state}, with {loss}"
+    model = "the commit" if best.model == "commit" else f"the own model of {best.learner}"
+    when = f"at round {best.measured}" if best.measured >= 0 else "before the first round"
+    return f"{state}, the nearest commit to {loss} of {model} {when}"
