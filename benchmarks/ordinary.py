@@ -29,7 +29,8 @@ from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode, Training
 
-BATCH, STEP_SECONDS = 32, 0.02
+BATCH = 32
+STEP_SECONDS = 0.02
 FOLDER = Connection(latency_seconds=0.001, jitter_seconds=0.001)
 SICK = 100
 """The factor by which a sick node's learning rate is mistyped."""

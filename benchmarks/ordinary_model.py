@@ -11,7 +11,11 @@ import numpy as np
 
 type Model = dict[str, np.ndarray]
 
-CONTEXT, WIDTH, HIDDEN, SYMBOLS, HELD_OUT = 6, 12, 64, 128, 8000
+CONTEXT = 6
+WIDTH = 12
+HIDDEN = 64
+SYMBOLS = 128
+HELD_OUT = 8000
 LAYERS = {"first": (CONTEXT * WIDTH, HIDDEN), "second": (HIDDEN, HIDDEN), "head": (HIDDEN, SYMBOLS)}
 
 
@@ -62,9 +66,11 @@ def gradients(model: Model, rows: np.ndarray) -> Model:
     error = np.exp(logarithms)
     error[np.arange(len(rows)), rows[:, CONTEXT]] -= 1
     error /= len(rows)
-    found, direct = {"shortcut.weight": inputs[0].T @ error}, error @ model["shortcut.weight"].T
+    found = {"shortcut.weight": inputs[0].T @ error}
+    direct = error @ model["shortcut.weight"].T
     for name, given in zip(reversed(LAYERS), reversed(inputs), strict=True):
-        found[f"{name}.weight"], found[f"{name}.bias"] = given.T @ error, error.sum(axis=0)
+        found[f"{name}.weight"] = given.T @ error
+        found[f"{name}.bias"] = error.sum(axis=0)
         error = error @ model[f"{name}.weight"].T
         error = error + direct if name == "first" else error * (given > 0)
     chosen = rows[:, :CONTEXT].ravel() == np.arange(SYMBOLS)[:, None]
@@ -83,8 +89,11 @@ class Trainer:
             name: piece.reshape(initial[name].shape)
             for name, piece in zip(initial, pieces, strict=True)
         }
-        self._random, self._batch, self._steps = np.random.default_rng(seed), batch, 0
-        self._mean, self._square = np.zeros_like(self._vector), np.zeros_like(self._vector)
+        self._random = np.random.default_rng(seed)
+        self._batch = batch
+        self._steps = 0
+        self._mean = np.zeros_like(self._vector)
+        self._square = np.zeros_like(self._vector)
 
     def step(self, rate: float) -> None:
         """Train on one batch."""

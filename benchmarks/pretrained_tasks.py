@@ -211,7 +211,8 @@ def grpo() -> Task:
     """
     model, logits, tokens = _distilgpt2()
     common = tokens.flatten().bincount().topk(30).indices
-    prompt, group = 3, 6
+    prompt = 3
+    group = 6
 
     @torch.no_grad()
     def completed(model: nn.Module, rows: Tensor) -> Tensor:

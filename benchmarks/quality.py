@@ -31,9 +31,11 @@ import byte_lm
 
 STUDIES = {"short": 3600, "long": 14_400}
 """The batches that all nodes read together."""
-BATCH, HELD_OUT = 8, 1024
+BATCH = 8
+HELD_OUT = 1024
 """Windows of 64 bytes in a batch, and of the text that nobody trains on."""
-RATE, PARALLEL_RATE = 8e-3, 16e-3
+RATE = 8e-3
+PARALLEL_RATE = 16e-3
 WARMUP = 0.05
 """The share of the steps in which the learning rate rises."""
 STEP_SECONDS = 2.0
@@ -49,8 +51,10 @@ class Lockstep:
         torch.manual_seed(seed)
         first = byte_lm.ByteModel(32, 1)  # 31,000 parameters
         self.models = [copy.deepcopy(first) for _ in range(1 if parallel else nodes)]
-        self.steps, self._done = batches // nodes, 0
-        self._stack, self._rate = Stack(self.models), PARALLEL_RATE if parallel else RATE
+        self.steps = batches // nodes
+        self._done = 0
+        self._stack = Stack(self.models)
+        self._rate = PARALLEL_RATE if parallel else RATE
         self._sources = [
             (
                 torch.cat([text_of(part) for part in range(index, byte_lm.PARTS, nodes)]),
@@ -71,11 +75,13 @@ class Lockstep:
 
 async def together(lockstep: Lockstep, options: gm.DiLoCo) -> torch.nn.Module:
     """Train with a node for each model, and return the model that has the last commit."""
-    store, nodes = SimulatedStore(seed=0), list[SimulatedNode]()
+    store = SimulatedStore(seed=0)
+    nodes = list[SimulatedNode]()
     for index, model in enumerate(lockstep.models):
         arrays = {name: one.detach().numpy() for name, one in model.named_parameters()}
         training = Training(arrays, lambda _, step: lockstep.step(step), STEP_SECONDS, BATCH)
-        link, settings = store.view(Connection(latency_seconds=0.01)), Settings(f"node-{index}")
+        link = store.view(Connection(latency_seconds=0.01))
+        settings = Settings(f"node-{index}")
         nodes.append(SimulatedNode(link, settings, options, training, seed=index))
     await asyncio.gather(*(node.join() for node in nodes))
     for _ in range(lockstep.steps):

@@ -35,7 +35,8 @@ class Stack:
 
     def _loss(self, text: Tensor) -> Tensor:
         """The sum of ``ByteModel.forward`` over the models."""
-        embed, position = self.tensors["embed.weight"], self.tensors["position"]
+        embed = self.tensors["embed.weight"]
+        position = self.tensors["position"]
         models, length, width = position.shape
         rows = text[..., :-1] + embed.shape[1] * torch.arange(models)[:, None, None]
         x = (functional.embedding(rows, embed.flatten(0, 1)) + position[:, None]).flatten(1, 2)
@@ -50,9 +51,11 @@ class Stack:
         return functional.cross_entropy(logits, text[..., 1:].flatten()) * models / math.log(2)
 
     def _linear(self, prefix: str, x: Tensor) -> Tensor:
-        weight, bias = self.tensors[f"{prefix}weight"], self.tensors[f"{prefix}bias"]
+        weight = self.tensors[f"{prefix}weight"]
+        bias = self.tensors[f"{prefix}bias"]
         return torch.baddbmm(bias[:, None], x, weight.mT)
 
     def _norm(self, prefix: str, x: Tensor) -> Tensor:
-        weight, bias = self.tensors[f"{prefix}weight"], self.tensors[f"{prefix}bias"]
+        weight = self.tensors[f"{prefix}weight"]
+        bias = self.tensors[f"{prefix}bias"]
         return torch.addcmul(bias[:, None], functional.layer_norm(x, x.shape[-1:]), weight[:, None])

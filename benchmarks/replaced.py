@@ -20,7 +20,11 @@ from torch.utils.data import DataLoader
 
 import gradientmail as gm
 
-STEPS, BATCH, RATE, STEP_SECONDS, KILLED_AT = 4500, 32, 0.01, 0.04, 0.3
+STEPS = 4500
+BATCH = 32
+RATE = 0.01
+STEP_SECONDS = 0.04
+KILLED_AT = 0.3
 ALGORITHM = gm.DiLoCo.auto(total_samples=STEPS * BATCH)
 ROWS: Any = torch.from_numpy(windows().astype("int64"))
 
@@ -42,7 +46,8 @@ class Net(nn.Module):
 
 def plain(mailbox: Path) -> None:
     """The README's loop."""
-    model, loader = Net(), DataLoader(ROWS[HELD_OUT:], BATCH, shuffle=True)
+    model = Net()
+    loader = DataLoader(ROWS[HELD_OUT:], BATCH, shuffle=True)
     optimizer = torch.optim.AdamW(model.parameters())
     with gm.Session(model, mailbox, algorithm=ALGORITHM) as session:
         torch.manual_seed(session.seed)
@@ -108,7 +113,8 @@ def progress(mailbox: Path) -> float:
 
 def measure(name: str, root: str, *, kills: bool) -> dict[str, object]:
     """Run the nodes to their end."""
-    mailbox, nodes = Path(root, "run"), list[Any]()
+    mailbox = Path(root, "run")
+    nodes = list[Any]()
 
     def node() -> None:
         os.chdir(tempfile.mkdtemp(dir=root))
@@ -128,7 +134,8 @@ def measure(name: str, root: str, *, kills: bool) -> dict[str, object]:
     for one in nodes:
         one.join()
     gm.align(model := Net(), mailbox)
-    loss, exits = model(ROWS[:HELD_OUT])["loss"].item(), [one.exitcode for one in nodes]
+    loss = model(ROWS[:HELD_OUT])["loss"].item()
+    exits = [one.exitcode for one in nodes]
     return {"script": name, "loss": loss, "progress": progress(mailbox), "exits": exits}
 
 

@@ -45,7 +45,9 @@ class Forked:
             target=_main, args=(self._files, dict(os.environ), work, arguments, parent)
         )
         self._process.start()
-        self.pid, self._arguments, self._parent = self._process.pid, arguments, parent
+        self.pid = self._process.pid
+        self._arguments = arguments
+        self._parent = parent
 
     def __enter__(self):
         return self

@@ -19,11 +19,14 @@ def ordered(items):
     found = {f"tests/{start}": [] for lane in LANES for start in lane} | {"": []}
     for item in items:
         found[next(filter(item.nodeid.startswith, found))].append(item)
-    result, rest, end = [], found[""], 0
+    result = []
+    rest = found[""]
+    end = 0
     for number, lane in enumerate(LANES):
         end += (len(items) - end) // (len(LANES) - number)
         result += [item for start in lane for item in found[f"tests/{start}"]]
         room = max(0, end - len(result))
-        result, rest = result + rest[:room], rest[room:]
+        result = result + rest[:room]
+        rest = rest[room:]
     assert len(result) == len(items)
     return result

@@ -35,7 +35,8 @@ def covering(rows, strength):
 
 def left_out(items):
     """The items that a run without ``--full-size`` leaves out."""
-    found, products = set(), defaultdict(list)
+    found = set()
+    products = defaultdict(list)
     for item in items:
         marks = [mark.name for mark in item.iter_markers()]  # the closest comes first
         strength = next((STRENGTHS[mark] for mark in marks if mark in STRENGTHS), None)

@@ -102,7 +102,8 @@ def test_a_learner_goes_by_its_own_steps_in_a_run_without_a_length(monkeypatch):
     monkeypatch.syspath_prepend(str(EXAMPLES))
     import byte_lm
 
-    model, progress = byte_lm.ByteModel(32, 1), byte_lm.Progress()
+    model = byte_lm.ByteModel(32, 1)
+    progress = byte_lm.Progress()
     monkeypatch.setattr(byte_lm.Progress, "send", lambda *_: None)
     with byte_lm.gm.Session(model, byte_lm.gm.MemoryMailbox(), callbacks=()) as session:
         byte_lm.train(model, 3, progress, None, session)
@@ -200,7 +201,8 @@ def held_out_losses(process) -> list[float]:
 
 def test_pretraining_on_two_nodes_goes_on_after_a_kill_and_a_signal(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    run, tokens = tmp_path / "run", f"--tokens={10**9}"
+    run = tmp_path / "run"
+    tokens = f"--tokens={10**9}"
 
     def node(name):
         own = "--name", name, "--out", name, "--save-every=20", "--batch-size=4"
@@ -229,7 +231,8 @@ def test_pretraining_on_two_nodes_goes_on_after_a_kill_and_a_signal(tmp_path, mo
     gm.align(committed, run)
     assert all((saved[name].numpy() == array).all() for name, array in committed.items())
 
-    run, tokens = tmp_path / "another", "--tokens=5000"
+    run = tmp_path / "another"
+    tokens = "--tokens=5000"
     with node("a") as again:  # finds the checkpoint of the first run
         assert again.wait() == 0
         assert "since the run has its total_samples" in again.stderr

@@ -179,7 +179,8 @@ def test_import_loads_no_framework() -> None:
 
 def test_errors_and_log_lines_are_ascii():
     """A log file in a Latin-1 locale would lose the whole line. Commands replace such signs."""
-    root, found = Path(__file__).parents[1] / "src/gradientmail", []
+    root = Path(__file__).parents[1] / "src/gradientmail"
+    found = []
     for path in root.rglob("*.py"):
         if path.relative_to(root).parts[0] not in ("commands", "testing", "verification"):
             nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))

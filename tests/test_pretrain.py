@@ -92,7 +92,8 @@ def test_it_fits_the_machine(machine, said, batch, example, monkeypatch, capsys)
 
 @pytest.mark.parametrize(("gradient", "weight"), [(0.25, -0.25), (4.0, -1), (math.inf, 0)])
 def test_scaled_gradients_are_clipped_at_their_true_size_or_dropped(gradient, weight, example):
-    model, scaler = torch.nn.Linear(1, 1, bias=False), torch.amp.GradScaler("cpu")
+    model = torch.nn.Linear(1, 1, bias=False)
+    scaler = torch.amp.GradScaler("cpu")
     torch.nn.init.zeros_(model.weight)
     example["accumulate"](model, (torch.tensor([gradient]),), scaler)
     idle = torch.nn.Parameter(torch.ones(1))

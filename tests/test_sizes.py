@@ -47,6 +47,7 @@ def test_the_two_runs_leave_nothing_out(tmp_path, monkeypatch):
         command = [sys.executable, "-m", "pytest", "-qs", "-p", "tests.conftest", *options]
         return re.findall(r"<(\w+)>", subprocess.check_output(command, cwd=tmp_path, text=True))
 
-    plain, rest = run(), run("--full-size", "-m", "reduced")
+    plain = run()
+    rest = run("--full-size", "-m", "reduced")
     assert (plain[2:], rest[2:]) == (["usual", "small"], ["added", "large"])
     assert sorted(plain[:2] + rest[:2]) == ["a1", "a2", "b1", "b2"]

@@ -15,7 +15,8 @@ from gradientmail import backend as backends
 from gradientmail.algorithm.spectral import flatten
 from gradientmail.runtime.pool import Pool
 
-SHAPE, COUNT = (2048, 4096), 2**23
+SHAPE = (2048, 4096)
+COUNT = 2**23
 
 
 def main() -> None:

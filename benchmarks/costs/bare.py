@@ -47,9 +47,14 @@ class BareSession:
             torch.cat([one.detach().reshape(-1) for one in own]) for own in self._fragments
         ]
         self._momentum = [torch.zeros(0 if rank else size) for size in sizes]
-        self._snapshot, self._fetched = torch.zeros(max(sizes)), torch.zeros(max(sizes))
-        self._rank, self._nodes, self._every, self._poll = rank, nodes, every, poll
-        self._folder, self._tell = folder, tell
+        self._snapshot = torch.zeros(max(sizes))
+        self._fetched = torch.zeros(max(sizes))
+        self._rank = rank
+        self._nodes = nodes
+        self._every = every
+        self._poll = poll
+        self._folder = folder
+        self._tell = tell
         self._steps = 0
         self._work: threading.Thread | None = None
         self._complete = False
@@ -92,7 +97,8 @@ class BareSession:
     def _exchange(self, number: int) -> None:
         self._complete = False
         fragment = number % len(self._fragments)
-        theta, momentum = self._theta[fragment], self._momentum[fragment]
+        theta = self._theta[fragment]
+        momentum = self._momentum[fragment]
         merged = self._snapshot[: theta.numel()]
         torch.sub(merged, theta, out=merged)
         self._put(number, f"delta-{self._rank}", merged)
@@ -134,7 +140,8 @@ class BareSession:
 
     def _get(self, number: int, name: str, of: int, into: torch.Tensor) -> bool:
         """Read what node ``of`` wrote; whether it had not left without writing it."""
-        path, left = self._folder / f"{number}-{name}", self._folder / f"left-{of}"
+        path = self._folder / f"{number}-{name}"
+        left = self._folder / f"left-{of}"
         while not path.exists():
             if left.exists() and not path.exists():
                 return False

@@ -47,7 +47,8 @@ def step(loop: str, framework: str) -> None:
 
 def timed(work: Callable[[], object], seconds: float, after: Callable[[], object] = bool) -> float:
     """The mean time of ``work``, which is repeated for so many seconds."""
-    times, ends = [], time.perf_counter() + seconds
+    times = []
+    ends = time.perf_counter() + seconds
     while (began := time.perf_counter()) < ends:
         work()
         times.append(time.perf_counter() - began)
@@ -59,7 +60,9 @@ def one_case(args: argparse.Namespace, loop: str, role: str, framework: str) -> 
     """A row of the table."""
     arrays = {f"w{n}": np.random.default_rng(n).random((1000, 1000), np.float32) for n in range(32)}
     tensors = torch.nn.ParameterList(map(torch.from_numpy, arrays.values()))
-    work, steps, ratios = partial(step, loop, framework), [], []
+    work = partial(step, loop, framework)
+    steps = []
+    ratios = []
 
     def exchange() -> None:
         for one in arrays.values():
@@ -74,7 +77,8 @@ def one_case(args: argparse.Namespace, loop: str, role: str, framework: str) -> 
             command = [sys.executable, "-m", "gradientmail", "merge", folder, "--threads", "1"]
             merger = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
             stack.callback(merger.terminate)
-        model, events = tensors if framework == "torch" else arrays, []
+        model = tensors if framework == "torch" else arrays
+        events = []
         session = stack.enter_context(gm.Session(model, folder, callbacks=[events.append]))
         asleep = partial(time.sleep, other.submit(timed, work, 1.0).result())
         timed(asleep, 5.0, exchange)
@@ -84,9 +88,11 @@ def one_case(args: argparse.Namespace, loop: str, role: str, framework: str) -> 
         for _ in range(args.turns):
             beside = other.submit(timed, work, args.seconds)
             timed(asleep, args.seconds, exchange)
-            elsewhere, first = beside.result(), len(steps) - 1
+            elsewhere = beside.result()
+            first = len(steps) - 1
             inside = timed(work, args.seconds, exchange)
-            made, rounds = made + len(steps) - 1 - first, rounds + steps[-1] - steps[first]
+            made = made + len(steps) - 1 - first
+            rounds = rounds + steps[-1] - steps[first]
             time.sleep(2.0)  # the rounds in flight end
             alone = (
                 timed(work, args.seconds / 2),

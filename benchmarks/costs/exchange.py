@@ -159,7 +159,8 @@ def _rss() -> int:
 def run(work: Workload, steps: int, folder: str | None, *, bare: bool = False) -> dict[str, object]:
     """One workload; its row. ``bare`` does the work of its rounds without the library."""
     context = multiprocessing.get_context("spawn")
-    out, gate = context.Queue(), context.Barrier(work.nodes)
+    out = context.Queue()
+    gate = context.Barrier(work.nodes)
     with tempfile.TemporaryDirectory(dir=folder) as root:
         processes = [
             context.Process(

@@ -74,7 +74,9 @@ def node(options: argparse.Namespace, billions: float, folder: str, rank: int) -
     torch.set_num_threads(1)
     model = model_of(billions * 1e9, 4 * options.fragments, options.embedding)
     make_options = gm.DiLoCo.auto if options.auto else gm.DiLoCo
-    samples, events, waited = [resident()], [], 0.0
+    samples = [resident()]
+    events = []
+    waited = 0.0
 
     def sample() -> None:
         while True:
@@ -143,7 +145,8 @@ def main() -> None:
     print(
         "GiB; the time in step is that of one round", "".join(f"{h:>12}" for h in heads), sep="\n"
     )
-    peaks, spawn = [], multiprocessing.get_context("spawn")
+    peaks = []
+    spawn = multiprocessing.get_context("spawn")
     for billions in options.billions:
         with (
             tempfile.TemporaryDirectory() as run,

@@ -31,7 +31,8 @@ from gradientmail.session.lifecycle import Machine
 from gradientmail.session.merger import Merger
 from gradientmail.syncer.settings import Settings
 
-FRAGMENTS, ROUNDS = 2, 8
+FRAGMENTS = 2
+ROUNDS = 8
 BACKENDS = {"numpy": "NumpyBackend", "torch": "TorchBackend", "cuda": "TorchDeviceBackend"}
 
 
@@ -51,7 +52,8 @@ def new_run(width: int, deltas: int) -> tuple[gm.MemoryMailbox, int]:
 
 async def publish(mailbox: gm.MemoryMailbox, deltas: int) -> None:
     """Put random deltas into all rounds."""
-    exchange, random = Exchange(mailbox, offload=inline, take=HOST.take), np.random.default_rng(0)
+    exchange = Exchange(mailbox, offload=inline, take=HOST.take)
+    random = np.random.default_rng(0)
     run = read_run(await exchange.manifest())
     await exchange.delete([layout.claim_key(0, 1)])
     for number, learner in product(range(ROUNDS), (f"n{index}" for index in range(deltas))):
@@ -70,7 +72,8 @@ async def publish(mailbox: gm.MemoryMailbox, deltas: int) -> None:
 
 async def close(mailbox: gm.MemoryMailbox, backend: str, thread: LoopThread) -> list[list[float]]:
     """The wall time and the CPU time at each commit."""
-    times, done = [], asyncio.Event()
+    times = []
+    done = asyncio.Event()
 
     def listen(event: gm.events.Event) -> None:
         if isinstance(event, gm.events.RoundCommitted):

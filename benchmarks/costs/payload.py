@@ -40,7 +40,9 @@ def main() -> None:
     args = parser.parse_args()
     torch.set_num_threads(1)
     nbytes = args.mb * 10**6
-    floor, pool, backend = Floor(nbytes), HOST, BACKENDS[args.backend]()
+    floor = Floor(nbytes)
+    pool = HOST
+    backend = BACKENDS[args.backend]()
     layout = PayloadLayout([TensorSpec("w", "F32", (nbytes // 4,))])
     buffer = layout.blank(pool.take)
     slot = layout.slots["w"]
@@ -62,8 +64,11 @@ def main() -> None:
 
     row("hash", median_seconds(lambda: sha256_hex(buffer)), floor.hash, "sha256")
     with tempfile.TemporaryDirectory() as folder:
-        mailbox, keys = gm.FilesystemMailbox(folder), iter(range(1000))
-        run, path, warm = asyncio.Runner(), Path(folder) / "plain", bytearray(buffer.nbytes)
+        mailbox = gm.FilesystemMailbox(folder)
+        keys = iter(range(1000))
+        run = asyncio.Runner()
+        path = Path(folder) / "plain"
+        warm = bytearray(buffer.nbytes)
 
         def put() -> None:
             run.run(mailbox.put_if_absent(f"blob/{next(keys)}", buffer))
@@ -102,8 +107,10 @@ def main() -> None:
         out = backend.array(pool.take(nbytes), "F32", shape)
         decode = median_seconds(lambda d=data, s=scale, t=dtype, o=out: backend.decode(d, t, s, o))
         row(f"decode {dtype}", decode, floor.copy, "copy of the fp32 tensor")
-    plain, shuffled = buffer[slot.start : slot.stop], pool.take(slot.nbytes)
-    back, stored = pool.take(slot.nbytes), compression.compress(layout, buffer, pool.take)
+    plain = buffer[slot.start : slot.stop]
+    shuffled = pool.take(slot.nbytes)
+    back = pool.take(slot.nbytes)
+    stored = compression.compress(layout, buffer, pool.take)
     bare = median_seconds(lambda: np.copyto(np.asarray(back), np.asarray(plain)))
     shuffle = median_seconds(lambda: compression.shuffle(plain, shuffled, 4))
     row("shuffle", shuffle, bare, "copy into warm memory")

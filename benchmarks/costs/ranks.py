@@ -44,8 +44,11 @@ def sharded(rows: int) -> nn.ParameterList:
 
 def steps(count: int, sync_every: int) -> Row:
     """Time ``session.step`` in a loop that waits 20 ms, as for a GPU, and then all-reduces."""
-    algorithm, loss = gm.DiLoCo(sync_every, 8, sync_warmup=0), torch.zeros(())
-    between, exchanging, capture = [], [], TorchParameters.capture
+    algorithm = gm.DiLoCo(sync_every, 8, sync_warmup=0)
+    loss = torch.zeros(())
+    between = []
+    exchanging = []
+    capture = TorchParameters.capture
     with (
         patch.object(TorchParameters, "capture", autospec=True, side_effect=capture) as captured,
         gm.Session(sharded(4), gm.MemoryMailbox(), algorithm=algorithm, callbacks=()) as session,
@@ -53,7 +56,8 @@ def steps(count: int, sync_every: int) -> Row:
         for _ in range(count):
             time.sleep(STEP_SECONDS)
             dist.all_reduce(loss)
-            before, began = (session.rounds_seen, captured.call_count), time.perf_counter()
+            before = (session.rounds_seen, captured.call_count)
+            began = time.perf_counter()
             session.step(samples=1)
             took = time.perf_counter() - began
             is_between = before == (session.rounds_seen, captured.call_count)
@@ -70,9 +74,11 @@ def steps(count: int, sync_every: int) -> Row:
 
 def transfers(megabytes: int) -> Row:
     """Time each half of a snapshot and of a commit, in turn with the bare operation."""
-    model, size = sharded(megabytes * 250 // TENSORS), dist.get_world_size()
+    model = sharded(megabytes * 250 // TENSORS)
+    size = dist.get_world_size()
     leader, follower = connect(model, None, "local")
-    rank, held = leader or follower, {}
+    rank = leader or follower
+    held = {}
     rank.meet("Session", leader and leader.parameters.bind)
     ours = leader and leader.parameters
     whole = {name: torch.ones(one.shape) for name, one in model.named_parameters() if leader}

@@ -34,7 +34,9 @@ import gradientmail as gm
 MIB = 2**20
 ROOT = Path(__file__).parents[2]
 BUCKET = "bench"
-KEY, SECRET = "testing", "testing-secret"  # as tests/mailbox/s3/servers.py has them
+# The credentials that tests/mailbox/s3/servers.py gives its servers.
+KEY = "testing"
+SECRET = "testing-secret"
 
 
 def main() -> None:
@@ -148,7 +150,8 @@ def one(kind: str, operation: str, nbytes: int, endpoint: str) -> _Figures:
     cpu: list[float] = []
     peak = _Peak()
     for _ in range(5 if nbytes < 512 * MIB else 2):
-        began, cpu_began = time.perf_counter(), time.process_time()
+        began = time.perf_counter()
+        cpu_began = time.process_time()
         if data is None:
             get(name)
         else:

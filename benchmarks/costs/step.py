@@ -55,9 +55,11 @@ def copying_steps(rounds: int, size: int, pause: float) -> dict[str, float]:
     they do during ``step``, and once more with nothing else running, after pauses as long.
     """
     model = model_of(8, size // 2)
-    sources, target = [torch.ones(size) for _ in range(4)], torch.zeros(size)
+    sources = [torch.ones(size) for _ in range(4)]
+    target = torch.zeros(size)
     seen: list[events.Event] = []
-    inside, steps = 0.0, 0
+    inside = 0.0
+    steps = 0
     beside: list[float] = []
 
     def copy() -> float:

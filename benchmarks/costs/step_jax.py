@@ -17,7 +17,8 @@ import gradientmail as gm
 def idle_steps(*, trains: bool, with_loss: bool) -> list[int]:
     """Nanoseconds of each ``step``. If the loop ``trains``, a compiled step comes before each."""
     tree = gm.Tree({f"p{index}": jnp.zeros(64) for index in range(500)})
-    algorithm, times = gm.DiLoCo(sync_every=10**9, fragments=4, sync_warmup=0), []
+    algorithm = gm.DiLoCo(sync_every=10**9, fragments=4, sync_warmup=0)
+    times = []
     with gm.Session(tree, gm.MemoryMailbox(), algorithm=algorithm, callbacks=()) as session:
         for _ in range(1000):
             if trains or not times:

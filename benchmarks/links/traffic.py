@@ -15,8 +15,10 @@ import numpy as np
 import gradientmail as gm
 from links.network import DEVICE, publish, wait_for
 
-FRAGMENTS, STEP_SECONDS = 8, 0.5
-SKIPPED_ROUNDS, PERIODS = 8, 4
+FRAGMENTS = 8
+STEP_SECONDS = 0.5
+SKIPPED_ROUNDS = 8
+PERIODS = 4
 """In the measured periods, 1 of the 8 fragments is stored whole."""
 METHODS = ("no options", "with merge")
 
@@ -46,7 +48,8 @@ def train(job: Traffic) -> None:
     session = gm.Session(model, job.url, learner_id=f"n{job.rank}")
     publish(f"ready-{job.rank}", "")
     wait_for("go")
-    random, marks = np.random.default_rng(job.rank), []
+    random = np.random.default_rng(job.rank)
+    marks = []
     goals = [SKIPPED_ROUNDS, SKIPPED_ROUNDS + PERIODS * FRAGMENTS]
     while os.getppid() == parent:
         time.sleep(STEP_SECONDS)

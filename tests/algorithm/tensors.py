@@ -79,7 +79,8 @@ class RecordedRun:
             data = zstandard.ZstdDecompressor().decompress(data)
         found = {}
         for name, tensor in safetensors.deserialize(data):
-            dtype, raw = tensor["dtype"], bytes(tensor["data"])
+            dtype = tensor["dtype"]
+            raw = bytes(tensor["data"])
             width = BITS[dtype] // 8
             if packed and width > 1:  # all first bytes, then all second bytes, …
                 raw = b"".join(bytes(raw[i :: len(raw) // width]) for i in range(len(raw) // width))

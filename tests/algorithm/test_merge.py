@@ -62,7 +62,8 @@ def phi(x: torch.Tensor) -> torch.Tensor:
 def expected_delta(
     merge: Rda | WeightedMean, name: str, xs: Sequence[torch.Tensor], weights: Sequence[float]
 ) -> torch.Tensor:
-    vs, total = [x.double() for x in xs], math.fsum(weights)
+    vs = [x.double() for x in xs]
+    total = math.fsum(weights)
     zero = torch.zeros_like(vs[0])
     # One element has no direction: that of the heavier learner would be all there is.
     if isinstance(merge, WeightedMean) or merge.direct_pattern in name or zero.numel() == 1:
@@ -245,7 +246,8 @@ def test_nearly_opposite_directions_keep_full_length(
     """What is left of them, far above rounding, is a direction, and the merge follows it."""
     rng = torch.Generator().manual_seed(13)
     x, y = torch.linalg.qr(torch.randn(500, 2, generator=rng).double())[0].t()
-    one, other = x.float(), (-math.cos(angle) * x + math.sin(angle) * y).float()
+    one = x.float()
+    other = (-math.cos(angle) * x + math.sin(angle) * y).float()
     contributions = [{"w": one}, {"w": other}, {"w": torch.zeros(500)}][:count]
     _, found = merged(backend, Rda(), contributions, [1.0] * count)
     assert float(found["w"].double().norm()) == pytest.approx(2.0 / count, rel=1e-6)
@@ -360,7 +362,8 @@ def test_weight_is_tokens_squared_over_steps() -> None:
 
 @counts
 def test_variances_that_all_fall_to_zero_do_not_fall_below_it(backend: Backend, count: int) -> None:
-    name, variances = "norm.running_var", torch.linspace(800, 1000, 512)
+    name = "norm.running_var"
+    variances = torch.linspace(800, 1000, 512)
     weights = [3.0 + 4 * learner for learner in range(count)]
     _, found = merged(backend, Rda(), [{name: variances}] * count, weights, {name})
     left = variances - found[name]
@@ -369,8 +372,10 @@ def test_variances_that_all_fall_to_zero_do_not_fall_below_it(backend: Backend, 
 
 @pytest.mark.parametrize("dtype", [None, "F4", "F8_E4M3"])
 def test_large_tensors_are_merged_by_pieces_as_the_formulas_say(backend, dtype) -> None:
-    specs, draw = [TensorSpec("w", "F32", (PIECE + 45,))], torch.Generator().manual_seed(0)
-    deltas, decoded = [], []
+    specs = [TensorSpec("w", "F32", (PIECE + 45,))]
+    draw = torch.Generator().manual_seed(0)
+    deltas = []
+    decoded = []
     for weight in (1.0, 2.0, 4.0):
         payload = blank_payload(backend, delta_specs(specs, dtype))
         x = put(backend, torch.randn(specs[0].shape, generator=draw) * weight + 1)

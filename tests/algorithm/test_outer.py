@@ -27,7 +27,8 @@ type Deltas = dict[str, Combination]
 
 SHAPES = {"b": (), "e": (0,), "w": (7, 9)}
 TORCH = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
-LR, BETA = 0.7, 0.9
+LR = 0.7
+BETA = 0.9
 commits = pytest.mark.parametrize("commit_dtype", [None, "F32", "F16", "BF16", "F8_E4M3", "F4"])
 parameters = pytest.mark.parametrize("dtype", TORCH)
 finals = pytest.mark.parametrize("final", [False, True], ids=["step", "final"])
@@ -92,8 +93,10 @@ def test_what_one_piece_drives_beyond_is_held_in_all(
     backend: Backend, commit_dtype: str | None
 ) -> None:
     specs = [TensorSpec("w", "F32", (PIECE + 8,))]
-    start, push = torch.ones(PIECE + 8), torch.zeros(PIECE + 8)
-    start[5], push[5] = LARGEST["F32"], -LARGEST["F32"]
+    start = torch.ones(PIECE + 8)
+    push = torch.zeros(PIECE + 8)
+    start[5] = LARGEST["F32"]
+    push[5] = -LARGEST["F32"]
     algorithm = DiLoCo(
         sync_every=1, fragments=1, in_flight=1, outer_lr=1.0, commit_dtype=commit_dtype
     )
@@ -117,11 +120,13 @@ def test_what_one_piece_drives_beyond_is_held_in_all(
 def test_momentum_and_master_follow_the_formula(
     backend: Backend, dtype: str, commit_dtype: str | None, final: bool
 ) -> None:
-    specs, state = specs_of(dtype), theta_zero(backend, specs_of(dtype))
+    specs = specs_of(dtype)
+    state = theta_zero(backend, specs_of(dtype))
     master = {name: x.tensor().double() for name, x in state.theta.items()}
     momentum = {name: torch.zeros(shape).double() for name, shape in SHAPES.items()}
     for turn in range(4):
-        x, y = draw(10 + turn), draw(20 + turn)
+        x = draw(10 + turn)
+        y = draw(20 + turn)
         deltas: Deltas = {
             n: ((0.5, put(backend, x[n]).array), (0.25, put(backend, y[n]).array)) for n in SHAPES
         }
@@ -174,7 +179,8 @@ def test_holder_of_the_old_theta_rebuilds_the_new_one_exactly(
         deltas = terms(backend, 0.1, draw(30 + turn))
         new, update = step(backend, specs, state, deltas, commit_dtype)
         rebuilt = blank(backend, specs)
-        old, out = arrays(state.theta), arrays(rebuilt)
+        old = arrays(state.theta)
+        out = arrays(rebuilt)
         apply_update(backend, specs, old, arrays(update), commit_dtype, out, take)
         assert all(rebuilt[name].bytes() == theta.bytes() for name, theta in new.theta.items())
         state = new
@@ -191,14 +197,17 @@ def test_what_rounding_loses_stays_in_the_master(backend: Backend, commit_dtype:
         noise = torch.randn(64, generator=rng)
         deltas = terms(backend, -1e-3, {"w": drift + noise})
         state, _ = step(backend, specs, state, deltas, commit_dtype)
-        theta, master = state.theta["w"].tensor(), state.master("w").tensor()
-        gap, moved = float((theta - master).abs().max()), float(master.abs().max())
+        theta = state.theta["w"].tensor()
+        master = state.master("w").tensor()
+        gap = float((theta - master).abs().max())
+        moved = float(master.abs().max())
         assert turn < 20 or gap <= 0.05 * moved
 
 
 def test_no_term_is_no_change_but_the_momentum_carries_on(backend: Backend) -> None:
     specs = [TensorSpec("w", "F32", (5,))]
-    ones, twos = torch.ones(5), torch.full((5,), 2.0)
+    ones = torch.ones(5)
+    twos = torch.full((5,), 2.0)
     old = State({"w": put(backend, ones)}, {"momentum.w": put(backend, twos)})
     new, _ = step(backend, specs, old, {"w": ()}, None)
     assert_near(new.momentum("w").tensor(), torch.full((5,), 1.8), rtol=1e-6, atol=0.0)
@@ -235,7 +244,8 @@ def test_no_finite_contribution_drives_the_parameters_out_of_range(
     backend: Backend, dtype: str, commit_dtype: str | None, final: bool
 ) -> None:
     """Deltas at the end of fp32's range, round after round: held at the largest finite values."""
-    specs, state = specs_of(dtype), theta_zero(backend, specs_of(dtype))
+    specs = specs_of(dtype)
+    state = theta_zero(backend, specs_of(dtype))
     for turn in range(5):
         sign = 1.0 if turn < 3 else -1.0
         huge = {name: torch.full(shape, sign * 3.3e38) for name, shape in SHAPES.items()}
@@ -249,7 +259,8 @@ def test_no_finite_contribution_drives_the_parameters_out_of_range(
                 assert placed.tensor().isfinite().all(), name
         if turn == 0:
             for name in ("b", "w"):
-                found, before = state.theta[name].tensor(), old.theta[name].tensor()
+                found = state.theta[name].tensor()
+                before = old.theta[name].tensor()
                 assert (found.float() < before.float()).all()
 
 

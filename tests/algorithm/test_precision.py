@@ -132,7 +132,9 @@ def test_difference_is_the_encoded_difference(backend: Backend, dtype: str | Non
 
 def test_difference_may_be_written_over_what_is_subtracted(backend: Backend) -> None:
     spec = TensorSpec("x", "BF16", (100,))
-    anchor, theta = torch.randn(100).bfloat16(), torch.randn(100).bfloat16()
-    x, y = put(backend, anchor).array, put(backend, theta)
+    anchor = torch.randn(100).bfloat16()
+    theta = torch.randn(100).bfloat16()
+    x = put(backend, anchor).array
+    y = put(backend, theta)
     encode_difference(backend, {"x": x}, {"x": y.array}, [spec], None, {"x": y.array}, take)
     assert torch.equal(y.tensor(), anchor - theta)

@@ -53,7 +53,8 @@ def commit(
     backend: Backend, name: str, round_: int
 ) -> tuple[dict[str, Placed], dict[str, Placed], float | None]:
     """A round's new theta, its new outer state, and its cosine."""
-    run, algorithm = RUNS[name], algorithm_of(name)
+    run = RUNS[name]
+    algorithm = algorithm_of(name)
     specs = run.plan[round_ % len(run.plan)]
     deltas = (
         (encoded(payload, algorithm.delta_dtype), contribution_weight(one["tokens"], one["steps"]))
@@ -87,15 +88,18 @@ def test_options_are_written_as_recorded(name: str) -> None:
 
 @every_run
 def test_plan_is_the_recorded_one(name: str) -> None:
-    run, algorithm = RUNS[name], algorithm_of(name)
+    run = RUNS[name]
+    algorithm = algorithm_of(name)
     plan = partition(list(run.specs.values()), algorithm.partition, algorithm.fragments)
     assert plan == tuple(tuple(names) for names in run.manifest["plan"])
 
 
 @every_round
 def test_round_names_its_fragment_and_version(name: str, round_: int) -> None:
-    run, algorithm = RUNS[name], algorithm_of(name)
-    schedule, record = Schedule(algorithm.sync_every, len(run.plan)), RUNS[name].rounds[round_]
+    run = RUNS[name]
+    algorithm = algorithm_of(name)
+    schedule = Schedule(algorithm.sync_every, len(run.plan))
+    record = RUNS[name].rounds[round_]
     assert record["fragment"] == schedule.fragment(round_)
     assert record["version"] == schedule.version(round_)
     due = schedule.due_step(round_)
@@ -104,8 +108,10 @@ def test_round_names_its_fragment_and_version(name: str, round_: int) -> None:
 
 @every_round
 def test_payloads_have_the_recorded_tensors(backend: Backend, name: str, round_: int) -> None:
-    run, algorithm = RUNS[name], algorithm_of(name)
-    specs, record = run.plan[round_ % len(run.plan)], run.rounds[round_]
+    run = RUNS[name]
+    algorithm = algorithm_of(name)
+    specs = run.plan[round_ % len(run.plan)]
+    record = run.rounds[round_]
 
     def shapes(specs: tuple[TensorSpec, ...]) -> dict[str, tuple[int, int]]:
         return {s.name: (s.nbytes, len(s.shape)) for s in specs}
@@ -133,7 +139,8 @@ def test_weights_are_the_recorded_ones(backend: Backend, name: str, round_: int)
 @every_round
 def test_cosine_is_the_recorded_one(backend: Backend, name: str, round_: int) -> None:
     """But for its eighth digit: the published version sums a tensor's products in fp32."""
-    run, algorithm = RUNS[name], algorithm_of(name)
+    run = RUNS[name]
+    algorithm = algorithm_of(name)
     _, _, cosine = commit(backend, name, round_)
     assert cosine == pytest.approx(run.rounds[round_]["cosine"], abs=1e-7)
     specs = run.plan[round_ % len(run.plan)]
@@ -172,8 +179,10 @@ def test_theta_is_the_recorded_one(backend: Backend, round_: int) -> None:
 def test_update_is_the_recorded_one_byte_for_byte(backend: Backend, round_: int) -> None:
     """From the recorded master: what backends differ in, the last bits of it, is left out."""
     run = RUNS["bf16-f4-zstd"]
-    record, specs = run.rounds[round_], run.plan[round_ % len(run.plan)]
-    outer, (theta, _) = run.payload(backend, record["outer"]), run.before(backend, round_)
+    record = run.rounds[round_]
+    specs = run.plan[round_ % len(run.plan)]
+    outer = run.payload(backend, record["outer"])
+    theta, _ = run.before(backend, round_)
     master = {spec.name: outer[f"master.{spec.name}"].array for spec in specs}
     update = blank(backend, update_specs(specs, "F4"))
     encode_difference(backend, master, arrays(theta), specs, "F4", arrays(update), take)
@@ -187,7 +196,8 @@ def test_update_is_the_recorded_one_byte_for_byte(backend: Backend, round_: int)
 @pytest.mark.parametrize("round_", range(len(RUNS["bf16-f4-zstd"].rounds)))
 def test_theta_is_rebuilt_from_the_recorded_update(backend: Backend, round_: int) -> None:
     run = RUNS["bf16-f4-zstd"]
-    record, specs = run.rounds[round_], run.plan[round_ % len(run.plan)]
+    record = run.rounds[round_]
+    specs = run.plan[round_ % len(run.plan)]
     update = run.payload(backend, record["update"]["payload"])
     theta, _ = run.before(backend, round_)
     rebuilt = blank(backend, specs)
@@ -204,7 +214,8 @@ def test_every_theta_follows_from_the_first_by_updates_alone(
 ) -> None:
     """As a node that never fetches a whole version rebuilds them, one from the other."""
     run = RUNS["bf16-f4-zstd"]
-    specs, (theta, _) = run.plan[fragment], run.before(backend, fragment)
+    specs = run.plan[fragment]
+    theta, _ = run.before(backend, fragment)
     for record in run.rounds[fragment :: len(run.plan)]:
         update = run.payload(backend, record["update"]["payload"])
         rebuilt = blank(backend, specs)

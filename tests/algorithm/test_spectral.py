@@ -18,7 +18,8 @@ norm = np.linalg.norm
 
 
 def merged(deltas, merge=Spectral, backend=NumpyBackend, averaged=(), bounded=True):
-    backend, shape = backend(), deltas[0].shape
+    backend = backend()
+    shape = deltas[0].shape
     buffers = [memoryview(np.float32(delta).tobytes()) for delta in deltas]
     given = [(Encoded({"w": buffer}.get, None), 1.0) for buffer in buffers]
     tensors, _ = merge_of(
@@ -95,8 +96,10 @@ def test_what_nobody_moved_stays_still():
 
 def test_it_does_not_matter_whether_a_sum_cancels_exactly_or_nearly():
     """That depends on the order of the contributions, which ``verify`` does not know."""
-    exactly, nearly = skewed(2), skewed(2)
-    exactly[:, 3, 4], nearly[:, 3, 4] = 0, 1e-7
+    exactly = skewed(2)
+    nearly = skewed(2)
+    exactly[:, 3, 4] = 0
+    nearly[:, 3, 4] = 1e-7
     assert norm(merged(exactly) - merged(nearly)) < 1e-5 * norm(merged(nearly))
 
 

@@ -13,7 +13,8 @@ from unittest.mock import patch
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-_plain_to, _plain_empty = torch.Tensor.to, torch.empty
+_plain_to = torch.Tensor.to
+_plain_empty = torch.empty
 
 
 class Gpu:
@@ -26,8 +27,10 @@ class Gpu:
         self.held = self.most = 0
         """The bytes that were copied to the device and are still there, and their peak."""
         self.room = self.pinnable = math.inf
-        self.pinned, self._cached = 0, Counter()
-        self.contexts, self._current = set(), threading.local()
+        self.pinned = 0
+        self._cached = Counter()
+        self.contexts = set()
+        self._current = threading.local()
 
     def upload(self, tensor):
         if self.held + tensor.nbytes > self.room:
@@ -59,7 +62,8 @@ class Gpu:
 
     @contextmanager
     def selected(self, device):
-        before, self._current.index = getattr(self._current, "index", 0), device.index
+        before = getattr(self._current, "index", 0)
+        self._current.index = device.index
         try:
             yield
         finally:
@@ -87,7 +91,8 @@ class OnGpu(torch.Tensor):
 
     @classmethod
     def __torch_function__(cls, function, types, arguments=(), options=None):
-        options, name = options or {}, function.__name__
+        options = options or {}
+        name = function.__name__
         given = [one for one in tree_leaves((arguments, options)) if isinstance(one, torch.Tensor)]
         with torch._C.DisableTorchFunctionSubclass():
             if name not in ("__get__", "__set__"):

@@ -25,7 +25,8 @@ def join(model, box, buffers="average", **dtypes):
 
 
 def committed_variances(folder, **dtypes):
-    model, loaded = torch.nn.BatchNorm1d(32), torch.nn.BatchNorm1d(32)
+    model = torch.nn.BatchNorm1d(32)
+    loaded = torch.nn.BatchNorm1d(32)
     with join(model, folder, **dtypes) as session:
         model.running_var.copy_(VARIANCES)
         session.step(samples=1)
@@ -43,7 +44,8 @@ def test_small_variances_survive_a_low_precision(option, dtype, tmp_path, caplog
 
 
 def test_a_stored_run_keeps_rounding_and_warns(tmp_path, caplog):
-    dtypes, path = {"delta_dtype": "F4", "commit_dtype": "F4"}, tmp_path / "manifest.json"
+    dtypes = {"delta_dtype": "F4", "commit_dtype": "F4"}
+    path = tmp_path / "manifest.json"
     join(torch.nn.BatchNorm1d(32), tmp_path, **dtypes).close()
     manifest = json.loads(path.read_text())
     manifest["algorithm"] |= dtypes
@@ -92,7 +94,9 @@ def test_the_run_decides_on_a_buffer_that_is_infinite_at_times(first, later, kep
         made.register_buffer("mask", torch.tensor([0, -torch.inf]))
         return made
 
-    box, restarted, aligned = gm.MemoryMailbox(), model(later), model(later)
+    box = gm.MemoryMailbox()
+    restarted = model(later)
+    aligned = model(later)
     join(model(first), box).close()
     caplog.clear()
     with join(restarted, box) as session:
@@ -111,7 +115,8 @@ def test_the_run_decides_on_such_a_buffer_under_a_wrapper_too(first, later):
         made.register_buffer("least", torch.tensor(least))
         return made
 
-    box, wrapped = gm.MemoryMailbox(), torch.optim.swa_utils.AveragedModel(model(later))
+    box = gm.MemoryMailbox()
+    wrapped = torch.optim.swa_utils.AveragedModel(model(later))
     join(model(first), box).close()
     gm.align(wrapped, box, buffers="average")
     assert wrapped.module.least == min(first, later)
@@ -150,7 +155,8 @@ def test_verify_accepts_the_mean_of_this_and_of_earlier_versions(is_mean, monkey
         async def delete(self, keys):
             await super().delete([key for key in keys if key.startswith("leases/")])
 
-    box, model = Keeping(), torch.nn.BatchNorm1d(32).bfloat16()
+    box = Keeping()
+    model = torch.nn.BatchNorm1d(32).bfloat16()
     with monkeypatch.context() as patch:
         if not is_mean:
             patch.setattr(OuterStep, "_starts_from_theta", lambda *_: False)
@@ -165,7 +171,8 @@ def test_verify_accepts_the_mean_of_this_and_of_earlier_versions(is_mean, monkey
 
 @pytest.mark.parametrize("buffers", ["local", "average"])
 def test_a_repair_names_the_buffers_that_it_cannot_restore(buffers, caplog):
-    model, algorithm = torch.nn.BatchNorm1d(2), gm.DiLoCo(1, 1, overlap_steps=0)
+    model = torch.nn.BatchNorm1d(2)
+    algorithm = gm.DiLoCo(1, 1, overlap_steps=0)
     options = {"algorithm": algorithm, "buffers": buffers, "poll_interval": 0.01}
     with gm.Session(model, gm.MemoryMailbox(), **options) as session:
         model(torch.full((3, 2), torch.nan))
@@ -183,7 +190,8 @@ def test_only_pytorchs_spectral_vectors_are_normalized_and_export_agrees(norm, t
         model.register_buffer("own_u", torch.full((4,), 0.5))  # of length 1, too
         return model
 
-    model, aligned = make(), make()
+    model = make()
+    aligned = make()
     with join(model, tmp_path / "run") as session:
         for buffer in model.buffers():
             buffer.fill_(3)
@@ -197,7 +205,8 @@ def test_only_pytorchs_spectral_vectors_are_normalized_and_export_agrees(norm, t
 
 
 def test_a_mask_stays_local_and_only_one_of_infinities_alone_is_named():
-    model, heard = nn.BatchNorm1d(2), []
+    model = nn.BatchNorm1d(2)
+    heard = []
     model.register_buffer("mask", torch.tensor([0, -torch.inf]))
     model.register_buffer("least", torch.tensor(torch.inf))
     gm.Session(model, gm.MemoryMailbox(), buffers="average", callbacks=[heard.append]).close()

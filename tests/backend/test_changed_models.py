@@ -97,7 +97,9 @@ def test_close_writes_no_raw_values_into_a_weight_whose_parametrization_was_remo
 
 @pytest.mark.parametrize("case", HARMLESS)
 def test_a_change_that_keeps_the_trained_tensors_is_fine(case):
-    model, other, box = adapted(), adapted(), gm.MemoryMailbox()
+    model = adapted()
+    other = adapted()
+    box = gm.MemoryMailbox()
     weight = model.up.weight
     with joined(model, box) as session:
         HARMLESS[case](model)

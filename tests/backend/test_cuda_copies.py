@@ -91,7 +91,8 @@ class Cuda:
 
     @contextmanager
     def device(self, device: object) -> Iterator[None]:
-        before, self.device_now = self.device_now, str(device)
+        before = self.device_now
+        self.device_now = str(device)
         try:
             yield
         finally:
@@ -113,7 +114,8 @@ class Cuda:
     @contextmanager
     def stream(self, stream: FakeStream) -> Iterator[None]:
         assert self.device_now == DEVICE, "would set another device when it ends"
-        before, self.current = self.current, stream
+        before = self.current
+        self.current = stream
         try:
             yield
         finally:
@@ -219,7 +221,8 @@ def test_download_is_of_the_moment_between_two_steps(full: bool) -> None:
 
 def test_download_waited_for_before_the_training_runs_on() -> None:
     cuda = Cuda()
-    parameter, host = DeviceTensor(cuda, torch.ones(3)), HostTensor(cuda, torch.zeros(3))
+    parameter = DeviceTensor(cuda, torch.ones(3))
+    host = HostTensor(cuda, torch.zeros(3))
     wait = DeviceCopies(cuda, DEVICE).download([parameter], [host])
     train_step(cuda, parameter)
     wait()

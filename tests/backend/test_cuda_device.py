@@ -91,7 +91,8 @@ class Layouts(nn.Module):
 @pytest.mark.parametrize("mixing", [0.0, 0.5])
 def test_a_busy_device_is_not_waited_for(mixing: float) -> None:
     """Neither by the snapshot nor by the commit, on whatever stream the training is."""
-    model, backend = Layouts(), TorchBackend()
+    model = Layouts()
+    backend = TorchBackend()
     parameters = backend.bind(model)
     arrays, target = (
         {

@@ -46,7 +46,8 @@ def test_carry_keeps_the_late_steps(kind):
 @pytest.mark.parametrize("kind", ["mps", "xpu"])
 def test_only_the_training_thread_touches_a_device_other_than_cuda(kind, tmp_path):
     with simulated(kind) as gpu:
-        model, loss = gpu.model(torch.zeros(4), torch.zeros(4)), torch.tensor(2.5).to(kind)
+        model = gpu.model(torch.zeros(4), torch.zeros(4))
+        loss = torch.tensor(2.5).to(kind)
         with gm.Session(model, tmp_path, algorithm=CARRYING, **QUICK) as session:
             count_up(model, session, 5, loss=loss)
     records = [json.loads(path.read_bytes()) for path in tmp_path.glob("rounds/*.json")]
@@ -57,7 +58,8 @@ def test_only_the_training_thread_touches_a_device_other_than_cuda(kind, tmp_pat
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_mps_copies_a_16_bit_tensor_that_follows_one_of_odd_length(dtype):
-    mailbox, tensors = gm.MemoryMailbox(), [torch.arange(n).to(dtype) for n in (3, 4, 1, 6)]
+    mailbox = gm.MemoryMailbox()
+    tensors = [torch.arange(n).to(dtype) for n in (3, 4, 1, 6)]
     with simulated("mps") as gpu:
         gm.Session(gpu.model(*tensors), mailbox, algorithm=gm.DiLoCo(fragments=1)).close()
     loaded = torch.nn.ParameterList(map(torch.zeros_like, tensors))
@@ -147,7 +149,8 @@ def test_memory_is_pinned_without_a_context_on_another_gpu():
 @pytest.mark.parametrize("pinnable", [0, 2**20])
 def test_where_pinning_is_limited_a_node_warns_once_and_trains(pinnable, caplog):
     with simulated("cuda") as gpu:
-        model, gpu.pinnable = large(gpu), pinnable
+        model = large(gpu)
+        gpu.pinnable = pinnable
         with gm.Session(model, gm.MemoryMailbox(), algorithm=CARRYING, carry=1, **QUICK) as session:
             count_up(model, session, 9)
             assert values(model) == {9}
@@ -164,14 +167,16 @@ def test_the_estimate_of_memory_covers_what_is_pinned(scratch, tmp_path, monkeyp
     monkeypatch.setattr(budget, "STAGING", 0)  # which is not pinned
     plans = {}
     for kind in ("mps", "cuda"):
-        heard, folder = Events(), tmp_path / "scratch" if scratch else None
+        heard = Events()
+        folder = tmp_path / "scratch" if scratch else None
         options = QUICK | {"algorithm": CARRYING, "callbacks": [heard], "scratch": folder}
         with simulated(kind) as gpu:
             model = large(gpu)
             with gm.Session(model, tmp_path / kind, **options) as session:
                 count_up(model, session, 13)
         (plans[kind],) = heard.of(MemoryPlanned)
-    pinned, plain = plans["cuda"], plans["mps"]
+    pinned = plans["cuda"]
+    plain = plans["mps"]
     assert pinned.closer_bytes == pytest.approx(2 * plain.closer_bytes, rel=0.01)
     assert pinned.follower_bytes == pytest.approx(2 * plain.follower_bytes, rel=0.01)
     assert pinned.scratch_bytes == plain.scratch_bytes

@@ -180,7 +180,9 @@ def test_a_snapshot_holds_its_memory_until_it_is_copied_and_no_longer() -> None:
 def test_apply_changes_the_trainable_arrays_alone() -> None:
     model = Mixed()
     parameters = BACKEND.bind(model)
-    frozen, hidden, layer = np.array(model.frozen), np.array(model._hidden), model.layers[0]
+    frozen = np.array(model.frozen)
+    hidden = np.array(model._hidden)
+    layer = model.layers[0]
     target = moved(captured(parameters))
     parameters.apply(parameters.stage(target))
     assert same(values(model), target)
@@ -240,7 +242,8 @@ def test_optimizer_state_survives_and_the_training_goes_on_from_what_was_aligned
 
     def run(aligned: bool) -> tuple[dict[str, np.ndarray], list[np.ndarray]]:
         mx.random.seed(3)
-        model, optimizer = nn.Linear(3, 3), optimizers.SGD(learning_rate=0.1, momentum=0.9)
+        model = nn.Linear(3, 3)
+        optimizer = optimizers.SGD(learning_rate=0.1, momentum=0.9)
         step = training(model, optimizer)
         if compiled:
             state = [model.state, optimizer.state]
@@ -359,8 +362,10 @@ def test_parameters_that_another_thread_has_not_evaluated_are_an_error_that_says
 
 
 def test_a_module_with_two_places_is_exchanged_once() -> None:
-    model, shared = nn.Module(), nn.Linear(2, 2, bias=False)
-    model.encoder, model.decoder = nn.Sequential(shared), nn.Sequential(shared)
+    model = nn.Module()
+    shared = nn.Linear(2, 2, bias=False)
+    model.encoder = nn.Sequential(shared)
+    model.decoder = nn.Sequential(shared)
     parameters = MlxBackend().bind(model)
     name = "encoder.layers.0.weight"
     assert [spec.name for spec in parameters.schema] == [name]
@@ -370,7 +375,8 @@ def test_a_module_with_two_places_is_exchanged_once() -> None:
 
 
 def test_statistics_that_a_parent_has_unfrozen_stay_local_unless_the_run_has_them() -> None:
-    model, box = nn.Sequential(nn.BatchNorm(2)), gm.MemoryMailbox()
+    model = nn.Sequential(nn.BatchNorm(2))
+    box = gm.MemoryMailbox()
     model.freeze()
     model.unfreeze()
     assert [spec.name for spec in BACKEND.bind(model).schema] == [

@@ -38,7 +38,8 @@ def contents(model: nn.Module) -> dict[str, Any]:
 
 
 def equal(left: nn.Module, right: nn.Module) -> bool:
-    a, b = contents(left), contents(right)
+    a = contents(left)
+    b = contents(right)
     return a.keys() == b.keys() and all(np.array_equal(a[name], b[name]) for name in a)
 
 
@@ -69,7 +70,9 @@ def test_training_and_exchange_on_their_threads_under_load(sized) -> None:
 
     Rounds come as quickly as they can, so that snapshots, alignments and steps meet in every order.
     """
-    box, ends, seen = gm.MemoryMailbox(), time.monotonic() + sized(1, 6), Events()
+    box = gm.MemoryMailbox()
+    ends = time.monotonic() + sized(1, 6)
+    seen = Events()
     models = [Net(seed, width=300, dtype=mx.bfloat16) for seed in range(2)]
     for model in models:
         mx.eval(model.parameters())  # they are trained on other threads
@@ -111,7 +114,9 @@ def test_training_and_exchange_on_their_threads_under_load(sized) -> None:
 
 
 def test_a_session_made_on_one_thread_and_stepped_on_another() -> None:
-    model, fresh, box = Net(1), Net(2), gm.MemoryMailbox()
+    model = Net(1)
+    fresh = Net(2)
+    box = gm.MemoryMailbox()
     with gm.Session(model, algorithm=ALGORITHM, mailbox=box, **QUICK) as session:
 
         def work() -> None:

@@ -104,7 +104,8 @@ WRAPPERS: dict[str, Callable[[nn.Module], Any]] = {
 @pytest.mark.filterwarnings("ignore")  # of compilers and process groups; not what is tested
 def test_wrapped_and_plain_nodes_are_one_run() -> None:
     """One after the other, each trains on through its wrapper from where the last one left."""
-    box, seen = gm.MemoryMailbox(), -1
+    box = gm.MemoryMailbox()
+    seen = -1
     models = {name: net(i) for i, name in enumerate(WRAPPERS)}
     for name, wrap in WRAPPERS.items():
         wrapped = wrap(models[name])
@@ -170,7 +171,8 @@ class Odd(nn.Module):
 
 
 def test_odd_parameters_are_exchanged_and_keep_their_form() -> None:
-    box, models = gm.MemoryMailbox(), [Odd(1), Odd(2)]
+    box = gm.MemoryMailbox()
+    models = [Odd(1), Odd(2)]
     forms = [{n: (p.data_ptr(), p.stride()) for n, p in m.named_parameters()} for m in models]
     frozen = [model.frozen.detach().clone() for model in models]
     ready = threading.Barrier(2)
@@ -211,14 +213,17 @@ class Adapted(nn.Module):
         super().__init__()
         torch.manual_seed(seed)
         self.base = nn.Linear(4, 3).requires_grad_(requires_grad=False)
-        self.down, self.up = nn.Linear(4, 2, bias=False), nn.Linear(2, 3, bias=False)
+        self.down = nn.Linear(4, 2, bias=False)
+        self.up = nn.Linear(2, 3, bias=False)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return self.base(x) + self.up(self.down(x))
 
 
 def test_only_the_adapter_is_exchanged() -> None:
-    box, model, other = gm.MemoryMailbox(), Adapted(0), Adapted(1)
+    box = gm.MemoryMailbox()
+    model = Adapted(0)
+    other = Adapted(1)
     base = other.base.weight.clone()
     with session(box, model) as joined:
         train(joined, stepper(model))
@@ -241,7 +246,8 @@ class Normed(nn.Module):
     def __init__(self, seed: int = 0) -> None:
         super().__init__()
         torch.manual_seed(seed)
-        self.first, self.last = nn.Linear(4, 8), nn.Linear(8, 3)
+        self.first = nn.Linear(4, 8)
+        self.last = nn.Linear(8, 3)
         self.norm: Any = nn.BatchNorm1d(8)
         self.mean: torch.Tensor
         self.register_buffer("mean", torch.zeros(()))
@@ -257,7 +263,9 @@ FLOATING = ("mean", "norm.running_mean", "norm.running_var")
 
 
 def test_buffers_stay_local_and_an_event_says_so_once() -> None:
-    box, model, heard = gm.MemoryMailbox(), Normed(), Events()
+    box = gm.MemoryMailbox()
+    model = Normed()
+    heard = Events()
     with session(box, model, callbacks=[heard]) as joined:
         train(joined, stepper(model), 4)
     (event,) = heard.of(events.BuffersStayLocal)
@@ -274,7 +282,9 @@ def test_buffers_stay_local_and_an_event_says_so_once() -> None:
 
 
 def test_averaged_buffers_are_part_of_the_run() -> None:
-    box, models, heard = gm.MemoryMailbox(), [Normed(1), Normed(2)], Events()
+    box = gm.MemoryMailbox()
+    models = [Normed(1), Normed(2)]
+    heard = Events()
     ready = threading.Barrier(2)
 
     def life(i: int) -> None:
@@ -306,7 +316,8 @@ RUNNING = ("running_mean", "running_var")
 
 def test_a_commit_holds_the_buffers_mean_however_large_the_outer_step() -> None:
     """Momentum would carry a variance that falls from 1 to 0.01 below zero."""
-    model, lowest = Normed(), [1.0]
+    model = Normed()
+    lowest = [1.0]
     algorithm = gm.DiLoCo(sync_every=4, fragments=1, in_flight=1, overlap_steps=0, outer_lr=1.0)
     with session(gm.MemoryMailbox(), model, algorithm=algorithm, buffers="average") as joined:
         for number in range(40):
@@ -321,7 +332,8 @@ def test_a_commit_holds_the_buffers_mean_however_large_the_outer_step() -> None:
 
 
 def test_the_option_is_one_of_the_whole_run() -> None:
-    with_buffers, without = gm.MemoryMailbox(), gm.MemoryMailbox()
+    with_buffers = gm.MemoryMailbox()
+    without = gm.MemoryMailbox()
     session(with_buffers, Normed(), buffers="average").close()
     session(without, Normed()).close()
     for call in (
@@ -350,7 +362,8 @@ class Root(nn.Module):
 
 
 def test_a_commit_that_leads_to_nan_by_itself_is_told_as_that() -> None:
-    model, heard = Root(), Events()
+    model = Root()
+    heard = Events()
     algorithm = gm.DiLoCo(sync_every=10, fragments=1, overlap_steps=0, momentum_warmup=0)
     with session(gm.MemoryMailbox(), model, algorithm=algorithm, callbacks=[heard]) as joined:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
@@ -373,7 +386,8 @@ def test_a_model_whose_unknown_attributes_raise_a_key_error():
             except AttributeError:
                 raise KeyError(name) from None
 
-    model, box = nn.Linear(2, 2), gm.MemoryMailbox()
+    model = nn.Linear(2, 2)
+    box = gm.MemoryMailbox()
     model.__class__ = Configured
     with session(box, model) as joined:
         train(joined, idle)
@@ -381,7 +395,8 @@ def test_a_model_whose_unknown_attributes_raise_a_key_error():
 
 
 def test_an_average_of_an_averaged_model_aligns():
-    box, model = gm.MemoryMailbox(), nn.Linear(2, 2)
+    box = gm.MemoryMailbox()
+    model = nn.Linear(2, 2)
     session(box, model).close()
     twice = torch.optim.swa_utils.AveragedModel(
         torch.optim.swa_utils.AveragedModel(nn.Linear(2, 2))
@@ -392,7 +407,8 @@ def test_an_average_of_an_averaged_model_aligns():
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_a_scripted_part_is_refused_unless_it_is_frozen_and_its_buffers_stay_local():
-    model, box = nn.Linear(2, 2), gm.MemoryMailbox()
+    model = nn.Linear(2, 2)
+    box = gm.MemoryMailbox()
     nn.utils.parametrize.register_parametrization(model, "weight", torch.jit.script(nn.Softplus()))
     model.norm = torch.jit.script(nn.BatchNorm1d(2))
     with pytest.raises(ValueError, match="the module norm is scripted"):
@@ -411,7 +427,8 @@ def test_a_scripted_part_is_refused_unless_it_is_frozen_and_its_buffers_stay_loc
 )
 def test_a_model_with_fewer_tensors_than_fragments_goes_on(shapes, in_flight):
     """A fragment that was in flight twice would be stale, and its round stay open for good."""
-    heard, model = Events(), nn.ParameterList(map(torch.ones, shapes))
+    heard = Events()
+    model = nn.ParameterList(map(torch.ones, shapes))
     algorithm = gm.DiLoCo(sync_every=4, fragments=4, in_flight=in_flight)
     with session(gm.MemoryMailbox(), model, algorithm=algorithm, callbacks=[heard]) as joined:
         train(joined, lambda _: [one.data.sub_(0.1) for one in model], 6)

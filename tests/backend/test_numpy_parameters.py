@@ -97,12 +97,14 @@ def test_any_layout_is_written_in_place(mixing: float) -> None:
     model = mixed()
     parameters = BACKEND.bind(model)
     objects = dict(model)
-    before, step = captured(parameters), model["step"].copy()
+    before = captured(parameters)
+    step = model["step"].copy()
     target = moved(before)
     parameters.apply(parameters.stage(target), mixing=mixing)
     for name in TRAINED:
         assert model[name] is objects[name]
-        x, y = before[name].astype(np.float64), target[name].astype(np.float64)
+        x = before[name].astype(np.float64)
+        y = target[name].astype(np.float64)
         bound = {"float16": 1e-3, "bfloat16": 8e-3}.get(model[name].dtype.name, 1e-6)
         found = np.asarray(model[name]).astype(np.float64)
         error = np.abs(found - (mixing * x + (1.0 - mixing) * y))
@@ -142,7 +144,8 @@ def test_large_arrays_of_odd_layout_in_pieces() -> None:
 def test_an_array_that_was_replaced_is_the_one_trained() -> None:
     """``model["w"] = model["w"] - gradient`` is as good as ``-=``."""
     model = {"w": draw(4), "b": draw(2)}
-    parameters, first = BACKEND.bind(model), model["w"]
+    parameters = BACKEND.bind(model)
+    first = model["w"]
     kept = first.copy()
     model["w"] = model["w"] - np.float32(1.0)
     arrays = captured(parameters)
@@ -183,7 +186,8 @@ def test_arithmetic_on_an_array_without_dimensions_gives_a_scalar_that_is_traine
 def test_an_array_of_another_kind_since_is_an_error(other: object, message: str) -> None:
     model: Model = {"a": draw(2), "w": draw(4)}
     parameters = BACKEND.bind(model)
-    arrays, before = captured(parameters), model["a"].copy()
+    arrays = captured(parameters)
+    before = model["a"].copy()
     model["w"] = other
     for call in (parameters.capture, parameters.apply):
         with pytest.raises(ValueError, match=message):
@@ -196,7 +200,8 @@ def test_an_array_of_another_kind_since_is_an_error(other: object, message: str)
 def test_an_array_that_was_locked_since_is_an_error_and_nothing_is_written() -> None:
     model = {"a": draw(2), "w": draw(4)}
     parameters = BACKEND.bind(model)
-    arrays, before = captured(parameters), model["a"].copy()
+    arrays = captured(parameters)
+    before = model["a"].copy()
     model["w"].flags.writeable = False
     parameters.capture(arrays)
     with pytest.raises(ValueError, match=r"'w' is read-only.*\.copy\(\)"):
@@ -253,7 +258,8 @@ def test_a_model_without_a_floating_array_is_an_error(model: Model) -> None:
 
 
 def test_two_names_over_one_memory_are_an_error_that_names_both() -> None:
-    whole, other = draw(6, 4), draw(4, 4)
+    whole = draw(6, 4)
+    other = draw(4, 4)
     pairs: dict[str, tuple[Any, Any]] = {
         "one array": (whole, whole),
         "views of one": (whole[:], whole[:]),

@@ -184,7 +184,8 @@ def test_nodes_agree_whatever_closes_their_rounds(
 
 
 def test_nan_in_an_array_is_put_right(tmp_path: Path) -> None:
-    model, seen = arrays(1), Events()
+    model = arrays(1)
+    seen = Events()
     with gm.Session(
         model,
         algorithm=gm.DiLoCo(sync_every=2, fragments=1, in_flight=1, overlap_steps=0),

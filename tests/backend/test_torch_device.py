@@ -78,7 +78,8 @@ class Cuda:
 
     @contextmanager
     def device(self, device: torch.device) -> Iterator[None]:
-        before, self.device_now = self.device_now, str(device)
+        before = self.device_now
+        self.device_now = str(device)
         try:
             yield
         finally:
@@ -87,7 +88,8 @@ class Cuda:
     @contextmanager
     def stream(self, stream: FakeStream) -> Iterator[None]:
         assert self.device_now == "cpu:0", "would set another device when it ends"
-        before, self.current = self.current, stream
+        before = self.current
+        self.current = stream
         try:
             yield
         finally:
@@ -116,7 +118,8 @@ class LateCopies(TorchFunctionMode):
             assert self.cuda.current is not self.cuda.training
             target, source = args
             if target.data_ptr() not in self.there:
-                source, self.late = source.clone(), self.late + 1
+                source = source.clone()
+                self.late = self.late + 1
                 self.cuda.current.queue.append(lambda: target.copy_(source))
                 return target
         return func(*args, **kwargs)
@@ -155,7 +158,9 @@ def draw(seed: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
 
 
 def accumulated(backend: TorchBackend, dtype: torch.dtype) -> list[torch.Tensor]:
-    kept, fresh, only = draw(1), draw(1), draw(1)
+    kept = draw(1)
+    fresh = draw(1)
+    only = draw(1)
     backend.accumulate(kept, draw(2, dtype), keep=0.5, scale=0.3)
     backend.accumulate(fresh, draw(2, dtype), keep=0.0, scale=-3e38)
     backend.accumulate(only, draw(2, dtype), keep=1e-39, scale=0.0)
@@ -163,7 +168,8 @@ def accumulated(backend: TorchBackend, dtype: torch.dtype) -> list[torch.Tensor]
 
 
 def combined(backend: TorchBackend, dtype: torch.dtype) -> list[torch.Tensor]:
-    out, none = draw(1), draw(2)
+    out = draw(1)
+    none = draw(2)
     backend.combine([(0.3, draw(3, dtype)), (-1.7, draw(4))], out)
     backend.combine([], none)
     return [out, none]
@@ -171,7 +177,10 @@ def combined(backend: TorchBackend, dtype: torch.dtype) -> list[torch.Tensor]:
 
 def stepped(backend: TorchBackend, dtype: torch.dtype) -> list[torch.Tensor]:
     """With momentum and over what it uses up; without."""
-    delta, momentum, first, new = draw(5), draw(6), draw(7), draw(8)
+    delta = draw(5)
+    momentum = draw(6)
+    first = draw(7)
+    new = draw(8)
     rates = {"beta": 0.9, "lr": 0.7}
     master = draw(9, dtype)
     terms = [(0.4, delta), (0.6, draw(10, dtype))]
@@ -226,9 +235,11 @@ def test_an_error_leaves_no_copy_under_way(monkeypatch: pytest.MonkeyPatch) -> N
     """The memory that it writes to may be somebody else's a moment later."""
     cuda = Cuda()
     backend = device_backend(cuda)
-    out, expected = draw(1), draw(1)
+    out = draw(1)
+    expected = draw(1)
     backend.accumulate(expected, draw(2), keep=0.5, scale=0.3)
-    move, moved = backend._to_device, list[int]()
+    move = backend._to_device
+    moved = list[int]()
 
     def fail_at_last(x: torch.Tensor) -> torch.Tensor:
         moved.append(x.numel())
@@ -257,7 +268,8 @@ def test_what_finds_no_room_is_computed_on_the_host(
     """Whichever copy to the device fails, of every few."""
     cuda = Cuda()
     backend = device_backend(cuda)
-    move, moved = backend._to_device, list[bool]()
+    move = backend._to_device
+    moved = list[bool]()
 
     def sometimes(x: torch.Tensor) -> torch.Tensor:
         moved.append(len(moved) % 3 == full_at)
@@ -283,7 +295,8 @@ def test_sums_are_float64(monkeypatch: pytest.MonkeyPatch, *, full: bool) -> Non
             raise OutOfMemoryError
 
         monkeypatch.setattr(backend, "_to_device", fail)
-    x, y = draw(1) * 1e25, draw(2)
+    x = draw(1) * 1e25
+    y = draw(2)
     xx, xy, yy = (float((a.double() * b.double()).sum()) for a, b in ((x, x), (x, y), (y, y)))
     with LateCopies(cuda):
         found = (backend.sum_of_squares(x), backend.dot(x, y), *backend.dot_squares(x, y))
@@ -291,8 +304,10 @@ def test_sums_are_float64(monkeypatch: pytest.MonkeyPatch, *, full: bool) -> Non
 
 
 def test_nesterov_says_what_is_not_finite() -> None:
-    big, out = torch.full((COUNT,), 3e38), [draw(1), draw(2)]
-    backend, rates = device_backend(), {"beta": 0.9, "lr": 0.7}
+    big = torch.full((COUNT,), 3e38)
+    out = [draw(1), draw(2)]
+    backend = device_backend()
+    rates = {"beta": 0.9, "lr": 0.7}
     finite = backend.nesterov(
         [(1.0, big)], big, big, **rates, new_momentum=out[0], new_master=out[1]
     )
@@ -308,7 +323,8 @@ def test_without_a_device_it_says_so() -> None:
 
 def test_a_session_closes_rounds_with_it() -> None:
     """Every commit is what its deltas and the host's arithmetic give."""
-    mailbox, heard = Keeping(), Events()
+    mailbox = Keeping()
+    heard = Events()
     model = net()
     with gm.Session(
         model,

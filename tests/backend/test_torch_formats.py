@@ -49,8 +49,10 @@ def test_a_large_tensor_is_what_numpy_makes_of_it(k: int, block: int) -> None:
 def test_a_difference_that_is_not_finite(value: float, place: int) -> None:
     """Wherever it is, and whether or not another block is tiny."""
     for other in (1.0, 1e-40):
-        x, y = _draw(2), _draw(3)
-        x[64:96], y[64:96] = other, 0.0
+        x = _draw(2)
+        y = _draw(3)
+        x[64:96] = other
+        y[64:96] = 0.0
         data, scale = _blank(COUNT)
         assert BACKEND.encode_difference(x, y, "F4", data, scale, x.clone) is True
         x[place] = value
@@ -61,7 +63,8 @@ def test_a_difference_that_is_not_finite(value: float, place: int) -> None:
 def test_decodes_into_any_place(offset: int) -> None:
     """Two elements are written at a time only where that fits."""
     data, scale = _encoded(_draw(4))
-    out, memory = torch.empty(COUNT), torch.full((COUNT + 3,), 7.0)
+    out = torch.empty(COUNT)
+    memory = torch.full((COUNT + 3,), 7.0)
     BACKEND.decode(data, "F4", scale, out)
     BACKEND.decode(data, "F4", scale, memory[offset : offset + COUNT])
     assert torch.equal(memory[offset : offset + COUNT], out)

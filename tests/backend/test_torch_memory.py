@@ -20,7 +20,8 @@ class Two(nn.Module):
 
     def __init__(self, a: torch.Tensor, b: torch.Tensor) -> None:
         super().__init__()
-        self.a, self.b = nn.Parameter(a), nn.Parameter(b)
+        self.a = nn.Parameter(a)
+        self.b = nn.Parameter(b)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return (x.sum(1, keepdim=True) * self.a.sum()) + self.b.sum()
@@ -101,7 +102,8 @@ def test_a_buffer_that_is_averaged_must_not_lie_in_a_parameter() -> None:
 
 
 def test_columns_of_one_matrix_train_to_what_was_committed() -> None:
-    model, mailbox = Two(*columns()), gm.MemoryMailbox()
+    model = Two(*columns())
+    mailbox = gm.MemoryMailbox()
     algorithm = gm.DiLoCo(sync_every=2, fragments=2)
     with gm.Session(model, algorithm=algorithm, mailbox=mailbox, callbacks=(), **QUICK) as session:
         train_until(session, model, 6)

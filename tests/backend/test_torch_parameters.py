@@ -86,7 +86,8 @@ def test_apply_writes_in_place() -> None:
     model = Mixed()
     parameters = BACKEND.bind(model)
     objects = {name: (p, p.data_ptr(), p.stride()) for name, p in model.named_parameters()}
-    frozen, statistics = model.frozen.detach().clone(), model.statistics.clone()
+    frozen = model.frozen.detach().clone()
+    statistics = model.statistics.clone()
     target = moved(captured(parameters))
     parameters.apply(parameters.stage(target))
     for name, p in model.named_parameters():
@@ -123,7 +124,8 @@ def test_arrays_made_in_inference_mode_are_written_outside() -> None:
 
 
 def test_ties_and_optimizer_state_survive() -> None:
-    first, second = nn.Linear(4, 4), nn.Linear(4, 4)
+    first = nn.Linear(4, 4)
+    second = nn.Linear(4, 4)
     second.weight = first.weight
     model = nn.Sequential(first, second)
     parameters = BACKEND.bind(model)

@@ -13,7 +13,8 @@ BACKEND = TorchBackend()
 
 def test_products_outside_fp32_of_both_signs() -> None:
     """In fp32, one piece is inf, and the next -inf."""
-    first, second = PIECE, 500_000
+    first = PIECE
+    second = 500_000
     x = torch.full((first + second,), 1e20)
     y = x.clone()
     y[first:] *= -1.0
@@ -25,8 +26,10 @@ def test_products_outside_fp32_of_both_signs() -> None:
 @pytest.mark.parametrize("count", [SMALL, SMALL + 5, 2**20])
 def test_rows_are_as_exact_as_stated(count: int) -> None:
     draw = torch.Generator().manual_seed(count)
-    x, y = torch.randn(count, generator=draw), torch.randn(count, generator=draw)
-    square, length = float(y.double().square().sum()), float(x.double().norm() * y.double().norm())
+    x = torch.randn(count, generator=draw)
+    y = torch.randn(count, generator=draw)
+    square = float(y.double().square().sum())
+    length = float(x.double().norm() * y.double().norm())
     dot = float(x.double() @ y.double())
     assert BACKEND.sum_of_squares(y) == pytest.approx(square, rel=1e-8, abs=0.0)
     assert BACKEND.dot_squares(x, y) == pytest.approx((dot, square), rel=1e-8, abs=1e-8 * length)

@@ -17,7 +17,8 @@ import gradientmail as gm
 
 def differing(*models, box=None, **options):
     """The names that each of the models is warned of, when they join one run in turn."""
-    box, named = box or gm.MemoryMailbox(), []
+    box = box or gm.MemoryMailbox()
+    named = []
     for model in models:
         heard = Events()
         gm.Session(model, box, callbacks=[heard], **QUICK, **options).close()
@@ -41,8 +42,11 @@ def torch_model(seed):
 def mlx_model(seed):
     mx.random.seed(seed)
     model = mlx.nn.Linear(4, 1)
-    model.norm, model.waves = mlx.nn.BatchNorm(4), mlx.nn.Linear(40, 40).freeze()
-    model.seen, model.phases, model.empty = mx.array(seed), mx.array([1j]), mx.zeros(0)
+    model.norm = mlx.nn.BatchNorm(4)
+    model.waves = mlx.nn.Linear(40, 40).freeze()
+    model.seen = mx.array(seed)
+    model.phases = mx.array([1j])
+    model.empty = mx.zeros(0)
     model.norm(mx.random.normal((3, 4)))
     return model.freeze(keys=["seen", "phases", "empty"], recurse=False)
 
@@ -81,7 +85,8 @@ def test_what_training_changes_or_a_commit_sets_is_not_named(buffers):
         model.append(parametrizations.spectral_norm(nn.Linear(8, 8)))
         model(torch.randn(4, 8))
         model.register_buffer("steps", torch.tensor(seed))
-        model.row, model._cache = normed.bias.detach()[1:], torch.randn(2)
+        model.row = normed.bias.detach()[1:]
+        model._cache = torch.randn(2)
         return model
 
     assert differing(trained(1), trained(2), buffers=buffers) == [[], []]
@@ -101,7 +106,8 @@ def test_a_copy_in_another_precision_is_equal(first):
 
 
 def test_the_sample_covers_added_tokens_and_more_than_one_column():
-    table, mask = torch.arange(32_002 * 4).view(-1, 4), torch.ones(1024, 1024)
+    table = torch.arange(32_002 * 4).view(-1, 4)
+    mask = torch.ones(1024, 1024)
     for one, other in (table, torch.cat([table[:-2], -table[-2:]])), (mask, mask.tril()):
         assert differing(with_table(one), with_table(other)) == [[], ["table"]]
 
@@ -120,7 +126,8 @@ def recorded_model(shift=0, dtype=torch.float32):
     model.register_buffer("order", (values * 7).long()[:9])
     model.register_buffer("cos_cached", torch.zeros(4) + shift, persistent=False)
     model.register_buffer("graph", torch.eye(3).to_sparse())
-    model.phases, model.bases = values[:5] * 1j, [values[:5].clone()]
+    model.phases = values[:5] * 1j
+    model.bases = [values[:5].clone()]
     return model
 
 

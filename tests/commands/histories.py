@@ -11,7 +11,8 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
 from gradientmail.exchange.records import Beat, Estimates, Manifest, Participant, Ref, RoundRecord
 
-STEPS, BATCH = 10, 8
+STEPS = 10
+BATCH = 8
 """A learner makes so many steps in a round, of so many samples."""
 
 
@@ -53,7 +54,8 @@ def history(
     model = {name: np.zeros(3, np.float32) for name in "vwabcdefghijklmnopqrstux"[:fragments]}
     algorithm = gm.DiLoCo(fragments * STEPS, fragments, delta_dtype="F16", total_samples=total)
     gm.Session(model, "run", algorithm=algorithm).close()
-    now, samples = time.time(), 0
+    now = time.time()
+    samples = 0
     for number in range(rounds):
         ref = Ref(layout.round_blob_key(number, "0" * 64, layout.RAW_EXT), "0" * 64, 100)
         metrics = (("accuracy", 0.5), ("loss", loss(number)))

@@ -59,7 +59,8 @@ def test_a_wrong_command_line(line, recorded, cli):
 @pytest.mark.parametrize("command", READERS)
 def test_where_no_run_is_nothing_is_made(command, cli):
     Path("empty").mkdir()
-    missing, empty = cli(on("mistyped", command)), cli(on("empty", command))
+    missing = cli(on("mistyped", command))
+    empty = cli(on("empty", command))
     assert (missing.status, empty.status) == (1, 1)
     assert "mistyped" in missing.err
     assert "no run in empty" in empty.out + empty.err
@@ -87,7 +88,8 @@ def test_a_store_that_does_not_answer_is_one_line(cli, monkeypatch):
 
 def test_the_reader_of_the_output_may_go(recorded):
     command = [sys.executable, "-m", "gradientmail", "status", "run"]
-    pipe, buffered = subprocess.PIPE, {**os.environ, "PYTHONUNBUFFERED": ""}
+    pipe = subprocess.PIPE
+    buffered = {**os.environ, "PYTHONUNBUFFERED": ""}
     with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True, env=buffered) as process:
         process.stdout.close()
         assert process.stderr.read() == ""

@@ -73,7 +73,8 @@ def test_the_record_of_another_run_is_not_charted(cli):
 
 @pytest.mark.parametrize("kept", [0, 1])
 def test_a_copy_that_broke_off_has_parameters_but_no_records(kept, cli, caplog):
-    model, options = {"w": np.zeros(2, np.float32)}, gm.DiLoCo(1, overlap_steps=0, keep_every=0)
+    model = {"w": np.zeros(2, np.float32)}
+    options = gm.DiLoCo(1, overlap_steps=0, keep_every=0)
     with gm.Session(model, "run", algorithm=options, poll_interval=0.01) as session:
         while session.rounds_seen < 4:
             session.step(samples=1)

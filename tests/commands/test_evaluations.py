@@ -23,7 +23,8 @@ MARKUP = "<img src=x onerror=labels=0>&"
 
 
 def session(**options):
-    model, algorithm = {"w": np.ones(3, np.float32)}, gm.DiLoCo(2, 1, overlap_steps=0)
+    model = {"w": np.ones(3, np.float32)}
+    algorithm = gm.DiLoCo(2, 1, overlap_steps=0)
     return gm.Session(model, "run", algorithm=algorithm, learner_id="a", **QUICK, **options)
 
 
@@ -59,7 +60,8 @@ class SlowSnapshots(WrappedMailbox):
 def test_a_metric_arrives_although_its_snapshot_misses_the_round():
     async def main():
         world = World(gm.DiLoCo(8, 2))
-        quick, slow = world.node("a"), world.node("b", wrap=SlowSnapshots)
+        quick = world.node("a")
+        slow = world.node("b", wrap=SlowSnapshots)
         await quick.join()
         training = asyncio.ensure_future(quick.train(600))
         await slow.join()

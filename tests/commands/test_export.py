@@ -308,7 +308,8 @@ def test_the_layout_of_a_library_is_kept(weights, others, newest, cli):
 
 @pytest.mark.parametrize("code", ["", "auto_map", "custom_pipelines"])
 def test_an_export_loses_no_file_and_loads_as_its_model(code, newest, cli):
-    replaced, own = ["dict.txt", "1_Pooling/config.json", "tokenizer.model"], ["README.md"]
+    replaced = ["dict.txt", "1_Pooling/config.json", "tokenizer.model"]
+    own = ["README.md"]
     (replaced if code else own).append("layers.py")
     for folder in ("like", "out"):
         write({f"{folder}/{name}": folder for name in replaced + own})
@@ -389,7 +390,8 @@ def test_an_export_replaces_a_damaged_file_and_an_earlier_export(cli):
 def test_mistakes_write_nothing(arguments, status, newest, cli):
     files = ["like/config.json", "folder.safetensors/a", "adapter/adapter_config.json"]
     write(dict.fromkeys([*files, "diffusers/diffusion_pytorch_model.safetensors"], "{}"))
-    before, ended = set(Path().rglob("*")), cli(f"export run {arguments}")
+    before = set(Path().rglob("*"))
+    ended = cli(f"export run {arguments}")
     assert (ended.status, set(Path().rglob("*"))) == (status, before)
     assert ".gradientmail" not in ended.err
 

@@ -124,7 +124,8 @@ def test_a_fork_that_fails_leaves_nothing(cli, monkeypatch):
 
 
 def test_an_old_checkpoint_warns_and_goes_on_in_forks(cli):
-    state, heard = trained(keep_every=20), []
+    state = trained(keep_every=20)
+    heard = []
     with gm.Session(model(), "run", callbacks=[heard.append]) as session:
         session.load_state_dict(state)
     (warning,) = (one for one in heard if isinstance(one, gm.events.CheckpointOutdated))
@@ -145,7 +146,8 @@ def test_fork_and_merge_need_no_pytorch():
     trained(**THIN)
     code = "import sys; sys.modules['torch'] = None; from gradientmail.commands import main; main()"
     subprocess.run([sys.executable, "-c", code, "fork", "run", "new"], check=True)
-    heard, own = [], model()
+    heard = []
+    own = model()
     with subprocess.Popen(
         [sys.executable, "-c", code, "merge", "new"], stderr=subprocess.PIPE, text=True
     ) as merger:

@@ -24,7 +24,8 @@ def seen(cli):
 
     def look():
         ended = cli("status run --json")
-        status, problems = ended.json["status"], ended.json["problems"]
+        status = ended.json["status"]
+        problems = ended.json["problems"]
         assert ended.status == bool(problems)
         return status, {one["learner"]: one for one in status["learners"]}, problems
 
@@ -82,7 +83,8 @@ def test_the_records_and_leases_of_real_nodes():
         await asyncio.gather(a.train(20), b.train(20), c.train(20))
         await c.kill()
         await asyncio.gather(a.train(300), b.train(300))
-        exchange, now = reading_exchange(world.archive), a.clock.wall()
+        exchange = reading_exchange(world.archive)
+        now = a.clock.wall()
         status = await read_status(exchange, await find_run(exchange, ""), now)
         await asyncio.gather(a.kill(), b.kill())
         return status, problems_of(status, now)
@@ -97,7 +99,8 @@ def test_the_records_and_leases_of_real_nodes():
 def test_a_long_run_takes_few_requests(seen, monkeypatch):
     history(600)
     evaluate(dict.fromkeys(range(0, 600, 10), 2.0))
-    keys, get = [], gm.FilesystemMailbox.get
+    keys = []
+    get = gm.FilesystemMailbox.get
     monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda box, x: keys.append(x) or get(box, x))
     assert seen()[0]["round"] == 599
     assert len(keys) < 50
@@ -202,7 +205,9 @@ def watch(cli, monkeypatch):
     """``watch(line, *errors)`` looks once for each error or None. Returns also the pauses."""
 
     def look(line, *errors):
-        left, pauses, get = list(errors), [], gm.FilesystemMailbox.get
+        left = list(errors)
+        pauses = []
+        get = gm.FilesystemMailbox.get
 
         async def failing(box, key):
             if left[0]:

@@ -34,7 +34,8 @@ def test_all_end_at_one_round(when, latency):
         await node.close()
 
     async def run():
-        world, link = World(gm.DiLoCo(8, 2)), Connection(latency)
+        world = World(gm.DiLoCo(8, 2))
+        link = Connection(latency)
         nodes = [
             world.node(name, connection=link, change=drift(i), step_seconds=1 + i / 5)
             for i, name in enumerate("abc")

@@ -42,9 +42,11 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
         await asyncio.sleep(30)
         own = next(one for one in nodes if bool(one.node.closer.claim) == (role == "closer"))
         if is_old := "0.4.0" in role:
-            watch, observe = own.node.watch, own.node.watch.observe_leases
+            watch = own.node.watch
+            observe = own.node.watch.observe_leases
             watch.observe_leases = lambda keys: observe([x for x in keys if layout.OUT not in x])
-        exchange, name = reading_exchange(world.store.view()), own.settings.learner
+        exchange = reading_exchange(world.store.view())
+        name = own.settings.learner
         for cancel, expected in ((False, set("abc") - {name}), (True, set("abc"))):
             before = len(records(world.archive))
             await stop_node(exchange, await find_run(exchange, ""), name, cancel=cancel)
@@ -64,7 +66,8 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
 
 
 def test_the_only_node_ends_with_the_commit_and_stays_out_after_a_restart(cli):
-    model, events = {"w": np.zeros(3, np.float32)}, []
+    model = {"w": np.zeros(3, np.float32)}
+    events = []
     options = {"algorithm": gm.DiLoCo.auto(sync_every=2, overlap_steps=0), "learner_id": "a"}
     with gm.Session(model, "run", callbacks=[events.append], **options) as session:
         assert "No other learner" in cli("stop run --node a").out
@@ -107,7 +110,8 @@ def test_a_node_that_the_guard_leaves_out_uses_up_no_samples_and_stays_a_problem
     wanderer(world, "good", lambda _: 0.01)
     wanderer(world, "hot", lambda _: 1.0)
     live(world, (0, 300), (0, 300))
-    first, last = records(world.archive)[6], records(world.archive)[26]
+    first = records(world.archive)[6]
+    last = records(world.archive)[26]
     steps = last["participants"][0]["local_step"] - first["participants"][0]["local_step"]
     assert last["samples"] - first["samples"] == 8 * steps
 

@@ -40,7 +40,9 @@ def test_damage_is_told_with_its_key_and_what_to_do_and_nothing_is_written(recor
     (recorded / "rounds/0000000003.json").unlink()
     plant("rounds/notes.txt", b"not ours")
     keys = {"payloads": payload.relative_to(recorded).as_posix(), "records": layout.round_key(3)}
-    before, text, found = times(), cli("verify run"), cli("verify run --json")
+    before = times()
+    text = cli("verify run")
+    found = cli("verify run --json")
     assert (text.status, found.status, times()) == (1, 1, before)
     assert {row["invariant"]: row["key"] for row in found.json["violations"]} == keys
     assert found.json["strays"] == ["rounds/notes.txt"]
@@ -113,7 +115,8 @@ def test_a_live_run_is_read_again_and_again_without_a_false_alarm():
         nodes = [world.node(name) for name in "abc"]
         for node in nodes:
             await node.join()
-        training, looks = asyncio.gather(*(node.train(60) for node in nodes)), 0
+        training = asyncio.gather(*(node.train(60) for node in nodes))
+        looks = 0
         while not training.done():
             link = Connection([0.0, 0.03, 0.3][looks % 3])
             report = await check(world.store.view(link), NumpyBackend(), pause=0.5)
@@ -131,7 +134,8 @@ def test_a_run_that_could_never_delete_is_no_recording():
         async def delete(self, keys):
             pass
 
-    box, model = Keeps(), {"w": np.zeros(2, np.float32)}
+    box = Keeps()
+    model = {"w": np.zeros(2, np.float32)}
     algorithm = gm.DiLoCo(1, 1, overlap_steps=0)
     with gm.Session(model, box, algorithm=algorithm, poll_interval=0.002) as session:
         for _ in range(30):

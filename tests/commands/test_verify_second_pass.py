@@ -23,7 +23,9 @@ class Changing(WrappedMailbox):
 
     def __init__(self, objects, late):
         super().__init__(FrozenMailbox(objects))
-        self.objects, self.late, self.again = objects, late, Counter()
+        self.objects = objects
+        self.late = late
+        self.again = Counter()
 
     async def around(self, call, act):
         if asyncio.get_running_loop().time() >= PAUSE:

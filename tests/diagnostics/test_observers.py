@@ -47,7 +47,8 @@ def idle(node: SimulatedNode, seconds: float) -> "asyncio.Task[None]":
 def test_a_machine_that_does_nothing_for_long_says_so() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
-        works, idles = world.node("works", step_seconds=20.0, **SLOW), world.node("idles", **SLOW)
+        works = world.node("works", step_seconds=20.0, **SLOW)
+        idles = world.node("idles", **SLOW)
         await asyncio.gather(life(works, 70), idle(idles, 1400.0))
         assert {event.learner for event in happened(idles, LearnerMissing)} == {"idles"}
         for node in (works, idles):
@@ -127,7 +128,8 @@ def test_a_round_held_up_by_one_that_does_nothing_is_told_of() -> None:
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2, quorum_size=2))
-        idles, works = world.node("idles"), world.node("works")
+        idles = world.node("idles")
+        works = world.node("works")
         await asyncio.gather(idle(idles, 80.0), life(works, 80))
         assert records(world.archive) == []
         told = [event for node in (works, idles) for event in happened(node, RoundWaits)]
@@ -252,7 +254,8 @@ def test_waiting_for_a_slower_learners_step_is_no_warning(steps, poll):
 def test_a_learner_that_has_left_is_not_missing():
     async def main():
         world = World(DiLoCo(sync_every=4, fragments=2))
-        stays, leaves = world.node("a", poll=1.0), world.node("b", poll=1.0)
+        stays = world.node("a", poll=1.0)
+        leaves = world.node("b", poll=1.0)
         await asyncio.gather(train_together([stays], 60), train_together([leaves], 20))
         assert len(records(world.archive)) > 25
         assert happened(stays, LearnerMissing) == []

@@ -107,7 +107,8 @@ def argument(one: argparse.Action) -> tuple[str, str]:
 def command(module: ModuleType) -> str:
     """A command's usage, its description without the exit statuses that all share, its flags."""
     parser = module.add_to(argparse.ArgumentParser(prog="gradientmail").add_subparsers())
-    usage, rows = [parser.prog], []
+    usage = [parser.prog]
+    rows = []
     for one in parser._actions[1:]:  # the first is --help
         if not one.option_strings:
             usage.append(f"[{one.dest}]" if one.nargs in ("?", "*") else one.dest)

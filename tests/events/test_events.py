@@ -94,7 +94,8 @@ def test_callbacks_are_called_in_order_and_one_that_raises_hurts_none(
     announce = Announcer(
         (lambda event: calls.append(("first", event)), bad, lambda e: calls.append(("last", e)))
     )
-    first, second = RoundClaimed(round=1, claim=1), RoundClaimed(round=2, claim=1)
+    first = RoundClaimed(round=1, claim=1)
+    second = RoundClaimed(round=2, claim=1)
     announce(first)
     announce(second)
     assert calls == [

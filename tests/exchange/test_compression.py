@@ -68,7 +68,8 @@ def test_shuffles_agree_at_every_chunk_border(
 ) -> None:
     monkeypatch.setattr(compression, "_CHUNK", 8 * width)
     data = random.Random(count).randbytes(count * width)
-    out, back = take(len(data)), take(len(data))
+    out = take(len(data))
+    back = take(len(data))
     shuffle(memoryview(data), out, width)
     assert out == b"".join(data[byte::width] for byte in range(width))
     unshuffle(out.toreadonly(), back, width)
@@ -81,7 +82,8 @@ def test_shuffling_needs_memory_for_one_chunk(
     shuffle: Callable[..., None], unshuffle: Callable[..., None], width: int
 ) -> None:
     data = memoryview(bytearray(random.Random(7).randbytes(2**20)) * 8)
-    out, back = take(len(data)), take(len(data))
+    out = take(len(data))
+    back = take(len(data))
     tracemalloc.start()
     try:
         shuffle(data, out, width)
@@ -263,7 +265,9 @@ def test_payloads_with_another_header_are_read(
     names: list[str], extra: dict[str, Any], *, known: bool
 ) -> None:
     """As they are without compression: another order of the tensors, free text, padding."""
-    entries, data, values = dict(extra), b"", dict[str, bytes]()
+    entries = dict(extra)
+    data = b""
+    values = dict[str, bytes]()
     for spec in sorted(SPECS, key=lambda spec: names.index(spec.name)):
         slot = LAYOUT.slots[spec.name]
         values[spec.name] = PAYLOAD[slot.start : slot.stop]

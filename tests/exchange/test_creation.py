@@ -118,7 +118,8 @@ def test_a_record_that_nobody_could_read_is_not_written() -> None:
 
 def test_a_manifest_that_nobody_could_read_is_not_written() -> None:
     many = tuple(TensorSpec(f"{number:0500d}", "F32", (1,)) for number in range(70_000))
-    mailbox, init = MemoryMailbox(), layout.init_blob_key(0, SHA256, layout.RAW_EXT)
+    mailbox = MemoryMailbox()
+    init = layout.init_blob_key(0, SHA256, layout.RAW_EXT)
     plan = (tuple(one.name for one in many),)
     manifest = Manifest(many, plan, {}, (Ref(init, SHA256, 1),), "a", ())
     with pytest.raises(ValueError, match="70000 parameters are too many for a manifest"):

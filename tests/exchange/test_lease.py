@@ -41,7 +41,8 @@ def test_a_beat_at_the_end_of_the_range_does_not_stop_a_learner() -> None:
 def test_the_newer_of_two_processes_with_one_id_wins() -> None:
     async def main() -> tuple[bool, bool]:
         mailbox = MemoryMailbox()
-        older, newer = Lease(mailbox, "a", "old"), Lease(mailbox, "a", "new")
+        older = Lease(mailbox, "a", "old")
+        newer = Lease(mailbox, "a", "new")
         await older.acquire()
         await newer.acquire()
         return await older.renew(), await newer.renew()
@@ -54,7 +55,8 @@ def test_no_rhythm_of_renewals_keeps_out_who_begins(call: float) -> None:
     """On a slow link, whose calls take that share of ``lease_every``."""
 
     async def begin(after: float) -> tuple[float, bool]:
-        store, loop = SimulatedStore(seed=0), asyncio.get_running_loop()
+        store = SimulatedStore(seed=0)
+        loop = asyncio.get_running_loop()
         link = Connection(latency_seconds=call / 2)
         older, newer = (Lease(store.view(link), "a", who, now=loop.time) for who in ("old", "new"))
         await older.acquire()
@@ -137,14 +139,16 @@ def test_who_begins_while_an_older_one_wakes_goes_past_it() -> None:
 
         @override
         async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
-            woken, self.older = self.older, None
+            woken = self.older
+            self.older = None
             if woken is not None:
                 assert await woken.renew()
             return await super().put_if_absent(key, data)
 
     async def main() -> tuple[bool, bool, Sequence[str]]:
         mailbox = Waking()
-        older, newer = Lease(mailbox, "a", "old"), Lease(mailbox, "a", "new")
+        older = Lease(mailbox, "a", "old")
+        newer = Lease(mailbox, "a", "new")
         await older.acquire()
         for _ in range(3):
             await older.renew()
@@ -175,7 +179,8 @@ def test_versions_that_do_not_say_whom_they_know_are_newer_if_their_beat_is(body
 def test_a_beat_near_the_end_of_the_range_leaves_room_for_the_next_process(below: int) -> None:
     async def main() -> tuple[bool, bool, Sequence[str]]:
         mailbox = MemoryMailbox()
-        older, newer = Lease(mailbox, "a", "old"), Lease(mailbox, "a", "new")
+        older = Lease(mailbox, "a", "old")
+        newer = Lease(mailbox, "a", "new")
         await older.acquire()
         await mailbox.put_if_absent(layout.beat_key("a", LAST_BEAT - below), b"{}")
         await newer.acquire()
@@ -278,7 +283,8 @@ def test_who_finds_its_last_beat_by_key_has_not_been_replaced() -> None:
         await newest.acquire()
         mailbox.hidden = layout.beat_key("a", newest.beat)
         await mailbox.put_if_absent(layout.beat_key("a", 3), Beat("old", ()).to_bytes())
-        won, lost = await newest.renew(), await sleeper.renew()
+        won = await newest.renew()
+        lost = await sleeper.renew()
         mailbox.hidden = ""
         return won, lost, newest.beat, await mailbox.list("")
 
@@ -293,9 +299,11 @@ def test_beats_that_may_not_be_deleted_hold_up_no_renewal_and_no_restart() -> No
 
     async def main() -> tuple[list[int], list[str]]:
         mailbox = Denying()
-        killed, again = Lease(mailbox, "a", "old"), Lease(mailbox, "a", "new")
+        killed = Lease(mailbox, "a", "old")
+        again = Lease(mailbox, "a", "new")
         await killed.acquire()
-        beats, told = list[int](), list[str]()
+        beats = list[int]()
+        told = list[str]()
         await again.acquire()
         for _ in range(3):
             beats.append(again.beat)
@@ -361,7 +369,8 @@ def test_a_beat_names_the_newest_of_the_older_processes() -> None:
 
 def test_of_two_that_were_swept_the_newer_wins_whoever_wakes_first() -> None:
     async def main(first: int) -> list[bool]:
-        mailbox, hours = MemoryMailbox(), [0.0]
+        mailbox = MemoryMailbox()
+        hours = [0.0]
         older, newer = (
             Lease(mailbox, "a", token, now=lambda: 3600 * hours[0]) for token in ("old", "new")
         )
@@ -383,7 +392,8 @@ def test_what_was_swept_since_of_another_learner_does_not_make_a_sleeper_the_new
 
     async def main() -> list[bool]:
         mailbox = MemoryMailbox()
-        older, newer = Lease(mailbox, "a", "old"), Lease(mailbox, "a", "new")
+        older = Lease(mailbox, "a", "old")
+        newer = Lease(mailbox, "a", "new")
         await older.acquire()
         for _ in range(4):
             await older.renew()
@@ -416,7 +426,8 @@ def test_who_was_away_for_two_successors_knows_when_it_was_not_swept(
     """
 
     async def main() -> list[bool]:
-        mailbox, clock = MemoryMailbox(), [0.0]
+        mailbox = MemoryMailbox()
+        clock = [0.0]
         sleeper, between, newest = (
             Lease(mailbox, "a", token, now=lambda: clock[0]) for token in ("old", "mid", "new")
         )
@@ -682,7 +693,8 @@ def test_sweeps_note_only_the_furthest_beat_and_no_garbage() -> None:
 
 def test_silence_is_what_was_listened_to() -> None:
     """An hour in which nobody could look is none in which anybody was silent."""
-    book, keys = LeaseBook(120.0), [layout.beat_key("a", 1), layout.beat_key("b", 1)]
+    book = LeaseBook(120.0)
+    keys = [layout.beat_key("a", 1), layout.beat_key("b", 1)]
     kept = kept_seconds(120.0)
     assert kept == 3600.0
     assert kept_seconds(600.0) == 12_000.0

@@ -44,7 +44,9 @@ class Life:
     """One process: its lease, and a mailbox that waits before each call and each answer."""
 
     def __init__(self, store: Mailbox, number: int, draw: random.Random) -> None:
-        self.store, self.number, self.draw = store, number, draw
+        self.store = store
+        self.number = number
+        self.draw = draw
         self.lease = Lease(self, "a", f"t{number}")
         self.faults = 0.0
         self.turn: asyncio.Future[None] | None = None
@@ -98,7 +100,8 @@ class Life:
 
 async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
     """One history: what the processes came to, and what is in the store. Asserts who ends."""
-    draw, store = random.Random(seed), MemoryMailbox()
+    draw = random.Random(seed)
+    store = MemoryMailbox()
     lives: list[Life] = []
     tasks: list[asyncio.Task[None]] = []
     leaves = [draw.random() < 0.5 for _ in range(PROCESSES)]
@@ -106,7 +109,8 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
 
     async def let_run(life: Life) -> None:
         """Until its next wait."""
-        turn, life.turn = life.turn, None
+        turn = life.turn
+        life.turn = None
         if turn is not None:
             turn.set_result(None)
         for _ in range(4):
@@ -179,7 +183,9 @@ def test_a_first_beat_that_lands_after_a_cancellation_is_released():
         assert await landing[0]
         return list(await box.list(layout.LEASES))
 
-    box, landing, begun = Slow(), [], asyncio.Event()
+    box = Slow()
+    landing = []
+    begun = asyncio.Event()
     assert asyncio.run(cancelled()) == []
 
 
@@ -199,7 +205,8 @@ def test_a_first_beat_whose_answer_never_comes_is_released():
         await asyncio.wait([asyncio.create_task(lease.release())], timeout=1)
         return list(await box.list(layout.LEASES))
 
-    box, begun = Mute(), asyncio.Event()
+    box = Mute()
+    begun = asyncio.Event()
     assert asyncio.run(cancelled()) == []
 
 

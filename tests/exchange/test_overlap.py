@@ -44,7 +44,9 @@ def blob(data: memoryview, claimed: bytes | None = None) -> Ref:
 @pytest.mark.parametrize("corrupt", [False, True])
 def test_a_payload_is_looked_at_while_its_hash_is_checked(corrupt: bool) -> None:
     async def run() -> None:
-        began, looked, mailbox = asyncio.Event(), asyncio.Event(), gm.MemoryMailbox()
+        began = asyncio.Event()
+        looked = asyncio.Event()
+        mailbox = gm.MemoryMailbox()
 
         async def offload(work: Any, *args: Any) -> object:
             began.set()
@@ -122,7 +124,8 @@ def test_an_error_of_looking_is_raised_and_nothing_is_held() -> None:
 
 def test_a_step_that_fails_is_made_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever it had written over."""
-    whole, calls = OuterStep.__call__, itertools.count()
+    whole = OuterStep.__call__
+    calls = itertools.count()
 
     def fails_now_and_then(self: OuterStep, *args: Any, **named: Any) -> tuple[str, ...]:
         beyond: tuple[str, ...] = whole(self, *args, **named)
@@ -130,7 +133,9 @@ def test_a_step_that_fails_is_made_again(monkeypatch: pytest.MonkeyPatch) -> Non
             raise ZeroDivisionError("planted")
         return beyond
 
-    model, mailbox, seen = net(), Keeping(), list[Event]()
+    model = net()
+    mailbox = Keeping()
+    seen = list[Event]()
     algorithm = gm.DiLoCo(sync_every=4, fragments=2, delta_dtype="F4", commit_dtype="F16")
     with monkeypatch.context() as patched:
         patched.setattr(OuterStep, "__call__", fails_now_and_then)

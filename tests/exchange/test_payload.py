@@ -49,7 +49,8 @@ def test_bytes_are_those_of_the_library(chosen: list[TensorSpec], seed: int) -> 
 
 @given(chosen=specs())
 def test_the_order_given_does_not_matter(chosen: list[TensorSpec]) -> None:
-    layout, turned = PayloadLayout(chosen), PayloadLayout(chosen[::-1])
+    layout = PayloadLayout(chosen)
+    turned = PayloadLayout(chosen[::-1])
     assert turned.header == layout.header
     assert list(turned.slots.items()) == list(layout.slots.items())
     assert turned.specs == tuple(chosen[::-1])

@@ -110,7 +110,8 @@ def foreign_bytes(
     entries: dict[str, object] = {}
     end = 0
     for spec in specs:
-        start, end = end, end + spec.nbytes
+        start = end
+        end = end + spec.nbytes
         offsets = [start, end]
         entries[spec.name] = {
             "data_offsets": offsets,

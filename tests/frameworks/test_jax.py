@@ -143,7 +143,8 @@ def test_queued_steps_do_not_count_as_the_cost_of_copies(monkeypatch):
 
 
 def test_a_snapshot_outlives_a_donation():
-    tree, out = gm.Tree({"w": jnp.ones(64)}), np.zeros(64, np.float32)
+    tree = gm.Tree({"w": jnp.ones(64)})
+    out = np.zeros(64, np.float32)
     wait = JaxBackend().bind(tree).capture({"w": out})
     jax.jit(lambda x: x + 1, donate_argnums=0)(tree.value["w"]).block_until_ready()
     wait()
@@ -160,7 +161,8 @@ def test_a_commit_does_not_share_an_aligned_buffer():
 
 
 def test_losses_are_summed_in_float32():
-    parameters, total = JaxBackend().bind(gm.Tree(new_params())), None
+    parameters = JaxBackend().bind(gm.Tree(new_params()))
+    total = None
     for value in [jnp.bfloat16(2)] * 1000:
         total = parameters.add_number(total, value)
     assert float(total) == 2000
@@ -325,7 +327,9 @@ def test_an_nnx_module_trains_with_its_statistics():
     def step(model, optimizer):
         optimizer.update(model, nnx.grad(Net.__call__)(model))
 
-    model, other, events = Net(0), Net(1), []
+    model = Net(0)
+    other = Net(1)
+    events = []
     cached = nnx.cached_partial(step, model, nnx.Optimizer(model, optax.sgd(0.03), wrt=nnx.Param))
     with gm.Session(model, "run", algorithm=QUICK, buffers="average") as session:
         for _ in range(40):
@@ -346,7 +350,9 @@ def test_a_split_module_has_the_same_names_and_ties_count_once():
 
 @pytest.mark.parametrize("trained", [nnx.LoRAParam, "lora", nnx.PathContains("lora")])
 def test_a_filter_leaves_the_base_local_and_compares_it(trained):
-    first, second, events = Net(0), Net(1), []
+    first = Net(0)
+    second = Net(1)
+    events = []
     for model in (first, second):
         gm.Session(gm.Tree(model, trained=trained), "run", callbacks=[events.append]).close()
     assert same(leaves(first.out.lora), leaves(second.out.lora))

@@ -42,7 +42,8 @@ class Block(keras.Layer):
 
 def test_names_depend_on_the_model_alone():
     for _ in range(2):
-        tokens, tied = keras.Input((3,), dtype="int32"), layers.Dense(4, use_bias=False)
+        tokens = keras.Input((3,), dtype="int32")
+        tied = layers.Dense(4, use_bias=False)
         inner = keras.Sequential([layers.Dropout(0.1), Block(), tied])
         model = keras.Model(tokens, tied(inner(layers.Embedding(4, 4)(tokens))))
         assert [spec.name for spec in KerasBackend().bind(model).schema] == [
@@ -54,7 +55,8 @@ def test_names_depend_on_the_model_alone():
 
 
 def test_a_loop_trains_and_a_copy_gets_the_statistics():
-    model, other = new_model(0), new_model(1)
+    model = new_model(0)
+    other = new_model(1)
     with gm.Session(model, "run", algorithm=QUICK, buffers="average") as session:
         for _ in range(40):
             session.step(samples=len(X), loss=model.train_on_batch(X, Y))
@@ -114,7 +116,8 @@ def test_a_run_and_a_checkpoint_of_the_model_as_a_module_open(buffers, monkeypat
         patch.delitem(gm.backend._BACKEND_BY_PACKAGE, "keras")
         with gm.Session(model, "run", algorithm=gm.DiLoCo(100, 1), buffers=buffers) as session:
             session.step(samples=len(X), loss=model.train_on_batch(X, Y))
-            state, trained = session.state_dict(), model.layers[1].get_weights()
+            state = session.state_dict()
+            trained = model.layers[1].get_weights()
     keras.backend.clear_session()
     with gm.Session(other := new_model(1), "run", buffers=buffers) as session:
         assert same(other.layers[1].get_weights(), model.layers[1].get_weights())

@@ -21,7 +21,8 @@ from gradientmail.integrations.keras import GradientMailCallback
 @pytest.fixture
 def steps(monkeypatch):
     """The samples and the loss of every call of ``Session.step``."""
-    calls, step = [], gm.Session.step
+    calls = []
+    step = gm.Session.step
 
     def noting(self, *, samples, loss):
         calls.append((samples, loss))
@@ -44,8 +45,10 @@ class Late(keras.callbacks.Callback):
         super().__init__()
         self.thread = threading.get_ident()
         self.begun, self.logged = ([threading.Event() for _ in range(5)] for _ in range(2))
-        self.log, other.on_train_batch_end = other.on_train_batch_end, lambda *_, **__: None
-        self.count, other.on_train_batch_begin = other.on_train_batch_begin, lambda *_, **__: None
+        self.log = other.on_train_batch_end
+        other.on_train_batch_end = lambda *_, **__: None
+        self.count = other.on_train_batch_begin
+        other.on_train_batch_begin = lambda *_, **__: None
 
     def on_train_batch_begin(self, batch, logs=None):
         self.count(batch)
@@ -76,7 +79,8 @@ def commit(run="run"):
 
 @pytest.mark.parametrize("built", [True, False])
 def test_the_last_validation_sees_the_commit(built):
-    model, other = new_model(built=built), new_model(1)
+    model = new_model(built=built)
+    other = new_model(1)
     callback = GradientMailCallback("run", algorithm=QUICK, buffers="average")
     history = fit(model, callback, epochs=5, validation_data=(X, Y))
     gm.align(other, "run", buffers="average")
@@ -114,7 +118,9 @@ def test_steps_are_the_optimizers(accumulation, at_once, steps):
     ids=["of unknown length", "shorter than promised"],
 )
 def test_data_that_runs_out(options, steps):
-    model, batches, done = new_model(), ((X[:8], Y[:8]) for _ in range(7)), []
+    model = new_model()
+    batches = ((X[:8], Y[:8]) for _ in range(7))
+    done = []
     counting = LambdaCallback(on_train_batch_end=lambda *_, **__: done.append(8), async_safe=True)
     model.fit(batches, callbacks=[GradientMailCallback("run"), counting], verbose=0, **options)
     assert [samples for samples, _ in steps] == done
@@ -140,7 +146,8 @@ def test_a_checkpoint_that_comes_first_in_the_list_has_the_commit():
 
 
 def test_an_own_train_step_needs_the_batch_size(steps):
-    model, logs = new_model(), {"loss": 3.0}
+    model = new_model()
+    logs = {"loss": 3.0}
     model.train_step = lambda *given: (logs, given[0]) if len(given) == 2 else logs
     with pytest.raises(ValueError, match="batch_size="):
         fit(model, GradientMailCallback("run"))
@@ -213,7 +220,9 @@ def test_a_rate_that_cannot_follow_the_run_is_reported(caplog):
 
 @pytest.mark.parametrize("hook", ["on_train_batch_begin", "on_test_batch_begin"])
 def test_after_a_signal_the_checkpoint_comes_first_and_then_the_flush(hook):
-    model, states, validated = new_model(), [], []
+    model = new_model()
+    states = []
+    validated = []
     callback = GradientMailCallback("run", algorithm=NEVER, stop_on=[signal.SIGUSR1])
     preempt = LambdaCallback(**{hook: lambda *_, **__: signal.raise_signal(signal.SIGUSR1)})
     save = LambdaCallback(
@@ -228,7 +237,9 @@ def test_after_a_signal_the_checkpoint_comes_first_and_then_the_flush(hook):
 
 
 def test_fit_resumes_from_a_state_after_an_exception():
-    model, callback, resumed = new_model(), GradientMailCallback("run", algorithm=NEVER), []
+    model = new_model()
+    callback = GradientMailCallback("run", algorithm=NEVER)
+    resumed = []
     with pytest.raises(ZeroDivisionError):
         fit(model, callback, LambdaCallback(on_epoch_end=lambda *_: 1 / 0), epochs=2)
     saved = trained(model)
@@ -246,7 +257,8 @@ def test_a_moving_average_is_not_published():
 
 
 def test_weights_that_another_callback_restores_are_not_published():
-    model, best = new_model(), new_model(1).get_weights()
+    model = new_model()
+    best = new_model(1).get_weights()
     restore = LambdaCallback(
         on_epoch_end=lambda *_: signal.raise_signal(signal.SIGUSR1),
         on_train_end=lambda _: model.set_weights(best),

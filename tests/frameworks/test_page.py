@@ -44,7 +44,8 @@ def test_nnx():
         optimizer.update(model, grads)
         return loss
 
-    model, commit = Net(0), Net(0)
+    model = Net(0)
+    commit = Net(0)
     run(
         "Flax NNX",
         model=model,
@@ -71,7 +72,8 @@ def test_mlx_lm():
 
     mx.set_default_device(mx.cpu)
     mx.disable_compile()  # on a CPU it needs a C++ compiler
-    rows, commit = [([1, 2, 3, 4] * 2, 0)] * 8, new_model()
+    rows = [([1, 2, 3, 4] * 2, 0)] * 8
+    commit = new_model()
     args = TrainingArgs(batch_size=2, iters=1000, val_batches=2, grad_accumulation_steps=2)
     gm.Session(commit, "run", algorithm=replace(QUICK, total_samples=80)).close()
     optimizer = Adam(0.01)

@@ -42,7 +42,8 @@ def in_torch():
 
 
 if __name__ == "__main__":
-    make, text = {"jax": in_jax, "torch": in_torch}[sys.argv[1]], twins.Text()
+    make = {"jax": in_jax, "torch": in_torch}[sys.argv[1]]
+    text = twins.Text()
     text._random = Random(sys.argv[1])
     batches = [text.batch() for _ in range(STEPS)]
     _, step, loss = make()

@@ -43,7 +43,8 @@ def _patient(monkeypatch):
 @pytest.fixture
 def steps(monkeypatch):
     """The samples and the loss of every call of ``Session.step``."""
-    calls, step = [], gm.Session.step
+    calls = []
+    step = gm.Session.step
 
     def noting(self, *, samples, loss=None):
         calls.append((samples, None if loss is None else float(loss)))

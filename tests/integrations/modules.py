@@ -16,7 +16,9 @@ QUIET = {
 class Steps:
     def __init__(self, seed=0, fails_at=None):
         super().__init__()
-        self.model, self.fails_at, self.losses = language_model(seed), fails_at, []
+        self.model = language_model(seed)
+        self.fails_at = fails_at
+        self.losses = []
 
     def training_step(self, batch):
         if self.global_step == self.fails_at:

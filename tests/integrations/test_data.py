@@ -40,7 +40,9 @@ class Noting(L.LightningModule):
 
     def __init__(self, most):
         super().__init__()
-        self.weight, self.read, self.most = torch.nn.Parameter(torch.ones(2)), [], most
+        self.weight = torch.nn.Parameter(torch.ones(2))
+        self.read = []
+        self.most = most
 
     def forward(self, row):
         if len(self.read) == self.most:
@@ -64,7 +66,8 @@ def files():
 
 
 def transformers(data, size, most=None, workers=0, resume=None, **arguments):
-    callback, model = test_transformers.GradientMailCallback(RUN, **OPTIONS), Noting(most)
+    callback = test_transformers.GradientMailCallback(RUN, **OPTIONS)
+    model = Noting(most)
     arguments |= {"per_device_train_batch_size": size, "dataloader_num_workers": workers}
     trainer = test_transformers.trainer_with(
         callback, model=model, data=data, max_steps=60, **arguments
@@ -75,7 +78,8 @@ def transformers(data, size, most=None, workers=0, resume=None, **arguments):
 
 
 def lightning(data, size, most=None, workers=0, wraps=False, options=OPTIONS, **arguments):
-    callback, model = test_lightning.GradientMailCallback(RUN, **options), Noting(most)
+    callback = test_lightning.GradientMailCallback(RUN, **options)
+    model = Noting(most)
     loader = DataLoader(
         data, size, shuffle=data is ROWS, num_workers=workers, persistent_workers=workers > 0
     )
@@ -120,7 +124,8 @@ def test_lightning_deals_the_loaders_that_it_reloads_on_resuming(kind):
             return len(self.rows)
 
     def fit(epochs, checkpoint):
-        callback, model = test_lightning.GradientMailCallback(RUN, **OPTIONS), Noting(None)
+        callback = test_lightning.GradientMailCallback(RUN, **OPTIONS)
+        model = Noting(None)
         model.train_dataloader = {
             "table": lambda: DataLoader(ROWS, 2, num_workers=1),
             "stream": lambda: callback.stream(DataLoader(Sized(ROWS), 2)),
@@ -257,7 +262,8 @@ def test_the_cursor_of_a_trainers_sampler_goes_on(release, kind, tmp_path):
 @pytest.mark.parametrize("kind", ["stream", "shuffle", "sampler"])
 def test_a_restored_loader_goes_on_at_its_position(kind):
     stateful = pytest.importorskip("torchdata.stateful_dataloader")
-    read, saved = [], None
+    read = []
+    saved = None
     for steps in (12, 18):
         sampler = stateful.sampler.StatefulDistributedSampler(ROWS, 1, 0)
         options = {"shuffle": {"shuffle": True}, "sampler": {"sampler": sampler}}.get(kind, {})
@@ -278,7 +284,9 @@ def test_the_recipe_for_a_large_corpus_reads_each_file_once():
             raise ZeroDivisionError
         read.extend(rows.tolist())
 
-    page, read, left = (kit.ROOT / "docs/data.md").read_text("utf-8"), [], []
+    page = (kit.ROOT / "docs/data.md").read_text("utf-8")
+    read = []
+    left = []
     recipe = re.search(r"## Large corpora.*?```python\n(.*?)```", page, re.DOTALL)[1]
     recipe = recipe.replace('"text"', '"row"')
     names = {"model": net(), "mailbox": RUN, "stream": files(), "train_step": train_step}

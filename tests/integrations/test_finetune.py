@@ -110,7 +110,9 @@ def test_a_whole_model_is_evaluated_and_exported_and_a_rerun_trains_nothing(exam
 )
 def test_the_precision_fits_the_machine(machine, mixed, frozen, lora, example, monkeypatch):
     """The example chooses for the machine, and then trains that model on the CPU."""
-    choose, config, asked = example.names["device_and_precision"], example.names["SFTConfig"], {}
+    choose = example.names["device_and_precision"]
+    config = example.names["SFTConfig"]
+    asked = {}
     with monkeypatch.context() as patch:
         patch.setattr("torch.cuda.is_available", lambda: machine != "Mac")
         patch.setattr("torch.backends.mps.is_available", lambda: machine == "Mac")

@@ -95,7 +95,8 @@ class Manual(Module):
 
 @trap
 def test_manual_optimization_counts_one_step_for_all_optimizers(callback, steps):
-    module, data = Manual(), DataLoader(rows(4), 2)
+    module = Manual()
+    data = DataLoader(rows(4), 2)
     trainer = fitted(callback(RUN, **LOCKSTEP), module=module, data=data)
     assert [samples for samples, _ in steps] == [kit.labelled(rows(4))] * 2
     assert steps[0][1] == pytest.approx(sum(module.losses[:2]) / 2)
@@ -338,7 +339,9 @@ def test_joining_does_not_count_for_max_time_and_other_timers_stay():
     def look(*_):
         elapsed.append(timer.start_time("train"))
 
-    elapsed, own, timer = [], Timer(), L.pytorch.callbacks.Timer({"days": 1})
+    elapsed = []
+    own = Timer()
+    timer = L.pytorch.callbacks.Timer({"days": 1})
     callback = GradientMailCallback(RUN, **LOCKSTEP)
     savers = ModelCheckpoint("steps", every_n_train_steps=4), ModelCheckpoint("epochs")
     trainer = fitted(callback, LambdaCallback(on_train_start=look), own, timer, *savers)
@@ -349,7 +352,8 @@ def test_joining_does_not_count_for_max_time_and_other_timers_stay():
 
 def test_at_max_time_the_default_checkpoint_does_not_wait_for_close():
     """``close`` may wait for a takeover, and the job may be killed meanwhile."""
-    timer, was_open = Timer({"days": 1}), []
+    timer = Timer({"days": 1})
+    was_open = []
     callback = GradientMailCallback(RUN, **LOCKSTEP)
     watch = LambdaCallback(
         on_train_batch_start=lambda *_: setattr(timer, "_duration", 0),
@@ -486,7 +490,8 @@ def test_the_package_pytorch_lightning():
 def test_a_copy_for_a_spawned_worker_holds_no_session():
     """A worker gets the data module if that has the ``collate_fn``, and with it the callbacks."""
     sinks = [gm.events.to_json_lines("events.jsonl")]
-    callback, copies = GradientMailCallback(RUN, callbacks=sinks, **LOCKSTEP), []
+    callback = GradientMailCallback(RUN, callbacks=sinks, **LOCKSTEP)
+    copies = []
 
     def copy_it(*_):
         copies.extend([pickle.loads(pickle.dumps(callback)), copy.deepcopy(callback)])
@@ -499,7 +504,8 @@ def test_a_copy_for_a_spawned_worker_holds_no_session():
 
 def test_a_worker_needs_no_options_that_can_be_pickled(monkeypatch):
     """Lightning starts the first epoch's workers after ``setup``, before the node joins."""
-    callback, copies = GradientMailCallback(gm.MemoryMailbox(), count=lambda _: 2, **LOCKSTEP), []
+    callback = GradientMailCallback(gm.MemoryMailbox(), count=lambda _: 2, **LOCKSTEP)
+    copies = []
 
     def copy_it(*_):
         with monkeypatch.context() as patch:  # as while a process is being spawned

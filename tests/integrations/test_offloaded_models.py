@@ -10,7 +10,8 @@ import gradientmail as gm
 
 
 def test_an_offloaded_parameter_is_refused_unless_it_is_frozen():
-    model, box = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), gm.MemoryMailbox()
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    box = gm.MemoryMailbox()
     hooks.add_hook_to_module(model[1], hooks.AlignDevicesHook("cpu", offload=True))
     with pytest.raises(ValueError, match=r"'1\.bias' is on the meta device"):
         gm.Session(model, box)

@@ -26,7 +26,8 @@ SECTIONS = [part.split("\n")[0] for part in PAGE.split("\n## ") if "```python" i
 def test_the_snippet_trains(heading, monkeypatch, wandb):
     AcceleratorState._reset_state(reset_partial_state=True)
     monkeypatch.setitem(inspect.unwrap(gm.Session.__init__).__kwdefaults__, "poll_interval", 0.01)
-    module, loader = Module(), DataLoader(rows(40), 2)
+    module = Module()
+    loader = DataLoader(rows(40), 2)
     optimizer = module.configure_optimizers()
 
     names = {

@@ -20,7 +20,10 @@ def test_lora_on_multihead_attention():
         layer = torch.nn.TransformerEncoderLayer(8, 2, 8, dropout=0.0)
         return peft.get_peft_model(layer, peft.LoraConfig(target_modules=["self_attn"]))
 
-    model, other, x, box = make(), make(), torch.randn(3, 2, 8), gm.MemoryMailbox()
+    model = make()
+    other = make()
+    x = torch.randn(3, 2, 8)
+    box = gm.MemoryMailbox()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with gm.Session(model, box, algorithm=LOCKSTEP, **QUICK) as session:
         for _ in range(4):
@@ -54,7 +57,8 @@ def attention(seed=0):
 
 
 def test_replaced_attention_weights_are_freed():
-    model, seen = attention(), []
+    model = attention()
+    seen = []
     with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
         for _ in range(5):
             seen.append(weakref.ref(model.self_attn.base_layer.in_proj_weight))

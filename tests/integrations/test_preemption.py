@@ -47,7 +47,8 @@ def files(pattern):
 @pytest.fixture
 def before_closing(monkeypatch, tmp_path_factory):
     """A copy of the test's folder, as a kill at the start of the first ``close`` leaves it."""
-    copy, close = tmp_path_factory.mktemp("killed") / "copy", gm.Session.close
+    copy = tmp_path_factory.mktemp("killed") / "copy"
+    close = gm.Session.close
 
     def copying(self):
         if not copy.exists():
@@ -94,7 +95,8 @@ def test_lightning_saves_once_and_then_publishes(workers, before_closing, monkey
 
 @pytest.mark.parametrize(("every", "step"), [(3, 6), (2, 5)])
 def test_lightning_saves_inside_a_validation_and_resumes(every, step):
-    callback, found = lightning.GradientMailCallback(RUN, **OPTIONS), {}
+    callback = lightning.GradientMailCallback(RUN, **OPTIONS)
+    found = {}
     look = at_step("on_validation_epoch_end", step, lambda: found.update(files("checkpoints/*")))
     arguments = {"max_epochs": 3, "val_check_interval": every}
     fitted(callback, at_step("on_validation_batch_start", step, preempt), look, **arguments)

@@ -50,7 +50,8 @@ def test_the_ranks_of_torchrun_are_one_node_with_every_framework(monkeypatch):
     assert Path("checkpoints/epoch=1-step=6.ckpt").exists()
     for framework in ("transformers", "accelerate", "lightning", "fabric"):
         with contextlib.chdir(framework):
-            parts, committed = kit.participants(), commit(language_model())
+            parts = kit.participants()
+            committed = commit(language_model())
             counts = [(part["steps"], part["tokens"]) for part in parts]
             last = (4, 16) if framework in ("accelerate", "fabric") else (2, 8)
             assert counts == [(4, 16), (4, 16), last], framework

@@ -14,7 +14,9 @@ def wrapped(library, folder):
     os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0", OMP_NUM_THREADS="1")
     training = Training("plain")
-    training.share, training.shares, training.group = int(rank), 2, dist.group.WORLD
+    training.share = int(rank)
+    training.shares = 2
+    training.group = dist.group.WORLD
     if library == "accelerate":
         from accelerate import Accelerator
 

@@ -22,7 +22,10 @@ class Node:
     """Notes each step's batch and rate. Alone, its rate would fall from 20 to 1 thousandths."""
 
     def __init__(self, total, name="a", dies_at=None):
-        self.batches, self.rates, self.events, self.dies_at = [], [], [], dies_at
+        self.batches = []
+        self.rates = []
+        self.events = []
+        self.dies_at = dies_at
         algorithm = gm.DiLoCo(2, 1, overlap_steps=0, flush_on_close=True, total_samples=total)
         self.options = {"algorithm": algorithm, "learner_id": name, "count": "samples"}
         self.options["callbacks"] = [self.events.append]
@@ -57,7 +60,8 @@ def lightning(node, interval="step", length=STEPS, workers=0, data=64, size=2, *
 
     L.seed_everything(0)
     callback = test_lightning.GradientMailCallback(RUN, submodule="model", **node.options)
-    module, loader = Scheduled(), DataLoader(rows(data), size, True, num_workers=workers)
+    module = Scheduled()
+    loader = DataLoader(rows(data), size, True, num_workers=workers)
     node.watch(module.model, module.optimizers)
     arguments |= {"max_steps": STEPS, "max_epochs": -1}
     test_lightning.fitted(callback, module=module, data=loader, **arguments)
@@ -94,7 +98,8 @@ def test_the_schedule_waits_for_a_run_that_is_longer_than_the_trainer(script):
 
 @both
 def test_without_a_length_a_second_start_is_warned_of_both(script, caplog):
-    first, second = script(Node(None)), script(Node(None, "b"))
+    first = script(Node(None))
+    second = script(Node(None, "b"))
     assert (first.batches, first.rates) == (second.batches, list(range(20, 0, -1)))
     assert [one.other for one in kit.of_kind(second.events, gm.events.SameBatches)] == ["a"]
     assert caplog.text.count("starts anew") == 1
@@ -219,7 +224,8 @@ def test_reloaded_loaders_keep_an_order_of_the_node_in_every_epoch():
 
     orders = set()
     for name in "ab":
-        node, module = Node(1000, name), Reloading()
+        node = Node(1000, name)
+        module = Reloading()
         node.watch(module.model, module.optimizers)
         callback = test_lightning.GradientMailCallback(RUN, **node.options)
         reloading = {"max_epochs": 3, "reload_dataloaders_every_n_epochs": 1}
@@ -234,7 +240,8 @@ def test_a_late_node_unfreezes_by_the_progress_of_the_run():
 
     with pytest.raises(ZeroDivisionError):
         lightning(Node(24, dies_at=6))
-    node, module = Node(24, "b"), Module()
+    node = Node(24, "b")
+    module = Module()
     node.watch(module.model, module.optimizers)
     module.configure_optimizers = lambda: torch.optim.SGD(module.parameters(), lr=0.0)
     callback = test_lightning.GradientMailCallback(RUN, submodule="model", **node.options)
@@ -246,7 +253,8 @@ def test_a_late_node_unfreezes_by_the_progress_of_the_run():
 def test_the_progress_of_the_run_can_be_read_in_any_hook():
     with pytest.raises(ZeroDivisionError):
         lightning(Node(24, dies_at=6))
-    node, seen = Node(24, "b"), []
+    node = Node(24, "b")
+    seen = []
     callback = test_lightning.GradientMailCallback(RUN, submodule="model", **node.options)
     hooks = "on_fit_start", "on_train_epoch_start", "on_train_end"
     note = dict.fromkeys(hooks, lambda *_: seen.append(callback.progress))

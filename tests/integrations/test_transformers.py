@@ -258,7 +258,8 @@ def test_a_rerun_cell_ends_the_session_of_the_interrupted_trainer():
 
 def test_a_short_training_with_default_options_is_not_dropped():
     trained(GradientMailCallback(RUN, poll_interval=0.01), max_steps=2)
-    before, after = weights(language_model()), commit(language_model())
+    before = weights(language_model())
+    after = commit(language_model())
     assert not any(torch.equal(before[name], after[name]) for name in before)
 
 

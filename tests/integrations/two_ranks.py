@@ -95,7 +95,8 @@ def following_the_run():
     """In one epoch, the ranks have the same rates and share no row. The next start has others."""
     two = {"devices": 2, "strategy": "ddp"}
     for script, arguments in ((same.transformers, {}), (same.lightning, two)):
-        nodes, ranks = [], [None, None]
+        nodes = []
+        ranks = [None, None]
         for start in "ab":
             (folder := Path(f"following-{script.__name__}-{start}")).mkdir(exist_ok=True)
             with contextlib.chdir(folder):

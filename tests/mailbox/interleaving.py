@@ -72,7 +72,8 @@ class Scheduler:
 
     def _start(self, thread: threading.Thread) -> None:
         """Start a thread whose semaphore exists before its body looks for it."""
-        turns, ready = self._turns, threading.Event()
+        turns = self._turns
+        ready = threading.Event()
         run = thread.run
 
         def registered() -> None:

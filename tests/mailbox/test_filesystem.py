@@ -74,7 +74,8 @@ def test_keys_that_a_folder_cannot_hold(box):
 
 
 def test_links_pipes_and_odd_names_are_no_objects(tmp_path):
-    outside, root = tmp_path / "outside", tmp_path / "root"
+    outside = tmp_path / "outside"
+    root = tmp_path / "root"
     box = FilesystemMailbox(root)
     put(FilesystemMailbox(outside), "secret")
     (root / ".DS_Store").touch()
@@ -177,7 +178,8 @@ def test_nothing_blocks_the_event_loop(box, monkeypatch):
 
 def test_a_listing_reads_only_folders_that_matter(box, tmp_path, monkeypatch):
     assert all(put(box, f"snapshots/{number:03d}/a.json") for number in range(12))
-    scanned, real = [], os.scandir
+    scanned = []
+    real = os.scandir
     monkeypatch.setattr(os, "scandir", lambda path: scanned.append(Path(path).name) or real(path))
     assert len(keys(box, "snapshots/00", after="snapshots/007/a.json")) == 2
     assert scanned == ["snapshots", "007", "008", "009"]

@@ -141,8 +141,12 @@ def test_a_user_may_remove_the_temporary_files(box, root, monkeypatch):
 
 
 def test_opening_removes_what_dead_writers_left_and_nothing_else(box, root):
-    host, dead, old = staging._host(), 2**22 + 1, time.time() - staging.OLD_SECONDS - 60
-    here, there, turn = f"{host}-{dead}-{'a' * 16}", f"other-{dead}-{'b' * 16}", f"turn-{'1' * 64}"
+    host = staging._host()
+    dead = 2**22 + 1
+    old = time.time() - staging.OLD_SECONDS - 60
+    here = f"{host}-{dead}-{'a' * 16}"
+    there = f"other-{dead}-{'b' * 16}"
+    turn = f"turn-{'1' * 64}"
     is_kept_by_name = {
         here: (False, False),  # when it is new, and when it is old
         f"{here}.d/{here}": (False, False),

@@ -105,7 +105,8 @@ def kill_writers(root: Path, processes: Processes, links: str, seed: int, kills:
             writer = processes.start("write", root, links, first)
             assert writer.stdout is not None
             assert writer.stdout.readline() == "ready\n"
-            end, newest = time.monotonic() + random.uniform(0.0, 0.15), ""
+            end = time.monotonic() + random.uniform(0.0, 0.15)
+            newest = ""
             # The first lives until one object is whole, or on a slow disk none would ever be.
             while time.monotonic() < end or not (kill or newest):
                 for newest in (await reader.list("large/", after=checked))[-1:]:

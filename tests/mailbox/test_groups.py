@@ -13,7 +13,10 @@ from tests.mailbox.folders import get, keys, put, refuse
 
 from gradientmail import FilesystemMailbox
 
-OWNER, OTHER, EVERYBODY, TEAM = 4001, 4002, 100, 5000
+OWNER = 4001
+OTHER = 4002
+EVERYBODY = 100
+TEAM = 5000
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 
 

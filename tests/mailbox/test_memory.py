@@ -20,7 +20,8 @@ class TestMemoryMailbox(MailboxContract):
 
 def test_objects_are_read_only_and_copied() -> None:
     async def main() -> None:
-        mailbox, data = MemoryMailbox(), bytearray(b"data")
+        mailbox = MemoryMailbox()
+        data = bytearray(b"data")
         await mailbox.put_if_absent("key", data)
         data.extend(b" and more")  # no view of it is left
         found = await mailbox.get("key")

@@ -129,7 +129,8 @@ def test_a_mount_with_fixed_modes_works(tmp_path, monkeypatch):
 
 
 def test_a_writer_without_hard_links_is_safe_against_one_that_has_them(box, tmp_path, monkeypatch):
-    renaming, won = without_links(tmp_path, monkeypatch), []
+    renaming = without_links(tmp_path, monkeypatch)
+    won = []
 
     def rename(source, target, real=os.rename):
         if target.endswith("/key") and not won:  # after the check that there is no such object
@@ -144,7 +145,8 @@ def test_a_writer_without_hard_links_is_safe_against_one_that_has_them(box, tmp_
 @pytest.mark.parametrize(("name", "winner"), [("dead", b"theirs"), ("._companion", b"mine")])
 @pytest.mark.parametrize("code", [errno.ENOTEMPTY, errno.EPERM])
 def test_a_turn_that_nobody_ends_is_no_hindrance(tmp_path, monkeypatch, name, winner, code):
-    box, turn = without_links(tmp_path, monkeypatch), turn_of(tmp_path, "key")
+    box = without_links(tmp_path, monkeypatch)
+    turn = turn_of(tmp_path, "key")
     turn.mkdir()
     (turn / name).write_bytes(b"theirs")
 

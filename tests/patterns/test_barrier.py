@@ -141,7 +141,8 @@ def test_timeouts_may_be_long(timeout: float | None) -> None:
 @pytest.mark.parametrize("operation", ["put_if_absent", "list"])
 def test_a_failure_for_now_is_repeated(strike: Any, operation: Any) -> None:
     async def main() -> bool:
-        inner, clock = gm.MemoryMailbox(), VirtualClock()
+        inner = gm.MemoryMailbox()
+        clock = VirtualClock()
         faulty = FaultyMailbox(inner, fail_nth(1, strike, operation))
         box = RetryingMailbox(faulty, clock=clock, random=Random(1))
         done = await Meeting(box, clock, "x", "a", 1, 1.0).complete(60.0)
@@ -214,7 +215,8 @@ def test_many_nodes_over_bad_links_under_virtual_time(seed: int) -> None:
     """Nobody passes before enough have come, all pass in the end, each counted once."""
     print("seed", seed)
     random = Random(seed)
-    parties, nodes = 12, 20
+    parties = 12
+    nodes = 20
     store = SimulatedStore(seed=seed)
     arrived: list[tuple[str, float]] = []
 
@@ -247,7 +249,8 @@ def test_many_nodes_over_bad_links_under_virtual_time(seed: int) -> None:
 
 def test_a_timeout_is_on_the_clock_and_the_last_look_is_at_its_end() -> None:
     async def main() -> tuple[bool, bool, float]:
-        box, clock = gm.MemoryMailbox(), VirtualClock()
+        box = gm.MemoryMailbox()
+        clock = VirtualClock()
         first = await Meeting(box, clock, "x", "a", 2, 7.0).complete(10.0)
         ended = clock.now()
 
@@ -332,7 +335,8 @@ def test_processes_over_a_folder_one_killed_and_started_again(tmp_path: Path) ->
 
 
 def test_a_mount_that_hangs_at_the_first_look_does_not_outlast_the_timeout(tmp_path, monkeypatch):
-    waiting, answers = barrier(gm.FilesystemMailbox(tmp_path), "a"), threading.Event()
+    waiting = barrier(gm.FilesystemMailbox(tmp_path), "a")
+    answers = threading.Event()
     monkeypatch.setattr(gm.FilesystemMailbox, "was_deleted", lambda _: not answers.wait(30))
     try:
         with pytest.raises(TimeoutError, match="0 of 1 learners"):
@@ -368,7 +372,9 @@ def test_a_node_whose_arrival_was_deleted_arrives_again():
 )
 def test_a_barrier_polls_as_often_as_its_session(monkeypatch, of_session, given, used):
     """Otherwise the nodes pass it further apart than the first round waits for them."""
-    box, intervals, complete = gm.MemoryMailbox(), [], Meeting.complete
+    box = gm.MemoryMailbox()
+    intervals = []
+    complete = Meeting.complete
 
     def noted(meeting, seconds):
         intervals.append(meeting.poll_interval)

@@ -150,8 +150,10 @@ def test_a_fork_has_finished_the_units_of_its_state(tmp_path):
 
 
 def test_a_unit_whose_steps_the_commits_have_dropped_is_given_out_again():
-    box, run = gm.MemoryMailbox(), gm.DiLoCo(10, 1, overlap_steps=0, quorum_size=1)
-    model, options = {key: np.zeros(4, "f4") for key in "xy"}, {"algorithm": run, "carry": 0}
+    box = gm.MemoryMailbox()
+    run = gm.DiLoCo(10, 1, overlap_steps=0, quorum_size=1)
+    model = {key: np.zeros(4, "f4") for key in "xy"}
+    options = {"algorithm": run, "carry": 0}
     with (
         gm.Session(model, box, learner_id="slow", **options) as slow,
         queue_of(box, "slow") as units,

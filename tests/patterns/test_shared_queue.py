@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 from tests.patterns.waiting import keys, no_threads_left, started, threads, until
@@ -50,7 +50,8 @@ def holder(box: gm.Mailbox, unit: str) -> str:
 
 
 def test_one_node_gets_all_in_the_order_of_the_mapping() -> None:
-    box, loaded_on = gm.MemoryMailbox(), set[str]()
+    box = gm.MemoryMailbox()
+    loaded_on = set[str]()
 
     def load(path: str) -> str:
         loaded_on.add(threading.current_thread().name)
@@ -108,7 +109,8 @@ def test_one_winner_of_each_unit_over_bad_links_under_virtual_time(seed: int) ->
 @pytest.mark.parametrize("taken", [False, True])
 def test_a_lost_answer_loses_no_unit(strike: Any, operation: Any, taken: bool) -> None:
     async def main() -> bool:
-        inner, clock = gm.MemoryMailbox(), VirtualClock()
+        inner = gm.MemoryMailbox()
+        clock = VirtualClock()
         if taken:
             await inner.put_if_absent("units/u", b"other")
         faulty = FaultyMailbox(inner, fail_nth(1, strike, operation))
@@ -150,7 +152,9 @@ def test_a_restarted_node_gets_its_own_units_again_and_no_others() -> None:
 
 @pytest.mark.parametrize("prefetch", [1, 3])
 def test_so_many_units_are_claimed_ahead_and_no_more(prefetch: int) -> None:
-    box, loading, most = gm.MemoryMailbox(), 0, 0
+    box = gm.MemoryMailbox()
+    loading = 0
+    most = 0
 
     def load(value: int) -> int:
         nonlocal loading, most
@@ -247,7 +251,8 @@ class Boom(Exception):
 
 @pytest.mark.parametrize("error", [None, Boom()])
 def test_leaving_in_the_middle_ends_the_threads(error: Exception | None) -> None:
-    box, raised = gm.MemoryMailbox(), None
+    box = gm.MemoryMailbox()
+    raised = None
     queue = sharing(box, count=1000, prefetch=2)
     try:
         with queue as items:
@@ -288,7 +293,8 @@ def test_a_store_that_does_not_answer_holds_nobody_up(operation: str) -> None:
 
 
 def test_a_loader_under_way_is_waited_for_and_its_item_dropped() -> None:
-    go, loading = threading.Event(), threading.Event()
+    go = threading.Event()
+    loading = threading.Event()
 
     def load(value: int) -> int:
         loading.set()
@@ -455,7 +461,8 @@ def test_a_unit_is_one_however_two_systems_spell_it(claimed_by: str) -> None:
     one, two = (unicodedata.normalize(form, "größe") for form in ("NFC", "NFD"))
 
     async def main() -> None:
-        box, clock = gm.MemoryMailbox(), VirtualClock()
+        box = gm.MemoryMailbox()
+        clock = VirtualClock()
         if claimed_by == "this version":
             assert await claim_unit(box, clock, one, "a")
         else:
@@ -485,7 +492,9 @@ def test_an_id_that_is_too_long_for_a_folder_is_refused(unit: str, tmp_path: Pat
 
 def test_a_late_node_skips_taken_units_with_parallel_reads() -> None:
     class Counting(WrappedMailbox):
-        calls, running, in_turn = Counter[str](), 0, 0
+        calls: ClassVar[Counter[str]] = Counter()
+        running = 0
+        in_turn = 0
 
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
             self.calls[call.operation] += 1
@@ -495,7 +504,8 @@ def test_a_late_node_skips_taken_units_with_parallel_reads() -> None:
             self.running -= 1
             return await act()
 
-    box, units = gm.MemoryMailbox(), {f"u{number}": number for number in range(1000)}
+    box = gm.MemoryMailbox()
+    units = {f"u{number}": number for number in range(1000)}
 
     async def claim() -> None:
         for number in {*range(998)} - {700}:

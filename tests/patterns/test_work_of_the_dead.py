@@ -62,7 +62,8 @@ def test_a_node_waits_for_a_live_holder_and_gets_what_that_gives_up():
 
 @pytest.mark.parametrize("flushes", [True, False])
 def test_a_node_publishes_its_steps_before_it_waits(flushes):
-    box, options = gm.MemoryMailbox(), gm.DiLoCo(300, 3, flush_on_close=flushes)
+    box = gm.MemoryMailbox()
+    options = gm.DiLoCo(300, 3, flush_on_close=flushes)
 
     def session_of(name):
         model = {key: np.zeros(4, "f4") for key in "xyz"}
@@ -109,7 +110,8 @@ def test_the_units_of_a_node_without_a_session_stay_its_own():
 
 
 def test_a_node_that_the_quorum_needs_does_not_wait():
-    box, options = gm.MemoryMailbox(), {"algorithm": gm.DiLoCo(2, 1, quorum_size=2)}
+    box = gm.MemoryMailbox()
+    options = {"algorithm": gm.DiLoCo(2, 1, quorum_size=2)}
     with node(box, "a", **options) as units:
         assert next(units) == 0
         until(lambda: "units/u1" in keys(box))

@@ -98,7 +98,8 @@ def flags_of(parser: argparse.ArgumentParser) -> Iterator[tuple[str, dict[str, A
 
 def lacking(before: dict[str, list[str]], now: dict[str, list[str]]) -> str | None:
     """Why a program written against ``before`` might fail with ``now``; None if it would not."""
-    in_order, by_name = before.get("in order", []), before.get("by name", [])
+    in_order = before.get("in order", [])
+    by_name = before.get("by name", [])
     if now.get("in order", [])[: len(in_order)] != in_order:
         return "its arguments have another order or default"
     rest = [*now.get("in order", [])[len(in_order) :], *now.get("by name", [])]

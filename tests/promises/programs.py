@@ -191,7 +191,8 @@ def as_node(program: Program, work: Callable[..., Any], *arguments: Any) -> Any:
 
 def take_units(folder: Path, name: str, most: int | None = None) -> list[str]:
     """The units of a queue of six that a node gets. If it stops early, the last is unfinished."""
-    program, units = PROGRAMS["plain"], {unit: unit for unit in "abcdef"}
+    program = PROGRAMS["plain"]
+    units = {unit: unit for unit in "abcdef"}
     with (
         gm.Session(program.model(), folder, algorithm=program.algorithm, learner_id=name),
         shared_queue(units, mailbox=folder, learner_id=name, load=str, prefetch=1) as queue,

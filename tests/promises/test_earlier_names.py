@@ -7,7 +7,8 @@ from gradientmail.exchange.layout import BARRIERS, UNITS
 from gradientmail.patterns.barrier import Barrier
 from gradientmail.patterns.shared_queue import shared_queue
 
-NFC, NFD = "caf\u00e9", "cafe\u0301"
+NFC = "caf\u00e9"
+NFD = "cafe\u0301"
 
 
 def taken(box, unit, learner):

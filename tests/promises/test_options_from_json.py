@@ -12,7 +12,8 @@ from gradientmail.exchange import layout
 
 @pytest.mark.parametrize("tensors", [1, 4, 8])
 def test_they_join_with_any_number_of_tensors(tensors):
-    box, model = gm.MemoryMailbox(), {f"w{n}": np.ones(2, "f") for n in range(tensors)}
+    box = gm.MemoryMailbox()
+    model = {f"w{n}": np.ones(2, "f") for n in range(tensors)}
     gm.Session(model, box, algorithm=gm.DiLoCo(100, tensors, momentum_warmup=0)).close()
     model["w0"][:] = 5
     gm.Session(model, box, algorithm=gm.DiLoCo.from_json(gm.DiLoCo(100, 8).to_json())).close()
@@ -28,7 +29,8 @@ def test_a_programs_own_settings_are_ignored():
 
 
 def test_a_manifest_with_few_options_may_have_no_unknown_one(tmp_path):
-    model, path = {"w": np.ones(2, "f")}, tmp_path / layout.MANIFEST
+    model = {"w": np.ones(2, "f")}
+    path = tmp_path / layout.MANIFEST
     gm.Session(model, tmp_path).close()
     row = {"sync_every": 9, "fragments": 1, "added_later": 1}
     path.write_text(json.dumps(json.loads(path.read_text()) | {"algorithm": row}))

@@ -43,6 +43,7 @@ def test_a_cursor_goes_on_without_skipping(release, name, tmp_path):
     if name == "mixture":
         assert set(range(300)) <= set(rows)
     else:  # the second pass ends in the order in which it began, and the third has a new one
-        second, third = rows[240:480], rows[480:]
+        second = rows[240:480]
+        third = rows[480:]
         assert sorted(second) == sorted(third) == list(range(240))
         assert second != third

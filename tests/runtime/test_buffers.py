@@ -79,7 +79,8 @@ def test_memory_is_used_again_when_the_last_view_is_gone(make: Callable[[], Buff
 
 def test_memory_is_used_again_for_a_payload_whose_header_is_a_little_longer() -> None:
     pool = BufferPool()
-    view, behind = pool.take(GRAIN * 7 // 2 - 8), pool.take(BIG)
+    view = pool.take(GRAIN * 7 // 2 - 8)
+    behind = pool.take(BIG)
     where = address(view)
     del view
     longer = pool.take(GRAIN * 7 // 2 + 8)
@@ -91,7 +92,8 @@ def test_memory_is_used_again_for_a_payload_whose_header_is_a_little_longer() ->
 @pytest.mark.parametrize("seed", range(5))
 def test_buffers_in_use_never_overlap(make: Callable[[], BufferPool], seed: int) -> None:
     print(f"seed {seed}")
-    random, pool = Random(seed), make()
+    random = Random(seed)
+    pool = make()
     held: dict[int, tuple[memoryview, bytes]] = {}
     for number in range(300):
         if held and random.random() < 0.45:
@@ -101,7 +103,8 @@ def test_buffers_in_use_never_overlap(make: Callable[[], BufferPool], seed: int)
             del view
             continue
         nbytes = random.choice([random.randrange(8, BIG * 4), BIG, PAGE * 40])
-        view, fill = pool.take(nbytes), number.to_bytes(8, "little")
+        view = pool.take(nbytes)
+        fill = number.to_bytes(8, "little")
         view[:8] = fill
         view[-8:] = fill
         held[number] = (view, fill)
@@ -131,8 +134,10 @@ def test_buffers_in_a_cycle_that_the_collector_breaks_do_no_harm(
             view[0] = 1
             del view
         gc.collect()
-        first, second = pool.take(BIG), pool.take(BIG)
-        first[:], second[:] = b"\1" * BIG, b"\2" * BIG
+        first = pool.take(BIG)
+        second = pool.take(BIG)
+        first[:] = b"\1" * BIG
+        second[:] = b"\2" * BIG
         assert bytes(first) == b"\1" * BIG
     finally:
         gc.enable()
@@ -312,7 +317,8 @@ def test_memory_that_nobody_needs_for_long_is_given_back() -> None:
 def test_never_has_the_pool_more_memory_than_was_lent_at_a_time(seed: int) -> None:
     """However gaps lie between what is in use: what splits is no reason to grow."""
     print(f"seed {seed}")
-    random, pool = Random(seed), BufferPool()
+    random = Random(seed)
+    pool = BufferPool()
     held: list[memoryview] = []
     most = 0
     for _ in range(400):
@@ -330,7 +336,8 @@ def test_never_has_the_pool_more_memory_than_was_lent_at_a_time(seed: int) -> No
 def test_what_counts_as_warm_has_pages_and_nothing_else(seed: int) -> None:
     """As the system sees it: what was given back is zero, all other idle memory as it was left."""
     print(f"seed {seed}")
-    random, pool = Random(seed), BufferPool()
+    random = Random(seed)
+    pool = BufferPool()
     held: list[memoryview] = []
     for _ in range(200):
         if held and random.random() < 0.48:
@@ -363,7 +370,8 @@ def test_memory_that_is_warm_goes_before_a_smaller_gap_that_is_not() -> None:
 def test_a_small_buffer_leaves_the_large_gap_whole():
     pool = BufferPool()
     views = [pool.take(count * BIG) for count in (20, 1, 10, 1)]
-    large, small = address(views[0]), address(views[2])
+    large = address(views[0])
+    small = address(views[2])
     del views[::2]
     views += [pool.take(10 * BIG), pool.take(20 * BIG)]
     assert [address(view) for view in views[2:]] == [small, large]

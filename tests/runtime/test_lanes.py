@@ -17,7 +17,8 @@ def own_threads(name: str) -> list[threading.Thread]:
 def test_threads_without_a_call_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody closes a mailbox, and an evaluation may make one for each look."""
     monkeypatch.setattr(lanes, "IDLE_SECONDS", 0.05)
-    pool, gate = Lanes(8, "ending"), threading.Barrier(8)
+    pool = Lanes(8, "ending")
+    gate = threading.Barrier(8)
     calls = [pool.submit(gate.wait, 60, bulk=number % 3 > 0) for number in range(7)]
     assert len(own_threads("ending")) >= 7
     assert sorted([gate.wait(60), *(call.result(60) for call in calls)]) == [*range(8)]

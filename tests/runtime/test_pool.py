@@ -26,7 +26,8 @@ def pool():
 
 
 def test_nested_work_uses_all_threads_and_no_more(pool):
-    together, names = threading.Barrier(3, timeout=60), set()
+    together = threading.Barrier(3, timeout=60)
+    names = set()
 
     def part(number):
         names.add(threading.current_thread().name)
@@ -40,7 +41,9 @@ def test_nested_work_uses_all_threads_and_no_more(pool):
 
 @pytest.mark.parametrize("on_the_caller", [True, False])
 def test_an_error_ends_the_work_and_keeps_nothing_alive(pool, on_the_caller):
-    together, caller, ended = threading.Barrier(3, timeout=60), threading.get_ident(), []
+    together = threading.Barrier(3, timeout=60)
+    caller = threading.get_ident()
+    ended = []
 
     def part(item):
         together.wait()
@@ -64,7 +67,8 @@ def test_an_error_ends_the_work_and_keeps_nothing_alive(pool, on_the_caller):
 
 
 def test_the_largest_tensors_begin_first():
-    counts, begun = {"a": 1, "b": SMALL, "c": 2 * SMALL, "d": 2}, []
+    counts = {"a": 1, "b": SMALL, "c": 2 * SMALL, "d": 2}
+    begun = []
     specs = [TensorSpec(name, "F32", (count,)) for name, count in counts.items()]
     found = each_tensor(lambda spec: begun.append(spec.name) or spec.count, specs)
     assert (list(found.items()), begun) == (list(counts.items()), list("cbad"))
@@ -102,7 +106,8 @@ def test_commits_have_the_same_bytes_on_any_number_of_threads(dtype):
 
 def test_a_pytorch_model_is_computed_by_numpy_if_that_is_installed(monkeypatch):
     def steps_of_pytorch():
-        calls, model = [], torch.nn.Linear(2, 2).bfloat16()
+        calls = []
+        model = torch.nn.Linear(2, 2).bfloat16()
         with monkeypatch.context() as patch:
             step = TorchBackend.nesterov
             patch.setattr(

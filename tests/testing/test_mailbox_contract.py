@@ -102,7 +102,8 @@ class ListsLate(MemoryMailbox):
         self._seen: Sequence[str] = ()
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
-        seen, self._seen = self._seen, await super().list("")
+        seen = self._seen
+        self._seen = await super().list("")
         return [key for key in seen if key.startswith(prefix) and key > after]
 
 

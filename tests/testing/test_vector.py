@@ -108,7 +108,8 @@ def test_buffers_are_left_local_or_averaged() -> None:
     model = Vector(
         {"w": [1.0, 2.0], "mean": [3.0], "n": [1 / 3]}, dtypes={"n": "BF16"}, buffers=("mean",)
     )
-    local, averaged = VectorBackend().bind(model), VectorBackend().bind_with_buffers(model)
+    local = VectorBackend().bind(model)
+    averaged = VectorBackend().bind_with_buffers(model)
     assert [(one.name, one.dtype) for one in local.schema] == [("n", "BF16"), ("w", "F32")]
     assert (local.averaged, local.local_buffers) == (frozenset(), ("mean",))
     assert [one.name for one in averaged.schema] == ["mean", "n", "w"]

@@ -66,7 +66,8 @@ def test_timers_of_many_tasks_interleave_in_order() -> None:
 
 def test_timers_of_one_moment_ring_in_the_order_in_which_they_were_set() -> None:
     async def main() -> list[int]:
-        loop, log = asyncio.get_running_loop(), list[int]()
+        loop = asyncio.get_running_loop()
+        log = list[int]()
         for number in range(100):
             loop.call_at(7.0, log.append, number)
         loop.call_at(7.0, log.append, 100).cancel()
@@ -254,7 +255,8 @@ def test_sockets_are_refused() -> None:
 
 def test_clocks_run_at_their_own_rates() -> None:
     async def main() -> None:
-        fast, slow = VirtualClock(2.0), VirtualClock(0.5)
+        fast = VirtualClock(2.0)
+        slow = VirtualClock(0.5)
         await asyncio.sleep(10)
         assert (fast.now(), slow.now()) == (20.0, 5.0)
         await fast.sleep(4)

@@ -29,8 +29,12 @@ class Store(FrozenMailbox):
     """A run of 60 rounds. ``on_get(key)`` may raise, or change the objects."""
 
     def __init__(self, on_get=lambda key: None, older=40):
-        self.objects, self.on_get = long_run(older), on_get
-        self.read, self.unlisted, self.running, self.most_running = [], set(), 0, 0
+        self.objects = long_run(older)
+        self.on_get = on_get
+        self.read = []
+        self.unlisted = set()
+        self.running = 0
+        self.most_running = 0
         super().__init__(self.objects)
 
     async def get(self, key):
@@ -72,7 +76,8 @@ def wrong(report):
 
 
 def test_old_records_are_read_together_or_left_out():
-    store, told = Store(older=300), []
+    store = Store(older=300)
+    told = []
     store.objects[layout.round_key(100)] = b"{"
     whole = asyncio.run(verify(store))
     assert (whole.rounds, wrong(whole)) == (320, [layout.round_key(100)])
@@ -84,7 +89,8 @@ def test_old_records_are_read_together_or_left_out():
 
 
 def test_progress_counts_the_payloads_too():
-    objects, told = recorded("f32-default", "**/*.*"), []
+    objects = recorded("f32-default", "**/*.*")
+    told = []
     report = asyncio.run(verify(objects, swept=False, on_payload=lambda *x: told.append(x)))
     assert told == [(read, report.payloads) for read in range(report.payloads)]
 

@@ -317,7 +317,8 @@ def forget_an_update(objects: Objects) -> None:
     for name, slot in update.slots.items():
         if name.endswith(".scale"):
             buffer[slot.start : slot.stop] = b"\x7f" * slot.nbytes
-    theta, zeros = objects[before["key"]], bytes(compress(update, buffer, memory))
+    theta = objects[before["key"]]
+    zeros = bytes(compress(update, buffer, memory))
     replace_payload(objects, last, "theta", theta)
     sha256 = hashlib.sha256(zeros).hexdigest()
     ref = record_of(objects, last)["update"]["payload"]

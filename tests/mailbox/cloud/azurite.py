@@ -12,7 +12,8 @@ from email.utils import formatdate
 import pytest
 from tests.mailbox.s3.servers import await_answer, die_with_parent, free_ports
 
-ACCOUNT, CONTAINER = "account", "tests"
+ACCOUNT = "account"
+CONTAINER = "tests"
 KEY = base64.b64encode(b"testing-secret").decode()
 
 
@@ -22,7 +23,8 @@ def running(folder):
     program = shutil.which("azurite-blob")
     if program is None or shutil.which("node") is None:
         pytest.skip("Azurite is not installed: it needs Node.js, and `npm install -g azurite`")
-    [port], log = free_ports(1), folder / "log.txt"
+    [port] = free_ports(1)
+    log = folder / "log.txt"
     options = ["--disableTelemetry", "--inMemoryPersistence", "--skipApiVersionCheck", "--silent"]
     with log.open("wb") as output:
         process = subprocess.Popen(

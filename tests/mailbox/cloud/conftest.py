@@ -63,7 +63,8 @@ def server(cloud, request):
 @pytest.fixture
 def url_at(cloud):
     """Gives the URL of one new prefix, by way of a server or a proxy."""
-    prefix, account = f"deep/run-{next(_prefixes)}", azurite.ACCOUNT
+    prefix = f"deep/run-{next(_prefixes)}"
+    account = azurite.ACCOUNT
     if cloud == "google":
         return lambda address: f"gs://tests/{prefix}?endpoint={address}"
     return lambda address: f"az://tests/{prefix}?account={account}&endpoint={address}/{account}"

@@ -9,7 +9,8 @@ from itertools import count
 from urllib.parse import parse_qsl, unquote, urlsplit
 from xml.sax.saxutils import escape
 
-BUCKET, TOKEN = "tests", "testing-token"
+BUCKET = "tests"
+TOKEN = "testing-token"
 PAGE = 50
 """Keys on a page of a listing."""
 
@@ -30,7 +31,8 @@ class Google(ThreadingHTTPServer):
         """Those that are valid."""
         self.token_seconds = 3600
         self.has_preconditions = True
-        self.lock, self._numbers = threading.Lock(), count(1)
+        self.lock = threading.Lock()
+        self._numbers = count(1)
 
     def __enter__(self):
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
@@ -58,7 +60,8 @@ class Google(ThreadingHTTPServer):
         if "uploads" in query or "uploadId" in query:
             return self._upload(method, name, query, body)
         if method == "PUT":
-            wanted, now = headers["x-goog-if-generation-match"], self.objects.get(name, (0,))[0]
+            wanted = headers["x-goog-if-generation-match"]
+            now = self.objects.get(name, (0,))[0]
             if self.has_preconditions and wanted not in (None, str(now)):
                 return _error(412, "PreconditionFailed")
             return 200, self._write(name, body), b""

@@ -56,7 +56,8 @@ def token_of(front, box, missing):
 
 @pytest.mark.parametrize(("scheme", "missing"), [("gs", NO_KEY), ("az", NO_BLOB)], ids=["gs", "az"])
 def test_the_machines_identity_is_used_and_renewed(front, scheme, missing):
-    box, tokens = mailbox(front, scheme), set()
+    box = mailbox(front, scheme)
+    tokens = set()
     while len(tokens) < 2:
         tokens.add(token_of(front, box, missing))
     assert all(token.startswith("machine-") for token in tokens)

@@ -42,7 +42,8 @@ def test_a_request_that_obstore_repeats_keeps_its_condition(google):
 
 @only_google
 def test_a_store_that_overwrites_gets_no_record(url, google):
-    google.has_preconditions, box = False, gm.open_mailbox(url)
+    google.has_preconditions = False
+    box = gm.open_mailbox(url)
     for _ in range(2):
         with pytest.raises(MailboxRefused, match="overwrites"):
             put(box, "record", b"x")
@@ -102,7 +103,8 @@ def test_a_silent_store_is_unavailable(url_at, proxy, monkeypatch):
 def test_an_unanswered_upload_ends_and_the_next_one_may_take_longer(url_at, proxy, monkeypatch):
     monkeypatch.setattr(bucket, "UPLOAD_SECONDS", (0.2, 600))
     monkeypatch.setattr(bucket, "UPLOAD_RETRIES", 0)
-    box, (key, data) = gm.open_mailbox(url_at(proxy.endpoint)), payload(2**17)
+    box = gm.open_mailbox(url_at(proxy.endpoint))
+    key, data = payload(2**17)
     assert put(box, "first", b"")
     proxy.decide = always(Fault("delay", seconds=600))
     with pytest.raises(MailboxUnavailable):
@@ -171,8 +173,10 @@ def test_a_damaged_payload_can_be_told(box):
 @only_google
 def test_a_cancelled_upload_leaves_nothing(url_at, proxy, google, large):
     box = gm.CloudMailbox(cloud_address(url_at(proxy.endpoint)), max_concurrency=1)
-    key, data = large[0], bytearray(large[1])
-    begun, changed = threading.Event(), threading.Event()
+    key = large[0]
+    data = bytearray(large[1])
+    begun = threading.Event()
+    changed = threading.Event()
 
     def decide(request):
         if "partNumber" in request.path:
@@ -196,7 +200,9 @@ def test_a_cancelled_upload_leaves_nothing(url_at, proxy, google, large):
 @only_google
 @pytest.mark.usefixtures("large")
 def test_uploads_share_one_limit_of_parts(box, proxy):
-    held, at_once, two_have_met = [], [], asyncio.Event()
+    held = []
+    at_once = []
+    two_have_met = asyncio.Event()
 
     async def hold():
         await two_have_met.wait()

@@ -62,7 +62,8 @@ def test_the_doctor_finds_it_fit_and_leaves_it_as_it_was(url, sized, capsys, mon
 
 
 def test_only_the_node_that_creates_a_run_warns_of_soft_delete(url, cloud):
-    events, model = [], {"w": np.zeros(250_000, "f4")}
+    events = []
+    model = {"w": np.zeros(250_000, "f4")}
     for _ in range(2):
         options = {"algorithm": gm.DiLoCo(2, 1), "learner_id": "a", "callbacks": [events.append]}
         gm.Session(model, url, **options).close()

@@ -20,7 +20,9 @@ from typing import Any
 
 import pytest
 
-KEY, SECRET, REGION = "testing", "testing-secret", "us-east-1"
+KEY = "testing"
+SECRET = "testing-secret"
+REGION = "us-east-1"
 PATIENCE_SECONDS = 100.0
 
 

@@ -82,7 +82,8 @@ def test_the_store_can_check_every_body(proxy, prefix, part_bytes, checksums):
     box = mailbox(proxy.endpoint, prefix, request_checksums=checksums)
     assert all(put(box, *payload(nbytes)) for nbytes in (10, 100_000, part_bytes + 1))
     for request in (one for one in seen if one.method == "PUT"):
-        sha256, sent = hashlib.sha256(request.body), " ".join(request.headers).lower()
+        sha256 = hashlib.sha256(request.body)
+        sent = " ".join(request.headers).lower()
         if checksums == "when_required":
             assert request.header("x-amz-content-sha256") == sha256.hexdigest()
             assert "checksum" not in sent
@@ -107,10 +108,8 @@ def test_a_pickled_mailbox_works(box):
 
 def test_a_mailbox_that_a_release_has_pickled_works(proxy, monkeypatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.endpoint)
-    seen, box = (
-        seen_by(proxy),
-        pickle.loads(Path(__file__).with_name("e221aca.pickle").read_bytes()),
-    )
+    seen = seen_by(proxy)
+    box = pickle.loads(Path(__file__).with_name("e221aca.pickle").read_bytes())
     assert (put(box, "a", b"1"), keys(box)) == (True, ["a"])
     assert seen[0].path.startswith("/tests/pickled/")
     assert seen[0].header("x-amz-request-payer") == "requester"

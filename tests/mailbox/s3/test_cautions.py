@@ -56,7 +56,8 @@ OTHER_UPLOADS = ["datasets/corpus.tar", "blobs/model.safetensors", f"cache/{PAYL
 @pytest.mark.parametrize("is_old", [True, False])
 def test_the_first_put_removes_only_old_leftovers_of_nodes(proxy, prefix, monkeypatch, is_old):
     monkeypatch.setattr(probe, "OLD", timedelta(days=-1 if is_old else 36_500))
-    s3, base = servers.client(proxy.upstream), f"{prefix}/"
+    s3 = servers.client(proxy.upstream)
+    base = f"{prefix}/"
     for key in OUR_UPLOADS + OTHER_UPLOADS:
         s3.create_multipart_upload(Bucket=BUCKET, Key=base + key)
     for key in ".tmp/create-once-0123456789abcdef", ".tmp/notes.txt":

@@ -192,7 +192,8 @@ def test_a_store_may_take_only_one_write_a_second_to_a_key(proxy, prefix, monkey
     def decide(request):
         if request.method != "PUT":
             return None
-        before, written[request.path] = written.get(request.path, -1.0), time.monotonic()
+        before = written.get(request.path, -1.0)
+        written[request.path] = time.monotonic()
         return Fault("answer", 429, "TooManyRequests") if time.monotonic() < before + 1 else None
 
     proxy.decide = decide

@@ -43,7 +43,8 @@ def listing(order, *, cuts=True):
 
 @pytest.mark.parametrize(("order", "cuts"), [("bytes", True), ("folders", True), ("bytes", False)])
 def test_no_store_can_lose_a_key(proxy, order, cuts):
-    proxy.decide, box = listing(ORDERS[order], cuts=cuts), mailbox(proxy.endpoint, "run")
+    proxy.decide = listing(ORDERS[order], cuts=cuts)
+    box = mailbox(proxy.endpoint, "run")
 
     async def main():
         for prefix in ("", "rounds/", "leases/", "leases/a"):
@@ -76,7 +77,8 @@ def test_a_directory_bucket_is_asked_only_for_whole_folders(proxy):
 
 
 def test_a_throttled_page_does_not_restart_the_listing(proxy):
-    busy, pages = first(3, Fault("answer", 503), "continuation-token=8"), listing(str.encode)
+    busy = first(3, Fault("answer", 503), "continuation-token=8")
+    pages = listing(str.encode)
     proxy.decide = lambda request: busy(request) or pages(request)
     assert len(keys(mailbox(proxy.endpoint, "run"))) == len(KEYS) - 1
     assert len(proxy.requests) == 3 + 3

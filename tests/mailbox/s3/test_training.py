@@ -46,7 +46,9 @@ class Trainer:
         self.goal = 10**9
         self.error: BaseException | None = None
         self.model = torch.nn.Linear(20, 10)
-        self.box, self.learner, self.joined = box, learner, joined
+        self.box = box
+        self.learner = learner
+        self.joined = joined
         self.thread = threading.Thread(target=self._run, daemon=True)
         self.seen = -1
 
@@ -207,7 +209,8 @@ def test_a_store_that_goes_away_stops_nothing(
 
             proxy.decide = note
             proxy.start()
-            back, seen = time.monotonic(), max(trainer.seen for trainer in trainers)
+            back = time.monotonic()
+            seen = max(trainer.seen for trainer in trainers)
             for trainer in trainers:
                 trainer.until(lambda t=trainer: t.seen > seen)  # type: ignore[misc]
                 print(f"{trainer.learner}: {time.monotonic() - back:.1f} s until its next round")

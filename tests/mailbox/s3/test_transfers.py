@@ -66,7 +66,8 @@ def test_an_upload_repeats_only_the_request_that_failed(box, proxy, large, fault
 
 
 def test_a_failed_upload_leaves_nothing(box, proxy, prefix, large):
-    lost, busy = always(Fault("drop before"), "partNumber=3"), first(2, BUSY, "DELETE")
+    lost = always(Fault("drop before"), "partNumber=3")
+    busy = first(2, BUSY, "DELETE")
     proxy.decide = lambda request: lost(request) or busy(request)
     with pytest.raises(MailboxUnavailable):
         put(box, *large)
@@ -132,7 +133,8 @@ def test_the_callers_buffer_is_let_go(box, large):
 
 
 def test_a_download_goes_on_where_it_broke(box, proxy, large, part_bytes):
-    (key, data), last = large, f"bytes={2 * part_bytes}-"
+    key, data = large
+    last = f"bytes={2 * part_bytes}-"
     put(box, key, data)
     proxy.decide = always(Fault("truncate"), last)
 
@@ -152,7 +154,8 @@ def test_a_download_goes_on_where_it_broke(box, proxy, large, part_bytes):
 @pytest.mark.parametrize("new", [b"\xff" * 3 * 2**20, b"short", None], ids=["same", "less", "none"])
 def test_an_object_that_changes_between_ranges_is_not_mixed(box, proxy, prefix, part_bytes, new):
     put(box, "odd", bytes(3 * part_bytes))
-    s3, place = servers.client(proxy.upstream), {"Bucket": BUCKET, "Key": f"{prefix}/odd"}
+    s3 = servers.client(proxy.upstream)
+    place = {"Bucket": BUCKET, "Key": f"{prefix}/odd"}
 
     def decide(request):
         if not request.header("range").startswith("bytes=0-"):
@@ -178,7 +181,8 @@ def test_a_store_may_ignore_ranges(box, proxy, part_bytes):
 
 
 def test_a_transfer_adapts_to_a_limit_on_connections(box, large, monkeypatch):
-    request, only_one = bucket.Bucket.call, threading.Lock()
+    request = bucket.Bucket.call
+    only_one = threading.Lock()
 
     def limited(*arguments, **parameters):
         if not only_one.acquire(blocking=False):
@@ -221,7 +225,9 @@ def test_parts_cover_the_object_within_the_limits_of_s3():
 @pytest.mark.parametrize("moment", range(4))
 def test_what_a_cancelled_caller_writes_is_in_no_whole_body(moment):
     """The caller is cancelled when the chunk number ``moment`` has been read, but not yet sent."""
-    abandoned, data, sent = threading.Event(), bytearray(3 * CHUNK_BYTES + 1), b""
+    abandoned = threading.Event()
+    data = bytearray(3 * CHUNK_BYTES + 1)
+    sent = b""
     body = Body(memoryview(data), abandoned)
     try:
         for number in range(4):
@@ -237,7 +243,8 @@ def test_what_a_cancelled_caller_writes_is_in_no_whole_body(moment):
 
 
 def test_a_put_that_is_cancelled_after_its_headers_stores_nothing(seaweedfs, prefix):
-    box, abandoned = mailbox(seaweedfs, prefix), threading.Event()
+    box = mailbox(seaweedfs, prefix)
+    abandoned = threading.Event()
     abandoned.set()
     with pytest.raises(MailboxUnavailable):
         box._connections().bucket.put(f"{prefix}/a", Body(memoryview(bytes(100_000)), abandoned))
