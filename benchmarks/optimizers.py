@@ -101,15 +101,22 @@ def measure(args: argparse.Namespace) -> dict[str, object]:
     """The losses and speedups of one optimizer at one rate, as means over the seeds."""
     runs = [argparse.Namespace(**vars(args), seed=seed) for seed in args.seeds]
     multiples = [2**power for power in range(max(args.nodes.bit_length(), 2))]
-    one = {times: fmean(alone(run, times * args.steps) for run in runs) for times in multiples}
+    alone_losses = {
+        times: fmean(alone(run, times * args.steps) for run in runs) for times in multiples
+    }
     parallel = fmean(alone(run, args.steps, args.nodes * BATCH) for run in runs)
     nodes = fmean(run_virtual(lambda run=run: together(run)) for run in runs)
     return {
         "optimizer": args.optimizer,
         "rate": args.rate,
-        "one machine, by its multiple of a node's steps": {k: round(v, 3) for k, v in one.items()},
-        "data parallel": {"loss": round(parallel, 3), "speedup": round(speedup(one, parallel), 1)},
-        "nodes": {"loss": round(nodes, 3), "speedup": round(speedup(one, nodes), 1)},
+        "one machine, by its multiple of a node's steps": {
+            k: round(v, 3) for k, v in alone_losses.items()
+        },
+        "data parallel": {
+            "loss": round(parallel, 3),
+            "speedup": round(speedup(alone_losses, parallel), 1),
+        },
+        "nodes": {"loss": round(nodes, 3), "speedup": round(speedup(alone_losses, nodes), 1)},
     }
 
 

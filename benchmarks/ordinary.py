@@ -85,13 +85,17 @@ def together(schedule: str, steps: int, factors: Sequence[float], options: gm.Di
 
     async def run() -> list[SimulatedNode]:
         store = SimulatedStore(seed=0)
-        return await asyncio.gather(*(life(store, *one) for one in enumerate(factors)))
+        return await asyncio.gather(*(life(store, *numbered) for numbered in enumerate(factors)))
 
     nodes = run_virtual(run, limit_seconds=10_000)
-    commits = [one for node in nodes for one in node.events if isinstance(one, RoundCommitted)]
-    scales = [part.scale for one in commits for part in one.contributions]
+    commits = [
+        event for node in nodes for event in node.events if isinstance(event, RoundCommitted)
+    ]
+    scales = [part.scale for commit in commits for part in commit.contributions]
     if set(factors) == {1} and min(scales) < 1:
-        shares = f"{sum(one < 1 for one in scales) / len(scales):.2%}, {min(scales):.2f} at least"
+        shares = (
+            f"{sum(scale < 1 for scale in scales) / len(scales):.2%}, {min(scales):.2f} at least"
+        )
         print(f"the guard has scaled healthy deltas: {shares}", file=sys.stderr)
     return held_out_loss(max(nodes, key=lambda node: node.learner.rounds_seen).training.model)
 

@@ -84,7 +84,7 @@ class Trainer:
         """The arrays of ``model`` are views of one vector, which makes the optimizer quick."""
         initial = new_model()
         self._vector = np.concatenate([values.ravel() for values in initial.values()])
-        pieces = np.split(self._vector, np.cumsum([one.size for one in initial.values()])[:-1])
+        pieces = np.split(self._vector, np.cumsum([array.size for array in initial.values()])[:-1])
         self.model = {
             name: piece.reshape(initial[name].shape)
             for name, piece in zip(initial, pieces, strict=True)

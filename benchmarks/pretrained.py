@@ -149,8 +149,8 @@ def main() -> None:
     for job in args.jobs:
         for rate in args.rates:
             result = measure(job, rate, args)
-            losses = "  ".join(f"{row} {one:.3f}" for row, one in result["losses"].items())
-            speedups = "  ".join(f"{row} {one:.2f}" for row, one in result["speedups"].items())
+            losses = "  ".join(f"{row} {value:.3f}" for row, value in result["losses"].items())
+            speedups = "  ".join(f"{row} {value:.2f}" for row, value in result["speedups"].items())
             line = f"{job} at {result['rate']:g}\n  loss: {losses}\n  speedup: {speedups}"
             print(json.dumps(result) if args.json else line, flush=True)
 

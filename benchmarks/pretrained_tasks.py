@@ -189,8 +189,10 @@ def dpo() -> Task:
     pairs = _disordered(tokens[: 150 + 160 * 2])
 
     def margins(model: nn.Module, rows: Tensor) -> Tensor:
-        both = pairs[rows].flatten(0, 1)
-        better, worse = _log_likelihoods(logits(model, both[:, :-1]), both).sum(1).view(-1, 2).T
+        answers = pairs[rows].flatten(0, 1)
+        better, worse = (
+            _log_likelihoods(logits(model, answers[:, :-1]), answers).sum(1).view(-1, 2).T
+        )
         return better - worse
 
     with torch.no_grad():

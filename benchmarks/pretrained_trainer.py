@@ -22,12 +22,18 @@ class Trainer:
 
     def __init__(self, task: Task, rows: Iterator[int]) -> None:
         """``model`` has the task's dtype. Steps compute in float32, for speed on a CPU."""
-        frozen = {id(one): one for one in task.model.parameters() if not one.requires_grad}
+        frozen = {
+            id(parameter): parameter
+            for parameter in task.model.parameters()
+            if not parameter.requires_grad
+        }
         self._wide = copy.deepcopy(task.model, frozen)
         self.model = self._wide
         if task.dtype != torch.float32:
             self.model = copy.deepcopy(task.model).to(task.dtype)
-        self._trained = [one for one in self._wide.parameters() if one.requires_grad]
+        self._trained = [
+            parameter for parameter in self._wide.parameters() if parameter.requires_grad
+        ]
         self.optimizer = task.optimizer(self._trained)
         self._task = task
         self._rows = rows

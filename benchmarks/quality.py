@@ -78,7 +78,7 @@ async def together(lockstep: Lockstep, options: gm.DiLoCo) -> torch.nn.Module:
     store = SimulatedStore(seed=0)
     nodes = list[SimulatedNode]()
     for index, model in enumerate(lockstep.models):
-        arrays = {name: one.detach().numpy() for name, one in model.named_parameters()}
+        arrays = {name: parameter.detach().numpy() for name, parameter in model.named_parameters()}
         training = Training(arrays, lambda _, step: lockstep.step(step), STEP_SECONDS, BATCH)
         link = store.view(Connection(latency_seconds=0.01))
         settings = Settings(f"node-{index}")
@@ -87,7 +87,9 @@ async def together(lockstep: Lockstep, options: gm.DiLoCo) -> torch.nn.Module:
     for _ in range(lockstep.steps):
         await asyncio.gather(*(node.train(1) for node in nodes))
     await asyncio.gather(*(node.close() for node in nodes))
-    return lockstep.models[max(range(len(nodes)), key=lambda at: nodes[at].learner.rounds_seen)]
+    return lockstep.models[
+        max(range(len(nodes)), key=lambda place: nodes[place].learner.rounds_seen)
+    ]
 
 
 def loss(nodes: int, batches: int, seed: int, options: gm.DiLoCo | None) -> float:

@@ -131,11 +131,11 @@ def measure(name: str, root: str, *, kills: bool) -> dict[str, object]:
     if kills:
         start_at(KILLED_AT)
         nodes[0].kill()
-    for one in nodes:
-        one.join()
+    for process in nodes:
+        process.join()
     gm.align(model := Net(), mailbox)
     loss = model(ROWS[:HELD_OUT])["loss"].item()
-    exits = [one.exitcode for one in nodes]
+    exits = [process.exitcode for process in nodes]
     return {"script": name, "loss": loss, "progress": progress(mailbox), "exits": exits}
 
 

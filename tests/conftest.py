@@ -124,7 +124,7 @@ def chaos_seed(request: pytest.FixtureRequest) -> int:
 @pytest.fixture
 def count(record_property: Callable[[str, object], None]) -> Callable[[str, int], None]:
     """``count("single faults", 6)`` adds to a sum that is printed when all tests have run."""
-    return lambda what, number: record_property(f"counted {what}", number)
+    return lambda label, number: record_property(f"counted {label}", number)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -138,5 +138,5 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             if name.startswith("counted ") and isinstance(value, int):
                 sums[name.removeprefix("counted ")] += value
     if sums:
-        text = ", ".join(f"{number} {what}" for what, number in sorted(sums.items()))
+        text = ", ".join(f"{number} {label}" for label, number in sorted(sums.items()))
         terminalreporter.write_line(f"held: {text}")

@@ -6,8 +6,8 @@ from pathlib import Path
 from gradientmail.exchange.evaluations import Evaluation
 
 
-def evaluations_in(folder, which="all"):
+def evaluations_in(folder, subfolder="all"):
     """Oldest first."""
-    paths = Path(folder, "evaluations", which).glob("*.json")
+    paths = Path(folder, "evaluations", subfolder).glob("*.json")
     rows = [row for path in paths for row in json.loads(path.read_bytes())["evaluations"]]
-    return sorted((Evaluation(**row) for row in rows), key=lambda one: one.at)
+    return sorted((Evaluation(**row) for row in rows), key=lambda evaluation: evaluation.at)

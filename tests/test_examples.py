@@ -128,7 +128,7 @@ def test_others_join_and_go_on_after_a_kill_and_ctrl_c_ends_all(tmp_path: Path) 
     endless = ["--steps", "1000000", "--mailbox", str(run), "--learners"]
 
     def committed_by(names: set[str], after: int = -1) -> list[int]:
-        return [number for number, who in participants(run, after) if who == names]
+        return [number for number, present in participants(run, after) if present == names]
 
     def learners(count: int) -> set[str] | None:
         names = {path.name for path in run.glob("leases/*")}

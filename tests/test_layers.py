@@ -153,7 +153,7 @@ def test_the_interpreter_is_left_alone() -> None:
     found = in_all_files(attributes(*hooks, *frames))
     found += in_all_files(lambda path: {"dis"}.intersection(imported_names(nodes_of(path))))
     allowed = ("testing/", "integrations/callers.py", "launch/startup/")
-    assert [one for one in found if not one.startswith(allowed)] == []
+    assert [use for use in found if not use.startswith(allowed)] == []
 
 
 def test_names_say_what_a_thing_is() -> None:

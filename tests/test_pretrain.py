@@ -24,18 +24,20 @@ def example(tmp_path, monkeypatch):
 
 @pytest.fixture
 def loaders(example, monkeypatch):
-    def of(*flags):
+    def loaders_for(*flags):
         monkeypatch.setattr("sys.argv", ["", "run", "--tiny", *flags])
         return example["loaders"](example["parse_options"]())
 
-    return of
+    return loaders_for
 
 
 def test_each_window_of_the_joined_files_is_trained_on_or_held_out(loaders):
     tokens = np.arange(40_000, dtype=np.uint16)
     for name, part in zip("abcde", np.split(tokens, [5, 5, 12, 20_001]), strict=True):
         part.tofile(name)
-    training, held_out = (torch.cat([*one]).tolist() for one in loaders("--token-files", *"abcde"))
+    training, held_out = (
+        torch.cat([*loader]).tolist() for loader in loaders("--token-files", *"abcde")
+    )
     assert sorted(training + held_out) == torch.arange(40_000).unfold(0, 33, 32).tolist()
     assert len(held_out) == 256
     assert {window[0] // 4000 for window in held_out} == set(range(10))

@@ -33,7 +33,9 @@ def test_few_rows_hold_all_combinations(strength, most):
     kept = [rows[index] for index in covering(rows, strength)]
     assert len(kept) <= most
     for columns in combinations(range(4), min(strength, 4)):
-        found, wanted = ({tuple(row[c] for c in columns) for row in some} for some in (kept, rows))
+        found, wanted = (
+            {tuple(row[c] for c in columns) for row in table} for table in (kept, rows)
+        )
         assert found == wanted
 
 

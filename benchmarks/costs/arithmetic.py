@@ -28,7 +28,7 @@ def main() -> None:
     args = parser.parse_args()
     backend = getattr(backends, f"{args.backend.title()}Backend")()
     drawn = np.random.default_rng(0).standard_normal((5, COUNT), np.float32) / COUNT
-    x, y, m, out, _ = (backend.array(one.data.cast("B"), "F32", SHAPE) for one in drawn)
+    x, y, m, out, _ = (backend.array(values.data.cast("B"), "F32", SHAPE) for values in drawn)
     data = backend.array(memoryview(bytearray(COUNT // 2)), "F4", (COUNT,))
     scale = backend.array(memoryview(bytearray(COUNT // 32)), "F8_E8M0", (COUNT // 32,))
     step = {"beta": 0.5, "lr": 0.7, "new_momentum": m, "new_master": y}
@@ -52,7 +52,7 @@ def main() -> None:
     pool = Pool(args.threads, "arithmetic")
     seconds = wall_seconds(*(partial(pool.run, work) for work in works.values()))
     rows = zip(works, seconds, strict=True)
-    rows = [{"operation": name, "ns": round(one / COUNT * 1e9, 2)} for name, one in rows]
+    rows = [{"operation": name, "ns": round(duration / COUNT * 1e9, 2)} for name, duration in rows]
     show("arithmetic", rows, as_json=args.json)
 
 

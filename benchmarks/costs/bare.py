@@ -39,12 +39,13 @@ class BareSession:
         self.rounds_seen = -1
         share = len(parameters) // fragments
         self._fragments = [
-            [one.data for one in parameters[p * share : (p + 1) * share or None]]
+            [parameter.data for parameter in parameters[p * share : (p + 1) * share or None]]
             for p in range(fragments)
         ]
         sizes = [sum(map(torch.numel, own)) for own in self._fragments]
         self._theta = [
-            torch.cat([one.detach().reshape(-1) for one in own]) for own in self._fragments
+            torch.cat([parameter.detach().reshape(-1) for parameter in own])
+            for own in self._fragments
         ]
         self._momentum = [torch.zeros(0 if rank else size) for size in sizes]
         self._snapshot = torch.zeros(max(sizes))
@@ -91,8 +92,8 @@ class BareSession:
     @staticmethod
     def _parts(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         count = sum(map(torch.numel, like))
-        parts = flat[:count].split([one.numel() for one in like])
-        return [part.view_as(one) for part, one in zip(parts, like, strict=True)]
+        parts = flat[:count].split([tensor.numel() for tensor in like])
+        return [part.view_as(tensor) for part, tensor in zip(parts, like, strict=True)]
 
     def _exchange(self, number: int) -> None:
         self._complete = False
@@ -138,10 +139,10 @@ class BareSession:
             for path in self._folder.glob(f"{number - 2 * len(self._fragments)}-*"):
                 path.unlink()
 
-    def _get(self, number: int, name: str, of: int, into: torch.Tensor) -> bool:
-        """Read what node ``of`` wrote; whether it had not left without writing it."""
+    def _get(self, number: int, name: str, writer: int, into: torch.Tensor) -> bool:
+        """Read what node ``writer`` wrote; whether it had not left without writing it."""
         path = self._folder / f"{number}-{name}"
-        left = self._folder / f"left-{of}"
+        left = self._folder / f"left-{writer}"
         while not path.exists():
             if left.exists() and not path.exists():
                 return False

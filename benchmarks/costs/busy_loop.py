@@ -65,8 +65,8 @@ def one_case(args: argparse.Namespace, loop: str, role: str, framework: str) -> 
     ratios = []
 
     def exchange() -> None:
-        for one in arrays.values():
-            one[0] += 0.01
+        for array in arrays.values():
+            array[0] += 0.01
         session.step(samples=1)
         steps.append(session.rounds_seen)
 

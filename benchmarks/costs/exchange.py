@@ -94,7 +94,7 @@ def node(
             every=-(-work.sync_every // work.fragments),
             poll=work.poll_interval / 8,
             folder=Path(folder),
-            tell=lambda what, number: seen[what].append((number, time.time())),
+            tell=lambda kind, number: seen[kind].append((number, time.time())),
         )
     else:
         session = gm.Session(
@@ -182,28 +182,28 @@ def run(work: Workload, steps: int, folder: str | None, *, bare: bool = False) -
 
 
 def _row(work: Workload, found: list[dict[str, Any]]) -> dict[str, object]:
-    rounds = max(one["rounds"] for one in found)
+    rounds = max(result["rounds"] for result in found)
     calls: collections.Counter[str] = collections.Counter()
-    for one in found:
-        calls.update(one["calls"])
+    for result in found:
+        calls.update(result["calls"])
     last: dict[int, float] = {}
-    for number, moment in (pair for one in found for pair in one["published"]):
+    for number, moment in (pair for result in found for pair in result["published"]):
         last[number] = max(moment, last.get(number, 0.0))
     closing = sorted(
         moment - last[number]
-        for one in found
-        for number, moment in one["committed"]
+        for result in found
+        for number, moment in result["committed"]
         if number in last
     )
     share = rounds * work.nodes
     return {
         "workload": work.name,
         "rounds": rounds,
-        "agree": len({one["digest"] for one in found}) == 1,
-        "cpu_s": round(sum(one["cpu"] for one in found) / share, 3),
-        "memory_mib": round(max(one["memory"] for one in found) / MIB),
+        "agree": len({result["digest"] for result in found}) == 1,
+        "cpu_s": round(sum(result["cpu"] for result in found) / share, 3),
+        "memory_mib": round(max(result["memory"] for result in found) / MIB),
         "closing_s": round(closing[len(closing) // 2], 2) if closing else None,
-        "in_step_ms": round(max(one["inside"] for one in found) / rounds * 1e3, 1),
+        "in_step_ms": round(max(result["inside"] for result in found) / rounds * 1e3, 1),
         "lists": round(calls["list"] / share, 1),
         "requests": round(sum(calls.values()) / share, 1),
         "usd_per_million": round(sum(PRICE[op] * n for op, n in calls.items()) / share, 1),
@@ -226,9 +226,11 @@ def main() -> None:
     parser.add_argument("--step-seconds", type=float, help="instead of each workload's own")
     parser.add_argument("--folder", help="where the mailbox and the floor's file lie")
     args = parser.parse_args()
-    chosen = [one for one in WORKLOADS if is_chosen(one.name, args.only)]
+    chosen = [workload for workload in WORKLOADS if is_chosen(workload.name, args.only)]
     if not chosen:
-        parser.error(f"--only {args.only}: not in any of {[one.name for one in WORKLOADS]}")
+        parser.error(
+            f"--only {args.only}: not in any of {[workload.name for workload in WORKLOADS]}"
+        )
     rows: list[dict[str, object]] = []
     for usual in chosen:
         work = replace(usual, step_seconds=args.step_seconds or usual.step_seconds)

@@ -57,7 +57,7 @@ def resident() -> int:
 
 def size(payloads: Iterable[Payload], *, mapped: bool) -> int:
     """Bytes of the payloads that lie in files, or of those that do not."""
-    return sum(one.buffer.nbytes for one in payloads if is_mapped(one.buffer) == mapped)
+    return sum(payload.buffer.nbytes for payload in payloads if is_mapped(payload.buffer) == mapped)
 
 
 def model_of(parameters: float, layers: int, embedding_share: float) -> torch.nn.ParameterList:
@@ -105,14 +105,16 @@ def node(options: argparse.Namespace, billions: float, folder: str, rank: int) -
             began = time.perf_counter()
             session.step(samples=1)
             waited += time.perf_counter() - began
-        anchors = [one.payload for one in session._member.handoff.anchors]  # noqa: SLF001
+        anchors = [anchor.payload for anchor in session._member.handoff.anchors]  # noqa: SLF001
         outer = list(session._member.node.closer._parts.outer_state._outers.values())  # noqa: SLF001
         kept = {"anchors": size(anchors, mapped=False), "outer state": size(outer, mapped=False)}
         in_files = size(anchors + outer, mapped=True)
         largest_fragment = max(anchor.buffer.nbytes for anchor in anchors)
         del anchors, outer
-    commits = [one.sync_seconds for one in events if isinstance(one, gm.events.RoundCommitted)]
-    plan = next(one for one in events if isinstance(one, gm.events.MemoryPlanned))
+    commits = [
+        event.sync_seconds for event in events if isinstance(event, gm.events.RoundCommitted)
+    ]
+    plan = next(event for event in events if isinstance(event, gm.events.MemoryPlanned))
     peak = max(samples) - samples[0]
     return kept | {
         "model": sum(parameter.nbytes for parameter in model),

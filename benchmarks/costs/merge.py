@@ -47,7 +47,7 @@ def new_run(width: int, deltas: int) -> tuple[gm.MemoryMailbox, int]:
     formats = {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 64}
     options = gm.DiLoCo.auto(fragments=FRAGMENTS, quorum_size=deltas, **formats)
     gm.Session(model, mailbox := gm.MemoryMailbox(), algorithm=options, callbacks=()).close()
-    return mailbox, sum(one.size for one in model.values()) // FRAGMENTS
+    return mailbox, sum(array.size for array in model.values()) // FRAGMENTS
 
 
 async def publish(mailbox: gm.MemoryMailbox, deltas: int) -> None:

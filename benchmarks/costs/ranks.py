@@ -81,9 +81,11 @@ def transfers(megabytes: int) -> Row:
     held = {}
     rank.meet("Session", leader and leader.parameters.bind)
     ours = leader and leader.parameters
-    whole = {name: torch.ones(one.shape) for name, one in model.named_parameters() if leader}
-    pieces = {name: one.detach().to_local() for name, one in model.named_parameters()}
-    copies = {name: one.clone() for name, one in pieces.items()}
+    whole = {
+        name: torch.ones(parameter.shape) for name, parameter in model.named_parameters() if leader
+    }
+    pieces = {name: parameter.detach().to_local() for name, parameter in model.named_parameters()}
+    copies = {name: piece.clone() for name, piece in pieces.items()}
 
     def in_meeting(work: Callable[[], object]) -> Callable[[], object]:
         return lambda: rank.meet("state_dict", work)
@@ -94,7 +96,7 @@ def transfers(megabytes: int) -> Row:
 
     works = {
         "snapshot in step": in_meeting(lambda: held.update(gather=ours.capture(whole))),
-        "bare copy": lambda: [copies[name].copy_(one) for name, one in pieces.items()],
+        "bare copy": lambda: [copies[name].copy_(piece) for name, piece in pieces.items()],
         "gather": lambda: leader and held.pop("gather")(),
         "bare gather": lambda: bare(dist.gather),
         "scatter": lambda: leader and held.update(staged=ours.stage(whole)),

@@ -55,7 +55,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.one is not None:
         kind, operation, size = args.one
-        print(json.dumps(one(kind, operation, int(size), args.endpoint)))
+        print(json.dumps(measure_transfer(kind, operation, int(size), args.endpoint)))
         return
     from measure import show  # it imports torch, which the processes above do without
 
@@ -131,7 +131,7 @@ def compared(what: str, pairs: list[dict[str, _Figures]]) -> dict[str, object]:
     }
 
 
-def one(kind: str, operation: str, nbytes: int, endpoint: str) -> _Figures:
+def measure_transfer(kind: str, operation: str, nbytes: int, endpoint: str) -> _Figures:
     """Move an object of ``nbytes`` several times; the figures."""
     moves = _mailbox(endpoint) if kind == "mailbox" else _boto3(endpoint)
     put, get, remove = moves

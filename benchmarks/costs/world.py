@@ -40,7 +40,7 @@ class World:
 
     def row(self) -> dict[str, object]:
         """The figures."""
-        present = [len(one.participants) / self.nodes for one in self.records[1:]]
+        present = [len(record.participants) / self.nodes for record in self.records[1:]]
         return {
             "nodes": self.nodes,
             "virtual_hours": round(self.virtual_seconds / 3600, 2),

@@ -60,7 +60,7 @@ def train(job: Traffic) -> None:
             marks.append(np.append(counters(), session.rounds_seen / FRAGMENTS))
             if len(marks) == 2:
                 *grown, passed = marks[1] - marks[0]
-                publish(f"result-{job.rank}", json.dumps([one / passed for one in grown]))
+                publish(f"result-{job.rank}", json.dumps([amount / passed for amount in grown]))
 
 
 if __name__ == "__main__":

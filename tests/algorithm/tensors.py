@@ -33,7 +33,7 @@ def blank(backend: Backend, specs: Iterable[TensorSpec]) -> dict[str, Placed]:
 
 def arrays(placed: Mapping[str, Placed]) -> dict[str, Array]:
     """What the backend is given of them."""
-    return {name: each.array for name, each in placed.items()}
+    return {name: placement.array for name, placement in placed.items()}
 
 
 def encoded(payload: Mapping[str, Placed], dtype: str | None = None) -> Encoded:
@@ -44,7 +44,7 @@ def merge_of(
     backend, method, specs, deltas: Iterable[tuple[Encoded, float]], averaged=(), bounded=True
 ):
     """The merged tensors by name, and the cosine."""
-    measured = [Delta(one, one.squares(backend, specs), weight) for one, weight in deltas]
+    measured = [Delta(delta, delta.squares(backend, specs), weight) for delta, weight in deltas]
     zeros = {
         x.name: backend.array(memoryview(bytearray(4 * x.count)), "F32", x.shape) for x in specs
     }

@@ -22,7 +22,7 @@ def test_they_reach_far_back():
     assert older_versions(19, None) == [8, 16, 17]
     assert all(older_versions(newest, None)[0] < 0.8 * newest for newest in range(3, 100))
     for newest in range(100, 100_000, 37):
-        oldest, middle, last = (1 - one / newest for one in older_versions(newest, None))
+        oldest, middle, last = (1 - version / newest for version in older_versions(newest, None))
         assert last < 0.08
         assert 0.03 < middle < 0.26
         assert 0.14 < oldest < 0.62

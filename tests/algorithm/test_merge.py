@@ -47,7 +47,10 @@ def combined(backend: Backend, delta: Combination, shape: tuple[int, ...]) -> to
 def merged(backend, merge, contributions, weights, averaged=()) -> tuple[float | None, Arrays]:
     """The cosine, and the merged deltas as fp32 tensors. The contributions must not change."""
     specs = specs_of(contributions[0])
-    placed = [{name: put(backend, x) for name, x in one.items()} for one in contributions]
+    placed = [
+        {name: put(backend, x) for name, x in contribution.items()}
+        for contribution in contributions
+    ]
     deltas = zip(map(encoded, placed), weights, strict=True)
     tensors, cosine = merge_of(backend, merge, specs, deltas, averaged)
     for before, after in zip(contributions, placed, strict=True):
@@ -205,10 +208,10 @@ def test_opposite_directions_cancel_to_exactly_zero(
     backend: Backend, count: int, factor: float, scale: float
 ) -> None:
     """Whatever their lengths: RDA averages directions, and these have none in common."""
-    one, _ = random_contributions(9, 1, "F32", [scale])
-    other = {name: x * -factor for name, x in one[0].items()}
+    forward, _ = random_contributions(9, 1, "F32", [scale])
+    other = {name: x * -factor for name, x in forward[0].items()}
     _, found = merged(
-        backend, Rda(direct_pattern="no such"), [one[0], other] * (count // 2), [2.5] * count
+        backend, Rda(direct_pattern="no such"), [forward[0], other] * (count // 2), [2.5] * count
     )
     for name, delta in found.items():
         assert torch.equal(delta, torch.zeros_like(delta)) or SHAPES[name] == ()
@@ -216,9 +219,9 @@ def test_opposite_directions_cancel_to_exactly_zero(
 
 @pytest.mark.parametrize("count", [2, 4, 6, 8])
 def test_exact_opposites_have_no_mean(backend: Backend, count: int) -> None:
-    one, _ = random_contributions(9, 1, "F32", [1.0])
-    other = {name: -x for name, x in one[0].items()}
-    _, found = merged(backend, WeightedMean(), [one[0], other] * (count // 2), [0.3] * count)
+    forward, _ = random_contributions(9, 1, "F32", [1.0])
+    other = {name: -x for name, x in forward[0].items()}
+    _, found = merged(backend, WeightedMean(), [forward[0], other] * (count // 2), [0.3] * count)
     for delta in found.values():
         assert torch.equal(delta, torch.zeros_like(delta))
 
@@ -246,9 +249,9 @@ def test_nearly_opposite_directions_keep_full_length(
     """What is left of them, far above rounding, is a direction, and the merge follows it."""
     rng = torch.Generator().manual_seed(13)
     x, y = torch.linalg.qr(torch.randn(500, 2, generator=rng).double())[0].t()
-    one = x.float()
+    first = x.float()
     other = (-math.cos(angle) * x + math.sin(angle) * y).float()
-    contributions = [{"w": one}, {"w": other}, {"w": torch.zeros(500)}][:count]
+    contributions = [{"w": first}, {"w": other}, {"w": torch.zeros(500)}][:count]
     _, found = merged(backend, Rda(), contributions, [1.0] * count)
     assert float(found["w"].double().norm()) == pytest.approx(2.0 / count, rel=1e-6)
     # What is left points along y, turned by half the angle. Its error is fp32's, over the angle.

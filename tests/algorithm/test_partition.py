@@ -10,7 +10,7 @@ from gradientmail.algorithm.diloco import ByBytes, Strided
 from gradientmail.algorithm.partition import FragmentNames, partition
 from gradientmail.schema import TensorSpec
 
-HOWS = (ByBytes(), Strided())
+STRATEGIES = (ByBytes(), Strided())
 
 
 def spec(name: str, count: int, dtype: str = "F32") -> TensorSpec:
@@ -75,8 +75,8 @@ def test_a_block_stays_whole_and_leading_zeros_do_not_matter() -> None:
 
 def test_first_group_of_the_pattern_is_the_block() -> None:
     schema = [spec("stage1.layer7", 1), spec("stage2.layer6", 1), spec("head", 1)]
-    how = Strided(r"layer(\d+)")
-    assert partition(schema, how, 2) == (("head", "stage2.layer6"), ("stage1.layer7",))
+    strategy = Strided(r"layer(\d+)")
+    assert partition(schema, strategy, 2) == (("head", "stage2.layer6"), ("stage1.layer7",))
 
 
 def test_more_parts_than_blocks_leaves_room_for_the_rest() -> None:
@@ -105,22 +105,24 @@ def test_by_bytes_is_its_definition(schema: list[TensorSpec], fragments: int) ->
     assert partition(schema, ByBytes(), fragments) == by_definition(schema, fragments)
 
 
-@given(schemas(), st.integers(1, 12), st.sampled_from(HOWS), st.randoms(use_true_random=False))
+@given(
+    schemas(), st.integers(1, 12), st.sampled_from(STRATEGIES), st.randoms(use_true_random=False)
+)
 def test_every_name_once_sorted_and_whatever_the_order(
-    schema: list[TensorSpec], fragments: int, how: ByBytes | Strided, rng: random.Random
+    schema: list[TensorSpec], fragments: int, strategy: ByBytes | Strided, rng: random.Random
 ) -> None:
-    plan = partition(schema, how, fragments)
+    plan = partition(schema, strategy, fragments)
     assert 1 <= len(plan) <= min(fragments, len(schema))
     assert all(names and list(names) == sorted(names) for names in plan)
     assert sorted(name for names in plan for name in names) == sorted(s.name for s in schema)
     shuffled = schema[:]
     rng.shuffle(shuffled)
-    assert partition(shuffled, how, fragments) == plan
+    assert partition(shuffled, strategy, fragments) == plan
 
 
 def test_ten_thousand_tensors() -> None:
     schema = [spec(f"h.{index % 200}.w{index}", 1 + index % 97) for index in range(10_000)]
-    for how in HOWS:
-        plan = partition(schema, how, 100)
+    for strategy in STRATEGIES:
+        plan = partition(schema, strategy, 100)
         assert sum(map(len, plan)) == 10_000
         assert len(plan) == 100

@@ -32,7 +32,7 @@ every_round = pytest.mark.parametrize(
 )
 
 
-@pytest.fixture(scope="module", params=[*BACKENDS, MlxBackend()], ids=lambda each: each.name)
+@pytest.fixture(scope="module", params=[*BACKENDS, MlxBackend()], ids=lambda param: param.name)
 def backend(request: pytest.FixtureRequest) -> Backend:
     """Also MLX's, whose arithmetic is NumPy's."""
     return request.param
@@ -57,8 +57,11 @@ def commit(
     algorithm = algorithm_of(name)
     specs = run.plan[round_ % len(run.plan)]
     deltas = (
-        (encoded(payload, algorithm.delta_dtype), contribution_weight(one["tokens"], one["steps"]))
-        for payload, one in run.deltas(backend, round_)
+        (
+            encoded(payload, algorithm.delta_dtype),
+            contribution_weight(participant["tokens"], participant["steps"]),
+        )
+        for payload, participant in run.deltas(backend, round_)
     )
     merged, cosine = merge_of(backend, algorithm.merge, specs, deltas)
     theta = blank(backend, specs)

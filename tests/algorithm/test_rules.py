@@ -104,5 +104,5 @@ def test_the_reference_follows_the_majority(norms, reference):
 def test_sketches_keep_the_cosine(cosine):
     x, noise = np.random.default_rng(0).standard_normal((2, 40_000), np.float32)
     deltas = (x, cosine * x + (1 - cosine**2) ** 0.5 * noise)
-    sketches = [guard.sketch(NumpyBackend(), [(one, one.size)], 200) for one in deltas]
+    sketches = [guard.sketch(NumpyBackend(), [(delta, delta.size)], 200) for delta in deltas]
     assert guard.cosine(*sketches) == pytest.approx(cosine, abs=0.2 * (1 - cosine**2))

@@ -52,9 +52,9 @@ def by_the_formula(block, bound):
 def test_each_block_of_the_shorter_side_follows_the_formula(backend, count, bound):
     deltas = skewed(count)
     expected = np.vstack([by_the_formula(x, bound) for x in np.split(merged(deltas, Rda), [64])])
-    how = {"backend": backend, "bounded": bool(bound)}
-    assert norm(merged(deltas, **how) - expected) < 1e-3 * norm(expected)
-    assert norm(merged(deltas.swapaxes(1, 2), **how).T - expected) < 1e-3 * norm(expected)
+    options = {"backend": backend, "bounded": bool(bound)}
+    assert norm(merged(deltas, **options) - expected) < 1e-3 * norm(expected)
+    assert norm(merged(deltas.swapaxes(1, 2), **options).T - expected) < 1e-3 * norm(expected)
 
 
 def test_a_large_matrix_follows_it_in_all_pieces(monkeypatch):

@@ -36,10 +36,10 @@ class Gpu:
         if self.held + tensor.nbytes > self.room:
             raise torch.cuda.OutOfMemoryError("CUDA out of memory")
         self.threads.add(threading.current_thread())
-        there = tensor.clone().as_subclass(OnGpu)
+        on_gpu = tensor.clone().as_subclass(OnGpu)
         self._count(tensor.nbytes)
-        weakref.finalize(there, self._count, -tensor.nbytes)
-        return there
+        weakref.finalize(on_gpu, self._count, -tensor.nbytes)
+        return on_gpu
 
     def _count(self, nbytes):
         self.held += nbytes
@@ -71,7 +71,7 @@ class Gpu:
 
     def model(self, *tensors):
         """A module with these parameters, which do not count as held."""
-        return torch.nn.ParameterList(one.clone().as_subclass(OnGpu) for one in tensors)
+        return torch.nn.ParameterList(tensor.clone().as_subclass(OnGpu) for tensor in tensors)
 
 
 class OnGpu(torch.Tensor):
@@ -93,18 +93,25 @@ class OnGpu(torch.Tensor):
     def __torch_function__(cls, function, types, arguments=(), options=None):
         options = options or {}
         name = function.__name__
-        given = [one for one in tree_leaves((arguments, options)) if isinstance(one, torch.Tensor)]
+        given = [
+            leaf for leaf in tree_leaves((arguments, options)) if isinstance(leaf, torch.Tensor)
+        ]
         with torch._C.DisableTorchFunctionSubclass():
             if name not in ("__get__", "__set__"):
                 cls.gpu.threads.add(threading.current_thread())
                 cls._check(name, arguments, given)
             if name == "_foreach_norm" and cls.gpu.device.type != "cuda":  # the maximum skips NaN
-                arguments = [one.nan_to_num(0, math.inf) for one in arguments[0]], *arguments[1:]
+                arguments = (
+                    [tensor.nan_to_num(0, math.inf) for tensor in arguments[0]],
+                    *arguments[1:],
+                )
             if name == "_foreach_mul_":  # unlike the CPU's, it does not round the factor
-                return [one.copy_(one.float() * arguments[1]) for one in arguments[0]]
+                return [tensor.copy_(tensor.float() * arguments[1]) for tensor in arguments[0]]
 
-            def placed(one):
-                return one if any(one is other for other in given) else one.as_subclass(cls)
+            def placed(output):
+                return (
+                    output if any(output is other for other in given) else output.as_subclass(cls)
+                )
 
             result = function(*arguments, **options)
             is_plain = isinstance(result, torch.Size)
@@ -113,11 +120,11 @@ class OnGpu(torch.Tensor):
     @classmethod
     def _check(cls, name, arguments, given):
         if name not in ("copy_", "_foreach_copy_"):
-            if any(one.dim() and not isinstance(one, cls) for one in given):
+            if any(tensor.dim() and not isinstance(tensor, cls) for tensor in given):
                 raise RuntimeError("Expected all tensors to be on the same device")
         elif cls.gpu.device.type == "mps":
-            hosts = [one for one in tree_leaves(arguments[0]) if not isinstance(one, cls)]
-            if any(one.data_ptr() % 4 for one in hosts):
+            hosts = [tensor for tensor in tree_leaves(arguments[0]) if not isinstance(tensor, cls)]
+            if any(tensor.data_ptr() % 4 for tensor in hosts):
                 raise RuntimeError("Unaligned blit request")
 
 

@@ -60,11 +60,11 @@ def test_a_mapping_with_an_array_is_numpys(model: object) -> None:
     assert backend_for(model).name == "numpy"
 
 
-@pytest.mark.parametrize("thing", [None, 3, "model", object(), {"w": 1}, dict, [np.zeros(3)]])
-def test_anything_else_is_a_type_error_that_says_what_is_accepted(thing: object) -> None:
+@pytest.mark.parametrize("model", [None, 3, "model", object(), {"w": 1}, dict, [np.zeros(3)]])
+def test_anything_else_is_a_type_error_that_says_what_is_accepted(model: object) -> None:
     with pytest.raises(TypeError, match=r"a torch\.nn\.Module.* NumPy arrays, not a .*") as caught:
-        backend_for(thing)
-    assert type(thing).__qualname__ in str(caught.value)
+        backend_for(model)
+    assert type(model).__qualname__ in str(caught.value)
 
 
 @pytest.mark.parametrize("name", ["MlxBackend", "NumpyBackend", "TorchBackend"])
@@ -103,9 +103,9 @@ def test_refusing_an_object_loads_no_framework() -> None:
 import sys
 from gradientmail.backend import backend_for
 import gradientmail.algorithm.merge, gradientmail.algorithm.outer
-for thing in ({}, {"w": [1.0]}, 3):
+for model in ({}, {"w": [1.0]}, 3):
     try:
-        backend_for(thing)
+        backend_for(model)
     except TypeError:
         print({"torch", "numpy", "mlx"} & set(sys.modules))
 """

@@ -31,7 +31,7 @@ def count_up(model, session, steps, **numbers):
 
 
 def values(model):
-    return {value for one in model for value in one.cpu().flatten().tolist()}
+    return {value for parameter in model for value in parameter.cpu().flatten().tolist()}
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -51,7 +51,7 @@ def test_only_the_training_thread_touches_a_device_other_than_cuda(kind, tmp_pat
         with gm.Session(model, tmp_path, algorithm=CARRYING, **QUICK) as session:
             count_up(model, session, 5, loss=loss)
     records = [json.loads(path.read_bytes()) for path in tmp_path.glob("rounds/*.json")]
-    means = [dict(one["participants"][0]["metrics"]) for one in records]
+    means = [dict(record["participants"][0]["metrics"]) for record in records]
     assert means == [{"loss": 2.5}] * 2
     assert gpu.threads == {threading.current_thread()}
 
@@ -64,7 +64,7 @@ def test_mps_copies_a_16_bit_tensor_that_follows_one_of_odd_length(dtype):
         gm.Session(gpu.model(*tensors), mailbox, algorithm=gm.DiLoCo(fragments=1)).close()
     loaded = torch.nn.ParameterList(map(torch.zeros_like, tensors))
     gm.align(loaded, mailbox)
-    assert [one.tolist() for one in loaded] == [one.tolist() for one in tensors]
+    assert [tensor.tolist() for tensor in loaded] == [tensor.tolist() for tensor in tensors]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -86,9 +86,9 @@ def test_carry_gives_the_same_bits_with_room_for_any_number_of_tensors(dtype, ro
             parameters = TorchBackend().bind(model)
             assert parameters.carry_over(parameters.stage(commit), parameters.stage(origin), 0.3)
             gpu.room = room * own["0"].nbytes
-        for name, one, other in zip(own, roomy, full, strict=True):
-            assert torch.equal(one.cpu(), other.cpu())
-            assert torch.equal(one.cpu(), commit[name] + 0.3 * (own[name] - origin[name]))
+        for name, with_room, other in zip(own, roomy, full, strict=True):
+            assert torch.equal(with_room.cpu(), other.cpu())
+            assert torch.equal(with_room.cpu(), commit[name] + 0.3 * (own[name] - origin[name]))
 
 
 def test_what_waits_on_the_host_goes_to_the_device_tensor_by_tensor():
@@ -96,7 +96,7 @@ def test_what_waits_on_the_host_goes_to_the_device_tensor_by_tensor():
     with simulated("cuda") as gpu:
         model = gpu.model(*own.values())
         parameters = TorchBackend().bind(model)
-        waiting = [parameters.stage_on_host(one) for one in (commit, origin)]
+        waiting = [parameters.stage_on_host(arrays) for arrays in (commit, origin)]
         assert gpu.most == 0
         assert parameters.carry_over(*waiting, 0.5)
         assert (values(model), gpu.most) == ({11}, 2 * own["0"].nbytes)
@@ -155,7 +155,7 @@ def test_where_pinning_is_limited_a_node_warns_once_and_trains(pinnable, caplog)
             count_up(model, session, 9)
             assert values(model) == {9}
     assert gpu.pinned == pinnable
-    (warning,) = (one.getMessage() for one in caplog.records if one.levelname == "WARNING")
+    (warning,) = (record.getMessage() for record in caplog.records if record.levelname == "WARNING")
     assert "CUDA error: out of memory" in warning
 
 

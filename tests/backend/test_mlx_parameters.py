@@ -227,8 +227,8 @@ def training(model: nn.Module, optimizer: optimizers.Optimizer) -> Callable[[mx.
     gradients = nn.value_and_grad(model, loss)
 
     def step(x: mx.array) -> mx.array:
-        found, by = gradients(x)
-        optimizer.update(model, by)
+        found, slopes = gradients(x)
+        optimizer.update(model, slopes)
         return found
 
     return step

@@ -431,5 +431,5 @@ def test_a_model_with_fewer_tensors_than_fragments_goes_on(shapes, in_flight):
     model = nn.ParameterList(map(torch.ones, shapes))
     algorithm = gm.DiLoCo(sync_every=4, fragments=4, in_flight=in_flight)
     with session(gm.MemoryMailbox(), model, algorithm=algorithm, callbacks=[heard]) as joined:
-        train(joined, lambda _: [one.data.sub_(0.1) for one in model], 6)
+        train(joined, lambda _: [parameter.data.sub_(0.1) for parameter in model], 6)
     assert heard.of(events.SnapshotRejected) == heard.of(events.GaveUp) == []

@@ -146,7 +146,7 @@ def test_nodes_agree_whatever_closes_their_rounds(
     }[kinds]
     kind = {"torch by numpy": Merging, "arrays by torch": TorchMerging}.get(kinds)
     merging = [kind() if kind else None for _ in range(2)]
-    models = [one(number, dtype) for number, one in enumerate(make)]
+    models = [make_model(number, dtype) for number, make_model in enumerate(make)]
     seen = [Events(), Events()]
     joined = threading.Barrier(2, timeout=90).wait
 
@@ -163,10 +163,10 @@ def test_nodes_agree_whatever_closes_their_rounds(
         )
 
     together(node(0), node(1))
-    for each in seen:
-        assert each.of(events.TaskFailed) == []
+    for heard in seen:
+        assert heard.of(events.TaskFailed) == []
     # Two that close one round both tell of it, as happens when one of them is slow.
-    closed = {event.round for each in seen for event in each.of(events.RoundCommitted)}
+    closed = {event.round for heard in seen for event in heard.of(events.RoundCommitted)}
     records = [json.loads(path.read_bytes()) for path in sorted(tmp_path.glob("rounds/*.json"))]
     assert closed == set(range(len(records)))
     assert len(records) >= 9
@@ -177,9 +177,9 @@ def test_nodes_agree_whatever_closes_their_rounds(
     for model in fresh:
         assert gm.align(model, mailbox=gm.FilesystemMailbox(tmp_path)) == len(records) - 1
     assert contents(fresh[0]) == contents(fresh[1])
-    last = max(each.of(events.Closed)[0].rounds_seen for each in seen)
-    for model, each in zip(models, seen, strict=True):
-        if each.of(events.Closed)[0].rounds_seen == last == len(records) - 1:
+    last = max(heard.of(events.Closed)[0].rounds_seen for heard in seen)
+    for model, heard in zip(models, seen, strict=True):
+        if heard.of(events.Closed)[0].rounds_seen == last == len(records) - 1:
             assert contents(model) == contents(fresh[0])
 
 

@@ -195,7 +195,9 @@ def stepped(backend: TorchBackend, dtype: torch.dtype) -> list[torch.Tensor]:
 
 
 OPERATIONS = [accumulated, combined, stepped]
-operations = pytest.mark.parametrize("operation", OPERATIONS, ids=lambda each: each.__name__)
+operations = pytest.mark.parametrize(
+    "operation", OPERATIONS, ids=lambda operation: operation.__name__
+)
 
 
 @pytest.fixture

@@ -106,8 +106,8 @@ def test_the_bits_do_not_depend_on_the_number_of_threads(
     torch.set_num_threads(2)
     others, other_outs = everything(count, dtype)
     assert numbers == others
-    for one, other in zip(outs, other_outs, strict=True):
-        assert torch.equal(one.view(-1).view(torch.uint8), other.view(-1).view(torch.uint8))
+    for out, other in zip(outs, other_outs, strict=True):
+        assert torch.equal(out.view(-1).view(torch.uint8), other.view(-1).view(torch.uint8))
 
 
 @pytest.mark.parametrize("count", [20_000, SMALL - 1, SMALL, 100_003, 131_071])

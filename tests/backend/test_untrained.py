@@ -22,7 +22,7 @@ def differing(*models, box=None, **options):
     for model in models:
         heard = Events()
         gm.Session(model, box, callbacks=[heard], **QUICK, **options).close()
-        named.append([n for one in heard.of(gm.events.UntrainedPartsDiffer) for n in one.parts])
+        named.append([n for event in heard.of(gm.events.UntrainedPartsDiffer) for n in event.parts])
     return named
 
 
@@ -108,8 +108,8 @@ def test_a_copy_in_another_precision_is_equal(first):
 def test_the_sample_covers_added_tokens_and_more_than_one_column():
     table = torch.arange(32_002 * 4).view(-1, 4)
     mask = torch.ones(1024, 1024)
-    for one, other in (table, torch.cat([table[:-2], -table[-2:]])), (mask, mask.tril()):
-        assert differing(with_table(one), with_table(other)) == [[], ["table"]]
+    for original, other in (table, torch.cat([table[:-2], -table[-2:]])), (mask, mask.tril()):
+        assert differing(with_table(original), with_table(other)) == [[], ["table"]]
 
 
 def test_a_tensor_that_cannot_be_read_is_listed_for_export_and_not_compared(tmp_path):

@@ -42,8 +42,8 @@ def test_the_transformer_learns_in_the_arrays_that_a_node_exchanges(fleet, task,
 
 def test_bytes_and_the_hosts_work_take_as_long_as_at_full_size(fleet):
     """A model of 4 GB, over 0.1 GB/s. Each round uploads a delta, parameters and momentum."""
-    one = fleet.simulation.Fleet(1, 1e9, 100, 800, 800, 4)
-    figures = fleet.simulation.Simulation(one, gm.DiLoCo(4, 4), seed=0).run()
+    lone = fleet.simulation.Fleet(1, 1e9, 100, 800, 800, 4)
+    figures = fleet.simulation.Simulation(lone, gm.DiLoCo(4, 4), seed=0).run()
     assert figures["periods"] == 1
     assert figures["GB up"] == pytest.approx(4 + 3 * 4)
     assert figures["join s"] == pytest.approx(40 + 4 * fleet.scaling.HASH + 2, abs=1)

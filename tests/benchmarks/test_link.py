@@ -32,7 +32,7 @@ def test_the_short_form_trains_over_shaped_links(tmp_path, monkeypatch):
     assert ours["steps"] == ddp["steps"] == [50, 100]
     assert ours["losses"][-1] < 7.5  # an untrained model has 8
     assert ddp["losses"][-1] < 5
-    sent, all_reduced = (one["used_mbit"] / one["steps_per_second"] for one in (ours, ddp))
+    sent, all_reduced = (result["used_mbit"] / result["steps_per_second"] for result in (ours, ddp))
     assert all_reduced == pytest.approx(32e-6 * ddp["parameters"], rel=0.3)
     assert 0 < sent < all_reduced / 3
     assert ddp["used_mbit"] < 21

@@ -9,7 +9,7 @@ from gradientmail.events import LeaseRenewed
 def check(nodes: int, seconds: int) -> None:
     """Nearly everybody is in every round, one round follows the other, and little is left."""
     world = run_world(nodes, seconds)
-    assert [one.round for one in world.records] == list(range(len(world.records)))
+    assert [record.round for record in world.records] == list(range(len(world.records)))
     # A round is due every 125 s; those who joined the last are waited for in the first.
     assert len(world.records) >= seconds // 125 - 2
     assert len(world.records) >= 3
@@ -28,7 +28,7 @@ def test_a_hundred_nodes(monkeypatch) -> None:
     heard = []
     monkeypatch.setattr("benchmarks.costs.world._ignore", heard.append)
     check(100, 1500)
-    assert [len(one.live) for one in heard if isinstance(one, LeaseRenewed)] == [100] * 200
+    assert [len(event.live) for event in heard if isinstance(event, LeaseRenewed)] == [100] * 200
 
 
 @pytest.mark.soak

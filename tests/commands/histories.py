@@ -59,7 +59,7 @@ def history(
     for number in range(rounds):
         ref = Ref(layout.round_blob_key(number, "0" * 64, layout.RAW_EXT), "0" * 64, 100)
         metrics = (("accuracy", 0.5), ("loss", loss(number)))
-        parts = [(who, made(number) * steps(who), steps(who)) for who in learners(number)]
+        parts = [(name, made(number) * steps(name), steps(name)) for name in learners(number)]
         samples += sum(BATCH * count for _, _, count in parts)
         usual = {"rejected": (), "quorum_seconds": 9.0, "grace_seconds": 0.5}
         record = RoundRecord(

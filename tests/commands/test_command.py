@@ -15,7 +15,7 @@ from gradientmail.exchange import layout
 READERS = ["status", "report", "export {} out", "stop", "verify --backend none"]
 
 
-def on(url, command):
+def command_line(url, command):
     return command.format(url) if "{}" in command else f"{command} {url}"
 
 
@@ -59,8 +59,8 @@ def test_a_wrong_command_line(line, recorded, cli):
 @pytest.mark.parametrize("command", READERS)
 def test_where_no_run_is_nothing_is_made(command, cli):
     Path("empty").mkdir()
-    missing = cli(on("mistyped", command))
-    empty = cli(on("empty", command))
+    missing = cli(command_line("mistyped", command))
+    empty = cli(command_line("empty", command))
     assert (missing.status, empty.status) == (1, 1)
     assert "mistyped" in missing.err
     assert "no run in empty" in empty.out + empty.err
@@ -70,7 +70,7 @@ def test_where_no_run_is_nothing_is_made(command, cli):
 @pytest.mark.parametrize("command", READERS)
 def test_a_run_that_is_being_created_is_worth_another_try(command, cli):
     plant(layout.claim_key(None, 1), b'{"learner":"node-1"}')
-    ended = cli(on("run", command))
+    ended = cli(command_line("run", command))
     assert ended.status == 1
     assert "try again later" in (ended.out + ended.err).lower()
 

@@ -168,7 +168,9 @@ def examined(box, **extent):
         return found
 
     found = run_virtual(main, limit_seconds=1000)
-    return found, {one.check: one.state for one in found.findings if one.state != "ok"}
+    return found, {
+        finding.check: finding.state for finding in found.findings if finding.state != "ok"
+    }
 
 
 def keys_of(box):
@@ -180,7 +182,7 @@ def test_a_store_that_keeps_its_promises_is_left_as_it_was():
     before = keys_of(box)
     found, states = examined(box)
     assert (found.usable, states, keys_of(box)) == (True, {}, before)
-    assert [one.operation for one in found.latency] == ["put", "get", "list", "delete"]
+    assert [latency.operation for latency in found.latency] == ["put", "get", "list", "delete"]
     assert "here already" in found.findings[-1].detail
 
 
@@ -382,7 +384,7 @@ def test_what_lowers_the_bill(change):
 )
 def test_a_link_gets_its_period(cli, flags, periods, limit):
     found = cli(f"doctor --nodes 3 {flags} --json").json
-    assert [one["sync_every"] for one in found["choices"]] == periods
+    assert [choice["sync_every"] for choice in found["choices"]] == periods
     assert (found["plan"]["sync_every"], found["choices"][0]["limit"]) == (periods[0], limit)
     shown = cli(f"doctor --nodes 3 {flags}").out
     assert ("merge`" in shown) == (periods[2] < periods[1])
@@ -432,7 +434,9 @@ def test_a_large_tensor_that_is_cut_does_not_lengthen_the_period(cli, monkeypatc
     gm.Session(model, "run").close()
     gm.Session(model, "uncut", algorithm=gm.DiLoCo.auto(cut_tensors=False)).close()
     sources = ("--params 210k", "--model model.safetensors", f"run {QUICK}", f"uncut {QUICK}")
-    even, *cut, uncut = (cli(f"doctor {it} --uplink 0.1 --json").json["plan"] for it in sources)
+    even, *cut, uncut = (
+        cli(f"doctor {source} --uplink 0.1 --json").json["plan"] for source in sources
+    )
     assert cut == [even | {"sync_every": pytest.approx(even["sync_every"], rel=0.05)}] * 2
     assert uncut["fragments"] == 2
 

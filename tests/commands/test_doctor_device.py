@@ -24,7 +24,7 @@ def on_the_gpu(monkeypatch, name, broken):
     sound = getattr(TorchParameters, name)
 
     def method(self, *arguments):
-        is_there = any(isinstance(one, OnGpu) for one in self.tensors().values())
+        is_there = any(isinstance(tensor, OnGpu) for tensor in self.tensors().values())
         return (broken if is_there else sound)(self, *arguments)
 
     monkeypatch.setattr(TorchParameters, name, method)
@@ -34,8 +34,10 @@ def test_the_cpu_gives_its_own_results(cli):
     ended = cli("doctor --device cpu --json")
     assert (ended.status, ended.json["usable"]) == (0, True)
     findings = ended.json["findings"]
-    assert [(one["check"], one["state"]) for one in findings] == [(one, "ok") for one in CHECKS]
-    assert all("within 0.00%" in one["detail"] for one in findings[2:])
+    assert [(finding["check"], finding["state"]) for finding in findings] == [
+        (check, "ok") for check in CHECKS
+    ]
+    assert all("within 0.00%" in finding["detail"] for finding in findings[2:])
 
 
 @pytest.mark.usefixtures("one_case")
@@ -73,7 +75,7 @@ def test_it_says_what_differs(cli, monkeypatch, method, broken, check, words):
     on_the_gpu(monkeypatch, method, broken)
     with no_threads_left(), simulated("mps"):
         ended = cli("doctor --device mps --json")
-    (fault,) = (one for one in ended.json["findings"] if one["state"] != "ok")
+    (fault,) = (finding for finding in ended.json["findings"] if finding["state"] != "ok")
     assert (ended.status, fault["check"], fault["state"]) == (1, check, "fault")
     assert words in fault["detail"]
 
@@ -95,7 +97,9 @@ def test_a_device_that_hangs_is_given_up(cli, monkeypatch):
 def test_a_missing_device_is_a_fault(cli):
     ended = cli("doctor --device mps --json")
     assert ended.status == 1
-    assert [(one["check"], one["state"]) for one in ended.json["findings"]] == [("device", "fault")]
+    assert [(finding["check"], finding["state"]) for finding in ended.json["findings"]] == [
+        ("device", "fault")
+    ]
 
 
 @pytest.mark.parametrize("line", ["--device gpu", "--device ''", "run --device cpu"])

@@ -30,7 +30,7 @@ def session(**options):
 
 def shown(cli):
     found = cli("status run --json").json["status"]["evaluations"]
-    return [(one["name"], one["value"], one["model"], one["round"]) for one in found]
+    return [(row["name"], row["value"], row["model"], row["round"]) for row in found]
 
 
 def page():
@@ -39,9 +39,9 @@ def page():
 
 def test_metrics_of_step_are_shown_however_long_ago_they_came(cli):
     rare = {0: {"bleu": 7}, 4: {"held_out": 2.5}, 8: {"held_out": 1.25}}
-    with session() as one:
+    with session() as node:
         for step in range(70):
-            one.step(samples=1, loss=1.0, metrics={"rate": 0.5} | rare.get(step, {}))
+            node.step(samples=1, loss=1.0, metrics={"rate": 0.5} | rare.get(step, {}))
     assert shown(cli) == [("held_out", 1.25, "", 3), ("bleu", 7, "", -1)]
     cli("report run")
     name, (line,) = data_of(page())["evaluations"][0]
@@ -72,18 +72,20 @@ def test_a_metric_arrives_although_its_snapshot_misses_the_round():
         assert "held_out" not in str(records(world.archive))
         return await EvaluationLog(world.store.view(), quick.node.exchange.run_id).summary()
 
-    assert [(one.learner, one.value) for one in run_virtual(main)] == [("b", 1.5)]
+    assert [(evaluation.learner, evaluation.value) for evaluation in run_virtual(main)] == [
+        ("b", 1.5)
+    ]
 
 
 def test_an_evaluation_says_whose_model_it_is_of(cli):
-    with session() as one:
+    with session() as node:
         for _ in range(6):
-            one.step(samples=1)
-        one.log_evaluation({"val_loss": np.float32(3)}, commit=1)
-        one.log_evaluation({"val_loss": np.nan})
+            node.step(samples=1)
+        node.log_evaluation({"val_loss": np.float32(3)}, commit=1)
+        node.log_evaluation({"val_loss": np.nan})
     assert shown(cli) == [("val_loss", 3, "commit", 1), ("val_loss", None, "node", 2)]
     assert "val_loss NaN (the model of a" in cli("status run").out
-    one.log_evaluation({"val_loss": 2})
+    node.log_evaluation({"val_loss": 2})
     assert shown(cli) == [("val_loss", 2, "commit", 2)]
     assert len(evaluations_in("run")) == 3
 
@@ -93,13 +95,13 @@ def test_a_bad_argument_raises_and_a_refusing_store_only_warns(monkeypatch):
         raise gm.MailboxRefused("no room")
 
     events = []
-    (one := session(callbacks=[events.append])).close()
+    (node := session(callbacks=[events.append])).close()
     with pytest.raises(ValueError, match="'a' must be one number"):
-        one.log_evaluation({"a": np.ones(2)})
+        node.log_evaluation({"a": np.ones(2)})
     with pytest.raises(ValueError, match="commit"):
-        one.log_evaluation({"a": 1}, commit=True)
+        node.log_evaluation({"a": 1}, commit=True)
     monkeypatch.setattr(gm.FilesystemMailbox, "put_if_absent", refuse)
-    one.log_evaluation({"a": 1})
+    node.log_evaluation({"a": 1})
     assert "no room" in str(events[-1])
 
 

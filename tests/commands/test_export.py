@@ -174,8 +174,8 @@ def test_the_round_before_damage_can_be_exported(damaged, newest, cli):
 def test_export_and_align_normalize_the_vectors_of_spectral_norm_and_no_others(norm, dtype, cli):
     model, fresh = (norm(nn.Linear(3, 4)).to(dtype) for _ in range(2))
     wanted = {name: buffer.clone() for name, buffer in model.named_buffers()}
-    for one in (model, fresh):
-        one.register_buffer("gate_u", torch.tensor([0.0, 1.0], dtype=dtype))
+    for module in (model, fresh):
+        module.register_buffer("gate_u", torch.tensor([0.0, 1.0], dtype=dtype))
     wanted["gate_u"] = model.gate_u / 2
     options = {"algorithm": gm.DiLoCo(1, overlap_steps=0), "buffers": "average", **QUICK}
     with gm.Session(model, "run", **options) as session:
@@ -212,7 +212,10 @@ def test_a_frozen_weight_that_the_folder_lacks_is_named(cli):
     del saved["0.weight"]
     write({"base/model.safetensors": saved, "empty/config.json": "{}"})
     endings = [cli(f"export run out --like {like}") for like in ("empty", "base")]
-    assert [(one.status, "0.weight" in one.err) for one in endings] == [(2, True), (0, True)]
+    assert [(ending.status, "0.weight" in ending.err) for ending in endings] == [
+        (2, True),
+        (0, True),
+    ]
 
 
 @pytest.mark.parametrize("dtype", [torch.int64, torch.bool, torch.float64, torch.bfloat16])

@@ -65,7 +65,7 @@ def test_status_lists_the_kept_rounds_and_export_takes_them(options, kept, cli):
         assert load_file(f"{number}.safetensors")["c"][0] == number + 1
     gone = cli("export run gone.safetensors --round 10")
     assert gone.status == 1
-    assert "".join(f"{one}, " for one in kept) + "67 to 69" in gone.err
+    assert "".join(f"{kept_round}, " for kept_round in kept) + "67 to 69" in gone.err
     assert cli("verify run").status == 0
     if "full_every" not in options:
         assert len(list(Path("run/blobs/rounds").glob("*/*"))) == 2 * len(kept) + 8
@@ -120,7 +120,7 @@ def test_a_fork_that_fails_leaves_nothing(cli, monkeypatch):
 
     monkeypatch.setattr(Exchange, "create_manifest", full)
     assert cli("fork run new").status == 1
-    assert [one for one in Path("new").rglob("*") if one.is_file()] == []
+    assert [path for path in Path("new").rglob("*") if path.is_file()] == []
 
 
 def test_an_old_checkpoint_warns_and_goes_on_in_forks(cli):
@@ -128,7 +128,7 @@ def test_an_old_checkpoint_warns_and_goes_on_in_forks(cli):
     heard = []
     with gm.Session(model(), "run", callbacks=[heard.append]) as session:
         session.load_state_dict(state)
-    (warning,) = (one for one in heard if isinstance(one, gm.events.CheckpointOutdated))
+    (warning,) = (event for event in heard if isinstance(event, gm.events.CheckpointOutdated))
     assert "gradientmail fork URL NEW_URL --round 40" in str(warning)
     assert cli("fork run new --round 40").status == cli("fork new newer").status == 0
     for address in ("new", "newer"):
@@ -164,7 +164,7 @@ def test_fork_and_merge_need_no_pytorch():
         finally:
             merger.send_signal(signal.SIGTERM)
         assert "left the run at round 29" in merger.stderr.read()
-    assert not [one for one in heard if isinstance(one, gm.events.RoundCommitted)]
+    assert not [event for event in heard if isinstance(event, gm.events.RoundCommitted)]
     assert own["c"][0] == 100
     assert " merges " in status.stdout
-    assert [one for one in Path("new/leases").rglob("*") if one.is_file()] == []
+    assert [path for path in Path("new/leases").rglob("*") if path.is_file()] == []

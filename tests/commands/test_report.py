@@ -99,7 +99,7 @@ def drawn(page: str, folder: Path, width: int, choice: str = "") -> dict[str, An
 
 def long_run(rounds: int) -> dict[str, Any]:
     numbers = list(range(rounds))
-    values = [2 + 3 / (1 + one / 100) for one in numbers]
+    values = [2 + 3 / (1 + number / 100) for number in numbers]
     learners = [
         {
             "name": f"n{i}{MARKUP}",
@@ -116,8 +116,8 @@ def long_run(rounds: int) -> dict[str, Any]:
         "about": MARKUP,
         "facts": [[MARKUP, MARKUP]],
         "rounds": numbers,
-        "times": [1.8e9 + 10 * one for one in numbers],
-        "samples": [1000 * (one + 1) for one in numbers],
+        "times": [1.8e9 + 10 * number for number in numbers],
+        "samples": [1000 * (number + 1) for number in numbers],
         "presence_note": MARKUP,
         "learners": learners,
         "metrics": [[MARKUP * 5, values]],
@@ -156,7 +156,7 @@ def test_the_labels_of_a_narrow_range_differ(tmp_path: Path) -> None:
     ],
 )
 def test_the_axes_follow_the_choice(choice: str, ticks: set[str], tmp_path: Path) -> None:
-    data = long_run(600) | {"loss": [10 ** (-one / 150) for one in range(600)]}
+    data = long_run(600) | {"loss": [10 ** (-number / 150) for number in range(600)]}
     script = f"with (document.forms[0]) {{ {choice} }}"
     assert ticks <= set(drawn(as_html(data), tmp_path, 1400, script)["labels"])
 

@@ -27,7 +27,7 @@ def seen(cli):
         status = ended.json["status"]
         problems = ended.json["problems"]
         assert ended.status == bool(problems)
-        return status, {one["learner"]: one for one in status["learners"]}, problems
+        return status, {learner["learner"]: learner for learner in status["learners"]}, problems
 
     return look
 
@@ -90,7 +90,7 @@ def test_the_records_and_leases_of_real_nodes():
         return status, problems_of(status, now)
 
     status, (problem,) = run_virtual(main, limit_seconds=6000)
-    assert [one.state for one in status.learners] == ["live", "live", "silent"]
+    assert [learner.state for learner in status.learners] == ["live", "live", "silent"]
     assert status.rounds_per_hour == pytest.approx(360, rel=0.1)
     assert status.tokens_per_second == pytest.approx(16, rel=0.1)
     assert " c " in problem.text
@@ -189,7 +189,7 @@ def test_stale_leases_do_not_fill_the_screen(seen, cli):
     history()
     for number in range(200):
         plant(layout.beat_key(f"gone-{number}", 1), b"{}")
-    assert [one["state"] for one in seen()[1].values()] == ["live"] * 2 + ["unknown"] * 200
+    assert [learner["state"] for learner in seen()[1].values()] == ["live"] * 2 + ["unknown"] * 200
     assert cli("status run").out.count("\n") < 40
 
 
@@ -237,7 +237,10 @@ def watch(cli, monkeypatch):
 def test_watch_may_stand_before_the_url(line, seconds, watch):
     ended, pauses = watch(f"status {line} --json", None, None)
     assert (ended.status, pauses) == (130, [seconds] * 2)
-    assert [json.loads(one)["status"]["round"] for one in ended.out.splitlines()] == [39, 39]
+    assert [json.loads(printed)["status"]["round"] for printed in ended.out.splitlines()] == [
+        39,
+        39,
+    ]
 
 
 @pytest.mark.parametrize("terminal", [True, False])

@@ -49,9 +49,9 @@ def test_all_end_at_one_round(when, latency):
         return said, [node.learner for node in nodes]
 
     said, learners = run_virtual(run, limit_seconds=6000)
-    (last,) = {one.rounds_seen for one in learners}
+    (last,) = {learner.rounds_seen for learner in learners}
     if "at_samples" in when:
-        assert 2000 <= 8 * sum(one.counts.step for one in learners) < 3000
+        assert 2000 <= 8 * sum(learner.counts.step for learner in learners) < 3000
     else:
         assert said.endswith(f"after round {last}")
 

@@ -40,7 +40,9 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
         await asyncio.gather(*(node.join() for node in nodes))
         training = asyncio.gather(*(node.train(10_000) for node in nodes))
         await asyncio.sleep(30)
-        own = next(one for one in nodes if bool(one.node.closer.claim) == (role == "closer"))
+        own = next(
+            member for member in nodes if bool(member.node.closer.claim) == (role == "closer")
+        )
         if is_old := "0.4.0" in role:
             watch = own.node.watch
             observe = own.node.watch.observe_leases
@@ -53,12 +55,14 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
             await asyncio.sleep(60)
             later = records(world.archive)[before + 4 :]
             assert len(later) >= 8
-            assert all({x["learner"] for x in one["participants"]} == expected for one in later)
-            stopping = [one for one in nodes if one.learner.outlook().stopping]
+            assert all(
+                {x["learner"] for x in record["participants"]} == expected for record in later
+            )
+            stopping = [member for member in nodes if member.learner.outlook().stopping]
             assert stopping == ([] if cancel or is_old else [own])
             assert cancel or own.node.closer.claim is None
         assert not happened(own, gm.events.LearnerMissing) or is_old
-        assert not any(happened(one, gm.events.TrainsWithout) for one in nodes)
+        assert not any(happened(member, gm.events.TrainsWithout) for member in nodes)
         training.cancel()
         await asyncio.gather(training, *(node.kill() for node in nodes), return_exceptions=True)
 
@@ -74,7 +78,7 @@ def test_the_only_node_ends_with_the_commit_and_stays_out_after_a_restart(cli):
         while not session.stopping:
             model["w"] += 1
             session.step(samples=1)
-    kinds = {type(one) for one in events}
+    kinds = {type(event) for event in events}
     assert kinds.isdisjoint({gm.events.GaveUp, gm.events.StepsDropped, gm.events.NothingShared})
     assert gm.events.TakenOut in kinds
     last = gm.align(committed := {"w": np.zeros(3, np.float32)}, "run")
@@ -94,7 +98,7 @@ def test_requests_for_nodes_and_for_the_run_leave_each_other_alone(cli):
     for flags in ("--node a", "--node b", "--cancel", "--at-round 99", "--node a --cancel"):
         assert cli(f"stop run {flags}").status == 0
     found = cli("status run --json").json
-    assert [one["state"] for one in found["status"]["learners"]] == ["live", "out"]
+    assert [learner["state"] for learner in found["status"]["learners"]] == ["live", "out"]
     assert (found["status"]["stop"], found["problems"]) == (["round", 99], [])
 
 
@@ -120,7 +124,10 @@ def test_a_node_that_the_guard_leaves_out_uses_up_no_samples_and_stays_a_problem
         return await read_status(exchange, await find_run(exchange, ""), 0.0)
 
     status = asyncio.run(look())
-    assert (status.progress, ["hot" in one.text for one in problems_of(status, 0.0)]) == (1, [True])
+    assert (status.progress, ["hot" in problem.text for problem in problems_of(status, 0.0)]) == (
+        1,
+        [True],
+    )
 
 
 def test_the_evaluations_of_such_a_node_are_not_the_runs():
@@ -138,7 +145,9 @@ def test_the_evaluations_of_such_a_node_are_not_the_runs():
     world = World(OPTIONS)
     wanderer(world, "good", lambda _: 0.01)
     wanderer(world, "hot", lambda _: 1.0)
-    assert [(one.learner, one.value) for one in run_virtual(main)] == [("good", 150)]
+    assert [(evaluation.learner, evaluation.value) for evaluation in run_virtual(main)] == [
+        ("good", 150)
+    ]
 
 
 def test_the_loss_of_such_a_node_is_not_the_runs():
@@ -153,7 +162,7 @@ def test_the_loss_of_such_a_node_is_not_the_runs():
 def test_a_node_that_misses_most_rounds_counts_by_the_fragments_that_it_reaches():
     fleet = Fleet(*[link()] * 4, poll=1.0, steps=[4.0, 4.0, 4.0, 41.0])
     first, *later = fleet.run(1000)[-30:]
-    slow = [part.tokens // 4 for one in later if (part := one.part_of("n3"))]
+    slow = [part.tokens // 4 for record in later if (part := record.part_of("n3"))]
     quick = zip(first.participants[:3], later[-1].participants, strict=False)
     others = sum((b.local_step - a.local_step) * b.tokens // b.steps for a, b in quick)
     assert later[-1].samples - first.samples - others == sum(slow) > 0

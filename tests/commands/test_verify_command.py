@@ -141,5 +141,5 @@ def test_a_run_that_could_never_delete_is_no_recording():
         for _ in range(30):
             session.step(samples=1)
     report = asyncio.run(check(box, None, pause=0))
-    assert [one.invariant for one in report.violations] == ["leftovers"]
+    assert [violation.invariant for violation in report.violations] == ["leftovers"]
     assert 0 < report.payloads < 15

@@ -63,9 +63,11 @@ def test_damage_is_confirmed_without_reading_the_rest_again(run, prefix, is_dele
         del objects[key]
     report, again = checked(objects)
     assert report == asyncio.run(verify(objects, backend=NumpyBackend(), swept=swept))
-    assert [one.key for one in report.violations] == [key]
-    assert {one for one in again if one.startswith("blobs/")} <= {key}
-    records = {one for one in again if one.startswith("rounds/") and one in objects}
+    assert [violation.key for violation in report.violations] == [key]
+    assert {read_key for read_key in again if read_key.startswith("blobs/")} <= {key}
+    records = {
+        read_key for read_key in again if read_key.startswith("rounds/") and read_key in objects
+    }
     assert records <= {key, last(objects, "rounds/")}
 
 
@@ -76,8 +78,8 @@ def test_a_damaged_delta_is_confirmed_whichever_learner_wrote_it(run):
     assert len(keys) > 1
     for key in keys:
         report, again = checked(objects | {key: b"damaged"})
-        assert [one.key for one in report.violations] == [key]
-        assert [one for one in again if one.startswith("blobs/")] == [key]
+        assert [violation.key for violation in report.violations] == [key]
+        assert [read_key for read_key in again if read_key.startswith("blobs/")] == [key]
 
 
 @pytest.mark.parametrize("prefix", ["rounds/0000000001", "blobs/init", "blobs/rounds"])

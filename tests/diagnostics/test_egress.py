@@ -37,7 +37,7 @@ def test_a_node_says_once_what_its_downloads_can_cost(cloud, names, step, warns,
             await node.kill()
         return happened(nodes[-1], MailboxCaution)
 
-    said = (one.detail.replace(",", "") for one in run_virtual(main))
+    said = (event.detail.replace(",", "") for event in run_virtual(main))
     figures = [[int(x) for x in re.findall(r"\d+", detail)] for detail in said]
     # A day has 7,200 periods of 12 s, with 0.1 GB each.
     assert figures == [pytest.approx([720, 1440, 65, 130], rel=0.05)] * warns

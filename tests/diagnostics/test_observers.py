@@ -68,7 +68,7 @@ def test_nodes_that_evaluate_in_turn_draw_no_warning() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
         nodes = [world.node("a"), world.node("b")]
         await asyncio.gather(evaluating(nodes[0], 20), evaluating(nodes[1], 90))
-        assert sum(len(one["participants"]) == 1 for one in records(world.archive)) > 24
+        assert sum(len(record["participants"]) == 1 for record in records(world.archive)) > 24
         for node in nodes:
             assert happened(node, LearnerMissing) == happened(node, TrainsWithout) == []
             await node.kill()
@@ -245,7 +245,9 @@ def test_waiting_for_a_slower_learners_step_is_no_warning(steps, poll):
             await asyncio.gather(a.join(), b.join())
             await asyncio.gather(a.train(gap + 3), b.train(gap))
             await asyncio.gather(a.kill(), b.kill())
-            warnings += [one.round for one in a.events + b.events if isinstance(one, RoundWaits)]
+            warnings += [
+                event.round for event in a.events + b.events if isinstance(event, RoundWaits)
+            ]
         return warnings
 
     assert run_virtual(main, limit_seconds=5000) == []

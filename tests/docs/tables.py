@@ -73,12 +73,12 @@ def diloco() -> str:
 
 def session() -> str:
     arguments = inspect.signature(gm.Session).parameters
-    return options(gm.Session, {name: one.default for name, one in arguments.items()})
+    return options(gm.Session, {name: parameter.default for name, parameter in arguments.items()})
 
 
 def subclasses(module: ModuleType, base: type) -> list[type]:
     found = (getattr(module, name) for name in module.__all__)
-    return [one for one in found if isinstance(one, type) and base in one.__mro__[1:]]
+    return [kind for kind in found if isinstance(kind, type) and base in kind.__mro__[1:]]
 
 
 def events() -> str:
@@ -96,12 +96,14 @@ def errors() -> str:
     return table(("error", "meaning"), ((f"`{kind.__name__}`", summary(kind)) for kind in kinds))
 
 
-def argument(one: argparse.Action) -> tuple[str, str]:
-    name = one.dest
-    if one.option_strings:
-        value = "" if one.nargs == 0 else one.metavar or ("NAME" if one.choices else "N")
-        name = f"{one.option_strings[-1]} {value}".strip()
-    return f"`{name}`", one.help % vars(one) + (f": {ticked(one.choices)}" if one.choices else "")
+def argument(action: argparse.Action) -> tuple[str, str]:
+    name = action.dest
+    if action.option_strings:
+        value = "" if action.nargs == 0 else action.metavar or ("NAME" if action.choices else "N")
+        name = f"{action.option_strings[-1]} {value}".strip()
+    return f"`{name}`", action.help % vars(action) + (
+        f": {ticked(action.choices)}" if action.choices else ""
+    )
 
 
 def command(module: ModuleType) -> str:
@@ -109,11 +111,11 @@ def command(module: ModuleType) -> str:
     parser = module.add_to(argparse.ArgumentParser(prog="gradientmail").add_subparsers())
     usage = [parser.prog]
     rows = []
-    for one in parser._actions[1:]:  # the first is --help
-        if not one.option_strings:
-            usage.append(f"[{one.dest}]" if one.nargs in ("?", "*") else one.dest)
-        if one.dest != "url":
-            rows.append(argument(one))
+    for action in parser._actions[1:]:  # the first is --help
+        if not action.option_strings:
+            usage.append(f"[{action.dest}]" if action.nargs in ("?", "*") else action.dest)
+        if action.dest != "url":
+            rows.append(argument(action))
     about = textwrap.fill(parser.description.partition(" Exit status")[0], 100)
     flags = [table(("argument", "meaning"), rows)] if rows else []
     return "\n\n".join([f"`{' '.join(usage)}`", about, *flags])
@@ -143,7 +145,9 @@ def record_fields() -> str:
         fields = dataclasses.fields(kind)
         return ticked(x.name for x in fields if (x.default is dataclasses.MISSING) == required)
 
-    rows = ((what, names(x, required=True), names(x, required=False)) for what, x in kinds.items())
+    rows = (
+        (label, names(x, required=True), names(x, required=False)) for label, x in kinds.items()
+    )
     return table(("object", "fields", "optional fields"), rows)
 
 
@@ -156,7 +160,7 @@ def periods() -> str:
             found = choices(
                 Workload(nodes=4, parameters=parameters).with_options(gm.DiLoCo.auto()), *speeds
             )
-            rows.append((name, link, *(shown_seconds(one.seconds) for one in found[::2])))
+            rows.append((name, link, *(shown_seconds(estimate.seconds) for estimate in found[::2])))
     return table(("parameters", "Mbit/s", "period", "with `merge`"), rows)
 
 

@@ -56,7 +56,9 @@ def test_the_bucket_works_with_its_keys_on_one_port_and_after_a_reboot(tmp_path,
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
     subprocess.run([*ISOLATED, "bash", "-c", script], check=True, timeout=250)
     addresses = [line.split()[3] for line in Path("ports").read_text().splitlines()]
-    assert [one for one in addresses if not one.startswith("127.0.0.1:")] == ["0.0.0.0:9000"]
+    assert [listening for listening in addresses if not listening.startswith("127.0.0.1:")] == [
+        "0.0.0.0:9000"
+    ]
     assert re.search(r"SignatureDoesNotMatch.*status [12]", Path("refused").read_text(), re.DOTALL)
     assert list(tmp_path.glob("buckets/runs_*.dat"))
     subprocess.run([*ISOLATED, "bash", "-c", rebooted], check=True, timeout=200)

@@ -19,7 +19,9 @@ def defined_in(path: Path) -> set[str]:
     for node in ast.parse(path.read_text("utf-8")).body:
         if isinstance(node, kinds):
             found.add(node.name)
-            found |= {f"{node.name}.{one.name}" for one in node.body if isinstance(one, kinds)}
+            found |= {
+                f"{node.name}.{member.name}" for member in node.body if isinstance(member, kinds)
+            }
     return found
 
 

@@ -83,8 +83,8 @@ def run(page, heading, names):
         exec(block.replace("100_000", "2_000").replace("parties=2", "parties=1"), names)
 
 
-def same(one, other):
-    return all(map(torch.equal, one.parameters(), other.parameters()))
+def same(model, other):
+    return all(map(torch.equal, model.parameters(), other.parameters()))
 
 
 def newest_commit(names, **options):
@@ -158,7 +158,7 @@ def test_a_node_trains_on_after_a_nan_if_it_resets_its_optimizer(resets, names):
     callbacks = [events.append, *names["callbacks"] * resets]
     with gm.Session(names["model"], "run", callbacks=callbacks) as session:
         train(session, names)
-    assert any(isinstance(one, gm.events.StepsDropped) for one in events) != resets
+    assert any(isinstance(event, gm.events.StepsDropped) for event in events) != resets
 
 
 def test_the_published_methods_train(names):

@@ -24,12 +24,12 @@ def example(kind, flag):
     if kind in (bool, int, float, str):
         return {bool: flag, int: 3, float: 2.5, str: "x"}[kind]
     types = get_type_hints(kind)
-    return kind(**{one.name: example(types[one.name], flag) for one in fields(kind)})
+    return kind(**{field.name: example(types[field.name], flag) for field in fields(kind)})
 
 
 def one_of_each(flag=True):
     kinds = [getattr(events, name) for name in events.__all__]
-    kinds = [one for one in kinds if isinstance(one, type) and issubclass(one, Event)]
+    kinds = [kind for kind in kinds if isinstance(kind, type) and issubclass(kind, Event)]
     return [example(kind, flag) for kind in kinds if kind is not Event]
 
 
@@ -42,7 +42,7 @@ def test_every_event_is_a_frozen_value_that_is_logged_as_one_line_at_its_level(f
         with pytest.raises(FrozenInstanceError):
             setattr(event, fields(event)[0].name, None)
     assert len(made) > 50
-    assert [(one.levelno, one.getMessage()) for one in caplog.records] == [
+    assert [(record.levelno, record.getMessage()) for record in caplog.records] == [
         (event.level, str(event)) for event in made
     ]
     assert [event for event in made if "\n" in str(event) or str(event) == repr(event)] == []

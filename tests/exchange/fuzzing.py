@@ -200,19 +200,19 @@ def mutated(data: bytes, random: Random) -> bytes:
     """A few changes, as a fuzzer makes them: bits, cuts, repeats, words of the formats."""
     changed = bytearray(data)
     for _ in range(random.choice((1, 1, 2, 4, 12))):
-        at = random.randrange(len(changed) + 1)
-        to = min(at + random.choice((1, 2, 4, 8, 40)), len(changed))
+        start = random.randrange(len(changed) + 1)
+        end = min(start + random.choice((1, 2, 4, 8, 40)), len(changed))
         match random.randrange(6):
             case 0 if changed:
-                changed[min(at, len(changed) - 1)] ^= 1 << random.randrange(8)
+                changed[min(start, len(changed) - 1)] ^= 1 << random.randrange(8)
             case 1:
-                changed[at:to] = random.choice(TOKENS)
+                changed[start:end] = random.choice(TOKENS)
             case 2:
-                del changed[at:to]
+                del changed[start:end]
             case 3:
-                changed[at:at] = changed[at:to] * random.choice((1, 2, 50))
+                changed[start:start] = changed[start:end] * random.choice((1, 2, 50))
             case 4:
-                changed[at:to] = random.randbytes(to - at)
+                changed[start:end] = random.randbytes(end - start)
             case _:
                 del changed[random.randrange(len(changed) + 1) :]
     return bytes(changed)
@@ -231,7 +231,7 @@ def peak_bytes(target: Target, data: bytes) -> int:
 def main() -> None:
     """Fuzz one target, or all in turn by the first byte, until stopped."""
     chosen = [name for name in sys.argv[1:2] if name in TARGETS] or list(TARGETS)
-    arguments = [sys.argv[0], *(one for one in sys.argv[1:] if one not in TARGETS)]
+    arguments = [sys.argv[0], *(argument for argument in sys.argv[1:] if argument not in TARGETS)]
 
     def test_one_input(data: bytes) -> None:
         if data:

@@ -51,14 +51,14 @@ def test_a_payload_that_is_there_and_damaged_is_replaced(there: str) -> None:
 
     async def main() -> tuple[bytes, bool]:
         mailbox = MemoryMailbox()
-        one = exchange(mailbox)
+        writer = exchange(mailbox)
 
         def key_of(digest: str, extension: str) -> str:
             return layout.round_blob_key(0, digest, extension)
 
-        sealed = await one.seal(PayloadBuffer(buffer, payload_layout), key_of)
+        sealed = await writer.seal(PayloadBuffer(buffer, payload_layout), key_of)
         await mailbox.put_if_absent(sealed.ref.key, found)
-        payload = await one.store(sealed)
+        payload = await writer.store(sealed)
         data = await mailbox.get(sealed.ref.key)
         return bytes(data or b""), payload.buffer is buffer
 
@@ -80,15 +80,15 @@ def test_a_view_that_was_kept_by_a_call_that_failed_counts_as_kept(*, keeps: boo
             return False
 
     async def main() -> tuple[bool, bool]:
-        one = exchange(Losing())
+        writer = exchange(Losing())
         payload_layout = PayloadLayout([TensorSpec("w", "F32", (4,))])
         buffer = payload_layout.blank(lambda nbytes: memoryview(bytearray(nbytes)))
-        sealed = await one.seal(
+        sealed = await writer.seal(
             PayloadBuffer(buffer, payload_layout), lambda d, e: layout.round_blob_key(0, d, e)
         )
         with pytest.raises(OSError, match="lost"):
-            await one.store(sealed)
-        payload = await one.store(sealed)
+            await writer.store(sealed)
+        payload = await writer.store(sealed)
         return payload.is_exclusive, bool(kept)
 
     assert asyncio.run(main()) == (not keeps, keeps)
@@ -120,7 +120,7 @@ def test_a_manifest_that_nobody_could_read_is_not_written() -> None:
     many = tuple(TensorSpec(f"{number:0500d}", "F32", (1,)) for number in range(70_000))
     mailbox = MemoryMailbox()
     init = layout.init_blob_key(0, SHA256, layout.RAW_EXT)
-    plan = (tuple(one.name for one in many),)
+    plan = (tuple(spec.name for spec in many),)
     manifest = Manifest(many, plan, {}, (Ref(init, SHA256, 1),), "a", ())
     with pytest.raises(ValueError, match="70000 parameters are too many for a manifest"):
         asyncio.run(exchange(mailbox).create_manifest(manifest))

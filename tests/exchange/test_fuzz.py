@@ -24,7 +24,7 @@ def test_what_is_good_passes(name: str) -> None:
     found = [TARGETS[name](data) for data in seeds(name)]
     assert found
     if name != "stored":
-        assert all(one is not None for one in (found[:1] if name == "payload" else found))
+        assert all(value is not None for value in (found[:1] if name == "payload" else found))
 
 
 @every_target

@@ -34,7 +34,7 @@ def payloads(run: str) -> Iterator[tuple[Ref, PayloadLayout, str | None]]:
     manifest = manifest_of(run)
     specs = {spec.name: spec for spec in manifest.schema}
     fragments = [[specs[name] for name in names] for names in manifest.plan]
-    delta, commit = (manifest.algorithm[f"{what}_dtype"] for what in ("delta", "commit"))
+    delta, commit = (manifest.algorithm[f"{kind}_dtype"] for kind in ("delta", "commit"))
     for p, ref in enumerate(manifest.init):
         yield ref, PayloadLayout(fragments[p]), None
     for data in recorded(run, "snapshots/*/*.json").values():
@@ -90,8 +90,8 @@ def test_rounds_follow_their_arithmetic(run: str) -> None:
         assert r is not None
         assert (record.round, record.fragment) == (r, r % fragments)
         assert record.version == r // fragments + 1
-        for one in record.participants:
-            assert one.weight == one.tokens**2 / one.steps
+        for participant in record.participants:
+            assert participant.weight == participant.tokens**2 / participant.steps
 
 
 @every_run

@@ -113,8 +113,12 @@ def rebuilt(key: str) -> str | None:
 @given(data=st.data())
 def test_whatever_parses_is_what_would_be_built(data: st.DataObject) -> None:
     key = data.draw(st.sampled_from([key for _, key in KEYS if key != layout.MANIFEST]))
-    at = data.draw(st.integers(0, len(key)))
-    changed = key[:at] + data.draw(st.text(max_size=3)) + key[at + data.draw(st.integers(0, 3)) :]
+    position = data.draw(st.integers(0, len(key)))
+    changed = (
+        key[:position]
+        + data.draw(st.text(max_size=3))
+        + key[position + data.draw(st.integers(0, 3)) :]
+    )
     assert rebuilt(changed) in (None, changed)
 
 

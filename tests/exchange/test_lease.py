@@ -58,7 +58,9 @@ def test_no_rhythm_of_renewals_keeps_out_who_begins(call: float) -> None:
         store = SimulatedStore(seed=0)
         loop = asyncio.get_running_loop()
         link = Connection(latency_seconds=call / 2)
-        older, newer = (Lease(store.view(link), "a", who, now=loop.time) for who in ("old", "new"))
+        older, newer = (
+            Lease(store.view(link), "a", token, now=loop.time) for token in ("old", "new")
+        )
         await older.acquire()
 
         async def renew() -> bool:
@@ -449,8 +451,8 @@ def test_who_was_away_for_two_successors_knows_when_it_was_not_swept(
         await newest.acquire()
         if swept == "while it slept":
             await sweep()
-        two = [sleeper, newest] if first == 0 else [newest, sleeper]
-        await asyncio.gather(*(lease.renew() for lease in two))
+        in_order = [sleeper, newest] if first == 0 else [newest, sleeper]
+        await asyncio.gather(*(lease.renew() for lease in in_order))
         return [await sleeper.renew(), await newest.renew()]
 
     assert asyncio.run(main()) == [False, True]

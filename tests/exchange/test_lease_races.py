@@ -121,7 +121,7 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
 
     awake = -1
     for _ in range(STEPS):
-        if len(lives) < PROCESSES and all(one.acquired for one in lives) and draw.random() < 0.15:
+        if len(lives) < PROCESSES and all(life.acquired for life in lives) and draw.random() < 0.15:
             lives.append(Life(store, len(lives), draw))
             lives[-1].faults = faults
             tasks.append(asyncio.create_task(lives[-1].live(leaves[len(lives) - 1])))
@@ -130,15 +130,15 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
             if draw.random() < 0.3:
                 awake = draw.randrange(len(lives))
             await let_run(lives[min(awake, len(lives) - 1)])
-    for one in lives:
-        one.faults = 0.0
+    for process in lives:
+        process.faults = 0.0
     while lives and not lives[-1].acquired:
         await let_run(lives[-1])
-    before = [one.renewals for one in lives]
+    before = [life.renewals for life in lives]
     while waiting := [
-        one
-        for one, count in zip(lives, before, strict=True)
-        if not one.done and one.renewals < count + DRAIN
+        life
+        for life, count in zip(lives, before, strict=True)
+        if not life.done and life.renewals < count + DRAIN
     ]:
         await let_run(draw.choice(waiting))
     for task in tasks:
@@ -152,7 +152,7 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
 def test_the_newest_goes_on_and_all_others_end(first: int) -> None:
     for seed in range(first, first + 100):
         lives, left = asyncio.run(history(seed))
-        going = [one for one in lives if not one.done]
+        going = [life for life in lives if not life.done]
         newest = lives[-1]
         assert not newest.ended, seed
         assert len(going) <= 1, seed

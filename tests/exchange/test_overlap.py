@@ -213,7 +213,7 @@ def test_no_payload_waits_for_the_garbage_collector_after_an_error(where: str) -
     try:
         thread.call(examine())
         thread.stop(60.0)
-        assert [one() for one in seen] == [None]
+        assert [reference() for reference in seen] == [None]
     finally:
         gc.enable()
 
@@ -256,12 +256,12 @@ def test_an_upload_that_fails_lets_go_of_the_others() -> None:
         with pytest.raises(ZeroDivisionError):
             await all_ended((failed(), stored()))
         assert await all_ended(()) == []
-        both = await all_ended((stored(), stored()))
-        assert [payload.data("w").nbytes for payload in both] == [32, 32]
+        payloads = await all_ended((stored(), stored()))
+        assert [payload.data("w").nbytes for payload in payloads] == [32, 32]
 
     gc.disable()
     try:
         asyncio.run(run())
-        assert [one() for one in seen] == [None] * 3
+        assert [reference() for reference in seen] == [None] * 3
     finally:
         gc.enable()

@@ -70,7 +70,7 @@ def test_recorded_bytes_come_out_again(run: str, kind: str) -> None:
 def test_members_have_the_values_recorded() -> None:
     record = RoundRecord.from_bytes(recorded("bf16-f4-zstd", "rounds/0000000005.json").popitem()[1])
     assert (record.round, record.step, record.fragment, record.version) == (5, 36, 1, 3)
-    assert [one.learner for one in record.participants] == ["node-0", "node-1"]
+    assert [participant.learner for participant in record.participants] == ["node-0", "node-1"]
     assert record.participants[1].weight == 1792.0
     assert record.estimates.sync == 0.004915499327586827
     assert record.update is not None

@@ -15,8 +15,8 @@ Y = X.sum(1, keepdims=True)
 
 
 def of_kind(events, kind):
-    return [one for one in events if isinstance(one, kind)]
+    return [event for event in events if isinstance(event, kind)]
 
 
-def same(one, other):
-    return all(np.array_equal(x, y) for x, y in zip(one, other, strict=True))
+def same(arrays, other):
+    return all(np.array_equal(x, y) for x, y in zip(arrays, other, strict=True))

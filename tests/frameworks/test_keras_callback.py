@@ -271,9 +271,9 @@ def test_weights_that_another_callback_restores_are_not_published():
 def test_every_validation_reaches_the_run_and_the_last_is_of_the_commit():
     callback = GradientMailCallback("run", total_samples="trainer")
     history = fit(new_model(), callback, epochs=3, validation_data=(X, Y))
-    found = [one for one in evaluations_in("run") if one.name == "val_loss"]
-    assert [one.value for one in found] == pytest.approx(history["val_loss"])
-    assert [one.model for one in found] == ["node", "node", "commit"]
+    found = [evaluation for evaluation in evaluations_in("run") if evaluation.name == "val_loss"]
+    assert [evaluation.value for evaluation in found] == pytest.approx(history["val_loss"])
+    assert [evaluation.model for evaluation in found] == ["node", "node", "commit"]
 
 
 def test_a_validation_of_the_moving_average_is_not_called_that_of_the_commit():

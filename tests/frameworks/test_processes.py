@@ -112,7 +112,12 @@ def test_ranks_that_keras_replicates_are_refused_unless_they_are_one_node(start,
     assert "over 2 processes" in refusal
     assert other == [refusal, weights]
     records = [json.loads(path.read_bytes()) for path in Path("run/rounds").glob("*.json")]
-    assert len({one["learner"] for record in records for one in record["participants"]}) == 1
+    assert (
+        len(
+            {participant["learner"] for record in records for participant in record["participants"]}
+        )
+        == 1
+    )
 
 
 def test_the_keras_example_trains(start):

@@ -56,8 +56,8 @@ def rows(count):
     ]
 
 
-def labelled(some):
-    return sum(int((row["labels"] != -100).sum()) for row in some)
+def labelled(examples):
+    return sum(int((row["labels"] != -100).sum()) for row in examples)
 
 
 def weights(model):
@@ -112,13 +112,13 @@ def passes_only(ours, naive):
     def decorate(test):
         @pytest.mark.parametrize("callback", [ours, naive], ids=["ours", "naive"])
         @functools.wraps(test)
-        def both(callback, **arguments):
+        def checked(callback, **arguments):
             if callback is ours:
                 test(callback=callback, **arguments)
             else:
                 with pytest.raises(AssertionError):
                     test(callback=callback, **arguments)
 
-        return both
+        return checked
 
     return decorate

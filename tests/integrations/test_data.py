@@ -113,7 +113,7 @@ def test_short_epochs_lose_nothing_that_workers_have_fetched():
 
 def test_a_stream_is_dealt_in_whole_steps():
     transformers(files(), 1, gradient_accumulation_steps=3)
-    ends = [json.loads(one.read_bytes())["end"] for one in Path(RUN).glob("cursors/*/chain/*")]
+    ends = [json.loads(path.read_bytes())["end"] for path in Path(RUN).glob("cursors/*/chain/*")]
     assert {end % 3 for end in ends} == {0}
 
 
@@ -209,7 +209,7 @@ def test_a_stream_with_a_state_resumes_in_lightning():
 @pytest.mark.parametrize("cut", [lambda x: x.skip(30), lambda x: split_dataset_by_node(x, 0, 2)])
 def test_a_split_of_a_stream_holds_in_every_epoch(cut):
     part = cut(files().shuffle(seed=1, buffer_size=20))
-    rows = [one["row"] for one in part]
+    rows = [example["row"] for example in part]
     assert life(RUN, DataLoader(part, 1), 3 * len(rows), every=30) == 3 * rows
 
 

@@ -311,7 +311,7 @@ def test_weights_that_a_validation_swaps_in_do_not_reach_the_run(stop):
     class Swapping(Module):
         def on_validation_model_eval(self):
             self.own = copy.deepcopy(self.state_dict())
-            self.load_state_dict({name: 0 * one for name, one in self.own.items()})
+            self.load_state_dict({name: 0 * tensor for name, tensor in self.own.items()})
 
         def on_validation_model_train(self):
             self.load_state_dict(self.own)
@@ -499,7 +499,7 @@ def test_a_copy_for_a_spawned_worker_holds_no_session():
 
     fitted(callback, LambdaCallback(on_train_batch_start=copy_it))
     assert copies
-    assert all(one.session is None for one in copies)
+    assert all(copied.session is None for copied in copies)
 
 
 def test_a_worker_needs_no_options_that_can_be_pickled(monkeypatch):

@@ -42,14 +42,14 @@ def test_wandb_keeps_the_steps_of_the_loop_without_commit(wandb, commit):
 
 
 def test_every_event_is_appended_as_a_line_of_strict_json():
-    every = [*one_of_each(), events.LearnerLeft(learner='a\n"b')]
-    every.append(seen(3, math.nan))
-    for event in every:
+    all_events = [*one_of_each(), events.LearnerLeft(learner='a\n"b')]
+    all_events.append(seen(3, math.nan))
+    for event in all_events:
         events.to_json_lines("logs/events.jsonl")(event)
     lines = Path("logs/events.jsonl").read_text().splitlines()
     read = [json.loads(line, parse_constant=pytest.fail) for line in lines]
     assert [(row["event"], row["message"]) for row in read] == [
-        (type(event).__name__, str(event)) for event in every
+        (type(event).__name__, str(event)) for event in all_events
     ]
     assert (read[-1]["learners"], read[-1]["loss"]) == (["a", "b"], None)
 

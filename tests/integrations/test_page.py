@@ -57,7 +57,7 @@ def test_the_declared_minimum_is_the_tested_one():
     project = tomllib.loads((kit.ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     extras = project["optional-dependencies"]
     wanted = {*extras["transformers"], *extras["lightning"]} - {"gradientmail[torch]"}
-    declared = [each.split(">=") for each in wanted]
+    declared = [requirement.split(">=") for requirement in wanted]
     declared += re.findall(r"(\w+) (\d+\.\d+)", PAGE.split("## Versions")[1])
     assert {name for name, version in declared if pins[name] != f"{version}.0"} <= {"torch"}
 

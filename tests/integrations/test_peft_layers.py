@@ -65,7 +65,7 @@ def test_replaced_attention_weights_are_freed():
             model(torch.randn(3, 2, 32))
             session.step(samples=2)
         gc.collect()
-        assert sum(one() is not None for one in seen) == 0
+        assert sum(reference() is not None for reference in seen) == 0
 
 
 def test_an_unfrozen_attention_weight_is_still_noticed():

@@ -136,7 +136,7 @@ def lightning(script, *callbacks, size=2, accumulation=1, resume=None, **argumen
     return script
 
 
-both = pytest.mark.parametrize("train", [transformers, lightning])
+in_both_trainers = pytest.mark.parametrize("train", [transformers, lightning])
 
 
 def node(**options):
@@ -191,7 +191,7 @@ def test_weight_averaging_replaces_the_schedule_as_in_the_plain_script():
     assert averaging(node()).rates == averaging(Script()).rates
 
 
-@both
+@in_both_trainers
 def test_a_node_that_stops_early_advises_no_restart(train):
     events = []
     script = node(callbacks=[events.append])
@@ -215,7 +215,7 @@ def test_an_evaluation_of_other_weights_is_not_called_that_of_the_commit():
 # After an attempt that has made no step
 
 
-@both
+@in_both_trainers
 @pytest.mark.parametrize("attempt", [{"size": 7, "max_steps": 10}, {"size": 3, "max_steps": 5}])
 def test_an_attempt_without_a_step_fixes_no_length(train, attempt, caplog):
     plain = train(Script(), max_steps=10)
@@ -239,7 +239,7 @@ def test_a_batch_size_that_the_trainer_lowers_holds_in_a_fork_too():
 # Several nodes
 
 
-@both
+@in_both_trainers
 def test_nodes_that_take_turns_do_together_what_the_plain_script_does(train):
     plain = train(Script())
     nodes = [train(node(dies_at=batches)) for batches in (8, 19, None)]
@@ -287,20 +287,20 @@ def test_one_of_three_nodes_has_all_epochs(train, arguments, evaluations, total)
 
 
 @pytest.mark.usefixtures("three_nodes")
-@both
+@in_both_trainers
 def test_an_epoch_stays_a_pass_if_the_trainer_has_far_more_of_them_than_the_run(train):
     limit = "max_epochs" if train is lightning else "num_train_epochs"
     assert train(node(total_samples=3 * EXAMPLES), **{limit: 1000}).epochs == [0, 1, 2]
 
 
-@both
+@in_both_trainers
 def test_a_node_skips_no_epoch_that_it_needs_to_finish_the_run(train):
     lives = [train(node(total_samples=6 * EXAMPLES)) for _ in range(2)]
     assert [len(script.batches) for script in lives] == [36, 36]
 
 
 @pytest.mark.usefixtures("three_nodes")
-@both
+@in_both_trainers
 def test_data_that_is_not_dealt_is_read_to_its_end(train):
     assert train(node(deal=False)).examples() == Counter(range(EXAMPLES))
 

@@ -6,7 +6,13 @@ from dataclasses import replace
 
 import pytest
 import torch
-from tests.integrations.test_plain_script import EVERY_STEP, Script, both, lightning, node
+from tests.integrations.test_plain_script import (
+    EVERY_STEP,
+    Script,
+    in_both_trainers,
+    lightning,
+    node,
+)
 from tests.integrations.test_run import launch  # noqa: F401
 
 import gradientmail as gm
@@ -19,7 +25,7 @@ def moved(script):
     return 1 - script.weight[0].item()
 
 
-@both
+@in_both_trainers
 def test_the_weights_move_further_and_the_schedule_stays_the_scripts(train):
     plain = train(Script())
     scaled = train(node(algorithm=DOUBLED))
@@ -40,7 +46,7 @@ def test_a_script_that_multiplies_its_rate_inside_a_step_compounds_nothing():
     assert moved(scaled) == pytest.approx(2 * moved(lightning(Decaying())), rel=1e-3)
 
 
-@both
+@in_both_trainers
 @pytest.mark.parametrize(("total", "expected"), [("trainer", "sqrt"), (72, None)])
 def test_only_the_trainers_own_length_is_a_shared_job(train, total, expected):
     def with_base(script):

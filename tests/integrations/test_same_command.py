@@ -72,7 +72,7 @@ def lightning_with_workers(node):
     return lightning(node, workers=1)
 
 
-both = pytest.mark.parametrize("script", [transformers, lightning])
+in_both_trainers = pytest.mark.parametrize("script", [transformers, lightning])
 
 
 @pytest.mark.parametrize("script", [transformers, lightning, lightning_with_workers])
@@ -90,18 +90,18 @@ def test_a_replacement_goes_on_at_the_rate_of_the_run_on_other_batches(script, c
     assert "schedule" not in caplog.text
 
 
-@both
+@in_both_trainers
 def test_the_schedule_waits_for_a_run_that_is_longer_than_the_trainer(script):
     assert script(node := Node(80)).rates == [20 - step // 2 for step in range(STEPS)]
-    assert [one.progress for one in kit.of_kind(node.events, gm.events.RunUnfinished)] == [0.5]
+    assert [event.progress for event in kit.of_kind(node.events, gm.events.RunUnfinished)] == [0.5]
 
 
-@both
+@in_both_trainers
 def test_without_a_length_a_second_start_is_warned_of_both(script, caplog):
     first = script(Node(None))
     second = script(Node(None, "b"))
     assert (first.batches, first.rates) == (second.batches, list(range(20, 0, -1)))
-    assert [one.other for one in kit.of_kind(second.events, gm.events.SameBatches)] == ["a"]
+    assert [event.other for event in kit.of_kind(second.events, gm.events.SameBatches)] == ["a"]
     assert caplog.text.count("starts anew") == 1
 
 
@@ -148,7 +148,7 @@ def length_and_progress():
         return session.algorithm.total_samples, session.progress
 
 
-@both
+@in_both_trainers
 def test_nodes_with_other_batch_sizes_share_the_steps_of_the_creator(script, caplog):
     with pytest.raises(ZeroDivisionError):
         script(first := planning(dies_at=8))
@@ -185,7 +185,7 @@ def test_a_trainer_alone_ends_the_run_with_its_last_step_though_epochs_end_in_sh
     assert length_and_progress() == (36, 1)
 
 
-@both
+@in_both_trainers
 def test_a_length_in_examples_is_warned_of_at_the_first_step_if_tokens_count(script, caplog):
     node = Node(None, dies_at=1)
     node.options |= {"count": "auto", "total_samples": 2 * STEPS - 12}

@@ -11,7 +11,7 @@ from tests.integrations.kit import LOCKSTEP, RUN, language_model
 from tests.integrations.modules import Module
 from tests.integrations.test_same_command import (
     Node,
-    both,
+    in_both_trainers,
     length_and_progress,
     lightning,
     planning,
@@ -30,9 +30,12 @@ def interrupted(script, node, **arguments):
 def test_every_evaluation_of_transformers_reaches_the_run():
     callback = test_transformers.GradientMailCallback(RUN, **LOCKSTEP)
     trainer = test_transformers.trained(callback, eval_strategy="steps", eval_steps=2)
-    losses = [one["eval_loss"] for one in trainer.state.log_history if "eval_loss" in one]
+    losses = [entry["eval_loss"] for entry in trainer.state.log_history if "eval_loss" in entry]
     trainer.evaluate()  # this model need not be the run's
-    assert [(one.name, one.value, one.model, one.round) for one in evaluations_in(RUN)] == [
+    assert [
+        (evaluation.name, evaluation.value, evaluation.model, evaluation.round)
+        for evaluation in evaluations_in(RUN)
+    ] == [
         ("eval_loss", losses[0], "node", -1),
         ("eval_loss", losses[1], "node", 0),
         ("eval_loss", losses[2], "commit", 1),
@@ -50,14 +53,14 @@ def test_every_validation_of_lightning_reaches_the_run_without_the_metrics_of_tr
     last = trainer.callback_metrics["held_out"].item()
     trainer.validate(Logging(1), trainer.val_dataloaders, verbose=False)
     found = evaluations_in(RUN)
-    assert [(one.name, one.model) for one in found] == [
+    assert [(evaluation.name, evaluation.model) for evaluation in found] == [
         ("held_out", "node"),
         ("held_out", "commit"),
     ]
     assert found[-1].value == last
 
 
-@both
+@in_both_trainers
 def test_a_planning_node_counts_tokens_in_a_run_of_tokens(script, steps, caplog):
     first = Node(200, dies_at=2)
     first.options["count"] = "auto"

@@ -49,7 +49,9 @@ class Requeued(Module):
 
     def interrupt_at(self, rank, step):
         if (self.global_rank, self.global_step) == (rank, step):
-            (callback,) = (one for one in self.trainer.callbacks if hasattr(one, "session"))
+            (callback,) = (
+                candidate for candidate in self.trainer.callbacks if hasattr(candidate, "session")
+            )
             signal.signal(signal.SIGUSR1, lambda *_: callback.state_dict())
             signal.raise_signal(signal.SIGUSR1)
 
@@ -61,8 +63,10 @@ def with_lightning():
         callback = lightning.GradientMailCallback(
             RUN, count="samples", submodule="model", **options
         )
-        two = {"devices": 2, "strategy": "ddp", "max_epochs": -1, "max_steps": 10}
-        return test_lightning.fitted(callback, data=DataLoader(rows(12), 2), **two, **arguments)
+        on_two_ranks = {"devices": 2, "strategy": "ddp", "max_epochs": -1, "max_steps": 10}
+        return test_lightning.fitted(
+            callback, data=DataLoader(rows(12), 2), **on_two_ranks, **arguments
+        )
 
     with contextlib.suppress(ZeroDivisionError):
         fit(LOCKSTEP, module=Module(fails_at=7))
@@ -85,16 +89,16 @@ def preempted_while_evaluating():
 
     second = lightning.GradientMailCallback("runs/second", **options)
     sender = test_preemption.at_step("on_validation_batch_start", 6, send)
-    two = {"devices": 2, "strategy": "ddp", "use_distributed_sampler": False}
-    trainer = L.Trainer(callbacks=[second, sender], max_epochs=9, **two, **QUIET)
+    on_two_ranks = {"devices": 2, "strategy": "ddp", "use_distributed_sampler": False}
+    trainer = L.Trainer(callbacks=[second, sender], max_epochs=9, **on_two_ranks, **QUIET)
     trainer.fit(Module(), DataLoader(rows(6), 2), DataLoader(rows(3 - dist.get_rank())))
     assert first.stop_signal == second.stop_signal == signal.SIGTERM
 
 
 def following_the_run():
     """In one epoch, the ranks have the same rates and share no row. The next start has others."""
-    two = {"devices": 2, "strategy": "ddp"}
-    for script, arguments in ((same.transformers, {}), (same.lightning, two)):
+    on_two_ranks = {"devices": 2, "strategy": "ddp"}
+    for script, arguments in ((same.transformers, {}), (same.lightning, on_two_ranks)):
         nodes = []
         ranks = [None, None]
         for start in "ab":
@@ -105,7 +109,7 @@ def following_the_run():
         dist.all_gather_object(ranks, (nodes[0].rates, nodes[0].batches))
         assert ranks[0][0] == ranks[1][0]
         assert nodes[0].rates[::2] == [20, 15, 10, 5]
-        assert len({tuple(row) for _, batches in ranks for one in batches for row in one}) == 32
+        assert len({tuple(row) for _, batches in ranks for batch in batches for row in batch}) == 32
 
 
 def with_snippet(heading):

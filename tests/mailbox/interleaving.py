@@ -85,7 +85,7 @@ class Scheduler:
         thread.start()
         ready.wait()
 
-    def step(self, what: str) -> None:
+    def step(self, call: str) -> None:
         """End this thread's turn and wait for the next; threads of others go on at once."""
         ident = threading.get_ident()
         if ident not in self._turns:
@@ -95,7 +95,7 @@ class Scheduler:
             self._turns[ident].acquire()
         if ident in self._killed:
             raise Killed
-        self.trace.append(f"{ident % 1000} {what}")
+        self.trace.append(f"{ident % 1000} {call}")
 
 
 def _nothing(*_arguments: Any) -> None:

@@ -103,9 +103,9 @@ def _put_until(last: int, root: str, links: str, key: str) -> None:
     mailbox = open_mailbox(root, links)
     taken = 0
 
-    def step(what: str) -> None:
+    def step(call: str) -> None:
         nonlocal taken
-        del what
+        del call
         if taken == last:
             os.kill(os.getpid(), signal.SIGKILL)
         taken += 1

@@ -207,8 +207,8 @@ def test_bytes_and_names_are_flushed_before_a_put_returns(box, tmp_path, monkeyp
     def record(name, real):
         def call(*given):
             real(*given)
-            what = given[-1] if name == "link" else Path(f"/proc/self/fd/{given[0]}").readlink()
-            log.append(f"{name} {os.path.relpath(what, tmp_path)}".partition(" .tmp/")[0])
+            target = given[-1] if name == "link" else Path(f"/proc/self/fd/{given[0]}").readlink()
+            log.append(f"{name} {os.path.relpath(target, tmp_path)}".partition(" .tmp/")[0])
 
         monkeypatch.setattr(os, name, call)
 

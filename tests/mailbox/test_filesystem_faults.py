@@ -144,16 +144,16 @@ def test_opening_removes_what_dead_writers_left_and_nothing_else(box, root):
     host = staging._host()
     dead = 2**22 + 1
     old = time.time() - staging.OLD_SECONDS - 60
-    here = f"{host}-{dead}-{'a' * 16}"
-    there = f"other-{dead}-{'b' * 16}"
+    local = f"{host}-{dead}-{'a' * 16}"
+    remote = f"other-{dead}-{'b' * 16}"
     turn = f"turn-{'1' * 64}"
     is_kept_by_name = {
-        here: (False, False),  # when it is new, and when it is old
-        f"{here}.d/{here}": (False, False),
-        f"{turn}/{here}": (False, False),
+        local: (False, False),  # when it is new, and when it is old
+        f"{local}.d/{local}": (False, False),
+        f"{turn}/{local}": (False, False),
         f"{host}-{os.getpid()}-{'c' * 16}": (True, False),
-        there: (True, False),
-        f"{turn}/{there}": (True, False),
+        remote: (True, False),
+        f"{turn}/{remote}": (True, False),
         "draft.txt": (True, True),
         "turn-1/notes": (True, True),
     }
@@ -162,9 +162,9 @@ def test_opening_removes_what_dead_writers_left_and_nothing_else(box, root):
         (root / ".tmp" / name).touch()
     for is_old in False, True:
         FilesystemMailbox(root)
-        files = [one for one in (root / ".tmp").rglob("*") if one.is_file()]
+        files = [path for path in (root / ".tmp").rglob("*") if path.is_file()]
         kept = {name for name, is_kept in is_kept_by_name.items() if is_kept[is_old]}
-        assert {str(one.relative_to(root / ".tmp")) for one in files} == kept
+        assert {str(path.relative_to(root / ".tmp")) for path in files} == kept
         list(map(partial(os.utime, times=(old, old)), files))
     assert names(root / ".tmp") == ["draft.txt", "turn-1"]
 

@@ -126,7 +126,7 @@ def test_a_folder_that_stays_closed_is_replaced_only_if_it_is_empty(shared, monk
         assert put(box, "claims/1/a")
         with pytest.raises(PermissionError, match="chgrp -R"):
             put(box, "rounds/1")
-        assert [one.blocks_run for one in asyncio.run(box.cautions())] == [True]
+        assert [caution.blocks_run for caution in asyncio.run(box.cautions())] == [True]
 
 
 @as_root

@@ -189,7 +189,7 @@ def test_a_mount_that_cannot_create_once_is_refused(tmp_path, monkeypatch):
 
 
 def details(folder):
-    return [one.detail for one in asyncio.run(FilesystemMailbox(folder).cautions())]
+    return [caution.detail for caution in asyncio.run(FilesystemMailbox(folder).cautions())]
 
 
 def mount(monkeypatch, folder, kind):
@@ -205,7 +205,7 @@ def test_a_mounted_bucket_opens_with_a_warning(tmp_path, monkeypatch):
     with pytest.raises(MailboxUnavailable):  # an outage must not end the use of links
         FilesystemMailbox(tmp_path)
     mount(monkeypatch, tmp_path, "fuse.rclone")
-    assert ["rclone" in one for one in details(tmp_path)] == [True]
+    assert ["rclone" in detail for detail in details(tmp_path)] == [True]
 
 
 def test_a_synchronized_folder_gets_a_warning_also_behind_a_link(tmp_path):
@@ -213,10 +213,10 @@ def test_a_synchronized_folder_gets_a_warning_also_behind_a_link(tmp_path):
     (tmp_path / "link").symlink_to("synced/runs")
     assert details(tmp_path / "link/one") == []
     (tmp_path / "synced/.stfolder").mkdir()
-    assert ["Syncthing" in one for one in details(tmp_path / "link/one")] == [True]
+    assert ["Syncthing" in detail for detail in details(tmp_path / "link/one")] == [True]
 
 
 def test_a_folder_of_the_run_that_was_moved_is_a_fault(box, tmp_path):
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "blobs").symlink_to("elsewhere")
-    assert [one.blocks_run for one in asyncio.run(box.cautions())] == [True]
+    assert [caution.blocks_run for caution in asyncio.run(box.cautions())] == [True]

@@ -73,9 +73,9 @@ def test_a_plain_path_is_taken_literally(tmp_path):
 
 
 def test_memory_is_one_store_a_name():
-    one, same, other = (gm.open_mailbox(f"memory://{name}") for name in ("t-1", "t-1", "t-2"))
-    assert isinstance(one, gm.MemoryMailbox)
-    assert one is same is not other
+    first, same, other = (gm.open_mailbox(f"memory://{name}") for name in ("t-1", "t-1", "t-2"))
+    assert isinstance(first, gm.MemoryMailbox)
+    assert first is same is not other
 
 
 MALFORMED = {

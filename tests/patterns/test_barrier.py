@@ -244,7 +244,7 @@ def test_many_nodes_over_bad_links_under_virtual_time(seed: int) -> None:
     passed = run_virtual(main, limit_seconds=1000)
     assert len({key for key, _ in arrived}) == len(arrived) == 15
     enough_at = arrived[parties - 1][1]
-    assert all(at > enough_at and len(ids) >= parties for at, ids in passed)
+    assert all(moment > enough_at and len(ids) >= parties for moment, ids in passed)
 
 
 def test_a_timeout_is_on_the_clock_and_the_last_look_is_at_its_end() -> None:

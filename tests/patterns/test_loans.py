@@ -131,10 +131,10 @@ def test_a_long_wait_loses_no_steps_and_draws_no_warning(caplog, monkeypatch):
         waiting = started(wait)
         until(lambda: "queue/done/u1" in keys(box))
         gm.align(committed := {key: np.zeros(4, "f4") for key in "xy"}, box)
-        assert [one[0] for one in committed.values()] == pytest.approx([7, 7], abs=0.3)
+        assert [array[0] for array in committed.values()] == pytest.approx([7, 7], abs=0.3)
         monkeypatch.setattr("gradientmail.diagnostics.attendance.PAUSE_SECONDS", 0)
         until(lambda: slow.train(1) or slow.session.rounds_seen > 24)
-        assert not [one for one in caplog.records if one.levelno >= logging.WARNING]
+        assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
         assert list(held) == []
     waiting.result(90)
 

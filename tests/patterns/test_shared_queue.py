@@ -293,18 +293,18 @@ def test_a_store_that_does_not_answer_holds_nobody_up(operation: str) -> None:
 
 
 def test_a_loader_under_way_is_waited_for_and_its_item_dropped() -> None:
-    go = threading.Event()
+    release = threading.Event()
     loading = threading.Event()
 
     def load(value: int) -> int:
         loading.set()
-        go.wait(90)
+        release.wait(90)
         return value
 
     box = gm.MemoryMailbox()
     with sharing(box, load=load) as items:
         loading.wait(90)
-        started(lambda: next(items)).add_done_callback(lambda _: go.set())  # once it is closed
+        started(lambda: next(items)).add_done_callback(lambda _: release.set())  # once it is closed
     until(lambda: not threads())
     assert len(keys(box, "units/")) == 1
 
@@ -458,17 +458,17 @@ def test_a_claim_far_too_large_is_another_s_and_never_read(tmp_path: Path) -> No
 @pytest.mark.parametrize("claimed_by", ["this version", "version 0.1.0"])
 def test_a_unit_is_one_however_two_systems_spell_it(claimed_by: str) -> None:
     """An umlaut is one character or two; version 0.1.0 claimed a unit as it was spelled."""
-    one, two = (unicodedata.normalize(form, "größe") for form in ("NFC", "NFD"))
+    composed, decomposed = (unicodedata.normalize(form, "größe") for form in ("NFC", "NFD"))
 
     async def main() -> None:
         box = gm.MemoryMailbox()
         clock = VirtualClock()
         if claimed_by == "this version":
-            assert await claim_unit(box, clock, one, "a")
+            assert await claim_unit(box, clock, composed, "a")
         else:
-            assert await box.put_if_absent(f"units/{two}", b"a")
-        assert not await claim_unit(box, clock, two, "b")
-        assert await claim_unit(box, clock, two, "a")
+            assert await box.put_if_absent(f"units/{decomposed}", b"a")
+        assert not await claim_unit(box, clock, decomposed, "b")
+        assert await claim_unit(box, clock, decomposed, "a")
 
     run_virtual(main)
 

@@ -55,7 +55,7 @@ _earlier: set[threading.Thread] = set()
 def threads() -> list[threading.Thread]:
     """The library's threads that the test has started, and that still run."""
     new = set(threading.enumerate()) - _earlier
-    return [one for one in new if one.name.startswith("gradientmail-")]
+    return [thread for thread in new if thread.name.startswith("gradientmail-")]
 
 
 @contextmanager

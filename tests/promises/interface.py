@@ -29,21 +29,21 @@ OTHERWISE = {
 """Defaults that are written in another way, and why a program does not notice."""
 
 
-def described(thing: object) -> dict[str, list[str]]:
+def described(member: object) -> dict[str, list[str]]:
     """A class, function, property or value. Arguments stand as in a definition, without types."""
     found: dict[str, list[str]] = {}
-    if inspect.isclass(thing):
-        found["bases"] = sorted(base.__name__ for base in thing.__mro__[1:-1])
-        found["to implement"] = sorted(to_implement(thing))
+    if inspect.isclass(member):
+        found["bases"] = sorted(base.__name__ for base in member.__mro__[1:-1])
+        found["to implement"] = sorted(to_implement(member))
     try:
-        signature = inspect.signature(thing)
+        signature = inspect.signature(member)
     except (TypeError, ValueError):  # a property or a value; an exception with Python's arguments
         return found
     found |= {"in order": [], "by name": []}
-    for one in signature.parameters.values():
-        if one.name != "self":
-            kind = "by name" if one.kind is one.KEYWORD_ONLY else "in order"
-            found[kind].append(shown(one.replace(annotation=one.empty)))
+    for parameter in signature.parameters.values():
+        if parameter.name != "self":
+            kind = "by name" if parameter.kind is parameter.KEYWORD_ONLY else "in order"
+            found[kind].append(shown(parameter.replace(annotation=parameter.empty)))
     return found
 
 
@@ -82,8 +82,8 @@ def flags(path: str) -> dict[str, dict[str, Any]]:
 def flags_of(parser: argparse.ArgumentParser) -> Iterator[tuple[str, dict[str, Any]]]:
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            for command, its in action.choices.items():
-                yield from ((f"{command} {name}", flag) for name, flag in flags_of(its))
+            for command, subparser in action.choices.items():
+                yield from ((f"{command} {name}", flag) for name, flag in flags_of(subparser))
         else:
             yield (
                 " ".join(action.option_strings) or action.dest,
@@ -105,11 +105,13 @@ def lacking(before: dict[str, list[str]], now: dict[str, list[str]]) -> str | No
     rest = [*now.get("in order", [])[len(in_order) :], *now.get("by name", [])]
     names = {argument.partition("=")[0] for argument in by_name}
     defaults = {argument for argument in by_name if "=" in argument}
-    if not (defaults <= set(rest) and names <= {one.partition("=")[0] for one in rest}):
+    if not (defaults <= set(rest) and names <= {argument.partition("=")[0] for argument in rest}):
         return "a keyword is gone or has another default"
     if any(not re.search("[=*]", argument) and argument not in names for argument in rest):
         return "it needs a new argument"
-    if not {one for one in before.get("bases", ()) if one[0] != "_"} <= set(now.get("bases", ())):
+    if not {base for base in before.get("bases", ()) if base[0] != "_"} <= set(
+        now.get("bases", ())
+    ):
         return "a base class is gone"
     if not set(now.get("to implement", ())) <= set(before.get("to implement", ())):
         return "a subclass has new duties"
@@ -119,12 +121,12 @@ def lacking(before: dict[str, list[str]], now: dict[str, list[str]]) -> str | No
 def _broken_name(path: str, before: dict[str, list[str]]) -> str | None:
     module, _, names = path.partition(":")
     try:
-        thing = reduce(getattr, names.split("."), import_module(module))
+        member = reduce(getattr, names.split("."), import_module(module))
     except (ImportError, AttributeError):
         return "it is gone"
     other = OTHERWISE.get(path, {})
-    before = {kind: [other.get(one, one) for one in found] for kind, found in before.items()}
-    return lacking(before, described(thing))
+    before = {kind: [other.get(entry, entry) for entry in found] for kind, found in before.items()}
+    return lacking(before, described(member))
 
 
 def _broken_flag(place: str, before: dict[str, Any]) -> str | None:
@@ -152,5 +154,7 @@ def broken_promises(release: str, group: str = "dev") -> list[str]:
     lines = (GOLDEN / f"version-{release}" / "interface.jsonl").read_text("utf-8").splitlines()
     rows = [row for row in map(json.loads, lines) if _group(row[0]) == group]
     assert rows
-    found = ((at, (_broken_name if ":" in at else _broken_flag)(at, was)) for at, was in rows)
-    return [f"{at}: {why}" for at, why in found if why]
+    found = (
+        (place, (_broken_name if ":" in place else _broken_flag)(place, was)) for place, was in rows
+    )
+    return [f"{place}: {why}" for place, why in found if why]

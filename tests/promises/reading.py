@@ -123,7 +123,7 @@ def read(program):
 
 def harm(name, lives):
     """Each measure is 0 at best, and a share of the examples that were read."""
-    rows = [row for one in lives for row in one["rows"]]
+    rows = [row for lived in lives for row in lived["rows"]]
     source = getattr(PROGRAMS[name].loaders()[-1], "dataset", None)
     passes = -(-len(rows) // len(getattr(source, "rows", range(ROWS))))
     if isinstance(source, AtRandom):
@@ -132,7 +132,7 @@ def harm(name, lives):
     if name == "mixture":
         found["skipped"] = max(rows) + 1 - len(set(rows))
     if isinstance(source, AtRandom):
-        found["made in vain"] = max(sum(one["made"] for one in lives) - len(rows), 0)
+        found["made in vain"] = max(sum(lived["made"] for lived in lives) - len(rows), 0)
     return {measure: count / len(rows) for measure, count in found.items()}
 
 
@@ -140,7 +140,9 @@ def record_reading(folder):
     """Write what each program reads, and the runs that some have begun."""
     can_deal = "deal" in inspect.signature(gm.Session.batches).parameters
     folder.mkdir(parents=True)
-    found = {name: read(one) for name, one in PROGRAMS.items() if can_deal or not one.options}
+    found = {
+        name: read(program) for name, program in PROGRAMS.items() if can_deal or not program.options
+    }
     (folder / "read.json").write_text(json.dumps(found) + "\n")
     for name in BEGUN if can_deal else ():
         begun = folder / name.replace(" ", "-")

@@ -57,8 +57,8 @@ def documented() -> frozenset[str]:
     return frozenset(re.findall(r"\w+", " ".join(code)))
 
 
-def is_ours(thing: object) -> bool:
-    return getattr(thing, "__module__", "gradientmail").startswith("gradientmail")
+def is_ours(value: object) -> bool:
+    return getattr(value, "__module__", "gradientmail").startswith("gradientmail")
 
 
 def names(words: frozenset[str]) -> Iterator[tuple[str, Any]]:
@@ -67,15 +67,19 @@ def names(words: frozenset[str]) -> Iterator[tuple[str, Any]]:
         module = import_module(path)
         public = getattr(module, "__all__", words & vars(module).keys())
         for name in chosen or sorted(public):
-            thing = getattr(module, name)
-            if name.startswith("_") or not is_ours(thing):
+            value = getattr(module, name)
+            if name.startswith("_") or not is_ours(value):
                 continue
-            yield f"{path}:{name}", described(thing)
-            if isinstance(thing, type):
-                own = {each for base in thing.__mro__ if is_ours(base) for each in vars(base)}
-                kept = to_implement(thing) | (own & words)
-                for member in sorted(each for each in kept if not each.startswith("_")):
-                    yield f"{path}:{name}.{member}", described(getattr(thing, member))
+            yield f"{path}:{name}", described(value)
+            if isinstance(value, type):
+                own = {
+                    attribute for base in value.__mro__ if is_ours(base) for attribute in vars(base)
+                }
+                kept = to_implement(value) | (own & words)
+                for member in sorted(
+                    attribute for attribute in kept if not attribute.startswith("_")
+                ):
+                    yield f"{path}:{name}.{member}", described(getattr(value, member))
 
 
 def record_interface(file: Path) -> None:

@@ -24,7 +24,9 @@ def test_a_program_reads_no_worse_than_with_any_release(name):
     today = harm(name, read(PROGRAMS[name]))
     releases = {path: json.loads((path / "read.json").read_text("utf-8")) for path in RECORDED}
     before = {
-        path.parent.name: harm(name, one[name]) for path, one in releases.items() if name in one
+        path.parent.name: harm(name, recorded[name])
+        for path, recorded in releases.items()
+        if name in recorded
     }
     print(today, before)
     assert len(before) >= 2

@@ -73,7 +73,7 @@ def test_memory_is_used_again_when_the_last_view_is_gone(make: Callable[[], Buff
         else:
             del tensor
     gc.collect()
-    found = {address(one) for one in [pool.take(BIG) for _ in range(4)]}
+    found = {address(buffer) for buffer in [pool.take(BIG) for _ in range(4)]}
     assert where in found
 
 

@@ -61,7 +61,7 @@ def test_an_error_ends_the_work_and_keeps_nothing_alive(pool, on_the_caller):
         pool.others.shutdown()
         pool.others.join(time.monotonic() + 60)
         items.clear()
-        assert [one() for one in alive] == [None] * 3
+        assert [reference() for reference in alive] == [None] * 3
     finally:
         gc.enable()
 
@@ -78,8 +78,8 @@ def test_the_largest_tensors_begin_first():
 @pytest.mark.one_case
 def test_commits_have_the_same_bytes_on_any_number_of_threads(dtype):
     shapes = {"tall": (PIECE // 100 + 7, 130), "wide": (70, 1001), "bias": (9,)}
-    both = {"quorum_size": 2, "overlap_steps": 0, "delta_dtype": dtype, "commit_dtype": dtype}
-    options = gm.DiLoCo(1, 1, merge=gm.Spectral(), **both)
+    settings = {"quorum_size": 2, "overlap_steps": 0, "delta_dtype": dtype, "commit_dtype": dtype}
+    options = gm.DiLoCo(1, 1, merge=gm.Spectral(), **settings)
 
     def train(mailbox, seed, threads, joined):
         model = {name: np.ones(shape, np.float32) for name, shape in shapes.items()}
@@ -89,10 +89,10 @@ def test_commits_have_the_same_bytes_on_any_number_of_threads(dtype):
         ) as session:
             joined.wait()
             for _ in range(2):
-                for one in model.values():
-                    one[:] += random.random(one.shape, np.float32)
+                for array in model.values():
+                    array[:] += random.random(array.shape, np.float32)
                 session.step(samples=1 + seed)
-        return b"".join(one.tobytes() for one in model.values())
+        return b"".join(array.tobytes() for array in model.values())
 
     found = set()
     for threads in (1, 3):

@@ -317,7 +317,7 @@ def contract_of(backend: type[Backend]) -> BackendContract:
 def cases(test: Any) -> Iterator[dict[str, Any]]:
     """The arguments of each run of a parametrized test."""
     marks = [m.args for m in getattr(test, "pytestmark", []) if m.name == "parametrize"]
-    for values in itertools.product(*(each for _, each in marks)):
+    for values in itertools.product(*(choices for _, choices in marks)):
         arguments: dict[str, Any] = {}
         for (names, _), value in zip(marks, values, strict=True):
             several = isinstance(names, tuple)

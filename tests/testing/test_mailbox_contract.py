@@ -175,8 +175,10 @@ def failures(make: type[MemoryMailbox]) -> Iterator[str]:
     """The names of the tests that a mailbox fails; the random one, which searches long, last."""
     suite = MailboxContract()
     suite.examples = 10
-    tests = [each for each in inspect.getmembers(suite, inspect.ismethod) if "test_" in each[0]]
-    for name, test in sorted(tests, key=lambda each: "dictionary" in each[0]):
+    tests = [
+        member for member in inspect.getmembers(suite, inspect.ismethod) if "test_" in member[0]
+    ]
+    for name, test in sorted(tests, key=lambda member: "dictionary" in member[0]):
         for key in REFUSED_KEYS if name == "test_refused_keys" else (None,):
             mailbox = make()
 

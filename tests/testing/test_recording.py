@@ -28,9 +28,12 @@ NAN = {"F32": b"\0\0\xc0\x7f", "F16": b"\0\x7e", "BF16": b"\xc0\x7f", "F8_E4M3":
 
 
 async def _store(
-    exchange: Exchange, key_of: Callable[[str, str], str], of: PayloadLayout, buffer: memoryview
+    exchange: Exchange,
+    key_of: Callable[[str, str], str],
+    payload_layout: PayloadLayout,
+    buffer: memoryview,
 ) -> Payload:
-    return await exchange.store(await exchange.seal(PayloadBuffer(buffer, of), key_of))
+    return await exchange.store(await exchange.seal(PayloadBuffer(buffer, payload_layout), key_of))
 
 
 async def _publish(dtype: str | None, damage: bytes | None, *, compressed: bool) -> list[str]:
@@ -72,7 +75,7 @@ async def _publish(dtype: str | None, damage: bytes | None, *, compressed: bool)
         payload=payload.ref,
     )
     await exchange.put_snapshot(record)
-    return [f"{one.invariant}: {one.detail}" for one in store.violations]
+    return [f"{violation.invariant}: {violation.detail}" for violation in store.violations]
 
 
 @pytest.mark.parametrize("compressed", [False, True])

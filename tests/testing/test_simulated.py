@@ -43,8 +43,8 @@ def history(seed: int) -> list[tuple[float, str]]:
                 created = await node.put_if_absent(f"{number}", name.encode())
                 log.append((now(), f"{name} {number} {created}"))
             except MailboxUnavailable:
-                there = await store.mailbox.get(f"{number}") is not None
-                log.append((now(), f"{name} {number} lost, there: {there}"))
+                stored = await store.mailbox.get(f"{number}") is not None
+                log.append((now(), f"{name} {number} lost, there: {stored}"))
 
     async def main() -> None:
         store = SimulatedStore(seed=seed)

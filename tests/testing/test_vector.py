@@ -96,7 +96,7 @@ def moved(backend: Backend, dtypes: tuple[str, ...]) -> list[bytes]:
     )
     backend.accumulate(total.array, x, keep=0.0, scale=0.3)
     backend.accumulate(total.array, y, keep=1.0, scale=-1.7)
-    return [one.bytes() for one in (*written, momentum, total)]
+    return [array.bytes() for array in (*written, momentum, total)]
 
 
 @pytest.mark.parametrize("dtypes", list(itertools.product(PLAIN, repeat=3)), ids="-".join)
@@ -110,8 +110,8 @@ def test_buffers_are_left_local_or_averaged() -> None:
     )
     local = VectorBackend().bind(model)
     averaged = VectorBackend().bind_with_buffers(model)
-    assert [(one.name, one.dtype) for one in local.schema] == [("n", "BF16"), ("w", "F32")]
+    assert [(spec.name, spec.dtype) for spec in local.schema] == [("n", "BF16"), ("w", "F32")]
     assert (local.averaged, local.local_buffers) == (frozenset(), ("mean",))
-    assert [one.name for one in averaged.schema] == ["mean", "n", "w"]
+    assert [spec.name for spec in averaged.schema] == ["mean", "n", "w"]
     assert (averaged.averaged, averaged.local_buffers) == ({"mean"}, ())
     assert model.numbers()["n"] == [0.333984375]

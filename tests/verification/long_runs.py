@@ -45,13 +45,13 @@ def long_run(rounds: int) -> dict[str, bytes]:
     return found
 
 
-def _moved(key: str, by: int) -> str:
-    return re.sub(r"(?<=rounds/)\d{10}", lambda match: f"{int(match[0]) + by:010d}", key)
+def _moved(key: str, offset: int) -> str:
+    return re.sub(r"(?<=rounds/)\d{10}", lambda match: f"{int(match[0]) + offset:010d}", key)
 
 
-def _renumbered(data: bytes, by: int) -> bytes:
-    record: dict[str, Any] = json.loads(_moved(data.decode(), by))
-    record["round"] += by
+def _renumbered(data: bytes, offset: int) -> bytes:
+    record: dict[str, Any] = json.loads(_moved(data.decode(), offset))
+    record["round"] += offset
     record["version"] = SCHEDULE.version(record["round"])
     record["step"] = SCHEDULE.due_step(record["round"])
     return json.dumps(record, sort_keys=True, separators=(",", ":")).encode()

@@ -72,7 +72,7 @@ def retrying(store, **options):
 
 
 def wrong(report):
-    return [one.key for one in report.violations]
+    return [violation.key for violation in report.violations]
 
 
 def test_old_records_are_read_together_or_left_out():

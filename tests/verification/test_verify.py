@@ -233,7 +233,7 @@ def test_each_damage_is_told_by_its_invariant(
 ) -> None:
     objects = dict(live)
     damage(objects)
-    told = {one.invariant for one in checked(objects).violations}
+    told = {violation.invariant for violation in checked(objects).violations}
     assert told == {invariant}
 
 
@@ -292,7 +292,9 @@ def leave_a_contribution_out(objects: Objects) -> None:
 def test_what_the_deltas_show(run: str, damage: Callable[[Objects], None], invariant: str) -> None:
     objects = recorded(run, "**/*.*")
     damage(objects)
-    assert invariant in {one.invariant for one in checked(objects, swept=False).violations}
+    assert invariant in {
+        violation.invariant for violation in checked(objects, swept=False).violations
+    }
 
 
 def change_an_update(objects: Objects) -> None:
@@ -333,7 +335,9 @@ def forget_an_update(objects: Objects) -> None:
 def test_an_update_leads_to_theta(damage: Callable[[Objects], None]) -> None:
     objects = recorded("bf16-f4-zstd", "**/*.*")
     damage(objects)
-    assert {one.invariant for one in checked(objects, swept=False).violations} == {"theta"}
+    assert {violation.invariant for violation in checked(objects, swept=False).violations} == {
+        "theta"
+    }
 
 
 def test_the_digest_of_the_oldest_theta_that_is_kept_is_compared_too() -> None:
@@ -345,7 +349,7 @@ def test_the_digest_of_the_oldest_theta_that_is_kept_is_compared_too() -> None:
     assert checked(objects).violations == ()
     update = record_of(objects, 2)["update"]
     rewrite(objects, 2, update=update | {"theta_digest": "0" * 64})
-    assert {one.invariant for one in checked(objects).violations} == {"theta"}
+    assert {violation.invariant for violation in checked(objects).violations} == {"theta"}
 
 
 def test_snapshots_of_the_open_round_need_their_payloads(live: Objects) -> None:

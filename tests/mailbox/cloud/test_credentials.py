@@ -107,7 +107,7 @@ def test_without_credentials_a_new_mailbox_is_refused(front, scheme, fault):
     front.decide = always(fault)
     with pytest.raises(gm.MailboxRefused, match=r"GOOGLE_APPLICATION_CREDENTIALS.*az login"):
         get(mailbox(front, scheme), "a")
-    assert all("/token" in one for one in front.requests)
+    assert all("/token" in request for request in front.requests)
 
 
 def test_without_an_account_azure_is_refused(front, monkeypatch):

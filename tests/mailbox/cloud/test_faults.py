@@ -53,11 +53,14 @@ def test_a_store_that_overwrites_gets_no_record(url, google):
 @pytest.mark.parametrize(
     ("fault", "error"),
     [
-        *((Fault("answer", one), MailboxUnavailable) for one in (401, 408, 409, 429, 500, 503)),
-        *((Fault("answer", one), MailboxRefused) for one in (400, 403, 404, 501)),
+        *(
+            (Fault("answer", status), MailboxUnavailable)
+            for status in (401, 408, 409, 429, 500, 503)
+        ),
+        *((Fault("answer", status), MailboxRefused) for status in (400, 403, 404, 501)),
         (Fault("drop before"), MailboxUnavailable),
     ],
-    ids=lambda one: f"{one.kind} {one.status}" if isinstance(one, Fault) else "",
+    ids=lambda value: f"{value.kind} {value.status}" if isinstance(value, Fault) else "",
 )
 @pytest.mark.each_value
 def test_every_operation_tells_an_outage_from_a_refusal(box, proxy, fault, error):
@@ -117,7 +120,9 @@ def test_a_large_payload_travels_in_parts_and_outlasts_a_failed_one(box, proxy, 
     key, data = large
     proxy.decide = first(1, Fault("answer", 503), "PUT")
     assert put(box, key, data)
-    parts = [one for one in proxy.requests if "partNumber=" in one or "blockid=" in one]
+    parts = [
+        request for request in proxy.requests if "partNumber=" in request or "blockid=" in request
+    ]
     assert len(parts) == 4 + 1
     proxy.requests.clear()
     assert get(box, key) == data

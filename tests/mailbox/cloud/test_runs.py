@@ -25,7 +25,7 @@ def test_a_run_from_a_folder_goes_on_and_outlives_a_kill(url, tmp_path, capsys):
         fleet.ended("a")
         before = check_folder(fleet.root)
     plain = cloud_address(url).connect(60)  # copies as any other program would
-    for path in filter(lambda one: one.is_file(), fleet.root.rglob("*")):
+    for path in filter(lambda entry: entry.is_file(), fleet.root.rglob("*")):
         plain.put(path.relative_to(fleet.root).as_posix(), path)
 
     with Fleet(tmp_path, url) as fleet:
@@ -42,7 +42,9 @@ def test_a_run_from_a_folder_goes_on_and_outlives_a_kill(url, tmp_path, capsys):
         fleet.mirror()
     records = check_folder(fleet.root)
     assert records[: len(before)] == before
-    assert [one["learner"] for one in records[killed_at + 3]["participants"]] == [survivor]
+    assert [participant["learner"] for participant in records[killed_at + 3]["participants"]] == [
+        survivor
+    ]
     assert main(["verify", url]) == 0, capsys.readouterr().out
 
 
@@ -55,7 +57,7 @@ def test_the_doctor_finds_it_fit_and_leaves_it_as_it_was(url, sized, capsys, mon
     findings = {x["check"]: x for x in json.loads(capsys.readouterr().out)["findings"]}
     # Ten times 1.4 GB in each 100 s are 84,672 GB in a week, at $0.023.
     assert "$1,947" in findings.pop("soft-delete")["detail"]
-    states = {check: one["state"] for check, one in findings.items()}
+    states = {check: finding["state"] for check, finding in findings.items()}
     assert set(states.values()) == {"ok"}
     assert {"create once", "many keys", "large object"} <= set(states)
     assert cloud_address(url).connect().list().collect() == []
@@ -67,7 +69,7 @@ def test_only_the_node_that_creates_a_run_warns_of_soft_delete(url, cloud):
     for _ in range(2):
         options = {"algorithm": gm.DiLoCo(2, 1), "learner_id": "a", "callbacks": [events.append]}
         gm.Session(model, url, **options).close()
-    (caution,) = (one for one in events if isinstance(one, gm.events.MailboxCaution))
+    (caution,) = (event for event in events if isinstance(event, gm.events.MailboxCaution))
     # 1 MB in each minute are 10.08 GB in a week. A commit stores twice that.
     assert re.findall(r"\$[\d.]+", caution.detail) == ["$0.46", "$0.23"]
     assert ("gs://tests --clear" if cloud == "google" else "-name account ") in caution.advice

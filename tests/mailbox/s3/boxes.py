@@ -54,5 +54,7 @@ def always(fault, *words):
 
 def wait_for(proxy, method, path):
     """Wait until the server has answered such a request."""
-    while not any(one.startswith(method) and path in one for one in tuple(proxy.answered)):
+    while not any(
+        request.startswith(method) and path in request for request in tuple(proxy.answered)
+    ):
         time.sleep(0.01)

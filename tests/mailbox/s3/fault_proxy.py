@@ -177,9 +177,9 @@ class FaultProxy:
             pass
         finally:
             self._tasks.discard(task)
-            for one in (writer, up):
-                if one is not None:
-                    one.transport.abort()
+            for stream in (writer, up):
+                if stream is not None:
+                    stream.transport.abort()
 
     async def _pass_one(
         self,

@@ -35,8 +35,8 @@ def free_ports(count: int) -> list[int]:
     """Ports that nobody listens on now, drawn at random, as other test processes draw some too."""
     ports: list[int] = []
     for port in Random().sample(PORTS, len(PORTS)):
-        with socket.socket() as one, contextlib.suppress(OSError):
-            one.bind(("127.0.0.1", port))
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
             ports.append(port)
         if len(ports) == count:
             return ports

@@ -81,7 +81,7 @@ def test_the_store_can_check_every_body(proxy, prefix, part_bytes, checksums):
     seen = seen_by(proxy)
     box = mailbox(proxy.endpoint, prefix, request_checksums=checksums)
     assert all(put(box, *payload(nbytes)) for nbytes in (10, 100_000, part_bytes + 1))
-    for request in (one for one in seen if one.method == "PUT"):
+    for request in (request for request in seen if request.method == "PUT"):
         sha256 = hashlib.sha256(request.body)
         sent = " ".join(request.headers).lower()
         if checksums == "when_required":

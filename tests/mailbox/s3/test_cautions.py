@@ -66,7 +66,7 @@ def test_the_first_put_removes_only_old_leftovers_of_nodes(proxy, prefix, monkey
     wait_for(proxy, *(("DELETE", "0123456789abcdef") if is_old else ("GET", "list-type=2")))
     uploads = s3.list_multipart_uploads(Bucket=BUCKET, Prefix=base)["Uploads"]
     kept = OTHER_UPLOADS if is_old else OTHER_UPLOADS + OUR_UPLOADS
-    assert {one["Key"].removeprefix(base) for one in uploads} == set(kept)
+    assert {upload["Key"].removeprefix(base) for upload in uploads} == set(kept)
     assert s3.list_objects_v2(Bucket=BUCKET, Prefix=f"{base}.tmp/")["KeyCount"] == 2 - is_old
 
 

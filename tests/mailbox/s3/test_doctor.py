@@ -47,7 +47,7 @@ def test_a_server_is_fit_and_left_as_it_was(
     assert {"create once", "large object"} <= set(states)
     left = servers.client(endpoint).list_objects_v2(Bucket=BUCKET, Prefix=prefix)
     # What the mailbox itself tries out when it is first written to is swept, too.
-    assert [one["Key"] for one in left.get("Contents", ())] == []
+    assert [entry["Key"] for entry in left.get("Contents", ())] == []
     box = gm.open_mailbox(url)
     assert isinstance(box, gm.S3Mailbox)
     assert (box.bucket, box.prefix, box.endpoint_url) == (BUCKET, f"{prefix}/deep", endpoint)

@@ -24,18 +24,20 @@ def listing(order, *, cuts=True):
     """Answers with ``KEYS`` in this order, four a page."""
 
     def decide(request):
-        query = {name: one for name, [one] in parse_qs(urlsplit(request.path).query).items()}
+        query = {name: value for name, [value] in parse_qs(urlsplit(request.path).query).items()}
         after = query.get("start-after", "") if cuts else ""
         names = sorted((f"run/{key}" for key in KEYS), key=order)
         names = [x for x in names if x.startswith(query["prefix"]) and order(x) > order(after)]
-        at = int(query.get("continuation-token", 0))
-        page = "".join(f"<Contents><Key>{quote(x)}</Key></Contents>" for x in names[at : at + 4])
+        start = int(query.get("continuation-token", 0))
+        page = "".join(
+            f"<Contents><Key>{quote(x)}</Key></Contents>" for x in names[start : start + 4]
+        )
         return Fault(
             "answer",
             200,
             body=f"<ListBucketResult><EncodingType>url</EncodingType>{page}"
-            f"<NextContinuationToken>{at + 4}</NextContinuationToken>"
-            f"<IsTruncated>{str(at + 4 < len(names)).lower()}</IsTruncated></ListBucketResult>",
+            f"<NextContinuationToken>{start + 4}</NextContinuationToken>"
+            f"<IsTruncated>{str(start + 4 < len(names)).lower()}</IsTruncated></ListBucketResult>",
         )
 
     return decide

@@ -134,11 +134,16 @@ def check_run(upstream: str, prefix: str, folder: Path) -> int:
     fleet = Fleet(folder, f"{upstream}/tests/{prefix}")
     fleet.mirror()
     records = check_folder(fleet.root)
-    learners = [[one["learner"] for one in record["participants"]] for record in records]
-    both = [number for number, names in enumerate(learners) if names == ["a", "bb"]]
-    assert both == list(range(both[0], both[-1] + 1))  # before and after, one was alone
+    learners = [
+        [participant["learner"] for participant in record["participants"]] for record in records
+    ]
+    shared_rounds = [number for number, names in enumerate(learners) if names == ["a", "bb"]]
+    assert shared_rounds == list(
+        range(shared_rounds[0], shared_rounds[-1] + 1)
+        # Before and after these rounds, one node was alone.
+    )
     assert [record["rejected"] for record in records] == [[]] * len(records)
-    return len(both)
+    return len(shared_rounds)
 
 
 def through_faults(
@@ -164,10 +169,12 @@ def through_faults(
                 trainer.until(lambda: set(proxy.struck) == {*BREAKS, "answer"})
 
         trainers = run_two(proxy, prefix, wait)
-    both = check_run(moto, prefix, folder)
-    assert both >= rounds // 2
+    shared_rounds = check_run(moto, prefix, folder)
+    assert shared_rounds >= rounds // 2
     steps = [trainer.steps for trainer in trainers]
-    print(f"{len(proxy.requests)} requests, {dict(proxy.struck)}; {both} rounds, {steps} steps")
+    print(
+        f"{len(proxy.requests)} requests, {dict(proxy.struck)}; {shared_rounds} rounds, {steps} steps"
+    )
 
 
 @pytest.mark.full_size
@@ -217,7 +224,7 @@ def test_a_store_that_goes_away_stops_nothing(
                 print(f"  {asked[0] - back:.1f} s until the first request")
                 # What waits tries again once, and that succeeds: nobody is told of a failure again,
                 # but for what was on its way when the store came back.
-                told = [event.retry_seconds for at, event in trainer.failures if at <= back]
+                told = [event.retry_seconds for moment, event in trainer.failures if moment <= back]
                 assert len(trainer.failures) - len(told) <= 8
                 print(
                     f"  told {len(told)} times, the last waits:", *map("{:.1f} s".format, told[-6:])
@@ -281,4 +288,4 @@ def test_a_wrong_bucket_is_said_once(moto: str, caplog: pytest.LogCaptureFixture
     box = gm.open_mailbox(f"s3://no-such-bucket/p?endpoint={moto}&region=us-east-1")
     with pytest.raises(gm.MailboxRefused, match="check the name, the endpoint and the region"):
         gm.Session(torch.nn.Linear(2, 1), algorithm=ALGORITHM, mailbox=box)
-    assert [one.message for one in caplog.records if one.name == "gradientmail"] == []
+    assert [record.message for record in caplog.records if record.name == "gradientmail"] == []

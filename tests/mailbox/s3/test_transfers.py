@@ -214,7 +214,7 @@ def test_parts_cover_the_object_within_the_limits_of_s3():
         pieces = parts.cut(nbytes, width)
         assert len(pieces) <= 10_000
         assert (pieces[0][0], pieces[-1][1]) == (0, nbytes)
-        assert all(one[1] == other[0] for one, other in itertools.pairwise(pieces))
+        assert all(piece[1] == other[0] for piece, other in itertools.pairwise(pieces))
         lengths = {stop - start for start, stop in pieces[:-1]}
         assert len(lengths) <= 1  # some stores want parts of one size
         assert all(5 * 2**20 <= length <= 5 * 2**30 for length in lengths)
